@@ -24,7 +24,6 @@ pub mod errno;
 pub mod fuse;
 mod fusermount;
 pub mod guard;
-mod mount_table;
 pub mod mountpoint;
 pub mod options;
 pub mod quota_text;

@@ -22,8 +22,8 @@ use nix::unistd::{ForkResult, Pid};
 use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::fusermount;
-use crate::mount_table::{self, Mount, topmost};
 use crate::options::{Access, KERNEL_FLAGS, Stacking};
+use quorumfs_runtime::mount_table::{self, Mount, topmost};
 
 /// The filesystem type that the kernel and `findmnt` show.
 pub(crate) const FILESYSTEM_TYPE: &str = "fuse.quorumfs";

@@ -19,9 +19,9 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags};
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 
-use crate::mount_table::{self, topmost};
 use crate::mountpoint::FILESYSTEM_TYPE;
 use crate::options::KERNEL_FLAGS;
+use quorumfs_runtime::mount_table::{self, topmost};
 
 /// The prefix of the executable name that selects the unmount helper.
 const PREFIX: &[u8] = b"umount.";

@@ -13,6 +13,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::ensure;
+use quorumfs_runtime::mount_table;
 
 use crate::arguments::{Command, QuotaAction, TokenAction};
 use crate::node::Node;
@@ -41,8 +42,8 @@ struct Inside<'a> {
 
 /// Checks every argument of `command` that is a cluster path.
 pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyhow::Result<()> {
-    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    let mounts = Vec::from_iter(String::from_utf8_lossy(&table).lines().filter_map(Mount::parse));
+    let table = mount_table::read().unwrap_or_default();
+    let mounts = Vec::from_iter(table.iter().filter_map(Mount::of));
     let current = std::env::current_dir().unwrap_or_default();
     let is_watched = io::stderr().is_terminal();
     for path in paths_of(command) {
@@ -126,27 +127,19 @@ impl Mount {
             .is_ok_and(|first| first.iter().all(is_here))
     }
 
-    /// Parses a line of proc_pid_mountinfo(5); `None` for other filesystems.
-    fn parse(line: &str) -> Option<Mount> {
-        let unescaped = |field: &str| {
-            let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-            escapes
-                .iter()
-                .fold(field.to_string(), |text, (from, to)| text.replace(from, to))
-        };
-        let (place, filesystem) = line.split_once(" - fuse.quorumfs ")?;
-        let source = filesystem.split(' ').next()?.trim_start_matches("quorumfs://");
+    /// Interprets a line of the mount table; `None` for other filesystems.
+    fn of(line: &mount_table::Mount) -> Option<Mount> {
+        let source = line.source.trim_start_matches("quorumfs://");
         let (members, subdirectory) = source.split_once('/').unwrap_or((source, ""));
         let has_port = members
             .trim_end_matches([':', ','])
             .rsplit_once(':')
             .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        let mut fields = place.split(' ').skip(3);
         // A bind mount shows only a part of its source.
-        let directory = unescaped(&format!("{subdirectory}{}", fields.next()?));
-        Some(Mount {
+        let directory = format!("{subdirectory}{}", line.root);
+        (line.kind == "fuse.quorumfs").then(|| Mount {
             directory: has_port.then(|| normalized(Path::new(&directory))),
-            point: unescaped(fields.next()?).into(),
+            point: line.path.clone(),
         })
     }
 }
@@ -197,14 +190,15 @@ mod tests {
 
     #[test]
     fn subdirectories_and_bind_mounts_are_part_of_the_path() {
+        let parse = |line: &str| Mount::of(&mount_table::parse_mounts(line.as_bytes())[0]);
         for source in ["a:1,[::1]:2:/my\\040work", "quorumfs://a:1/my\\040work/"] {
             let line = format!("40 22 0:57 /bound /mnt/a\\040b rw shared:5 - fuse.quorumfs {source} rw");
-            let mounts = [Mount::parse(&line).unwrap()];
+            let mounts = [parse(&line).unwrap()];
             assert_eq!(mounts[0].directory, Some("/my work/bound".into()));
             let below = |path| locate(&mounts, Path::new(path), 0).map(|inside| inside.below);
             assert_eq!(below("/mnt/a b/x/../y"), Some("y".into()));
             assert_eq!(below("/mnt/a bc"), None);
         }
-        assert_eq!(Mount::parse("22 1 8:1 / / rw - ext4 /dev/root rw"), None);
+        assert_eq!(parse("22 1 8:1 / / rw - ext4 /dev/root rw"), None);
     }
 }

@@ -5,13 +5,21 @@ use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
+/// The mount table of this process.
 pub const PATH: &str = "/proc/self/mountinfo";
 
+/// One line of the mount table.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Mount {
+    /// The device number, as `major:minor`.
     pub device: String,
+    /// The directory of the filesystem that is visible; not `/` for a bind mount of a subdirectory.
+    pub root: String,
+    /// The mount point.
     pub path: PathBuf,
+    /// The filesystem type.
     pub kind: String,
+    /// The first argument of mount(2).
     pub source: String,
     /// The options of the mount and of its superblock, separated by commas.
     options: String,
@@ -28,6 +36,7 @@ impl Mount {
     }
 }
 
+/// Reads [`PATH`].
 pub fn read() -> io::Result<Vec<Mount>> {
     Ok(parse_mounts(&std::fs::read(PATH)?))
 }
@@ -38,20 +47,18 @@ pub fn topmost<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
 }
 
 /// Parses mountinfo (proc_pid_mountinfo(5)): `id parent major:minor root path options tags… - type source super`.
-fn parse_mounts(text: &[u8]) -> Vec<Mount> {
+pub fn parse_mounts(text: &[u8]) -> Vec<Mount> {
+    let decode = |field: &[u8]| String::from_utf8_lossy(&unescape(field)).into_owned();
     let parse = |line: &[u8]| {
         let mut fields = line.split(|&byte| byte == b' ');
-        let device = String::from_utf8(fields.nth(2)?.to_vec()).ok()?;
-        let path = PathBuf::from(OsString::from_vec(unescape(fields.nth(1)?)));
-        let flags = fields.next()?;
+        let (device, root, path, flags) = (fields.nth(2)?, fields.next()?, fields.next()?, fields.next()?);
         let mut rest = fields.skip_while(|field| *field != b"-").skip(1);
-        let kind = String::from_utf8_lossy(rest.next()?).into_owned();
-        let source = String::from_utf8_lossy(&unescape(rest.next()?)).into_owned();
         Some(Mount {
-            device,
-            path,
-            kind,
-            source,
+            device: decode(device),
+            root: decode(root),
+            path: OsString::from_vec(unescape(path)).into(),
+            kind: decode(rest.next()?),
+            source: decode(rest.next()?),
             options: String::from_utf8_lossy(&[flags, b",", rest.next()?].concat()).into_owned(),
         })
     };
@@ -97,6 +104,7 @@ mod tests {
             mounts[1],
             Mount {
                 device: "0:57".into(),
+                root: "/".into(),
                 path: "/mnt/a b".into(),
                 kind: "fuse.quorumfs".into(),
                 source: "h:1,h:2:/x".into(),
