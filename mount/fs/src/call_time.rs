@@ -5,11 +5,11 @@
 //! time the progress of any put counts, because all puts of a mount queue for the same links.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::FutureExt as _;
 use parking_lot::Mutex;
-use quorumfs_client::{Cluster, has_time_limit, without_time_limit};
+use quorumfs_client::without_time_limit;
 use quorumfs_proto::FsError;
 
 /// A group of puts, such as those of one file: how many are unfinished, and when the last one ended. Clones share the state.
@@ -31,7 +31,7 @@ impl Uploads {
         Upload(Arc::clone(&self.0))
     }
 
-    fn last_active(&self) -> Option<Instant> {
+    pub(crate) fn last_active(&self) -> Option<Instant> {
         let state = self.0.lock();
         (state.unfinished > 0).then(Instant::now).or(state.ended_at)
     }
@@ -49,30 +49,6 @@ impl Drop for Upload {
 pub(crate) enum Awaited {
     All,
     Only(Vec<Uploads>),
-}
-
-/// Waits for `work`, or drops it and fails with [`FsError::TimedOut`] after `limit` without progress.
-pub(crate) async fn within_call_time<T>(
-    cluster: &impl Cluster,
-    limit: Option<Duration>,
-    awaited: impl FnOnce() -> Awaited,
-    work: impl Future<Output = Result<T, FsError>>,
-) -> Result<T, FsError> {
-    let Some(limit) = limit.filter(|_| has_time_limit()) else {
-        return work.await;
-    };
-    let (awaited, mut work, mut wait) = (awaited(), Box::pin(work), limit);
-    while !wait.is_zero() {
-        if let Ok(done) = Box::pin(tokio::time::timeout(wait, &mut work)).await {
-            return done;
-        }
-        let mut progress = cluster.put_progress().last();
-        if let Awaited::Only(groups) = &awaited {
-            progress = progress.min(groups.iter().filter_map(Uploads::last_active).max());
-        }
-        wait = progress.map_or(Duration::ZERO, |at| limit.saturating_sub(at.elapsed()));
-    }
-    Err(FsError::TimedOut)
 }
 
 /// Runs `committing` in a task without a timeout. A caller may stop waiting, but acknowledged changes must still be committed.

@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture, join_all};
 use parking_lot::Mutex;
-use quorumfs_client::WriteBackHolder;
+use quorumfs_client::{WriteBackHolder, has_time_limit};
 use quorumfs_proto::limits::{COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, INLINE_BYTES_MAX};
 use quorumfs_proto::{FsError, InodeNumber};
 
@@ -222,13 +222,27 @@ impl<C: Cluster> WriteBack<C> {
         committed
     }
 
-    /// Waits for `work` as long as a call may take; see [`crate::call_time`].
-    pub(crate) fn within_call_time<T>(
+    /// Waits for `work`, or drops it and fails with [`FsError::TimedOut`] after the timeout; see [`crate::call_time`].
+    pub(crate) async fn within_call_time<T>(
         &self,
         awaited: impl FnOnce() -> Awaited,
         work: impl Future<Output = Result<T, FsError>>,
-    ) -> impl Future<Output = Result<T, FsError>> {
-        crate::call_time::within_call_time(&*self.cluster, self.options.call_timeout, awaited, work)
+    ) -> Result<T, FsError> {
+        let Some(limit) = self.options.call_timeout.filter(|_| has_time_limit()) else {
+            return work.await;
+        };
+        let (awaited, mut work, mut wait) = (awaited(), Box::pin(work), limit);
+        while !wait.is_zero() {
+            if let Ok(done) = Box::pin(tokio::time::timeout(wait, &mut work)).await {
+                return done;
+            }
+            let mut progress = self.cluster.put_progress().last();
+            if let Awaited::Only(groups) = &awaited {
+                progress = progress.min(groups.iter().filter_map(Uploads::last_active).max());
+            }
+            wait = progress.map_or(Duration::ZERO, |at| limit.saturating_sub(at.elapsed()));
+        }
+        Err(FsError::TimedOut)
     }
 
     /// Returns the puts that a commit of the current entries depends on.
