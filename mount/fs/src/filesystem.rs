@@ -83,7 +83,7 @@ impl<C: Cluster> Filesystem<C> {
         let filesystem = Filesystem::start(cluster, options, tasks, true);
         let cluster = &filesystem.cluster;
         cluster.take_leases(Box::new(Recalls(Arc::downgrade(&filesystem))));
-        if !filesystem.options.read_only && filesystem.options.synchronous == Synchronous::Nothing {
+        if filesystem.options.synchronous == Synchronous::Nothing {
             let write_back = Arc::downgrade(&filesystem.write_back);
             cluster.take_writes(Box::new(Holder(write_back, filesystem.options.durability)));
         }

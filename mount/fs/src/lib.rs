@@ -125,8 +125,6 @@ pub struct FsOptions {
     pub durability: Durability,
     /// Which calls are durable when they return because of the mount options `dirsync` and `sync`.
     pub synchronous: Synchronous,
-    /// Whether all changes fail with EROFS.
-    pub read_only: bool,
     /// Maximum size of the chunk cache.
     pub cache_bytes: u64,
     /// Maximum amount of uncommitted data. Writes wait at this limit.
@@ -149,22 +147,11 @@ pub struct FsOptions {
     pub call_timeout: Option<Duration>,
 }
 
-impl FsOptions {
-    fn writable(&self) -> Result<(), FsError> {
-        if self.read_only {
-            Err(FsError::ReadOnly)
-        } else {
-            Ok(())
-        }
-    }
-}
-
 impl Default for FsOptions {
     fn default() -> FsOptions {
         FsOptions {
             durability: Durability::Close,
             synchronous: Synchronous::Nothing,
-            read_only: false,
             cache_bytes: 128 << 20,
             dirty_bytes_max: 64 << 20,
             dirty_age_ms: 750,

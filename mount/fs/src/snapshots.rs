@@ -152,7 +152,6 @@ impl<C: Cluster> Snapshots<C> {
 
     /// Changes the snapshots of the whole cluster. Returns the one that was made or deleted.
     pub async fn change_snapshots(&self, action: SnapshotAction) -> Result<Option<Snapshot>, FsError> {
-        self.options.writable()?;
         Ok(
             match self
                 .metadata

@@ -35,7 +35,6 @@ impl<C: Cluster> Filesystem<C> {
         _handle: Option<Handle>,
         changes: AttributeChanges,
     ) -> Result<Attributes, FsError> {
-        self.options.writable()?;
         if changes == AttributeChanges::default() {
             return self.attributes(inode, None).await;
         }
@@ -135,7 +134,6 @@ impl<C: Cluster> Filesystem<C> {
         value: Bytes,
         mode: XattrMode,
     ) -> Result<(), FsError> {
-        self.options.writable()?;
         let name = XattrName::new(name.to_vec())?;
         if let Some(mode) = self.mode_for_acl(inode, &name, &value).await? {
             let changes = AttributeChanges {
@@ -161,7 +159,6 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Removes an extended attribute.
     pub async fn remove_xattr(&self, inode: InodeNumber, name: &[u8]) -> Result<(), FsError> {
-        self.options.writable()?;
         let name = XattrName::new(name.to_vec())?;
         if AclKind::of(&name).is_some() && self.attributes(inode, None).await?.xattr_count == 0 {
             // Removing an ACL that does not exist succeeds.
@@ -228,7 +225,6 @@ impl<C: Cluster> Filesystem<C> {
         directory: InodeNumber,
         limits: Option<QuotaLimits>,
     ) -> Result<(), FsError> {
-        self.options.writable()?;
         let set = Operation::SetQuota { directory, limits };
         self.metadata.mutate(set).await.map(|_| ())
     }

@@ -112,7 +112,6 @@ impl<C: Cluster> Filesystem<C> {
         privileges: Privileges,
         order: Order,
     ) -> Result<u32, FsError> {
-        self.options.writable()?;
         let file = self.locks.file_of_request(handle)?;
         if !file.flags.write {
             return Err(FsError::NotPermitted);
@@ -194,7 +193,6 @@ impl<C: Cluster> Filesystem<C> {
     /// Buffers pages that applications modified through a shared mapping. The kernel writes them back with any handle of the file,
     /// even one with O_APPEND, and after any close. Never extends the file: bytes beyond its end were truncated meanwhile.
     pub async fn write_pages(&self, handle: Handle, offset: u64, mut data: Bytes) -> Result<u32, FsError> {
-        self.options.writable()?;
         let file = self.locks.file_of_request(handle)?;
         let length = u32::try_from(data.len()).map_err(|_| FsError::InvalidArgument)?;
         let size = file
@@ -257,7 +255,6 @@ impl<C: Cluster> Filesystem<C> {
         how: Allocation,
         privileges: Privileges,
     ) -> Result<(), FsError> {
-        self.options.writable()?;
         let file = self.locks.file_of_request(handle)?;
         if !file.flags.write {
             return Err(FsError::NotPermitted);
@@ -298,7 +295,6 @@ impl<C: Cluster> Filesystem<C> {
         (to, to_offset): (Handle, u64),
         privileges: Privileges,
     ) -> Result<u64, FsError> {
-        self.options.writable()?;
         let (source, copy) = (self.locks.file_of_request(from)?, self.locks.file_of_request(to)?);
         if !source.flags.read || !copy.flags.write {
             return Err(FsError::NotPermitted);

@@ -120,7 +120,6 @@ impl<C: Cluster> Filesystem<C> {
         umask: u16,
         conditions: &[Operation],
     ) -> Result<Attributes, FsError> {
-        self.options.writable()?;
         let mut then = self
             .metadata
             .inherit_permissions(parent, &mut inode, umask)
@@ -154,7 +153,6 @@ impl<C: Cluster> Filesystem<C> {
         parent: InodeNumber,
         name: &[u8],
     ) -> Result<Attributes, FsError> {
-        self.options.writable()?;
         let link = Operation::Link {
             inode: Target::Inode(inode),
             parent: Target::Inode(parent),
@@ -181,7 +179,6 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Removes the name of a file.
     pub async fn unlink(&self, parent: InodeNumber, name: &[u8]) -> Result<(), FsError> {
-        self.options.writable()?;
         let name = Name::new(name.to_vec())?;
         let _pending = self.unlinked.begin_call();
         let outcome = self
@@ -198,7 +195,6 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Removes an empty directory.
     pub async fn remove_directory(&self, parent: InodeNumber, name: &[u8]) -> Result<(), FsError> {
-        self.options.writable()?;
         let name = Name::new(name.to_vec())?;
         let parent = Target::Inode(parent);
         let _pending = self.unlinked.begin_call();
@@ -220,7 +216,6 @@ impl<C: Cluster> Filesystem<C> {
         to_name: &[u8],
         mode: RenameMode,
     ) -> Result<MovedDirectories, FsError> {
-        self.options.writable()?;
         let from_name = Name::new(from_name.to_vec())?;
         let to_name = Name::new(to_name.to_vec())?;
         self.commit_named(from_parent, &from_name).await?;
@@ -308,7 +303,6 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Applies `operations` atomically; they may include conditions ([`Operation::Require`]). If one fails, none takes effect.
     pub async fn apply_atomically(&self, operations: Vec<Operation>) -> Result<Outcome, FsError> {
-        self.options.writable()?;
         let _pending = self.unlinked.begin_call();
         let command = Command::of(operations);
         let outcome = self.metadata.mutate_all(command, &[]).await?;
@@ -338,7 +332,6 @@ impl<C: Cluster> Filesystem<C> {
         parent: InodeNumber,
         inode: NewInode,
     ) -> Result<Detached<C>, FsError> {
-        self.options.writable()?;
         let _pending = self.unlinked.begin_call();
         let create = Operation::CreateDetached {
             parent: Target::Inode(parent),

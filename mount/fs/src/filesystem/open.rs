@@ -73,11 +73,8 @@ impl<C: Cluster> Filesystem<C> {
     /// [`FsError::IsDirectory`]; [`FsError::InvalidArgument`] for other inodes that are not files; [`FsError::Stale`] if the inode is
     /// unlinked and not kept for this mount.
     pub async fn open(&self, inode: InodeNumber, flags: OpenFlags) -> Result<Opened, FsError> {
-        if flags.write {
-            self.options.writable()?;
-            if inode.is_past() {
-                return Err(FsError::ReadOnly);
-            }
+        if flags.write && inode.is_past() {
+            return Err(FsError::ReadOnly);
         }
         let node = self.open.acquire(inode);
         match self.open_acquired(&node, flags).await {
@@ -175,7 +172,6 @@ impl<C: Cluster> Filesystem<C> {
         new: NewFile,
         flags: OpenFlags,
     ) -> Result<(Attributes, Opened), FsError> {
-        self.options.writable()?;
         self.recent_lookups.forget_existing(caller);
         let entry_name = Name::new(name.to_vec())?;
         let mut inode = new.inode(NewKind::File);

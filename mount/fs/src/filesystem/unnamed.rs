@@ -129,7 +129,6 @@ impl<C: Cluster> Filesystem<C> {
         new: NewFile,
         flags: OpenFlags,
     ) -> Result<(Attributes, Opened), FsError> {
-        self.options.writable()?;
         if parent.is_past() {
             return Err(FsError::ReadOnly);
         }
@@ -172,7 +171,6 @@ impl<C: Cluster> Filesystem<C> {
     /// Creates a file without a name and opens it for reading and writing. It is removed with its last handle unless it is linked
     /// before.
     pub async fn create_unnamed(&self, new: NewFile) -> Result<Handle, FsError> {
-        self.options.writable()?;
         // Until the file is open, only this guard keeps it from being reported to the cluster as unused.
         let _pending = self.unlinked.begin_call();
         let create = Operation::CreateUnlinked {
@@ -194,7 +192,6 @@ impl<C: Cluster> Filesystem<C> {
         new: NewFile,
         destination: Destination,
     ) -> Result<Attributes, FsError> {
-        self.options.writable()?;
         let file = self.locks.file_of_request(handle)?;
         // Checked before directories are created, because these would remain.
         file.failure()?;
@@ -239,7 +236,6 @@ impl<C: Cluster> Filesystem<C> {
         content: Bytes,
         destination: Destination,
     ) -> Result<Stored, FsError> {
-        self.options.writable()?;
         let destination = self.make_excess_directories(destination).await?;
         let length = u32::try_from(content.len()).map_err(|_| FsError::FileTooLarge)?;
         let pack = Pack {

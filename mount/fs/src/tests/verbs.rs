@@ -493,28 +493,6 @@ async fn names_directories_links_and_xattrs() {
 }
 
 #[tokio::test]
-async fn a_read_only_mount_changes_nothing() {
-    let cluster = MemoryCluster::new();
-    let (inode, _) = create(&mount(&cluster, 1), "file").await;
-    let options = FsOptions {
-        read_only: true,
-        ..FsOptions::default()
-    };
-    let fs = mount_with(&cluster, 2, options);
-    let before = cluster.commands.lock().len();
-    let refused = Err(FsError::ReadOnly);
-    assert_eq!(fs.unlink(ROOT, b"file").await, refused);
-    let renamed = fs.rename(ROOT, b"file", ROOT, b"b", RenameMode::Replace).await;
-    assert_eq!(renamed.map(|_| ()), refused);
-    assert_eq!(fs.open(inode, read_write()).await.map(|_| ()), refused);
-    let created = fs.create(ROOT, b"x", 0o644, 0, 0, read_write()).await;
-    assert_eq!(created.map(|_| ()), refused);
-    let reader = fs.open(inode, OpenFlags::from(libc::O_RDONLY)).await.unwrap();
-    assert_eq!(read(&fs, reader.handle, 0, 10).await.len(), 0);
-    assert_eq!(cluster.commands.lock().len(), before);
-}
-
-#[tokio::test]
 async fn holes_and_truncated_ranges_read_as_zeros() {
     let cluster = MemoryCluster::new();
     let fs = mount(&cluster, 1);
