@@ -360,16 +360,6 @@ impl Client {
         &self.inner.cluster.read_progress
     }
 
-    /// Sets the handler for the leader's queries about unlinked inodes. The handler returns those inodes that this client does
-    /// not have open, and must prevent them from being opened from a cache afterwards. It must not block. Without a handler,
-    /// unlinked inodes are released when the session ends.
-    pub fn set_unlinked_handler(
-        &self,
-        handler: impl Fn(&[InodeNumber]) -> Vec<InodeNumber> + Send + Sync + 'static,
-    ) {
-        self.inner.keep_alive.set_unlinked_handler(Arc::new(handler));
-    }
-
     /// Sets the source of this client's statistics, which are sent with every keep-alive for the metrics of the
     /// cluster. It must not block.
     pub fn set_statistics_source(&self, source: impl Fn() -> ClientStatistics + Send + Sync + 'static) {
@@ -529,8 +519,11 @@ impl crate::interface::Cluster for Client {
         self.inner.mutator.abandoned.any()
     }
 
+    /// Sets the handler for the leader's queries about unlinked inodes. The handler returns those inodes that this client does
+    /// not have open, and must prevent them from being opened from a cache afterwards. It must not block. Without a handler,
+    /// unlinked inodes are released when the session ends.
     fn set_unlinked_handler(&self, handler: UnlinkedHandler) {
-        Client::set_unlinked_handler(self, handler);
+        self.inner.keep_alive.set_unlinked_handler(handler.into());
     }
 }
 

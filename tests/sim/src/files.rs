@@ -8,7 +8,9 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt as _, TryFutureExt as _};
 use quorumfs_client::{Client, ClientOptions, LeaseHolder};
-use quorumfs_fs::{Durability, Filesystem, FsOptions, Handle, Order, Reader, WantedLock, WritePosition};
+use quorumfs_fs::{
+    Durability, Filesystem, FsOptions, Handle, NewFile, Order, Reader, WantedLock, WritePosition,
+};
 use quorumfs_machines::elapsed;
 use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, Privileges, RenameMode};
 use quorumfs_proto::lease::RecalledInode;
@@ -19,6 +21,13 @@ use quorumfs_runtime::Tasks;
 use crate::calls::{blocking_call, call, note_commit};
 use crate::content;
 use crate::risk::{Risk, next_sequence};
+
+const NEW_FILE: NewFile = NewFile {
+    mode: 0o644,
+    umask: 0,
+    uid: 0,
+    gid: 0,
+};
 
 pub type Outcome<T = ()> = Result<T, FsError>;
 type Mounted = Filesystem<Client>;
@@ -279,7 +288,7 @@ impl Mount {
                     self.require_free(parent, name).await?;
                     return Ok(self
                         .fs
-                        .create(parent, name, 0o644, 0, 0, flags.into())
+                        .create_for(0, parent, name, NEW_FILE, flags.into())
                         .await?
                         .1
                         .handle);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::fake::{Act, Fake};
 use crate::waiting::{Stopwatch, wait_until, within};
 use bytes::Bytes;
-use quorumfs_client::{Client, ClientOptions, ConnectError};
+use quorumfs_client::{Client, ClientOptions, Cluster as _, ConnectError};
 use quorumfs_proto::command::{IfExists, NewInode, NewKind, Privileges, Target};
 use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::{
@@ -564,10 +564,10 @@ async fn keep_alives_release_what_is_not_open_and_notice_a_lost_session() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     fake.world.lock().unlinked = vec![InodeNumber(5), InodeNumber(6)];
-    client.set_unlinked_handler(|inodes| {
+    client.set_unlinked_handler(Box::new(|inodes| {
         assert_eq!(inodes, [InodeNumber(5), InodeNumber(6)]);
         vec![InodeNumber(6)]
-    });
+    }));
     wait_until("an inode is released", || !fake.world.lock().executed.is_empty()).await;
     {
         let mut world = fake.world.lock();

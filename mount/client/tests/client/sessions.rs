@@ -9,6 +9,7 @@ use quorumfs_wire::{CallResponse, SessionHello, UnlinkedQuestion};
 use crate::calls::{connect, created, make};
 use crate::fake::{Act, Fake};
 use crate::waiting::Stopwatch;
+use quorumfs_client::Cluster as _;
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -16,10 +17,10 @@ const MS: Duration = Duration::from_millis(1);
 async fn a_client_that_is_nudged_answers_what_it_is_asked_at_once() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
-    client.set_unlinked_handler(|inodes| {
+    client.set_unlinked_handler(Box::new(|inodes| {
         let is_free = |inode: &InodeNumber| inode.0 != 7;
         inodes.iter().copied().filter(is_free).collect()
-    });
+    }));
     let began = Stopwatch::start();
     let question = UnlinkedQuestion {
         from: 3,
@@ -70,10 +71,10 @@ async fn a_release_does_not_overtake_the_answer_that_says_held() {
         _ => Act::Normal,
     });
     let (asked, mut is_asked) = tokio::sync::mpsc::unbounded_channel();
-    client.set_unlinked_handler(move |_| {
+    client.set_unlinked_handler(Box::new(move |_| {
         asked.send(()).unwrap();
         Vec::new()
-    });
+    }));
     let question = UnlinkedQuestion {
         from: 3,
         through: 9,

@@ -138,25 +138,6 @@ impl<C: Cluster> Filesystem<C> {
         attributes.ok_or(FsError::Stale)
     }
 
-    /// Like [`Filesystem::create_for`], for an unknown thread.
-    pub async fn create(
-        &self,
-        parent: InodeNumber,
-        name: &[u8],
-        mode: u16,
-        uid: u32,
-        gid: u32,
-        flags: OpenFlags,
-    ) -> Result<(Attributes, Opened), FsError> {
-        let new = NewFile {
-            mode,
-            umask: 0,
-            uid,
-            gid,
-        };
-        self.create_for(0, parent, name, new, flags).await
-    }
-
     /// Creates a regular file and opens it.
     ///
     /// # Errors

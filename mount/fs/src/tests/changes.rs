@@ -12,7 +12,14 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, SymlinkTarget, 
 use super::held::{Mount, close, create, directory_of, mount_with, write};
 use super::support::{ROOT, pattern, read_write};
 use crate::write_back::Holder;
-use crate::{Durability, OpenFlags, Order, Reader};
+use crate::{Durability, NewFile, OpenFlags, Order, Reader};
+
+const NEW_FILE: NewFile = NewFile {
+    mode: 0o640,
+    umask: 0,
+    uid: 7,
+    gid: 8,
+};
 
 fn new_inode(kind: NewKind) -> NewInode {
     NewInode {
@@ -234,7 +241,7 @@ async fn make(fs: &Mount, at: Place, change: &Change) -> Result<(), FsError> {
                 exclusive: true,
                 ..read_write()
             };
-            let (_, opened) = fs.create(parent, &name, 0o640, 7, 8, flags).await?;
+            let (_, opened) = fs.create_for(0, parent, &name, NEW_FILE, flags).await?;
             if *bytes > 0 {
                 write(fs, opened.handle, &pattern(*bytes, 3)).await;
             }

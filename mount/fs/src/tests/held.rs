@@ -8,7 +8,14 @@ use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, Privileges, S
 use quorumfs_proto::{FsError, InodeNumber, Timestamp};
 
 use super::support::{ROOT, pattern, read_write, without_commits_by_age};
-use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, Order, Reader, WritePosition};
+use crate::{Durability, Filesystem, FsOptions, Handle, NewFile, OpenFlags, Order, Reader, WritePosition};
+
+const NEW_FILE: NewFile = NewFile {
+    mode: 0o640,
+    umask: 0,
+    uid: 7,
+    gid: 8,
+};
 
 pub(super) type Mount = Arc<Filesystem<Connection>>;
 
@@ -34,7 +41,9 @@ pub(super) async fn create(mount: &Mount, parent: InodeNumber, name: &str) -> (I
         exclusive: true,
         ..read_write()
     };
-    let created = mount.create(parent, name.as_bytes(), 0o640, 7, 8, flags).await;
+    let created = mount
+        .create_for(0, parent, name.as_bytes(), NEW_FILE, flags)
+        .await;
     let (attributes, opened) = created.unwrap();
     (attributes.inode, opened.handle)
 }
@@ -149,12 +158,16 @@ async fn p5_another_mount_sees_a_file_when_it_is_created() {
         let name = format!("f{number}");
         let (inode, handle) = create(&one, directory, &name).await;
         let excluded = other
-            .create(
+            .create_for(
+                0,
                 directory,
                 name.as_bytes(),
-                0o600,
-                0,
-                0,
+                NewFile {
+                    mode: 0o600,
+                    umask: 0,
+                    uid: 0,
+                    gid: 0,
+                },
                 OpenFlags {
                     exclusive: true,
                     ..read_write()

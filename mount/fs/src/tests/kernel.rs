@@ -6,8 +6,15 @@ use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::{FsError, InodeNumber};
 
 use super::support::{close, create, mount, mount_with, read_write, without_commits_by_age, write};
-use crate::{OpenFlags, Order, PageCache, Reader, WritePosition};
+use crate::{NewFile, OpenFlags, Order, PageCache, Reader, WritePosition};
 use quorumfs_memory::MemoryCluster;
+
+const NEW_FILE: NewFile = NewFile {
+    mode: 0o644,
+    umask: 0,
+    uid: 0,
+    gid: 0,
+};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -76,7 +83,7 @@ async fn an_existing_file_is_not_opened_by_a_create() {
         (libc::O_CREAT | libc::O_RDWR | libc::O_EXCL, FsError::Exists),
     ] {
         let created = fs
-            .create(ROOT, b"file", 0o644, 0, 0, OpenFlags::from(flags))
+            .create_for(0, ROOT, b"file", NEW_FILE, OpenFlags::from(flags))
             .await;
         assert_eq!(created.map(|_| ()), Err(expected));
     }

@@ -14,8 +14,15 @@ use quorumfs_proto::{FsError, InodeNumber};
 
 use super::support::write_position;
 use crate::handles::Scope;
-use crate::{Allocation, Filesystem, FsOptions, Handle, OpenFlags, Order, Reader};
+use crate::{Allocation, Filesystem, FsOptions, Handle, NewFile, OpenFlags, Order, Reader};
 use quorumfs_memory::{Connection, MemoryCluster};
+
+const NEW_FILE: NewFile = NewFile {
+    mode: 0o644,
+    umask: 0,
+    uid: 0,
+    gid: 0,
+};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -380,7 +387,10 @@ impl World {
         let open_flags = OpenFlags::from(flags | libc::O_RDWR);
         let created = match flags & libc::O_CREAT {
             0 => Err(FsError::Stale),
-            _ => fs.create(ROOT, &name_bytes(name), 0o644, 0, 0, open_flags).await,
+            _ => {
+                fs.create_for(0, ROOT, &name_bytes(name), NEW_FILE, open_flags)
+                    .await
+            }
         };
         let handle = if let Ok((_, opened)) = created {
             opened.handle

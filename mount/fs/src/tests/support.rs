@@ -6,8 +6,15 @@ use bytes::Bytes;
 use quorumfs_proto::command::Privileges;
 use quorumfs_proto::{InodeNumber, Operation};
 
-use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, Order, Reader, WritePosition};
+use crate::{Durability, Filesystem, FsOptions, Handle, NewFile, OpenFlags, Order, Reader, WritePosition};
 use quorumfs_memory::{Connection, MemoryCluster};
+
+const NEW_FILE: NewFile = NewFile {
+    mode: 0o644,
+    umask: 0,
+    uid: 0,
+    gid: 0,
+};
 
 pub(crate) const ROOT: InodeNumber = InodeNumber::ROOT;
 pub(crate) const MIB: u64 = 1 << 20;
@@ -88,7 +95,7 @@ pub(crate) fn read_write() -> OpenFlags {
 pub(crate) async fn create(fs: &Arc<Filesystem<Connection>>, name: &str) -> (InodeNumber, Handle) {
     let flags = read_write();
     let (attributes, opened) = fs
-        .create(ROOT, name.as_bytes(), 0o644, 0, 0, flags)
+        .create_for(0, ROOT, name.as_bytes(), NEW_FILE, flags)
         .await
         .unwrap();
     (attributes.inode, opened.handle)

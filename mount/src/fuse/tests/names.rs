@@ -5,10 +5,17 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
-use quorumfs_fs::OpenFlags;
+use quorumfs_fs::{NewFile, OpenFlags};
 use quorumfs_proto::command::RenameMode;
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::{concurrent, shell};
+
+const NEW_FILE: NewFile = NewFile {
+    mode: 0o644,
+    umask: 0,
+    uid: 0,
+    gid: 0,
+};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -42,7 +49,7 @@ fn meanwhile<Running: Future<Output = ()> + Send>(
 /// Makes `name` a file with `bytes`.
 async fn put(fs: &Arc<Filesystem<Connection>>, name: &[u8], bytes: &[u8]) {
     let flags = OpenFlags::from(libc::O_RDWR);
-    let Ok((_, opened)) = fs.create(ROOT, name, 0o644, 0, 0, flags).await else {
+    let Ok((_, opened)) = fs.create_for(0, ROOT, name, NEW_FILE, flags).await else {
         return; // It exists.
     };
     let position = quorumfs_fs::WritePosition::At(0);
