@@ -19,7 +19,7 @@ use quorumfs_proto::lease::RecalledInode;
 use quorumfs_proto::statistics::CacheStatistics;
 use quorumfs_proto::{FsError, InodeNumber};
 use quorumfs_runtime::Tasks;
-use tokio::time::{Interval, MissedTickBehavior};
+use tokio::time::MissedTickBehavior;
 
 pub use self::data::{Allocation, WritePosition};
 pub use self::namespace::{Detached, MovedDirectories};
@@ -139,9 +139,12 @@ impl<C: Cluster> Filesystem<C> {
                 filesystem.locks.locks_changed(inodes);
             }
         }));
-        let weak = Arc::downgrade(&filesystem);
-        tasks.supervise_until_done("write-back", weak.clone(), Filesystem::run_write_back);
-        tasks.supervise_until_done("release-unlinked", weak, Filesystem::run_release_unlinked);
+        filesystem.run_periodically(tasks, "write-back", Filesystem::commit_old_changes);
+        filesystem.run_periodically(tasks, "release-unlinked", |filesystem| async move {
+            if !filesystem.unlinked.is_empty() {
+                filesystem.reclaimer.release_unlinked().await;
+            }
+        });
         filesystem
     }
 
@@ -232,38 +235,41 @@ impl<C: Cluster> Filesystem<C> {
         queue.and(results.into_iter().collect())
     }
 
-    /// Commits queue entries and dirty bytes that are older than [`FsOptions::dirty_age_ms`]. Returns when the filesystem is dropped.
-    async fn run_write_back(filesystem: Weak<Filesystem<C>>) {
-        let Some(mut ticks) = Ticks::new(filesystem) else {
-            return;
-        };
-        while let Some(filesystem) = ticks.next().await {
-            let dirty_age = Duration::from_millis(filesystem.options.dirty_age_ms);
-            for node in filesystem.dirty.nodes() {
-                let dirty_since = node.state.lock().dirty_since;
-                if dirty_since.is_some_and(|since| since.elapsed() >= dirty_age) {
-                    filesystem
-                        .committer
-                        .commit_in_background(&node, Scope::Everything);
-                }
+    /// Commits queue entries and dirty bytes that are older than [`FsOptions::dirty_age_ms`].
+    async fn commit_old_changes(self: Arc<Self>) {
+        let dirty_age = Duration::from_millis(self.options.dirty_age_ms);
+        for node in self.dirty.nodes() {
+            let dirty_since = node.state.lock().dirty_since;
+            if dirty_since.is_some_and(|since| since.elapsed() >= dirty_age) {
+                self.committer.commit_in_background(&node, Scope::Everything);
             }
-            if let Some(old) = Instant::now().checked_sub(dirty_age) {
-                filesystem.write_back.commit_old_entries(old).await;
-            }
-            filesystem.access_times.commit(filesystem.cluster(), false).await;
         }
+        if let Some(old) = Instant::now().checked_sub(dirty_age) {
+            self.write_back.commit_old_entries(old).await;
+        }
+        self.access_times.commit(self.cluster(), false).await;
     }
 
-    /// Releases unlinked inodes that are no longer in use. Returns when the filesystem is dropped.
-    async fn run_release_unlinked(filesystem: Weak<Filesystem<C>>) {
-        let Some(mut ticks) = Ticks::new(filesystem) else {
-            return;
-        };
-        while let Some(filesystem) = ticks.next().await {
-            if !filesystem.unlinked.is_empty() {
-                filesystem.reclaimer.release_unlinked().await;
+    /// Starts a task that runs `work` four times within [`FsOptions::dirty_age_ms`]. It holds no strong reference between two runs,
+    /// and ends when the filesystem is dropped.
+    fn run_periodically<Work>(
+        self: &Arc<Self>,
+        tasks: &Arc<Tasks>,
+        name: &'static str,
+        work: fn(Arc<Self>) -> Work,
+    ) where
+        Work: Future<Output = ()> + Send + 'static,
+    {
+        let period = tick_period(&self.options);
+        tasks.supervise_until_done(name, Arc::downgrade(self), move |weak| async move {
+            let mut interval = tokio::time::interval(period);
+            interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                interval.tick().await;
+                let Some(filesystem) = weak.upgrade() else { return };
+                work(filesystem).await;
             }
-        }
+        });
     }
 
     /// Connects the kernel, which knows of uses of an inode other than open files. Without it, only open files keep an inode alive.
@@ -275,28 +281,6 @@ impl<C: Cluster> Filesystem<C> {
 
 pub(crate) fn tick_period(options: &FsOptions) -> Duration {
     Duration::from_millis((options.dirty_age_ms / 4).max(TICK_MS_MIN))
-}
-
-/// The timer of a background task of one filesystem. Holds no strong reference between two ticks, so the task does not
-/// keep the filesystem alive.
-struct Ticks<C: Cluster> {
-    filesystem: Weak<Filesystem<C>>,
-    interval: Interval,
-}
-
-impl<C: Cluster> Ticks<C> {
-    /// Ticks four times within [`FsOptions::dirty_age_ms`]; `None` if the filesystem is dropped.
-    fn new(filesystem: Weak<Filesystem<C>>) -> Option<Ticks<C>> {
-        let mut interval = tokio::time::interval(tick_period(&filesystem.upgrade()?.options));
-        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Some(Ticks { filesystem, interval })
-    }
-
-    /// Waits for the next tick; `None` if the filesystem is dropped.
-    async fn next(&mut self) -> Option<Arc<Filesystem<C>>> {
-        self.interval.tick().await;
-        self.filesystem.upgrade()
-    }
 }
 
 /// Receives lease recalls from the cluster. The reference is weak, because the filesystem owns the cluster client.
