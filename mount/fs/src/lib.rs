@@ -72,6 +72,11 @@ mod unlinked;
 mod write_back;
 pub mod write_buffer;
 
+/// The future of a filesystem call, which can run as a task of its own.
+pub trait Pending<Value>: Future<Output = Result<Value, FsError>> + Send + 'static {}
+
+impl<Value, Work: Future<Output = Result<Value, FsError>> + Send + 'static> Pending<Value> for Work {}
+
 #[cfg(test)]
 mod tests;
 

@@ -30,7 +30,7 @@ use crate::errno::errno;
 use crate::options::Access;
 use crate::statistics::{Statistics, Verb, attribute_value};
 use quorumfs_fs::interrupt::{Caller, Callers, InterruptedBy, run_interrupted};
-use quorumfs_fs::{Cluster, Filesystem, NewFile, Opened};
+use quorumfs_fs::{Cluster, Filesystem, NewFile, Opened, Pending};
 
 /// A reply that can carry an error. It sends EIO if it is dropped unused.
 pub trait Refuse: Send + 'static {
@@ -63,11 +63,6 @@ refuse!(
     ReplyWrite,
     ReplyXattr
 );
-
-/// The future that computes the result of a request.
-pub(super) trait Pending<Value>: Future<Output = Result<Value, FsError>> + Send + 'static {}
-
-impl<Value, Work: Future<Output = Result<Value, FsError>> + Send + 'static> Pending<Value> for Work {}
 
 /// Serves the kernel's requests for one mount.
 pub struct FuseAdapter<C: Cluster> {

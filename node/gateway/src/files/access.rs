@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorumfs_client::Client;
 use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
-use quorumfs_fs::{Filesystem, Handle};
+use quorumfs_fs::{Filesystem, Handle, Pending};
 use quorumfs_proto::query::{DirectoryPage, TypedQuery};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
@@ -39,28 +39,20 @@ pub(super) struct Access {
 impl Access {
     /// Runs `call` with the request's timeout. A call may have to wait for buffered writes, so the timeout runs only while no chunk
     /// upload makes progress.
-    pub(super) async fn call<T, Work>(
+    pub(super) async fn call<T: 'static, Work: Pending<T>>(
         &self,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
-    ) -> Result<T, CallError>
-    where
-        Work: Future<Output = Result<T, FsError>> + Send + 'static,
-        T: 'static,
-    {
+    ) -> Result<T, CallError> {
         self.call_while(self.filesystem.cluster().put_progress(), call)
             .await
     }
 
     /// Like [`Access::call`], but the timeout runs only while `progress` is stalled.
-    pub(super) async fn call_while<T, Work>(
+    pub(super) async fn call_while<T: 'static, Work: Pending<T>>(
         &self,
         progress: &Activity,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
-    ) -> Result<T, CallError>
-    where
-        Work: Future<Output = Result<T, FsError>> + Send + 'static,
-        T: 'static,
-    {
+    ) -> Result<T, CallError> {
         let call = call(Arc::clone(&self.filesystem));
         let call = ToEnd::with(call, |mut call| {
             Box::pin(async move { run_interrupted(Pin::new(&mut call)).await })
@@ -72,14 +64,10 @@ impl Access {
     }
 
     /// Like [`Access::call`], for a call that changes the filesystem.
-    pub(super) async fn change<T, Work>(
+    pub(super) async fn change<T: 'static, Work: Pending<T>>(
         &self,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
-    ) -> Result<T, CallError>
-    where
-        Work: Future<Output = Result<T, FsError>> + Send + 'static,
-        T: 'static,
-    {
+    ) -> Result<T, CallError> {
         match self.call(call).await {
             // The session ended during the call, so the cluster cannot report the outcome.
             Err(CallError::Rejected(FsError::Io)) => Err(CallError::Unavailable(

@@ -88,10 +88,8 @@ struct Target {
     directory: InodeNumber,
     /// Directories to create below it.
     missing: Vec<Name>,
-    /// Owner of the replaced file, or otherwise of the directory.
-    uid: u32,
-    gid: u32,
-    mode: u16,
+    /// Owner and mode. The owner is that of the replaced file, or otherwise of the directory.
+    new_file: NewFile,
     /// The extended attributes to set: the replaced file's `user.` attributes and ACL, or an inherited ACL.
     attributes: Vec<(XattrName, Bytes)>,
     /// The default access control list of the directory, if the file is new.
@@ -99,17 +97,6 @@ struct Target {
     /// The conditions to include in the command.
     required: Vec<Operation>,
     is_new: bool,
-}
-
-impl Target {
-    fn new_file(&self) -> NewFile {
-        NewFile {
-            mode: self.mode,
-            umask: 0,
-            uid: self.uid,
-            gid: self.gid,
-        }
-    }
 }
 
 impl Upload {
@@ -136,7 +123,7 @@ impl Upload {
         };
         let (stored, is_new) = self
             .link_with_retry(target, None, |target, destination| {
-                let (new, content) = (target.new_file(), first.clone());
+                let (new, content) = (target.new_file, first.clone());
                 self.access.change(move |filesystem| async move {
                     filesystem.store(new, content, destination).await
                 })
@@ -155,7 +142,7 @@ impl Upload {
         first: Bytes,
         mut body: UploadBody,
     ) -> Result<Stored, ApiError> {
-        let new = target.new_file();
+        let new = target.new_file;
         let file = self
             .access
             .change(|filesystem| async move {
@@ -182,7 +169,7 @@ impl Upload {
         // The path and the replaced file may have changed since the upload began.
         let target = self.resolve_target().await?;
         let linked = self.link_with_retry(target, Some(&file), |target, destination| {
-            let new = target.new_file();
+            let new = target.new_file;
             self.access
                 .change(move |filesystem| async move { filesystem.link_into(handle, new, destination).await })
         });
@@ -222,9 +209,12 @@ impl Upload {
         let mut target = Target {
             directory: directory.inode,
             missing,
-            uid: directory.uid,
-            gid: directory.gid,
-            mode: FILE_MODE & !UMASK,
+            new_file: NewFile {
+                uid: directory.uid,
+                gid: directory.gid,
+                mode: FILE_MODE & !UMASK,
+                umask: 0,
+            },
             default_acl: None,
             attributes: Vec::new(),
             required: Vec::new(),
@@ -238,8 +228,8 @@ impl Upload {
             if let Some(error) = locate::reject_unless_file(&self.access, self.path.names(), found).await {
                 return Err(error);
             }
-            (target.uid, target.gid) = (found.uid, found.gid);
-            target.mode = found.mode & KEPT_MODE_BITS;
+            (target.new_file.uid, target.new_file.gid) = (found.uid, found.gid);
+            target.new_file.mode = found.mode & KEPT_MODE_BITS;
             if found.xattr_count > 0 {
                 target.attributes = self.kept_attributes(found.inode).await?;
             }
@@ -249,7 +239,7 @@ impl Upload {
             && let Some(default) = self.access.default_acl(&directory).await?
         {
             let access = default.inherited(FILE_MODE);
-            target.mode = access.merged_into(FILE_MODE);
+            target.new_file.mode = access.merged_into(FILE_MODE);
             target.attributes = vec![(AclKind::Access.name(), access.encode())];
             target.default_acl = Some(default);
         }
@@ -323,7 +313,7 @@ impl Upload {
             new_directory: NewFile {
                 mode: DIRECTORY_MODE,
                 umask: UMASK,
-                ..target.new_file()
+                ..target.new_file
             },
             default_acl: target.default_acl.clone(),
             name: name.clone(),
