@@ -27,11 +27,12 @@ use tracing::{debug, error, warn};
 
 use self::schedule::{AuditState, Schedule, Step};
 use crate::observe::clock::CommandClock;
+use crate::replication::rpc;
 use crate::wall_clock::unix_ms;
 use quorumfs_consensus::{Consensus, ProposeError};
 use quorumfs_metadata::{LogBody, LogCommand, MetadataStore, StorageFault, View, level};
 use quorumfs_runtime::Tasks;
-use quorumfs_transport::{Purpose, Transport};
+use quorumfs_transport::{Peer, Purpose, Transport};
 
 /// The interval at which the auditor checks for work.
 const POLL_INTERVAL_MS: u64 = 200;
@@ -42,7 +43,7 @@ const QUERY_INTERVAL_MS: u64 = 500;
 /// Maximum time to wait for the digests of slow or unreachable voters.
 const QUERY_TIMEOUT_MS: u64 = 600_000;
 /// The timeout of one query, which the peer serves from memory.
-const REPLY_TIMEOUT_MS: u64 = 2_000;
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of an audit for this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -205,13 +206,8 @@ impl Auditor {
     async fn ask_leader(&self) -> Result<(), String> {
         let leader = self.consensus.leader().ok_or("no leader is known")?;
         let peer = self.transport.peer(&leader, Purpose::Control);
-        let mut peer = peer.map_err(|error| error.to_string())?;
-        let asked = peer.begin_audit(wire::BeginAuditRequest {});
-        match tokio::time::timeout(Duration::from_millis(REPLY_TIMEOUT_MS), asked).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(status)) => Err(status.message().to_string()),
-            Err(_) => Err("the leader did not respond".to_string()),
-        }
+        let send = |mut peer: Peer| async move { peer.begin_audit(wire::BeginAuditRequest {}).await };
+        rpc::call(peer, REPLY_TIMEOUT, send).await.map(drop)
     }
 
     async fn run_comparing(self: Arc<Self>) {
@@ -307,7 +303,7 @@ impl Auditor {
     async fn ask(&self, member: &Member, index: u64) -> Option<Sha256> {
         let mut peer = self.transport.peer(member, Purpose::Control).ok()?;
         let asked = peer.state_digest(wire::StateDigestRequest { index });
-        let answer = tokio::time::timeout(Duration::from_millis(REPLY_TIMEOUT_MS), asked).await;
+        let answer = tokio::time::timeout(REPLY_TIMEOUT, asked).await;
         let digest = answer.ok()?.ok()?.into_inner().sha256;
         digest.as_ref().try_into().ok().map(Sha256)
     }

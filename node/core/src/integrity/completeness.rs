@@ -58,21 +58,19 @@ pub async fn completeness(
         own,
         through_index,
     } = asked;
+    let incomplete = |through_index| Completeness {
+        through_index,
+        missing: 1,
+    };
     if !layout.voters().contains(&own) {
         // A node outside the voter set lacks nothing, but must not be counted as a complete voter.
-        return Ok(Completeness {
-            through_index: metadata.position().index,
-            missing: 1,
-        });
+        return Ok(incomplete(metadata.position().index));
     }
     let deadline = Instant::now() + Duration::from_millis(PATIENCE_MS);
     while metadata.position().index < through_index {
         if Instant::now() >= deadline {
             // The metadata has not reached `through_index`, so this node cannot tell whether chunks are missing.
-            return Ok(Completeness {
-                through_index: metadata.position().index,
-                missing: 1,
-            });
+            return Ok(incomplete(metadata.position().index));
         }
         tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
     }
@@ -81,12 +79,7 @@ pub async fn completeness(
     let mut missing = loop {
         match lacking(&layout, through_index) {
             Some(missing) => break missing,
-            None if Instant::now() >= deadline => {
-                return Ok(Completeness {
-                    through_index,
-                    missing: 1,
-                });
-            }
+            None if Instant::now() >= deadline => return Ok(incomplete(through_index)),
             None => tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await,
         }
     };
@@ -105,10 +98,7 @@ pub async fn completeness(
     let synced = quorumfs_runtime::blocking(move || content.sync()).await;
     if !matches!(synced, Ok(Ok(()))) {
         // The chunks might not be durable. The failed flush also stops the node.
-        return Ok(Completeness {
-            through_index,
-            missing: 1,
-        });
+        return Ok(incomplete(through_index));
     }
     Ok(Completeness {
         through_index,

@@ -39,10 +39,7 @@ impl Repair {
                 }
                 Err(message) => {
                     warn!(message, "cannot check the metadata on the disk");
-                    self.state.lock().last_error = Some(LastError {
-                        unix_ms: unix_ms(),
-                        message,
-                    });
+                    self.state.lock().last_error = Some(LastError::now(message));
                 }
             }
             tokio::time::sleep(CHECK_INTERVAL).await;

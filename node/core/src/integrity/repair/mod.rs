@@ -69,6 +69,15 @@ pub struct LastError {
     pub message: String,
 }
 
+impl LastError {
+    fn now(message: String) -> LastError {
+        LastError {
+            unix_ms: unix_ms(),
+            message,
+        }
+    }
+}
+
 /// The rate and the interval of the scrub.
 #[derive(Clone, Debug)]
 pub struct RepairOptions {
@@ -194,10 +203,7 @@ impl Repair {
         let fits = {
             let mut state = self.state.lock();
             state.found_corrupt += 1;
-            state.last_error = Some(LastError {
-                unix_ms: unix_ms(),
-                message: format!("chunk {id}: {reason}"),
-            });
+            state.last_error = Some(LastError::now(format!("chunk {id}: {reason}")));
             let fits = state.under_repair.len() < UNDER_REPAIR_MAX;
             if fits {
                 state.under_repair.insert(id, reason.to_string());
@@ -308,10 +314,7 @@ impl Repair {
             _ => 1,
         };
         state.unreadable = Some((id, attempts));
-        state.last_error = Some(LastError {
-            unix_ms: unix_ms(),
-            message: format!("chunk {id} cannot be read: {reason}"),
-        });
+        state.last_error = Some(LastError::now(format!("chunk {id} cannot be read: {reason}")));
         attempts >= READ_ATTEMPTS_MAX
     }
 
@@ -362,10 +365,7 @@ impl Repair {
         let pass = self.state.lock().pass;
         if let Err(failed) = pass.save(&self.options.cursor_file) {
             let message = format!("cannot store the progress of the scrub: {failed}");
-            self.state.lock().last_error = Some(LastError {
-                unix_ms: unix_ms(),
-                message,
-            });
+            self.state.lock().last_error = Some(LastError::now(message));
         }
     }
 
