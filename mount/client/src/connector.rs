@@ -23,7 +23,7 @@ use quorumfs_runtime::tls::{Certificates, demands_tls};
 use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::file_system_client::FileSystemClient;
 use tokio_util::either::Either;
-use tonic::transport::{Endpoint, Error, Uri};
+use tonic::transport::{Error, Uri};
 
 use crate::retired::{RetiredSockets, Socket};
 
@@ -116,14 +116,7 @@ impl Connector {
         purpose: Purpose,
         arrivals: Activity,
     ) -> Result<FileSystemClient<Channel>, Error> {
-        // With `https` tonic would do the handshake itself.
-        let mut endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(Watched::PING_TIMEOUT)
-            .keep_alive_while_idle(true);
-        if purpose == Purpose::Bulk {
-            endpoint = chunk_stream::for_bulk(endpoint);
-        }
+        let endpoint = chunk_stream::endpoint(address, PING_INTERVAL, purpose == Purpose::Bulk)?;
         let connector = self.clone();
         let connect = move |uri: Uri| {
             let Connector { tls, local, retired } = connector.clone();

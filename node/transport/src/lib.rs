@@ -22,7 +22,7 @@ use tokio_util::either::Either;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Endpoint, Uri};
+use tonic::transport::Uri;
 
 /// The gRPC metadata key that carries the cluster ID in every request between nodes.
 pub const CLUSTER_KEY: &str = "quorumfs-cluster";
@@ -205,14 +205,7 @@ impl Transport {
         } else {
             (PING_INTERVAL, SILENCE_MAX)
         };
-        // With `https` tonic would do the handshake itself.
-        let mut endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .http2_keep_alive_interval(ping_interval)
-            .keep_alive_timeout(Watched::PING_TIMEOUT)
-            .keep_alive_while_idle(true);
-        if purpose == Purpose::Bulk {
-            endpoint = chunk_stream::for_bulk(endpoint);
-        }
+        let endpoint = chunk_stream::endpoint(address, ping_interval, purpose == Purpose::Bulk)?;
         let (tls, arrivals) = (self.tls.clone(), Activity::default());
         let recorded = arrivals.clone();
         let channel = endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {

@@ -8,6 +8,7 @@
 //! consists of whole pages therefore begins on one too. Only speed depends on that.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::stream::{self, BoxStream};
@@ -21,6 +22,7 @@ use quorumfs_flow::LinkMeter;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use tonic::body::Body;
 use tonic::codegen::http;
+use tonic::transport::{self, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 use tower::util::{MapRequest, MapRequestLayer};
 
@@ -200,13 +202,17 @@ impl Reader {
     }
 }
 
-/// Sets the HTTP/2 flow-control windows and frame size for bulk transfers. With the defaults, 1 MiB messages were measured at half
-/// the throughput.
-pub fn for_bulk(endpoint: tonic::transport::Endpoint) -> tonic::transport::Endpoint {
-    endpoint
-        .initial_stream_window_size(8 << 20)
-        .initial_connection_window_size(32 << 20)
-        .max_frame_size(256 << 10)
+/// Returns the HTTP/2 settings of a connection to a node. Fails if `address` is not a valid authority of a URI.
+pub fn endpoint(address: &str, ping_interval: Duration, is_bulk: bool) -> Result<Endpoint, transport::Error> {
+    // With `https` tonic would do the handshake itself.
+    Ok(Endpoint::from_shared(format!("http://{address}"))?
+        .http2_keep_alive_interval(ping_interval)
+        .keep_alive_timeout(quorumfs_flow::Watched::PING_TIMEOUT)
+        .keep_alive_while_idle(true)
+        // With the default windows, 1 MiB messages were measured at half the throughput.
+        .initial_stream_window_size(is_bulk.then_some(8 << 20))
+        .initial_connection_window_size(is_bulk.then_some(32 << 20))
+        .max_frame_size(is_bulk.then_some(256 << 10)))
 }
 
 #[cfg(test)]
