@@ -73,6 +73,20 @@ impl MountRequest {
             Synchronous::Nothing
         }
     }
+
+    /// Parses a command line; its first word (the program's name) selects the form.
+    pub fn from_arguments(arguments: impl IntoIterator<Item = OsString>) -> Result<MountRequest, Usage> {
+        let arguments: Vec<OsString> = arguments.into_iter().collect();
+        let is_helper = arguments
+            .first()
+            .and_then(|name| Path::new(name).file_name())
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(b"mount."));
+        if is_helper {
+            HelperArguments::try_parse_from(arguments)?.into_request()
+        } else {
+            PlainArguments::try_parse_from(arguments)?.into_request()
+        }
+    }
 }
 
 /// Mounts a QuorumFS cluster as a local directory.
@@ -150,22 +164,6 @@ struct HelperArguments {
     /// The filesystem type given to mount(8)
     #[arg(short = 't', value_name = "TYPE")]
     kind: Option<String>,
-}
-
-impl MountRequest {
-    /// Parses a command line; its first word (the program's name) selects the form.
-    pub fn from_arguments(arguments: impl IntoIterator<Item = OsString>) -> Result<MountRequest, Usage> {
-        let arguments: Vec<OsString> = arguments.into_iter().collect();
-        let is_helper = arguments
-            .first()
-            .and_then(|name| Path::new(name).file_name())
-            .is_some_and(|name| name.as_encoded_bytes().starts_with(b"mount."));
-        if is_helper {
-            HelperArguments::try_parse_from(arguments)?.into_request()
-        } else {
-            PlainArguments::try_parse_from(arguments)?.into_request()
-        }
-    }
 }
 
 impl PlainArguments {

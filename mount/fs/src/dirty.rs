@@ -99,8 +99,7 @@ impl<C: Cluster> DirtyData<C> {
     pub(crate) async fn wait_for_space(&self, node: &SharedInode<Put<C>>, write_back_all: impl Fn()) {
         let kept = self.options.dirty_bytes_max / RESERVE_DIVISOR;
         loop {
-            let freed = self.freed.notified();
-            tokio::pin!(freed);
+            let mut freed = std::pin::pin!(self.freed.notified());
             freed.as_mut().enable();
             let is_large = node.state.lock().charged_bytes >= kept;
             if self.bytes() + if is_large { kept } else { 0 } < self.options.dirty_bytes_max {

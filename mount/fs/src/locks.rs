@@ -115,8 +115,7 @@ impl<C: Cluster> FileLocks<C> {
         let mut may_be_closing = !matches!(wanted.owner, LockOwner::Process(_));
         loop {
             check_interrupted().await?;
-            let heard = file.news.notified();
-            tokio::pin!(heard);
+            let mut heard = std::pin::pin!(file.news.notified());
             // Subscribe before the request, so that no notification is missed.
             heard.as_mut().enable();
             let taken = self.take_lock(&file, handle, wanted, waits).await;

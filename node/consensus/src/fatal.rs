@@ -30,19 +30,17 @@ impl FatalError {
         let fault = self.source.downcast_ref::<StorageFault>();
         fault.is_some_and(|fault| fault.is_corruption() || matches!(fault, StorageFault::Inconsistent { .. }))
     }
+
+    /// Whether the node is intact and only has to start again.
+    pub fn is_over_after_start(&self) -> bool {
+        self.source.is::<Rebuild>()
+    }
 }
 
 /// A fatal error that a restart resolves: the data on disk is intact.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Rebuild(pub String);
-
-impl FatalError {
-    /// Whether the node is intact and only has to start again.
-    pub fn is_over_after_start(&self) -> bool {
-        self.source.is::<Rebuild>()
-    }
-}
 
 impl fmt::Display for FatalError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

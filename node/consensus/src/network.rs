@@ -236,18 +236,7 @@ impl PeerNetwork {
             Ok(Ok(answer)) => from_wire(answer.get_ref()).map_err(|error| NetworkError::new(&error).into()),
         }
     }
-}
 
-/// An append stream to one peer, separate from openraft's replication stream, with one request in flight at a time.
-pub struct AppendChannel {
-    requests: mpsc::Sender<wire::RaftMessage>,
-    answers: tonic::Streaming<wire::RaftMessage>,
-    /// `None` if the peer does not understand abbreviations.
-    previous_request: Option<Previous>,
-    previous_reply: Previous,
-}
-
-impl PeerNetwork {
     /// Sends `request` on `channel`, or on a new one. Returns the response and the channel for reuse, or `None` on failure.
     ///
     /// Cancelling the call drops the channel, so a late response is never mistaken for the response to another request.
@@ -286,6 +275,15 @@ impl PeerNetwork {
         let answer = channel.previous_reply.expand(answer);
         Some((from_wire(&answer).ok()?, channel))
     }
+}
+
+/// An append stream to one peer, separate from openraft's replication stream, with one request in flight at a time.
+pub struct AppendChannel {
+    requests: mpsc::Sender<wire::RaftMessage>,
+    answers: tonic::Streaming<wire::RaftMessage>,
+    /// `None` if the peer does not understand abbreviations.
+    previous_request: Option<Previous>,
+    previous_reply: Previous,
 }
 
 /// Converts a gRPC error. openraft backs off from an unreachable peer, and retries after other errors.

@@ -250,8 +250,7 @@ impl Leases {
             return;
         }
         loop {
-            let returned = self.returned.notified();
-            tokio::pin!(returned);
+            let mut returned = std::pin::pin!(self.returned.notified());
             // Register before checking, so that no notification is missed.
             returned.as_mut().enable();
             let Some(until) = must_wait(&mut self.state.lock()) else {

@@ -45,8 +45,7 @@ impl NamesInUse {
         names.sort();
         names.dedup();
         loop {
-            let released = self.released.notified();
-            tokio::pin!(released);
+            let mut released = std::pin::pin!(self.released.notified());
             // Register before trying, so that no release is missed.
             released.as_mut().enable();
             if self.try_take(&names, alone) {

@@ -63,8 +63,7 @@ impl RequestLimiter {
     ) -> Result<RequestPermit, ApiError> {
         let acquiring = async {
             loop {
-                let freed = self.freed.notified();
-                tokio::pin!(freed);
+                let mut freed = std::pin::pin!(self.freed.notified());
                 freed.as_mut().enable();
                 if let Some(number) = self.try_acquire(progress) {
                     return number;
