@@ -100,6 +100,8 @@ pub enum FetchError {
     },
 }
 
+const WRONG_COUNT: &str = "the response has a different number of chunks";
+
 /// A query of held chunks or a verification failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("node {peer} did not respond: {reason}")]
@@ -303,9 +305,7 @@ impl PeerChunks {
         .await
         .map_err(failed)?;
         if answer.held.len() != ids.len() {
-            return Err(failed(
-                "the response has a different number of chunks".to_string(),
-            ));
+            return Err(failed(WRONG_COUNT.to_string()));
         }
         Ok((answer.placement_epoch, answer.held))
     }
@@ -323,9 +323,7 @@ impl PeerChunks {
         .await
         .map_err(failed)?;
         if answer.verdicts.len() != ids.len() {
-            return Err(failed(
-                "the response has a different number of chunks".to_string(),
-            ));
+            return Err(failed(WRONG_COUNT.to_string()));
         }
         let verdict = |answer: quorumfs_wire::ChunkVerdict| match answer.status() {
             ChunkStatus::Ok => ReplicaCheck::Healthy,

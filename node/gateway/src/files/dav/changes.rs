@@ -113,12 +113,8 @@ impl Call {
             Some(value) => overwrite(value).ok_or_else(|| bad_header("Overwrite", "expected T or F"))?,
         };
         let source = from.existing()?;
-        let depth = match self.header("depth")? {
-            None => Depth::Infinity,
-            Some(value) => {
-                Depth::parse(value).ok_or_else(|| bad_header("Depth", "expected 0 or infinity"))?
-            }
-        };
+        let depth = self.header("depth")?.map_or(Some(Depth::Infinity), Depth::parse);
+        let depth = depth.ok_or_else(|| bad_header("Depth", "expected 0 or infinity"))?;
         let is_permitted = match (transfer, source.kind) {
             (_, kind) if kind != FileKind::Directory => true,
             (Transfer::Move, _) => depth == Depth::Infinity,

@@ -81,12 +81,8 @@ impl DirectoryCursor {
 impl Call {
     pub(super) async fn propfind(self, resource: Resource, body: &[u8]) -> Result<Response, ApiError> {
         let wanted = wanted_properties(body).map_err(|error| bad_xml(&error))?;
-        let depth = match self.header("depth")? {
-            None => Depth::Infinity,
-            Some(value) => {
-                Depth::parse(value).ok_or_else(|| bad_header("Depth", "expected 0, 1 or infinity"))?
-            }
-        };
+        let depth = self.header("depth")?.map_or(Some(Depth::Infinity), Depth::parse);
+        let depth = depth.ok_or_else(|| bad_header("Depth", "expected 0, 1 or infinity"))?;
         let found = resource.existing()?.clone();
         let propfind = Propfind::new(&self.access, wanted, &resource.names).await?;
         let mut first = BEGIN.to_string();
