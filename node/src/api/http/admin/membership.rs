@@ -229,15 +229,12 @@ pub(super) async fn remove(
         let may_have_been_applied = &may_have_been_applied;
         async move {
             let began = Instant::now();
-            let response = leader
-                .remove_members(request)
-                .await
-                .map(|response| response.into_inner());
+            let response = leader.remove_members(request).await;
             // A node that is not the leader rejects the request immediately, without changing anything.
             if response.is_err() || began.elapsed() > RETRY_INTERVAL {
                 may_have_been_applied.store(true, Ordering::Relaxed);
             }
-            let response = response?;
+            let response = response?.into_inner();
             Ok((!response.not_leader).then_some((response.pending, response.out)))
         }
     };
@@ -288,14 +285,10 @@ pub(super) async fn set_replicas(
             format!("replicas is {replicas}; it must be 1 to {REPLICAS_MAX}"),
         ));
     }
-    let ask = |mut leader: Peer| {
-        let request = wire::SetReplicasRequest {
-            replicas: replicas.into(),
-        };
-        async move {
-            let response = leader.set_replicas(request).await?.into_inner();
-            Ok((!response.not_leader).then_some(()))
-        }
+    let ask = |mut leader: Peer| async move {
+        let replicas = replicas.into();
+        let response = leader.set_replicas(wire::SetReplicasRequest { replicas }).await?;
+        Ok((!response.get_ref().not_leader).then_some(()))
     };
     call_leader(&node, ask).await?;
     // The leader has applied the change. Wait for this node to apply it too, so that the response reflects it.
