@@ -1,8 +1,9 @@
 //! Chooses the ids of bulk chunks so that their replicas load all nodes evenly.
 //!
 //! The holders of a chunk follow from a hash of its id. The load is even in the long run, but among the few dozen chunks in
-//! flight one node often has 50 % more than another, and the busiest link sets the pace. A session may skip counters, so it takes
-//! the one among the next few whose holders have received the least. Nodes need not know this, and only speed depends on it.
+//! flight one node often has 50 % more than another, and the busiest link sets the pace. A session may skip counters, so it
+//! compares the next few chunk IDs and picks the ID whose holders have received the fewest bytes. The choice affects only
+//! performance, and nodes need not know about it.
 //!
 //! This module does no I/O and reads no clock.
 
@@ -11,7 +12,7 @@ use std::collections::BTreeMap;
 use quorumfs_proto::layout::Layout;
 use quorumfs_proto::{ChunkId, NodeId};
 
-/// The number of counters that are compared. Five nodes offer 30 combinations of holders and first holder.
+/// The number of counters that are compared. With three replicas, five nodes offer 30 combinations of holders and first holder.
 const CANDIDATES: u64 = 48;
 
 /// The bytes that one session has sent to the nodes of the current layout.
@@ -26,9 +27,10 @@ struct Load {
 }
 
 impl Balance {
-    /// Returns the counter for a chunk of `bytes`, which is at least that of `next`.
+    /// Chooses the ID counter for a chunk of size `bytes`, and records the load. The result is at least `next.counter`.
     pub(crate) fn choose(&mut self, layout: &Layout, next: ChunkId, bytes: u64) -> u64 {
-        // Otherwise a new node would get every chunk until it has caught up with the others.
+        // Reset the loads when the voters change. Otherwise a new node would get every chunk until it had caught up with the
+        // others.
         if !self.0.keys().eq(layout.voters()) {
             self.0 = layout
                 .voters()

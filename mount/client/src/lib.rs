@@ -9,13 +9,14 @@
 //!    it (P2).
 //! 3. [`Client::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it over the stream of calls
 //!    to the current leader. It retries with the same ID until there is a result (P4, P6). A new leader that does not know
-//!    whether the chunks are durable requests them again first. A mutation whose caller stops waiting is voided in the
-//!    background; no other mutation is sent until that is decided, so no later change is overtaken by it.
+//!    whether the chunks are durable first has the client put them again. If the caller stops waiting, the mutation is voided in
+//!    the background: a no-op is sent under the same ID. No other mutation is sent until one of the two is applied, so the
+//!    abandoned mutation cannot take effect after a later change.
 //!
 //! A read: [`Client::query`] queries the leader for extents. [`Client::get_chunk`] reads the bytes from the holder with the lowest
 //! expected latency, or from the next one if that fails, and verifies them (P3).
 //!
-//! The modules, from the top down:
+//! The main modules, from the top down:
 //!
 //! - `client`: implements the `Cluster` trait of `interface` for a real cluster, with timeouts.
 //! - `time_limit`: exempts work from the timeouts.

@@ -133,7 +133,7 @@ impl<C: Cluster> Metadata<C> {
         Box::pin(self.mutate_all(command, &[])).await
     }
 
-    /// Sends `command`, whose chunks `stored` were put before, and updates the attributes of open files.
+    /// Sends `command` and updates the attributes of open files. `stored` lists its chunks, which have already been put.
     pub(crate) async fn mutate_all(&self, command: Command, stored: &[C::Chunk]) -> Result<Outcome, FsError> {
         self.write_back
             .commit_before_operations(&command.operations)
@@ -146,7 +146,7 @@ impl<C: Cluster> Metadata<C> {
 
 /// Returns the first entries of `page`, about `bytes_max` bytes of them, without attributes unless they are wanted.
 fn shortened(page: DirectoryPage, bytes_max: usize, detail: EntryDetail) -> DirectoryPage {
-    /// Bytes of an entry without its name, with attributes.
+    /// Approximate size of an entry, including its attributes but not its name.
     const ENTRY_BYTES: usize = 128;
     let mut bytes = 0;
     let mut last_cookie = None;

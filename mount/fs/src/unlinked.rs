@@ -5,8 +5,9 @@
 //!
 //! - A command that may remove a last name always tells the cluster to keep the inode (`Held::Open`), even if it is not open: an open
 //!   may arrive before the reply.
-//! - The inode is released soon afterwards, unless it is open or the kernel still knows it. The kernel forgets an unlinked inode with
-//!   its last user, and no later reply mentions it. Polling these few inodes is thus enough, and lookups need not be counted.
+//! - The inode is released soon afterwards, unless it is open or the kernel still knows it. The kernel forgets an unlinked inode
+//!   when its last user releases it, and no later FUSE reply mentions the inode. It is thus enough to poll the kernel for these few
+//!   inodes, and lookups need not be counted.
 //! - An inode that another mount unlinked is held while it is open here, while an open may follow a recent lookup, and while the
 //!   kernel uses it. The kernel may cache the removed name for days, so it is first told to drop the name. If it still knows the
 //!   inode after that, an application is using it.
@@ -24,7 +25,8 @@ const UNLINKED_MAX: usize = 65_536;
 pub enum UnlinkedBy {
     /// A call of this mount, so the kernel has dropped the name.
     ThisMount,
-    /// Another session, so the kernel may still cache the name.
+    /// Another session, so the kernel may still cache the name. Also used when the remover is unknown, as on the last close of an
+    /// unlinked file.
     Another,
 }
 
@@ -67,7 +69,8 @@ impl Drop for PendingCall<'_> {
 }
 
 impl Unlinked {
-    /// Returns the `inodes` that no call in flight can affect, because all calls that began before their first poll have completed.
+    /// Returns the `inodes` that no call in flight can affect. An inode qualifies once every call that began before the cluster
+    /// first polled for that inode has completed.
     pub(crate) fn unaffected(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let pending = &mut *self.pending.lock();
         let before = std::mem::take(&mut pending.first_queried);

@@ -31,7 +31,7 @@ pub fn confirm(warning: &str) -> std::io::Result<bool> {
     Ok(answer.trim().eq_ignore_ascii_case("yes"))
 }
 
-/// Replaces the control characters in `text` if standard output is a terminal.
+/// Replaces the control characters in `text`, except newlines and tabs, if standard output is a terminal.
 pub fn for_stdout(text: &str) -> Cow<'_, str> {
     static IS_TERMINAL: std::sync::LazyLock<bool> =
         std::sync::LazyLock::new(|| std::io::stdout().is_terminal());

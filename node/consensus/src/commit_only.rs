@@ -1,7 +1,7 @@
 //! Merges append requests that carry only the commit index.
 //!
 //! openraft sends such a request after every commit, so a single call would cost each follower two requests and two responses.
-//! The second request is not urgent: followers serve no reads, and a new leader determines the commit index itself. It is
+//! The second request is not urgent: followers serve no metadata reads, and a new leader determines the commit index itself. It is
 //! therefore delayed briefly, and dropped if a later request supersedes it. openraft treats a response as acknowledging all
 //! earlier requests.
 //!
@@ -23,8 +23,8 @@ const WAIT: Duration = Duration::from_millis(5);
 /// timer fires.
 const BATCH_TIME: Duration = Duration::from_millis(3);
 
-/// Returns `requests` without those that a later one includes. No request is delayed by more than [`WAIT`], and none is
-/// lost when `requests` ends.
+/// Forwards `requests`, dropping each request without entries that a later request supersedes. No request is delayed by more than
+/// [`WAIT`], and none is lost when `requests` ends.
 pub fn merged<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -32,7 +32,7 @@ where
     let requests = requests.fuse();
     async_stream::stream! {
         let mut requests = requests;
-        // The newest request without entries, and the deadline for sending the oldest commit in it.
+        // The newest request without entries, and its deadline, which it inherits from the first request that it replaced.
         let mut held: Option<(AppendEntriesRequest<TypeConfig>, Instant)> = None;
         // One timer serves many requests, because setting a timer interrupts the wait for messages. If it fires early, it is
         // reset.

@@ -101,7 +101,8 @@ impl Position {
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, further);
     }
 
-    /// Resolves when the cutoff passes the follower's entries. Must be called again after each response.
+    /// Resolves when the cutoff exceeds the follower's last acknowledged index. A stream that has carried no entries first gets
+    /// `QUERY_TIMEOUT` to receive its response. Must be called again after each response.
     pub async fn overtaken(&self) -> Overtaken {
         let mut cutoff = self.cutoff.clone();
         let is_beyond = |upto: &u64| *upto > self.acknowledged.load(Ordering::Relaxed);

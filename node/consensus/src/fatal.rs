@@ -19,7 +19,7 @@ pub struct FatalError {
     pub doing: &'static str,
     /// The error that caused it.
     pub source: Arc<dyn Error + Send + Sync>,
-    /// The log entry that could not be applied, if that is the cause.
+    /// The log entry that could not be applied, if that is the cause. `None` if it failed because of local corruption.
     pub entry: Option<u64>,
 }
 
@@ -48,7 +48,7 @@ impl fmt::Display for FatalError {
     }
 }
 
-// Without `source`: the message includes it, and it must not be printed twice.
+// `Error::source` is not implemented: the message already includes the cause, which would be printed twice.
 impl Error for FatalError {}
 
 /// Holds the first fatal error. If that error affects only the metadata, a later, more severe one replaces it. Clones share the

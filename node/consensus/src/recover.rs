@@ -106,7 +106,7 @@ impl Remains {
         let appended = log.blocking_append([entry]).await;
         appended.map_err(|error| ConsensusError::Fit(std::io::Error::other(error)))?;
         log.save_committed(Some(log_id)).await?;
-        // This writes the vote, and with it the changes above.
+        // Saving the vote also flushes the commit index set above.
         log.save_vote(&Vote::new_committed(term, id)).await?;
         let closed = quorumfs_runtime::blocking(move || log.close()).await;
         Ok(closed.map_err(std::io::Error::other)?)

@@ -31,14 +31,15 @@ const IN_USE_FOR: Duration = Duration::from_hours(1);
 const IN_USE_MAX: usize = 64;
 /// A new leader deletes no snapshots for this long, while it learns which are being read and how much space its peers have.
 const LEARNING_TIME: Duration = Duration::from_secs(30);
-/// Space is low when less than one twentieth (5 %) of the capacity is free.
+/// Space is low when less than one twentieth (5 %) of the capacity is free, or when no quorum has unreserved space.
 const FREE_PART_MIN: u64 = 20;
 /// Snapshots are not deleted early if they use less than this in total. `ROW_BYTES` is the approximate size of a metadata row.
 const WORTH_FREEING_BYTES: u64 = 16 << 20;
 const ROW_BYTES: u64 = 128;
 /// Time that the nodes need to start freeing dead chunks and to report the new free space.
 const FREEING_TIME: Duration = Duration::from_secs(3);
-/// Pause after a scan of the whole history, as a multiple of the scan's duration.
+/// Pause after a scan of the whole history, as a multiple of the scan's duration. Pruning counts only the time spent on rows that
+/// are still needed, and skips the pause while space is low.
 const PAUSE_PER_SCAN: u32 = 30;
 
 /// The number of snapshots and the space that they use.

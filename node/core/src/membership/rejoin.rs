@@ -2,7 +2,8 @@
 //!
 //! A node with a corrupt log or metadata is rebuilt from its peers. It discards nothing until a leader confirms that a majority is
 //! intact without it (`changes::rejoin`), and reports what it is waiting for. If its log is intact, the node keeps appending and
-//! voting in the meantime, but does not lead or serve calls. This also applies to corruption found at startup.
+//! voting in the meantime, but does not lead or serve calls. This also applies to corruption found at startup. A leader that cannot
+//! transfer leadership stops Raft instead.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -43,7 +44,8 @@ pub enum StateDiscarded {
     Metadata {
         /// A description of the corruption.
         reason: String,
-        /// The entry that cannot be applied to the metadata, if other nodes could apply it.
+        /// The entry that could not be applied, unless local corruption was the cause. The leader permits the rejoin only if it has
+        /// applied this entry itself.
         entry: Option<u64>,
     },
     /// The metadata differs from the majority's.
@@ -76,7 +78,8 @@ impl StateDiscarded {
 pub enum Permission {
     /// A majority is intact without this node, which has stopped participating.
     Granted,
-    /// The majority was lost after this node had stopped, so the node must restart unchanged.
+    /// No leader confirmed the permission in time after this node had stopped Raft, for example because the majority was lost. The
+    /// node must restart with its state unchanged.
     Withdrawn(String),
 }
 

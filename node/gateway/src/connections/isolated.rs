@@ -34,8 +34,8 @@ impl Drop for Detached {
     }
 }
 
-/// Like [`serve`], but requests for `probe_path` are served even while all threads of the current runtime are blocked. A caller
-/// with a single-threaded runtime gets no further threads.
+/// Like [`serve`], but requests for `probe_path` are served even while all threads of the current runtime are blocked. The
+/// exception is a single-threaded runtime: no threads are started for it, so the probe is not isolated.
 ///
 /// # Errors
 /// If the threads cannot be started.

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use quorumfs_node_gateway::files::error::ApiError;
 
-/// Once `stopping` is true, fails all requests with 503, including those in progress.
+/// Once `stopping` is true, fails all requests with 503, including those in progress, unless their response has already begun.
 pub fn until_stopping(router: Router, stopping: watch::Receiver<bool>) -> Router {
     router.layer(from_fn_with_state(stopping, respond))
 }

@@ -163,8 +163,8 @@ impl Certificates {
     }
 }
 
-/// If a certificate with this expiry time is due for renewal, returns the predicate of a warning, such as "has expired: renew
-/// it".
+/// If a certificate with this expiry time is due for renewal, returns the text that follows "the certificate" in a warning, such as
+/// "has expired: renew it".
 pub fn ending(ends_unix_s: i64) -> Option<String> {
     let when = match ends_unix_s.saturating_sub(now_unix_s()).div_euclid(DAY_S) {
         EXPIRES_SOON_DAYS.. => return None,

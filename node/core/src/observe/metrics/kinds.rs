@@ -72,7 +72,7 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// Operations on files. A command may have several; each counts, with the duration of the command.
+    /// Operations on files. A command may have several; each is recorded with the duration of the whole command.
     OperationKind {
         Create "create" "files created by name, or opened because they existed",
         CreateUnlinked "create_unlinked" "files created without a name (REST uploads in progress), and ranges of inode numbers that mounts reserve",
@@ -80,7 +80,7 @@ kinds! {
         Symlink "symlink" "symbolic links created",
         Mknod "mknod" "named pipes, sockets and devices created",
         Link "link" "hard links created, including completed REST uploads",
-        Delete "delete" "names of files removed, and of whole directories (WebDAV)",
+        Delete "delete" "files unlinked, and directory trees deleted (WebDAV)",
         Rmdir "rmdir" "directories removed",
         Rename "rename" "names moved",
         SetAttributes "setattr" "attributes or sizes changed",
