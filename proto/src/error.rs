@@ -58,7 +58,7 @@ pub enum FsError {
     /// EROFS
     #[error("read-only file system")]
     ReadOnly,
-    /// EIO: no node could deliver the data, or no node was reachable.
+    /// EIO: no node could deliver the data, no node was reachable, or the outcome of a command is unknown.
     #[error("input/output error")]
     Io,
     /// No quorum responded within the configured timeout. Applications see EIO.
@@ -76,7 +76,7 @@ pub enum FsError {
     /// EDEADLK: waiting for the lock would cause a deadlock.
     #[error("the lock would cause a deadlock")]
     Deadlock,
-    /// ENOLCK: the maximum number of locks has been reached.
+    /// ENOLCK: the maximum number of locks has been reached, or the nodes do not support locks.
     #[error("no locks available")]
     NoLocks,
     /// ENXIO: lseek(2) found no data or hole at or after the offset.

@@ -74,8 +74,8 @@ impl Layout {
     }
 }
 
-/// Returns the weight of `node` for `chunk`. It depends on the slot only, so that a new incarnation holds the same
-/// chunks; two incarnations of a slot are never voters together.
+/// Returns the weight of `node` for `chunk`. It depends on the slot only, so that a new incarnation holds the same chunks; two
+/// incarnations of a slot are never in the same voter set.
 fn weight(chunk: ChunkId, node: NodeId) -> (u64, u16) {
     let mut hasher = siphasher::sip::SipHasher13::new_with_key(&WEIGHT_KEY);
     hasher.write_u64(chunk.session.0.to_le());

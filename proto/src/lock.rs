@@ -235,7 +235,7 @@ impl FromIterator<Lock> for Locks {
 pub enum LockAction {
     /// Acquires a lock. On a conflict, the request is queued or fails with [`crate::FsError::WouldBlock`].
     Take {
-        /// The lock; its session is the sender.
+        /// The lock, which must belong to the sending session.
         lock: Lock,
         /// Whether to queue the request on a conflict. [`crate::Query::Locks`] shows when it has been granted.
         waits: bool,
@@ -254,7 +254,7 @@ pub enum LockAction {
     },
     /// Reports all locks that the session holds on the file, and ends its right to manage them locally.
     State {
-        /// The locks; their session is the sender.
+        /// The locks, which must belong to the sending session.
         locks: Vec<Lock>,
     },
 }

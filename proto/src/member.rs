@@ -21,7 +21,7 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The permanent ID of a cluster: 16 bytes, derived from its first members.
+/// The ID of a cluster: 16 bytes, derived from its initial members. Disaster recovery replaces it with a random ID.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 

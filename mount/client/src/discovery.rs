@@ -19,7 +19,7 @@ pub(crate) enum Search {
     OtherLeader,
 }
 
-/// The suspected leader, as far as it is known.
+/// The previous leader, which is suspected of having failed. Its ID or address may be unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Suspect {
     pub(crate) id: Option<NodeId>,

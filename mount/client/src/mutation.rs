@@ -83,7 +83,7 @@ impl Drop for AbandonedGuard {
 
 /// How a mutation ended.
 enum Settled {
-    /// The result of the cluster, or why the command was voided before it took effect.
+    /// The cluster's result, or the reason why the command was voided before it took effect.
     Decided(Covered<Result<Outcome, FsError>>),
     /// Its session has ended, and the mutation did not and will not take effect: the lanes of the session prove it, or
     /// it was sent once and the cluster did not know the session at that time.

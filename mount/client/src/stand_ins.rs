@@ -21,9 +21,10 @@ use crate::connector::Purpose;
 /// The silence after which a stand-in on a fast link is considered stalled. A healthy stand-in needs up to a second to bypass a
 /// stalled peer.
 const STALL_TIME: Duration = Duration::from_millis(1_200);
-/// A stand-in is abandoned once its silence exceeds this multiple of the time that a later put took on another stand-in.
+/// A stand-in is abandoned once its silence exceeds this multiple of the time that a later put took on another stand-in, and also
+/// exceeds `STALL_TIME`.
 const OVERTAKEN_FACTOR: u32 = 4;
-/// Interval at which a put that takes long is checked.
+/// Interval at which a pending put checks whether its stand-in has stalled or is slow.
 const CHECK_INTERVAL: Duration = Duration::from_millis(150);
 /// Time for which a stand-in is not used after a failure.
 const AVOID_TIME: Duration = Duration::from_secs(10);

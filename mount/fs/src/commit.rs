@@ -60,7 +60,7 @@ impl<C: Cluster> Committer<C> {
         })
     }
 
-    /// Commits the bytes written before the call.
+    /// Commits the bytes written before the call that are within `scope`.
     pub(crate) async fn commit(self: &Arc<Self>, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
         if self.write_back.goes_with_queue(node.inode) {
             let committed = Box::pin(self.commit_with_queue(node, scope)).await;
@@ -145,7 +145,8 @@ impl<C: Cluster> Committer<C> {
         result
     }
 
-    /// Commits in a background task, at most one per file at a time.
+    /// Commits in a background task, unless one is already waiting to commit this file; that task's scope is then widened to
+    /// include `scope`.
     pub(crate) fn commit_in_background(self: &Arc<Self>, node: &OpenInode<C>, scope: Scope) {
         if let Some(last) = self.write_back.queue_appends(node) {
             drop(self.write_back.start_commits(last));

@@ -1,7 +1,7 @@
 //! The commit lock of an open file: its holder sends the commits, so that they take effect in the order of the writes.
 //!
-//! The kernel may send one append as two writes. A commit between them would split the append, so it waits for the
-//! second one. This module must not know what is committed.
+//! The kernel may send one append as two writes. A commit between them would split the append, so the commit waits for the second
+//! write. This module must not know what is committed.
 
 use std::time::{Duration, Instant};
 

@@ -33,8 +33,8 @@ const PAGE_BYTES: u32 = 256 << 10;
 /// Maximum number of pages cached for all open directories, about 32 MiB. A reader whose page was dropped queries it again.
 const PAGES_MAX: usize = 64;
 
-/// Bytes that an entry takes in a caller's buffer in addition to its name, without and with attributes (the larger of
-/// the values of getdents(2) and readdirplus), and the alignment of names.
+/// The size of an entry in the caller's buffer, excluding its name: first without attributes, as for getdents(2), then with them,
+/// as for readdirplus. Names are padded to a multiple of `NAME_PADDING_BYTES`.
 const ITEM_OVERHEAD_BYTES: usize = 24;
 const DETAILED_ITEM_OVERHEAD_BYTES: usize = 152;
 const NAME_PADDING_BYTES: usize = 8;
@@ -244,8 +244,8 @@ impl<C: Cluster> Directories<C> {
         }
     }
 
-    /// Adds as many of `entries` as fit; returns the cookie of the last. Entries of one cookie are added together,
-    /// because the caller can only continue after all of them.
+    /// Adds as many of `entries` as fit; returns the cookie of the last. Entries that share a cookie are added together, because a
+    /// listing cannot resume between them.
     fn add_entries(&self, listing: &mut Listing, entries: &[DirectoryEntry]) -> Option<u64> {
         let has_lease = self.cluster.lease().is_some();
         let item = |entry| self.item(entry, has_lease);

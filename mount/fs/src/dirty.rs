@@ -1,7 +1,7 @@
 //! Buffers and seals written data, starts its puts, and limits the total amount of dirty data.
 //!
-//! Invariant: a file is listed exactly while it has uncommitted data, and is charged its memory footprint. The lock on the totals is
-//! taken while a file's state is locked, and no other lock is taken under it.
+//! Invariant: a file is in `Totals::nodes` if and only if it has uncommitted data, and its memory footprint counts towards the
+//! limit. The lock on the totals is taken while a file's state is locked, and no other lock is taken under it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -12,7 +12,8 @@ use quorumfs_proto::limits::{QUEUE_BYTES_MAX, QUEUE_ENTRIES_MAX};
 
 /// The time in which the queue should be committed.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
-/// The limits before the first measurement: a second at 2 Mbit/s, and one command.
+/// The limits before the first measurement: the bytes sent in a second at 2 Mbit/s, and about as many entries as fit into one
+/// command.
 const BYTES_AT_FIRST: u64 = 256 << 10;
 const ENTRIES_AT_FIRST: u64 = 128;
 /// The limits are not halved below these, so that there are still commits to measure.

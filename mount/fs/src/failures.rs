@@ -38,7 +38,8 @@ impl Failures {
         if self.reported { Ok(()) } else { Err(self.last) }
     }
 
-    /// Reports the last failure to a handle that has `seen` this many, if there are more; updates `seen`.
+    /// Returns the last failure if there are more than `seen`, the number that the handle already knows of. Marks the failure as
+    /// reported, and updates `seen`.
     pub(crate) fn report(&mut self, seen: &mut u64) -> Result<(), FsError> {
         if *seen == self.count {
             return Ok(());

@@ -203,7 +203,7 @@ impl<C: Cluster> Filesystem<C> {
         self.reads.chunks().statistics()
     }
 
-    /// Returns the number of bytes that are written but not committed.
+    /// Returns the memory used by uncommitted writes, in bytes, including bookkeeping overhead.
     pub fn dirty_bytes(&self) -> u64 {
         self.dirty.bytes()
     }
@@ -213,7 +213,8 @@ impl<C: Cluster> Filesystem<C> {
         self.dirty.nodes().iter().map(|node| node.inode).collect()
     }
 
-    /// Commits all written bytes and waits for that. Every file is tried; the first failure is returned.
+    /// Commits all deferred changes, dirty data and access times, and releases unused unlinked inodes. Tries every file, and
+    /// returns the first failure. Also fails, once, if a deferred change was rejected earlier.
     pub async fn flush_all(&self) -> Result<(), FsError> {
         let committed = self.commit_all().await;
         self.access_times.commit(self.cluster(), true).await;
@@ -235,7 +236,7 @@ impl<C: Cluster> Filesystem<C> {
         queue.and(results.into_iter().collect())
     }
 
-    /// Commits queue entries and dirty bytes that are older than [`FsOptions::dirty_age_ms`].
+    /// Commits queue entries and dirty bytes that are older than [`FsOptions::dirty_age_ms`], and access times that are due.
     async fn commit_old_changes(self: Arc<Self>) {
         let dirty_age = Duration::from_millis(self.options.dirty_age_ms);
         for node in self.dirty.nodes() {

@@ -1,8 +1,9 @@
 //! Open files: their handles, and one [`SharedInode`] for all handles of a file. This module does not know the cluster.
 //!
 //! Invariants: an inode is in the table from before its open is sent until its last handle is released and its last dirty byte is
-//! committed or lost, so an inode in use is never reported as unused. A failed commit is remembered until it is reported. The table
-//! is locked before the state of a file, and neither lock is held across an await.
+//! committed or lost, so an inode in use is never reported as unused. A failed commit is remembered until it is reported, though
+//! for at most `UNREPORTED_FILES_MAX` closed files. The table is locked before the state of a file, and neither lock is held across
+//! an await.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -138,7 +139,7 @@ pub struct HeldAppend {
     /// The second part; may be empty.
     pub second: Bytes,
     pub privileges: Privileges,
-    /// When the first part arrived, and later when it was replied to.
+    /// When the first part arrived; reset when the mount replies to that write.
     pub since: Instant,
     pub stage: AppendStage,
     /// Whether a second part is known to follow.
@@ -255,7 +256,7 @@ impl<Put> InodeState<Put> {
         }
     }
 
-    /// Whether the close or the append of `pack` has returned.
+    /// Whether the close or append call that queued `pack` has returned to the application.
     pub fn is_acknowledged(&self, pack: &Pack) -> bool {
         self.queued
             .is_some_and(|queued| pack.sequence <= queued.acknowledged)
@@ -319,7 +320,7 @@ pub struct OpenFile<Put> {
     pub node: Arc<SharedInode<Put>>,
     pub flags: OpenFlags,
     pub readahead: Mutex<Readahead>,
-    /// The page drop that the first request of this handle proves to have happened.
+    /// The page cache invalidation requested at open. The first request on this handle proves that the kernel has performed it.
     pub drop_id: Mutex<Option<DropId>>,
     failures_seen: Mutex<u64>,
     /// The failures that a write through this handle has reported, or that precede its open.
@@ -505,7 +506,7 @@ impl<Put> OpenFiles<Put> {
         Ok(file)
     }
 
-    /// Returns the open or dirty file of this number.
+    /// Returns the shared state of `inode`, if the file is open or dirty.
     pub fn find(&self, inode: InodeNumber) -> Option<Arc<SharedInode<Put>>> {
         let tables = self.tables.lock();
         tables.inodes.get(&inode).map(|entry| Arc::clone(&entry.node))

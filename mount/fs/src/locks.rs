@@ -27,7 +27,8 @@ use crate::{Cluster, OpenInode, Put};
 
 /// The interval at which a waiter polls for its lock, in case a notification was lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for another mount to release the locks of a file that an application has closed there: close(2) does not wait for it.
+/// The pause before the single retry of a conflicting flock(2) or OFD lock. An application on another mount may just have closed
+/// the file, and close(2) returns before such locks are released.
 const CLOSE_TIME: Duration = Duration::from_millis(10);
 /// The pause between attempts to report this mount's locks to the cluster.
 const REPORT_RETRY_PAUSE: Duration = Duration::from_secs(1);

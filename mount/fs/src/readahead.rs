@@ -2,8 +2,8 @@
 //!
 //! Invariants: no range is requested twice while a reader continues; the window begins with one chunk and doubles up to its limit,
 //! or is full immediately if the offset at which the reader will stop is known. The limit is doubled while a reader in a long
-//! sequential run has to wait for its chunks. Only such a reader gains from that, and many slower ones would push each other's
-//! chunks out of the cache.
+//! sequential run has to wait for its chunks. Only such a reader benefits, and with doubled windows many slower readers would evict
+//! each other's chunks from the cache.
 //!
 //! This module does no I/O and must not know extents, caches or the cluster.
 
@@ -40,7 +40,8 @@ pub struct Observation {
 /// Limits of the readahead of one reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadaheadLimits {
-    /// Maximum number of chunks ahead, from 1 to [`READAHEAD_CHUNKS_MAX`].
+    /// Maximum number of chunks ahead, from 1 to [`READAHEAD_CHUNKS_MAX`]. Doubled for a reader that has to wait, unless `end` is
+    /// set.
     pub chunks: u64,
     /// The offset at which the reader ends, if known: it then reads everything before it, in order.
     pub end: Option<u64>,

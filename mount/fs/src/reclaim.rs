@@ -61,7 +61,8 @@ impl<C: Cluster> Reclaimer<C> {
         unaffected.retain(|inode| !self.leases.lock().queue.changes(*inode));
         let mut unknown = self.recent_lookups.not_recent(&unaffected);
         if let Some(kernel) = self.kernel.get() {
-            // Dropping cached names may block, so `unused` finds out later whether an application uses the others.
+            // Dropping cached names may block, so `unused` finds out later whether the inodes that the kernel knows are really in
+            // use.
             unknown.retain(|inode| !kernel.may_know(*inode));
         }
         let not_held = self.revoke_closed(&unknown);

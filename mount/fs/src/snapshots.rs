@@ -26,7 +26,7 @@ impl<C: Cluster> Snapshots<C> {
 
     /// Looks up `name` in `parent`. In a live directory, `.snapshots` refers to the list of its snapshots unless a real entry has
     /// that name. A directory that is in no snapshot has no such list, so that applications can unpack a tree with a real
-    /// `.snapshots`.
+    /// `.snapshots`. The exception is the root of a mount that manages snapshots, whose list exists even when it is empty.
     pub(crate) async fn find_name(&self, parent: InodeNumber, name: Name) -> Result<Attributes, FsError> {
         let may_be_list = self.is_name_of_snapshots(&name) && !parent.is_past();
         match self.metadata.ask(Query::lookup(parent, name)).await {

@@ -31,7 +31,7 @@ pub const PACK_RANGES_MAX: usize = COMMAND_EXTENTS_MAX / 4;
 /// memory that they use.
 const RANGE_OVERHEAD_BYTES: u64 = 128;
 
-/// Maximum number of active ranges before a commit of everything is due: as many as fit into one pack.
+/// A full commit is due when the number of active ranges exceeds this limit, which is the most that fit into one pack.
 const ACTIVE_RANGES_MAX: usize = PACK_RANGES_MAX;
 
 /// The amount of active data that triggers a full commit. It lets random writers fill chunks, yet is a small part of the dirty limit.

@@ -59,7 +59,8 @@ impl Credentials {
             && namespace(&self.thread.to_string()) == namespace("self")
     }
 
-    /// Unlike `stat`, this file needs no lock that a blocked caller may hold, so a thread that serves requests can read it.
+    /// Reads `/proc/PID/status`. Unlike `/proc/PID/stat`, it needs no lock that a blocked caller may hold, so a thread that serves
+    /// requests can read it.
     fn status(self) -> String {
         fs::read_to_string(format!("/proc/{}/status", self.thread)).unwrap_or_default()
     }

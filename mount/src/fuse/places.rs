@@ -24,8 +24,8 @@ use super::inode_map::{MOVED_TAGS_FROM, untagged};
 /// Maximum number of tracked directories: about 4 MiB.
 const DIRECTORIES_MAX: usize = 64 << 10;
 
-/// Maximum number of tags per directory, at most 4 MiB in total. Beyond this the oldest tag is dropped, and a directory that is
-/// used only through that tag counts as unused.
+/// Maximum number of tags per directory, which limits all tags to 4 MiB. Beyond this number the oldest tag is dropped, and a
+/// directory that is used only through that tag counts as unused.
 const TAGS_MAX: usize = 32;
 
 /// The directory entry through which a reply refers to an inode.

@@ -62,7 +62,8 @@ impl Entrances {
         INodeNo(directory.in_snapshot(tag).0)
     }
 
-    /// Returns the cluster's number of a directory below an entrance; `None` for other numbers.
+    /// Returns the cluster's number of an entrance or a directory below it, or `Stale` if the entrance is unknown or was evicted.
+    /// Returns `None` if `number` has no entrance tag.
     pub fn to_cluster(&self, number: INodeNo) -> Option<Result<InodeNumber, FsError>> {
         let snapshot = self.top(entrance_of(number)?).and_then(InodeNumber::snapshot);
         Some(

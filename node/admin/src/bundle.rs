@@ -114,7 +114,8 @@ fn output_of(program: &'static str, arguments: &'static [&'static str]) -> Vec<u
     }
 }
 
-/// Returns the local files to include, each with its name in the archive. A name must not contain `..`, as `config` may.
+/// Returns the local files to include, each with its name in the archive. The names are fixed, because `config` may contain `..`,
+/// which is not allowed in an archive.
 fn local_files(config: &Path) -> [(&Path, &'static str); 2] {
     let name = if config == DEFAULT_FILE {
         DEFAULT_FILE

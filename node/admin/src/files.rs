@@ -99,7 +99,7 @@ fn cannot_read(path: &Path) -> String {
     format!("cannot read {}", path.display())
 }
 
-/// `to` is percent-encoded.
+/// Uploads one file to the cluster path `to`, which must be percent-encoded.
 fn put_file(node: &Node, file: &Path, to: &str, bar: &ProgressBar) -> anyhow::Result<()> {
     let content = File::open(file).with_context(|| cannot_read(file))?;
     let about = content.metadata().with_context(|| cannot_read(file))?;
@@ -179,7 +179,8 @@ fn make_directory(node: &Node, path: &str) -> anyhow::Result<()> {
         .map(drop)
 }
 
-/// Removes `paths`. Continues after a failure, and returns the first error.
+/// Removes `paths`. Continues after a failure, and returns the first error. A path that names the root aborts the command
+/// immediately.
 pub fn remove(node: &Node, paths: &[String], recursive: bool) -> anyhow::Result<()> {
     let mut removed = Ok(());
     for path in paths {

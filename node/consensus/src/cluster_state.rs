@@ -26,7 +26,7 @@ impl Consensus {
         self.0.cluster
     }
 
-    /// Returns the leader, as far as this node knows.
+    /// Returns the leader, as far as this node knows. A leader that has not recently heard from a quorum returns `None`.
     pub fn leader(&self) -> Option<Member> {
         let metrics = self.metrics();
         let id = metrics.current_leader?;

@@ -1,8 +1,8 @@
 //! Decides when this node may campaign.
 //!
-//! A voter responds only after saving its vote. A candidate without responses campaigns again after 200 to 400 ms, in a new term
-//! in which the earlier responses do not count. If a flush takes that long, no leader would ever be elected. So after saving any
-//! vote, a node pauses for a multiple of the time that the save took. After several failed elections it also backs off
+//! A voter responds only after saving its vote. A candidate without responses campaigns again after 200 to 400 ms, in a new term in
+//! which the earlier responses do not count. If a flush takes that long, no leader would ever be elected. So after saving a vote
+//! for any candidate, a node pauses for a multiple of the time that the save took. After several failed elections it also backs off
 //! exponentially, because other nodes may have slower disks.
 //!
 //! A node whose log is waiting for disk space does not campaign either. Its vote would queue behind the waiting entries and block

@@ -9,13 +9,14 @@ use super::fatal::FatalError;
 use super::types::TypeConfig;
 use super::wal::WalError;
 
-/// Why consensus cannot start on this node. Each message includes its cause.
+/// Why consensus cannot start on this node, create a cluster or transfer leadership. Each message includes its cause.
 #[derive(Debug, thiserror::Error)]
 pub enum ConsensusError {
     /// The log and the metadata are gone, and with them the node's vote. The node must rejoin under a new incarnation.
     #[error("the log and the metadata are gone")]
     AllLost,
-    /// The log cannot be opened. After [`WalError::CorruptBelowWatermark`] the node must rejoin under a new incarnation.
+    /// The log cannot be opened. After [`WalError::CorruptBelowWatermark`], `Missing` or `Inconsistent`, the node must rejoin under
+    /// a new incarnation.
     #[error(transparent)]
     Log(#[from] WalError),
     /// The metadata shows that entries were applied, but the log is empty, so the node's vote is lost. The node must rejoin under

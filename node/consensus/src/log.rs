@@ -350,7 +350,7 @@ impl LogStore {
         }
     }
 
-    /// Like [`LogStore::read`], but fails if the first entry of `range` is missing.
+    /// Like [`LogStore::read`], but fails if the first entry of `range` has been purged.
     async fn read_from_first(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
         let wanted = range.start;
         let first = self.range().start;

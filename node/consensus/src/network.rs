@@ -237,7 +237,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Sends `request` on `channel`, or on a new one. Returns the response and the channel for reuse, or `None` on failure.
+    /// Sends `request` on `channel`, or on a new one. Returns the response and the channel, or `None` on failure. The channel is
+    /// reusable only if the peer accepted the request.
     ///
     /// Cancelling the call drops the channel, so a late response is never mistaken for the response to another request.
     pub async fn append_in(
@@ -544,7 +545,8 @@ async fn next_reply(
     }
 }
 
-/// Resolves when a snapshot makes no progress any more, with the time since the last progress.
+/// Resolves when sending a snapshot stalls for `PROGRESS_TIMEOUT`, or `INSTALL_TIMEOUT` after reading it has ended. Returns the
+/// timeout that expired. A read failure is fatal.
 async fn stalled(
     sent: Arc<AtomicU64>,
     reading: &mut quorumfs_runtime::Blocking<Result<(), quorumfs_metadata::StorageFault>>,

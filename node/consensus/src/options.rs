@@ -1,4 +1,4 @@
-//! Options of the consensus on a node, with the reason for each default.
+//! A node's consensus options and their defaults.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -130,7 +130,8 @@ impl ConsensusOptions {
         options
     }
 
-    /// Sets the election timeout to between `ms` and twice `ms`.
+    /// Sets the election timeout to between `ms` and twice `ms`, and adjusts the heartbeat interval and `slow_flush_ms` if
+    /// necessary.
     pub fn set_elections_after(&mut self, ms: u64) {
         self.timings.heartbeat_ms = self.timings.heartbeat_ms.min(ms / 2);
         self.timings.election_ms_min = ms;

@@ -33,15 +33,15 @@ use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore, Positio
 
 /// Maximum number of entries in a batch. It bounds latency, because no result is sent until the last entry is applied.
 const BATCH_ENTRIES_MAX: usize = 1024;
-/// Maximum size of the inline data in a batch.
+/// A batch ends with the entry that brings its inline data to this size or beyond.
 const BATCH_CONTENT_BYTES_MAX: usize = 8 << 20;
 /// Up to this many entries are applied without moving the runtime's other tasks to another thread …
 const QUICK_ENTRIES_MAX: usize = 16;
 /// … if they have no more bytes of data than this.
 const QUICK_CONTENT_BYTES_MAX: usize = 128 << 10;
 
-/// The work for the chunk store. Sent after the change is visible in the metadata. Messages may be lost when the node stops or
-/// the receiver is slow: repair compares all data with the metadata from time to time in any case.
+/// The work for the chunk store. Sent after the change is visible in the metadata. Messages may be lost when the node stops or the
+/// receiver is slow. In both cases, recovery then compares all stored chunks with the metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppliedEffects {
     /// Effects of entries up to `index`.
@@ -132,8 +132,8 @@ impl StateMachine {
         })
     }
 
-    /// Applies `entries`. On a full disk, the flushed ones are applied first as a separate batch, because the rest may be waiting
-    /// for those to be purged.
+    /// Applies `entries`. On a full disk, the entries already flushed to the log are applied first as a separate batch, because the
+    /// rest may be waiting for the space that purging the flushed entries frees.
     fn apply_some(&mut self, mut entries: Vec<EntryResponder<TypeConfig>>) -> Result<(), FatalError> {
         if self.log.is_out_of_reserve() {
             let flushed = entries.partition_point(|(entry, _)| self.log.is_flushed(entry.log_id.index));

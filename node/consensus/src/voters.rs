@@ -37,12 +37,13 @@ impl VoterSets {
         self.0.len() > 1
     }
 
-    /// Returns how many voters may fail, whichever they are.
+    /// Returns how many voters can fail, in the worst case, without losing the quorum.
     pub fn failures_tolerated(&self) -> usize {
         self.spare(|_| true)
     }
 
-    /// Returns how many of the voters for which `counts` is true may fail, whichever they are.
+    /// Returns how many more voters can fail, in the worst case, without losing the quorum. Only voters for which `counts` is true
+    /// are considered available. Also returns 0 if they are not a quorum.
     pub fn spare(&self, counts: impl Fn(&NodeId) -> bool) -> usize {
         let each = self.0.iter().map(|voters| {
             let counted = voters.iter().filter(|voter| counts(voter)).count();

@@ -34,7 +34,7 @@ impl DirectFile {
     /// Opens the file at `path`.
     ///
     /// # Errors
-    /// If its filesystem has no direct I/O.
+    /// Fails if the file cannot be opened, for example because its filesystem does not support direct I/O.
     pub fn open(path: &Path) -> io::Result<DirectFile> {
         let mut options = OpenOptions::new();
         let file = options.write(true).custom_flags(libc::O_DIRECT).open(path)?;

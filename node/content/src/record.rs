@@ -20,7 +20,7 @@
 //!   one sector, so it is always one of the two marks. Discarding therefore needs no space on the disk.
 //! - `flushed` is the length of the segment that was known to be on disk when the record was written: only records
 //!   above the highest such value may be torn.
-//! - A footer's states are outside its CRC for the same reason.
+//! - Like the mark, a footer's states change in place when a chunk is discarded, so they are outside the footer's CRC.
 //!
 //! This module does no I/O.
 

@@ -26,7 +26,7 @@ const UNREADABLE_PAGES_MAX: u64 = 256;
 pub(super) struct Salvaged {
     /// Chunks that were copied.
     pub(super) chunks: u64,
-    /// Records that were found but could not be read completely.
+    /// Records that were found, but are partly unreadable or fail their checksums.
     pub(super) lost_records: u64,
     /// Pages that could not be read.
     pub(super) unreadable_pages: u64,

@@ -471,7 +471,7 @@ fn list_or_text<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<Vec
     }
 }
 
-/// Returns the servers as `HOST:PORT`; none for `none`.
+/// Returns the servers as `HOST:PORT`, or an empty list if the setting is `none`.
 fn ntp_servers(given: Vec<String>) -> Result<Vec<String>, ConfigError> {
     let invalid = |reason: String| ConfigError::Invalid { field: "ntp", reason };
     let given: Vec<&str> = given.iter().map(|server| server.trim()).collect();

@@ -95,7 +95,8 @@ impl View {
         self.summary.reserved_bytes
     }
 
-    /// Whether fallocate has reserved all of `range` in the file.
+    /// Whether all of `range` in the file is reserved by fallocate and still unwritten. Always false if it spans more than 64
+    /// extents.
     pub fn is_reserved(&self, inode: InodeNumber, range: Range<u64>) -> Result<bool, Failure> {
         /// A range with more extents than this is treated as not reserved.
         const EXTENTS_MAX: usize = 64;

@@ -47,7 +47,7 @@ impl MarkTable {
         self.by_session.get(&session).copied()
     }
 
-    /// Returns the index up to which all sessions have replied.
+    /// Returns the index up to which all sessions with a mark have replied, or `u64::MAX` if no session has a mark.
     pub(super) fn lowest(&self) -> u64 {
         self.in_order.get_min().map_or(u64::MAX, |(mark, _)| *mark)
     }

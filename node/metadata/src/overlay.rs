@@ -154,7 +154,7 @@ impl KeyRange {
         }
     }
 
-    /// Restricts the range to keys at or above `key`.
+    /// Replaces the lower bound with `key`, inclusive.
     pub(super) fn starting_at(self, key: &[u8]) -> KeyRange {
         KeyRange {
             from: Bound::Included(key.to_vec()),
@@ -162,7 +162,7 @@ impl KeyRange {
         }
     }
 
-    /// Restricts the range to keys above `key`.
+    /// Replaces the lower bound with `key`, exclusive.
     pub(super) fn after(self, key: &[u8]) -> KeyRange {
         KeyRange {
             from: Bound::Excluded(key.to_vec()),
@@ -170,7 +170,7 @@ impl KeyRange {
         }
     }
 
-    /// Restricts the range to keys below `key`.
+    /// Replaces the upper bound with `key`, exclusive.
     pub(super) fn before(self, key: &[u8]) -> KeyRange {
         KeyRange {
             to: Bound::Excluded(key.to_vec()),
@@ -178,7 +178,7 @@ impl KeyRange {
         }
     }
 
-    /// Returns the range of the history that has the entries of these rows of `table`.
+    /// Maps this key range of `table` to the corresponding key range of the history table.
     pub(super) fn in_history(&self, table: Table) -> KeyRange {
         let of_table = |key: &[u8], end: &[u8]| [&[table.number()], key, end].concat();
         // A NUL follows the key in each of its entries.

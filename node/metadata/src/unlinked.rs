@@ -24,12 +24,12 @@ pub struct UnlinkedPage {
 }
 
 impl Summary {
-    /// Returns the range of keys of the queue that can have rows.
+    /// Returns the key range of `UnlinkedQueue` that may still contain rows.
     pub(super) fn queued(&self) -> KeyRange {
         KeyRange::prefix(&[]).starting_at(&UnlinkedQueue::key(&self.queue_from))
     }
 
-    /// Returns the range of keys of `Reclaimable` that can have rows.
+    /// Returns the key range of `Reclaimable` that may still contain rows.
     pub(super) fn reclaimable(&self) -> KeyRange {
         KeyRange::prefix(&[]).starting_at(&Reclaimable::key(&self.reclaimable_from))
     }
@@ -131,7 +131,8 @@ impl View {
             || self.layers.scan_all::<Departed>()?.next().is_some())
     }
 
-    /// Whether a removed tree is being freed, which keeps producing unlinked inodes.
+    /// Whether a removed tree is being freed, which keeps producing unlinked inodes. Checks only the first
+    /// `REMOVED_TREES_SOUGHT_MAX` reclaimable inodes.
     pub fn is_removing_tree(&self) -> Result<bool, Failure> {
         let reclaimable = self
             .layers

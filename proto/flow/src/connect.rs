@@ -22,7 +22,7 @@ const ATTEMPTS: u32 = 4;
 /// Connects to `host`, which is a name or an address as it is written in a URI.
 ///
 /// # Errors
-/// The error of the first attempt that fails, or [`io::ErrorKind::TimedOut`].
+/// The error of the name lookup or of the first attempt that fails, or [`io::ErrorKind::TimedOut`].
 pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     connect_to(host, lookup_host((host.trim_matches(['[', ']']), port))).await
 }

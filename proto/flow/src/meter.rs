@@ -18,7 +18,8 @@ const MIB: f64 = (1 << 20) as f64;
 const SAMPLE_WEIGHT: f64 = 0.25;
 /// The age at which a measurement is forgotten, so that a link that was avoided is tried again.
 const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(30);
-/// A link is avoided if a MiB takes at least this long on it, and [`OUTPACED_FACTOR`] times as long as on another link.
+/// A link is avoided if transferring 1 MiB takes at least this many seconds, and more than [`OUTPACED_FACTOR`] times as long as on
+/// another link.
 const OUTPACED_S_PER_MIB: f64 = 0.5;
 /// Connections that share one slow link differ by less than this factor.
 const OUTPACED_FACTOR: f64 = 8.0;

@@ -61,7 +61,8 @@ impl Pacing {
         self.window.bytes().saturating_sub(self.in_flight)
     }
 
-    /// Returns how many of `wanted` bytes may be written, as soon as that is all of them or a whole segment.
+    /// Returns how many of `wanted` bytes may be written. Waits until all of them or a whole TCP segment fit into the window, or
+    /// nothing is in flight.
     fn poll_space(&mut self, wanted: usize, context: &mut Context<'_>) -> Poll<usize> {
         loop {
             let now = Instant::now();

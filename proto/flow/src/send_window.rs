@@ -27,7 +27,8 @@ const TRIMMED_BYTES_MAX: usize = 512 << 10;
 const BYTES_MIN: usize = 6 << 10;
 const INITIAL_BYTES: usize = 16 << 10;
 const BYTES_MAX: usize = 32 << 20;
-/// The round trip from which the window doubles with each round trip, as TCP's does at the start.
+/// On a path whose minimum round trip is at least this long, the window doubles with each round trip as in TCP slow start, unless
+/// there was recent congestion.
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(5);
 /// If the link is still congested after this time at the minimum, the tolerated delay is multiplied by [`TOLERANCE_FACTOR`].
 const AT_MINIMUM_TIME_MAX: Duration = Duration::from_secs(4);

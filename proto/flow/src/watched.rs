@@ -92,7 +92,7 @@ impl<S> Watched<S> {
         Poll::Pending
     }
 
-    /// Ends an operation that has to wait when the peer has been silent for too long.
+    /// Turns a pending operation into a timeout error once the peer has been silent for too long.
     fn or_silence<T>(
         &mut self,
         polled: Poll<io::Result<T>>,

@@ -13,7 +13,7 @@ use quorumfs_proto::lease::{WriteLease, WriteTerms};
 
 use crate::{Map, Time};
 
-/// A lease is shortened by one twentieth, which bounds the difference in the rates of two machines' clocks.
+/// A lease is shortened by one twentieth, to allow for clock drift between the client and the leader.
 const DRIFT_DIVISOR: u32 = 20;
 
 /// The read lease of one session.
@@ -30,7 +30,7 @@ pub struct SessionLease {
 }
 
 impl SessionLease {
-    /// Gives up all leases at `now`, also for the start of a new session.
+    /// Gives up all leases at `now`. Also called when a new session starts.
     pub fn begin(&mut self, now: Time) {
         self.earlier_until = self.earlier_until.max(self.until);
         self.began = now;

@@ -56,7 +56,8 @@ pub(crate) fn set<R: Rows>(
     Ok(found(inode))
 }
 
-/// Clears the setuid and setgid bits and the file capabilities, as a write, truncation or chown requires.
+/// Clears the setuid and setgid bits and the file capabilities, as a write, truncation or chown requires. Directories are left
+/// unchanged, and setgid is cleared only if the file is group-executable.
 pub fn drop_privileges<R: Rows>(rows: &mut R, inode: InodeNumber) -> Result<(), R::Error> {
     let Attributes {
         kind,

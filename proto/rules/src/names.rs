@@ -142,7 +142,7 @@ pub(crate) fn found(inode: InodeNumber) -> OperationResult {
 /// Returns a directory whose entries can be looked up and changed.
 ///
 /// # Errors
-/// [`FsError::NotFound`] if the directory has been removed.
+/// [`FsError::NotFound`] if the directory has been removed; `NotDirectory` if `target` is not a directory.
 pub fn directory<R: Rows>(rows: &mut R, target: Target) -> Result<InodeNumber, R::Error> {
     let inode = rows.number(target)?;
     let attributes = rows.attributes(inode)?;
@@ -200,7 +200,7 @@ pub fn drop_link<R: Rows>(rows: &mut R, entry: Entry, held: Held) -> Result<bool
     Ok(last)
 }
 
-/// Returns the attributes of a directory whose entries are being changed.
+/// Updates the mtime, ctime and content version of a directory whose entries are being changed, and returns its attributes.
 fn change_directory<R: Rows>(rows: &mut R, directory: InodeNumber) -> Result<&mut Attributes, R::Error> {
     let now = rows.now();
     let attributes = rows.change(directory)?;

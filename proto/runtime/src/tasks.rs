@@ -1,9 +1,9 @@
 //! Supervises named background tasks that run for the life of the process.
 //!
-//! A task that panics or returns is restarted with exponential backoff, and the reason is recorded. Nodes show task states in
-//! `/status` and their metrics; mounts report failed tasks with their statistics. State that must survive a restart belongs in
-//! the shared value from which the task is created. If continuing would violate a guarantee, the task itself must end the
-//! process.
+//! A task that panics, or returns when it is meant to run forever, is restarted with exponential backoff, and the reason is
+//! recorded. Nodes show task states in `/status` and their metrics; mounts report failed tasks with their statistics. State that
+//! must survive a restart belongs in the shared value from which the task is created. If continuing would violate a guarantee, the
+//! task itself must end the process.
 //!
 //! [`spawn`] and [`blocking`] start short-lived work. They box it, so that tokio's task machinery is not compiled for each
 //! caller, where the copies would make up a sixth of the node's code.

@@ -79,7 +79,7 @@ pub fn request(
     request
 }
 
-/// Returns the layer of a server whose streams of chunks are read with [`receive`].
+/// Returns the server layer that lets [`receive`] read chunk streams without tonic's codec.
 pub fn server_layer() -> MapRequestLayer<Rewrite> {
     MapRequestLayer::new(|mut request| {
         if METHODS.contains(&request.uri().path()) {

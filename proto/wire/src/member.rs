@@ -67,7 +67,7 @@ impl From<NodeId> for messages::NodeRef {
     }
 }
 
-/// Converts `references` to node IDs, skipping invalid ones.
+/// Converts `references` to node IDs, skipping those whose slot does not fit in a `u16`.
 pub fn node_ids(references: &[messages::NodeRef]) -> Vec<NodeId> {
     let id = |node: &messages::NodeRef| {
         Some(NodeId {

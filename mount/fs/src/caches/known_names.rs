@@ -13,7 +13,7 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
 /// Memory of a name in addition to its bytes.
 const NAME_OVERHEAD_BYTES: usize = 96;
-/// Bytes of an entry in a page, without its name, and of its attributes; as the cluster counts them.
+/// The size that the cluster charges for a listing entry, excluding its name, and the extra size of its attributes.
 const ENTRY_BYTES: usize = 24;
 const ENTRY_ATTRIBUTES_BYTES: usize = 104;
 
@@ -162,7 +162,7 @@ impl KnownNames {
                 },
             };
             let Some((inode, kind, attributes)) = known else {
-                // Entries with equal cookies come together.
+                // A page must not end between entries that share a cookie.
                 page.entries.retain(|entry| entry.cookie != *cookie);
                 page.end = false;
                 break;

@@ -125,9 +125,9 @@ impl PageTail {
         self.reported_size.get_or_insert(size);
     }
 
-    /// Reports `size` with attributes. Returns `false` if the reply must wait for a drop. A larger size than the reported one must
-    /// wait even if no page is known to be zero: the kernel zeroes the page beyond the size, possibly only after a read in progress
-    /// has filled more of it, unless the request is older than a drop.
+    /// Records that a reply with attributes reports `size` to the kernel. Returns `false` if the reply must wait for a drop. A
+    /// larger size than the reported one must wait even if no page is known to be zero: the kernel zeroes the page beyond the size,
+    /// possibly only after a read in progress has filled more of it, unless the request is older than a drop.
     #[must_use]
     pub fn try_report_attributes(&mut self, size: u64) -> bool {
         self.reported_size.is_none_or(|reported| size <= reported) && self.try_report(size)
@@ -152,7 +152,7 @@ impl PageTail {
         self.reported_size = Some(size);
     }
 
-    /// Reports the reply to a write up to `end`, which cannot wait.
+    /// Records the size implied by the reply to a write that ends at `end`. That reply cannot wait for a drop.
     pub fn report_write(&mut self, end: u64) {
         self.report(self.reported_size.map_or(end, |reported| end.max(reported)));
     }

@@ -11,7 +11,7 @@ use quorumfs_proto::InodeNumber;
 /// Maximum number of files recorded, about 2 MiB.
 const FILES_MAX: usize = 32_768;
 
-/// The number of an open that drops pages.
+/// Identifies an open that tells the kernel to drop its cached pages.
 pub type DropId = u64;
 
 /// The kernel's pages of one file.

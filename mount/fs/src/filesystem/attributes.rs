@@ -28,7 +28,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(self.pages.present(attributes).await)
     }
 
-    /// Changes mode, owner, size or times, in one command with the commit of earlier writes.
+    /// Changes mode, owner, size or times. The change is deferred if possible, and otherwise sent in the command that commits
+    /// earlier writes.
     pub async fn set_attributes(
         &self,
         inode: InodeNumber,

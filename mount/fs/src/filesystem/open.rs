@@ -214,7 +214,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Handles the close of a descriptor: commits the written data, or defers it to the write-back queue.
     ///
     /// # Errors
-    /// The failure of an earlier commit, if it has not been reported to this handle.
+    /// The failure of this commit, or of an earlier one that has not been reported to this handle.
     pub async fn flush(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
         let (node, is_strict) = (&file.node, self.options.durability == Durability::Close);
@@ -235,8 +235,8 @@ impl<C: Cluster> Filesystem<C> {
         file.take_failure().and(committed)
     }
 
-    /// Commits all bytes that this mount has written to the file. When this returns, they are on f + 1 disks. There is
-    /// no cheaper form for data only.
+    /// Commits all bytes that this mount has written to the file. On success they are on f + 1 disks, where f is the number of
+    /// failures tolerated. There is no cheaper variant for fdatasync(2).
     ///
     /// # Errors
     /// The failure of this commit or of an earlier one that has not been reported to this handle.

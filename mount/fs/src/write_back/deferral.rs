@@ -63,8 +63,8 @@ impl<C: Cluster> WriteBack<C> {
         if !queue.accepts(view, growth, self.queue_limits(&terms)?) {
             return None;
         }
-        // Defer links only to uncommitted files. After an eviction, another mount could remove the only name it sees of a committed
-        // file.
+        // Defer links only to uncommitted files. If this mount were evicted, another mount would not see a deferred link to a
+        // committed file, and could delete the file by removing its only visible name.
         if let Operation::Link { inode, .. } = operation
             && !queue.creates(inode.number()?)
         {
@@ -194,7 +194,8 @@ impl<C: Cluster> WriteBack<C> {
         }
         let rejections = self.rejections.load(Relaxed);
         self.commit_queue().await?;
-        // Like a later entry, this call assumes that the earlier entries took effect, so it must not destroy anything.
+        // Like a later queue entry, this call assumes that the earlier entries took effect. If one was rejected, the call must not
+        // destroy anything.
         if rejections != self.rejections.load(Relaxed) && operations.iter().any(may_destroy) {
             return Err(FsError::Io);
         }

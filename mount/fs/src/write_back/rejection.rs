@@ -26,7 +26,7 @@ use crate::{Cluster, Durability, OpenInode};
 /// The state from the first rejection until the entries that followed it are decided.
 #[derive(Debug, Default)]
 pub(super) struct Incident {
-    /// The number of the last of these entries; 0 while nothing was rejected.
+    /// The number of the last queue entry that belongs to the incident; 0 while nothing was rejected.
     through: u64,
     /// The new inodes that were created in the recovery directory instead of at their paths.
     diverted: HashSet<InodeNumber>,

@@ -229,6 +229,7 @@ impl Tree {
     }
 
     /// Saves the entry at `path` in the staging directory until the stream ends, unless an earlier attempt already saved that path.
+    /// Does nothing with `Removal::First`.
     fn keep(&self, path: &Path, transfer: impl FnOnce(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
         if self.removal == Removal::First {
             return Ok(());

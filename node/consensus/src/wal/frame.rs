@@ -225,7 +225,8 @@ pub fn scan(bytes: &[u8], file_sequence: u64) -> Scan {
     }
 }
 
-/// Returns the records of the batch at `at` and its end; as the error, the offset at which it is malformed.
+/// Returns the records of the batch at `at` and its end offset. If the batch is malformed, the error is the offset of the invalid
+/// header or record.
 fn scan_batch(bytes: &[u8], file_sequence: u64, at: usize) -> Result<(Vec<FoundRecord>, usize), usize> {
     let body = batch_body_at(bytes, file_sequence, at).ok_or(at)?;
     let end = at + BATCH_HEADER_BYTES + body as usize;

@@ -251,7 +251,8 @@ impl Auditor {
         }
     }
 
-    /// Polls the other voters for their digests until the result is known.
+    /// Polls the other voters for their digests until all have responded, a majority disagrees with this node, `QUERY_TIMEOUT_MS`
+    /// has passed, or a newer audit begins. If a majority disagrees, gives up leadership and triggers the rebuild.
     async fn compare(&self, index: u64, own: Sha256) {
         let began = Instant::now();
         let mut answers = BTreeMap::from([(self.consensus.id(), own)]);

@@ -32,11 +32,12 @@ use crate::replication::rpc;
 use quorumfs_metadata::level;
 use quorumfs_transport::{Purpose, Transport};
 
-/// Interval at which the members are polled.
+/// Interval at which a node that has no cluster yet polls the members.
 const ASK_INTERVAL_MS: u64 = 300;
 /// Interval at which the members are polled to check that they still belong to the same cluster.
 const STRANGER_INTERVAL_MS: u64 = 5_000;
-/// Maximum number of these intervals between two rounds while all members have responded as expected and nothing changes.
+/// Maximum number of `STRANGER_INTERVAL_MS` intervals between two rounds while all members have responded as expected and nothing
+/// changes.
 const CALM_INTERVALS_MAX: u32 = 6;
 /// Timeout of a join request, for which the leader must commit a log entry.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);

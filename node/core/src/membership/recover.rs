@@ -138,7 +138,8 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
 /// chunks are kept. Returns a human-readable report.
 ///
 /// # Errors
-/// Fails without changing anything unless a running node confirms that this node's state is not needed.
+/// Fails without changing anything unless a running node confirms that this node's state is not needed. A data directory
+/// that belongs to no cluster needs no confirmation, and is left unchanged.
 pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
     const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch their missing data from \
      it. To retire it, use `quorumfs members remove`, which waits until they have that data.\n";

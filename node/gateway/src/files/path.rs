@@ -95,7 +95,7 @@ impl FilePath {
         &self.names
     }
 
-    /// Returns the names of the parent directory and the last name.
+    /// Splits the path into the components of its parent directory and its final component.
     pub(super) fn split(&self) -> (&[Name], &Name) {
         let (last, parents) = self.names.split_last().expect("a path has one name at least");
         (parents, last)

@@ -152,8 +152,9 @@ impl Bound {
 }
 
 impl<'a, D: Directories> Walk<'a, D> {
-    /// Starts a walk of the directory `inode` at `path` (with a trailing `/`, or empty). It lists paths that begin
-    /// with `partial` there and come after `after` (all if it is empty), until `deadline`.
+    /// Starts a walk of the directory `inode` at `path` (with a trailing `/`, or empty). Of that directory's own entries, only
+    /// names that begin with `partial` are included. Only paths that sort after `after` are listed; an empty `after` excludes
+    /// nothing. Once `deadline` has passed, the walk pauses before it enters the next subdirectory.
     pub(super) fn new(
         directories: &'a D,
         wanted: Wanted<'a>,

@@ -35,7 +35,8 @@ impl RowWriter {
         }
     }
 
-    /// Like [`RowWriter::open_session`], but the session is not queried about inodes that were unlinked before it was opened.
+    /// Like [`RowWriter::open_session`], but also stores the session's key and gives the session a mark, so that it is queried
+    /// about the inodes unlinked from now on. Returns `WrongKey` if the session exists with another key.
     pub(super) fn open_session_with_key(
         &mut self,
         now: Timestamp,

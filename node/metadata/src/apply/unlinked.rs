@@ -175,7 +175,7 @@ impl RowWriter {
         record.ok_or_else(|| StorageFault::inconsistent(format!("held inode {inode} has a name")))
     }
 
-    /// Drops a hold that exists.
+    /// Drops the session's hold on the inode. The hold must exist.
     fn drop_hold(&mut self, session: SessionId, inode: InodeNumber) -> Result<Holding, StorageFault> {
         self.remove::<Holds>(&(session, inode));
         let mut record = self.unlinked(inode)?;

@@ -45,8 +45,8 @@ impl LeaseTable {
         }
     }
 
-    /// Adds `step` to the silence of the holders. Returns the recalls to send: checks for idle leases, and repeats of recalls
-    /// that have been open for the length of a read lease, because a notice may be dropped.
+    /// Adds `step` to the silence of each holder that has no put or command in progress. Returns the recalls to send: checks for
+    /// idle leases, and repeats of recalls that have been open for the length of a read lease, because a notice may be dropped.
     pub fn pass_time(&mut self, step: Duration, now: Time) -> Vec<(SessionId, Recall)> {
         self.sharing.expire(now);
         let (mut recalls, mut checks) = (Vec::new(), Vec::new());

@@ -1,7 +1,7 @@
 //! The parts of quotas that are reserved for the holders of write leases.
 //!
-//! A deferred change cannot be rejected, so its growth is admitted in advance: a session gets a write lease below a quota only
-//! together with an allowance, and never has more than that in its write-back queue.
+//! A deferred change must not fail for lack of quota, so its growth is admitted in advance: a session gets a write lease below a
+//! quota only together with an allowance, and never has more than that in its write-back queue.
 //!
 //! Invariant: the unused part of a quota covers all allowances below it and all other commands in flight. A command that would
 //! violate this invariant waits until the holders have returned their leases. If a commit of deferred changes violates it, the
@@ -83,7 +83,8 @@ impl Reserves {
         });
     }
 
-    /// Gives `session` an allowance in each of `quota_spaces`, which show the state at the index `as_of`, or in none of them.
+    /// Gives `session` an allowance in either all of `quota_spaces` or none, and returns whether it succeeded. `quota_spaces` were
+    /// read at log index `as_of`.
     pub(super) fn reserve(&mut self, session: SessionId, quota_spaces: &[QuotaSpace], as_of: u64) -> bool {
         let mut new = Vec::new();
         for room in quota_spaces {

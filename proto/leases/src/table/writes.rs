@@ -23,7 +23,8 @@ use super::{LeaseTable, OpenRecall, QuotaSpace, is_valid};
 use crate::shown::ShownInodes;
 use crate::{Map, Time};
 
-/// Stands for all inodes in a list of needed ones: a command that removes a tree or sets a quota concerns inodes that are not known.
+/// A wildcard in the list of inodes that a call needs. A command that removes a tree or sets a quota uses it, because the affected
+/// inodes are not known in advance.
 pub const ANY_DIRECTORY: InodeNumber = InodeNumber(0);
 
 #[derive(Clone, Debug, Default)]
@@ -124,8 +125,8 @@ impl LeaseTable {
         self.writes.holder(inode)
     }
 
-    /// Whether a write lease on a file could be granted to `session` after a command that changes the file, and so recalls the read
-    /// leases on it. Only such leases are worth recording.
+    /// Whether `session` could be granted a write lease on a file after a command that changes it. Read leases are ignored, because
+    /// that command recalls them. Only a lease that could be granted is worth recording in the log.
     pub fn may_write_file(&self, session: SessionId, inode: InodeNumber, now: Time) -> bool {
         let has_room = self.writes.holders.get(&session).is_none_or(|holder| {
             let is_recalled = holder
@@ -164,7 +165,8 @@ impl LeaseTable {
         valid.map(|grant| grant.session)
     }
 
-    /// Grants `session` a write lease on `inode`. The same response gives it the inode's state at index `as_of`, and a read lease.
+    /// Grants `session` a write lease on `inode` if possible, and returns whether it did. The same response gives it the inode's
+    /// state at index `as_of`, and a read lease.
     ///
     /// `recorded_at` is the index of the log entry that has recorded the lease; without one, only a lease that the session holds
     /// already is granted again. `quota_spaces` are the quotas that count the inode, with the index of the state that they show.

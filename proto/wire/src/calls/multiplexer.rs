@@ -305,8 +305,8 @@ where
         }
     }
 
-    /// Begins a stream and returns its requests: all outstanding calls in the order of submission, then later calls.
-    /// It ends with [`Multiplexer::detach`].
+    /// Begins a stream and returns its requests: all outstanding calls in the order of submission, then later calls. The stream
+    /// ends with [`Multiplexer::detach`].
     pub fn attach(&self) -> ReceiverStream<Q> {
         let (outbound, requests) = mpsc::channel(self.limits.queue_max);
         let mut state = self.state.lock();

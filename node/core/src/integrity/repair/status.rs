@@ -54,7 +54,8 @@ pub struct RepairStatus {
     pub last_scrub_pass_chunks: Option<u64>,
     /// Maximum number of bytes verified per second.
     pub bytes_per_s_max: u64,
-    /// Chunk store files that could not be read completely. They were quarantined and can be deleted.
+    /// Chunk store files that could not be read completely. They were quarantined, but may still contain readable chunks, so delete
+    /// them only when no chunk is missing.
     pub files_quarantined: Vec<String>,
     /// The last corrupt replica or failure.
     pub last_error: Option<LastError>,

@@ -1,10 +1,11 @@
 //! The rule for automatic leadership transfers. Does no I/O: reports and times are arguments.
 //!
 //! A fit voter is better than the leader if it has a higher priority, or the same priority and a clearly shorter round trip to a
-//! majority. It must stay better for [`PERSISTENCE`] within one term, so every new leader keeps its role at least that long.
+//! majority. It must stay better for [`PERSISTENCE`] within one term, so a new leader makes no automatic transfer for at least that
+//! long.
 //!
-//! If leadership still moved in a circle, some node would transfer it repeatedly. So each node also waits between its own transfers,
-//! twice as long each time, and remembers this while other nodes lead.
+//! If leadership still moved in a circle, some node would transfer it repeatedly. So each node also waits between its own
+//! transfers, twice as long each time up to `BACKOFF_MAX`, and remembers this while other nodes lead.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;

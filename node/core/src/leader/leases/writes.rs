@@ -147,7 +147,8 @@ impl Leases {
     }
 
     /// Checks a response that shows the `shown` inodes at index `as_of`. Returns `None` if no other session has deferred changes to
-    /// them. Otherwise waits until those changes are committed, and the caller must repeat the query.
+    /// them, and no write lease has ended since `as_of`. Otherwise waits until those changes are committed, and the caller must
+    /// repeat the query.
     pub async fn recall_writes(
         &self,
         session: SessionId,

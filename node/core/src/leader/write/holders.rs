@@ -11,7 +11,8 @@ use quorumfs_consensus::VoterSets;
 /// queried again when needed.
 const HOLDERS_REMEMBERED_MAX: usize = 64 << 10;
 
-/// Time for which a node counts as a holder after it has confirmed the chunk; then it is queried again.
+/// How long the recorded holders of a chunk stay valid, counted from its first confirmation. After that, the nodes are queried
+/// again.
 const HOLDERS_AGE_MS_MAX: u64 = 30_000;
 
 /// The holders of a chunk.

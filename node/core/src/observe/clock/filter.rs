@@ -183,7 +183,7 @@ impl ClockFilter {
             .filter(|_| self.state != ClockState::Unsynchronized)
     }
 
-    /// Returns the time of the last successful round.
+    /// Returns the arrival time of the sample that the last successful round selected. That sample may be from an earlier round.
     pub fn last_success(&self) -> Option<Instant> {
         self.estimate.as_ref().map(|estimate| estimate.sample.at)
     }

@@ -38,7 +38,7 @@ pub fn view_to_wire(observer: NodeId, aged: &AgedView) -> wire::HealthView {
     }
 }
 
-/// Decodes a view and its observer; `None` if the observer is missing.
+/// Decodes a view and its observer; `None` if the observer is missing or invalid.
 pub fn view_from_wire(view: &wire::HealthView) -> Option<(NodeId, AgedView)> {
     let observer = node_from_wire(view.observer.as_ref())?;
     let beliefs = view.beliefs.iter().take(BELIEFS_MAX);

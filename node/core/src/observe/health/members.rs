@@ -18,7 +18,7 @@ use quorumfs_transport::Purpose;
 
 /// Pause between rounds of status requests while there is a leader, every member participates, and none has just begun to catch up.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause at all other times.
+/// Pause between rounds of status requests when `CALM_INTERVAL` does not apply.
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
 /// Time within which a working follower applies a committed entry.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);

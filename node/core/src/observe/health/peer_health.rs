@@ -176,7 +176,8 @@ impl ResponseTimes {
         self.latest_us.back().copied()
     }
 
-    /// Returns the shortest of the recent times, which has the least queueing delay in it.
+    /// Returns the shortest of the recent times, which has the least queueing delay in it; `None` until there are
+    /// `MINIMUM_PROBES_MIN` samples.
     pub fn recent_minimum(&self) -> Option<Duration> {
         let recent = self.latest_us.iter().rev().take(MINIMUM_WINDOW_PROBES);
         let minimum = recent.min().filter(|_| self.count() >= MINIMUM_PROBES_MIN)?;

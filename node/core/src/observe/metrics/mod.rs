@@ -2,9 +2,9 @@
 //! [`report`] reads them. The Prometheus output ([`exposition`]), the trade-off analysis ([`tradeoffs`]) and the periodic log line
 //! ([`summary`]) are all derived from that report.
 //!
-//! Recording costs a few relaxed atomic additions (see [`quorumfs_measure`]) and does not allocate. The only lock is a read lock to
-//! find a session's origin. Rates come from samples taken once a second ([`window`]), so they add no cost to calls. Counters start
-//! with the process and are never reset.
+//! Recording costs a few relaxed atomic additions (see [`quorumfs_measure`]) and does not allocate. The only lock guards the cache
+//! of session origins, and is a read lock on a cache hit. Rates come from samples taken once a second ([`window`]), so they add no
+//! cost to calls. Counters start with the process and are never reset.
 //!
 //! Each node counts only the requests that reach it, so commands and queries appear on the leader.
 

@@ -14,7 +14,8 @@ use quorumfs_proto::ChunkId;
 
 use quorumfs_metadata::NamedChange;
 
-/// Maximum number of missing chunks that are tracked, 40 bytes each; a walk finds the others later.
+/// Maximum number of missing chunks that are tracked, 40 bytes each, not counting those that no node has. A walk finds the others
+/// later.
 pub const MISSING_CHUNKS_MAX: usize = 256 << 10;
 /// Delay after a failed fetch; doubled with each failure.
 const RETRY_MS_MIN: u64 = 1_000;
@@ -308,7 +309,7 @@ impl Ledger {
         self.last_walk = Some((named, at));
     }
 
-    /// Returns the totals of referenced chunks at [`NamedChange`] `now`; `None` before the first walk.
+    /// Returns the totals of referenced chunks at [`NamedChange`] `now`; `None` until a walk of the same generation has finished.
     pub fn named(&self, now: NamedChange) -> Option<Totals> {
         let (totals, base) = self
             .last_walk
@@ -346,7 +347,7 @@ impl Ledger {
         }
     }
 
-    /// Returns the chunks that no node has, as confirmed by all nodes.
+    /// Returns up to `LOST_CHUNKS_MAX` chunks that no node has, as confirmed by all nodes.
     pub fn lost(&self) -> &BTreeSet<ChunkId> {
         &self.lost
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorumfs_consensus::VoterSets;
 use quorumfs_proto::NodeId;
 
-/// Whether f + 1 voters have space.
+/// Whether a quorum of the voters has free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QuorumSpace {
     /// A quorum has space.

@@ -111,7 +111,7 @@ pub(super) async fn sorted_page(
     while let Some((page, is_last)) = directories.page(inode, after).await? {
         after = page.last().map_or(after, |entry| entry.cookie);
         for entry in page {
-            // An entry without attributes was removed concurrently.
+            // The leader omits attributes only for clients that take leases, and the gateway takes none.
             let Some(attributes) = entry.attributes else {
                 continue;
             };

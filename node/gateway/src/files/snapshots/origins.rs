@@ -11,7 +11,7 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Timestamp};
 use super::pairs::Pairs;
 use crate::files::access::Access;
 
-/// Maximum number of entries in each table, about 30 MiB. The second half is reserved for large files.
+/// Maximum number of entries in each table, about 30 MiB. Once a table of files is half full, it accepts only large files.
 const ENTRIES_MAX: usize = 128 << 10;
 const LARGE_BYTES: u64 = 1 << 20;
 /// A file of at most this size is sent again: a reference to it would not be much shorter.
