@@ -14,7 +14,9 @@ pub const DEFAULT_FILE: &str = "/etc/quorumfs/node.toml";
 #[serde(rename_all = "kebab-case", default)]
 pub struct Settings {
     pub slot: Option<usize>,
+    #[serde(deserialize_with = "addresses")]
     pub members: Vec<String>,
+    #[serde(deserialize_with = "addresses")]
     pub join: Vec<String>,
     pub grpc: Option<String>,
     pub http: Option<String>,
@@ -45,5 +47,31 @@ impl Settings {
     pub fn own(&self) -> Option<&str> {
         let member = self.slot.and_then(|slot| self.members.get(slot.checked_sub(1)?));
         self.grpc.as_ref().or(member).map(String::as_str)
+    }
+}
+
+/// Deserializes addresses as the node does: from an array or a comma-separated string, ignoring whitespace around each address.
+fn addresses<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Vec<String>, D::Error> {
+    let list: Vec<String> = match toml::Value::deserialize(value)? {
+        toml::Value::String(text) => text.split(',').map(String::from).collect(),
+        list => list.try_into().map_err(serde::de::Error::custom)?,
+    };
+    Ok(list.iter().map(|address| address.trim().to_string()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_an_array_or_a_comma_separated_string() {
+        for key in ["members", "join"] {
+            let parse = |value: &str| toml::from_str::<Settings>(&format!("{key} = {value}"));
+            for value in ["['a:1', ' b:2', 'c:3']", "'a:1, b:2,c:3'"] {
+                let settings = parse(value).unwrap();
+                assert_eq!(Vec::from_iter(settings.nodes()), ["a:1", "b:2", "c:3"]);
+            }
+            assert!(parse("1").is_err());
+        }
     }
 }
