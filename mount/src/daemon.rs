@@ -1,8 +1,8 @@
 //! Moves the mount process into the background, and reports the result of its startup to the parent.
 //!
 //! [`into_background`] forks before any other thread exists. The parent keeps the terminal and waits on a pipe for the final
-//! report, so `mount` returns success only when the directory is usable. Until that report, the child dies with its parent, so
-//! `^C` ends both.
+//! report, so `mount` returns success only when the directory is usable. Until the mount is ready, the child receives SIGTERM if
+//! its parent dies, so `^C` ends both.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};

@@ -59,7 +59,7 @@ pub enum MountPointError {
     /// The kernel reports that the mount point is busy.
     #[error("mount point {0} is busy")]
     InUse(PathBuf),
-    /// The caller is not root, and `fusermount3` failed.
+    /// This process lacks the privilege to mount or unmount, and `fusermount3` failed.
     #[error("cannot mount on {0} without root: {1}")]
     NotPermitted(PathBuf, io::Error),
     /// FUSE is not available.
@@ -154,12 +154,13 @@ impl MountPoint {
         Ok(MountPoint { path, dead })
     }
 
-    /// Returns the path, absolute and without symbolic links.
+    /// Returns the absolute path. Symbolic links are resolved unless a dead mount prevented that.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Removes the mounts that killed processes have left here, and returns their number. Fails if it uncovers a live mount.
+    /// Removes the mounts that killed processes have left here, and returns their number. Fails if it uncovers a live QuorumFS
+    /// mount.
     pub fn clear(self, stacking: Stacking) -> Result<(MountPoint, usize), MountPointError> {
         let mut current = self;
         let mut cleared = 0;

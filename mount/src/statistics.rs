@@ -14,8 +14,8 @@ use quorumfs_runtime::Tasks;
 /// the tree do not include it.
 pub const ATTRIBUTE: &str = "user.quorumfs.statistics";
 
-/// The value is padded with spaces to a multiple of this size, so that it does not grow between a caller's query for its length
-/// and the read that follows.
+/// The value is padded with spaces to a multiple of this size, so that it rarely grows between a caller's query for its length and
+/// the read that follows.
 const PADDED_TO_BYTES: usize = 8 << 10;
 
 macro_rules! verbs {

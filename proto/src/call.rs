@@ -52,7 +52,7 @@ pub enum ClientRequest {
         from: u64,
         /// `through` of the query.
         through: u64,
-        /// The queried inodes that the session has open. It guarantees that it will never open the others again.
+        /// The queried inodes that the session has open. The session guarantees never to open the other queried inodes again.
         held: Vec<InodeNumber>,
     },
     /// Ends a session whose process is known to be gone. The response is that of [`ClientRequest::CloseSession`].

@@ -138,7 +138,7 @@ pub struct ChangedInode {
 }
 
 impl ChangedInode {
-    /// Returns an attribute change of an inode that is not a directory, or that has been removed.
+    /// Describes a change to the attributes of a non-directory, or of a removed inode.
     pub fn without_names(inode: InodeNumber) -> ChangedInode {
         ChangedInode {
             inode,

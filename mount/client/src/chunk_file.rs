@@ -147,7 +147,7 @@ impl ChunkFile {
     }
 }
 
-/// Reads from `position` on until `bytes` has `length` bytes, for which it has capacity.
+/// Reads from `position` until `bytes` is `length` bytes long. The caller must have reserved that capacity.
 ///
 /// # Errors
 /// [`io::ErrorKind::WouldBlock`] if the rest is not in memory and the read may not wait; `bytes` has what was read.

@@ -1,7 +1,7 @@
 //! Stores chunks on f + 1 voters (P2): through the leader, or through a stand-in whose result the leader verifies.
 //!
 //! Invariants: the bytes in flight are bounded by a window. A put is idempotent, because the chunk id identifies the data. A put
-//! ends only with a response of the leader, and whatever goes wrong with a stand-in leads to an ordinary put.
+//! succeeds only on a response from the leader. If a stand-in fails in any way, the chunk is put through the leader instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::stand_ins::StandIns;
 
 /// Maximum number of retries of a chunk that arrives corrupt. After that, the data in this process is assumed to be corrupt.
 const CORRUPT_MAX: u32 = 4;
-/// The smallest window: enough to keep this link busy while earlier chunks pass the two further links of their chains.
+/// The smallest window: enough to keep this link busy while earlier chunks travel the next two hops of their replication chains.
 const WINDOW_BYTES_MIN: usize = 8 << 20;
 /// Interval at which the leader is told of a put that is still on its way to a stand-in. The leader evicts a client that makes no
 /// progress, and would otherwise not see this.

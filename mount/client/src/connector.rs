@@ -68,7 +68,7 @@ impl Connector {
         }
     }
 
-    /// Returns the sockets of connections for calls that have ended.
+    /// Returns the sockets of abandoned `Purpose::Calls` connections, which are still open.
     pub(crate) fn retired(&self) -> &RetiredSockets {
         &self.retired
     }
@@ -78,7 +78,7 @@ impl Connector {
         self.tls.as_ref().map(|tls| tls.ends_unix_s())
     }
 
-    /// Returns the first of `addresses` that demands TLS while this client has none; does not return if there is none.
+    /// Returns the first of `addresses` found to require TLS. Never returns if none does, or if this client uses TLS.
     pub(crate) async fn first_that_demands_tls(&self, addresses: Vec<String>) -> String {
         if self.tls.is_none() {
             let asked = addresses

@@ -58,7 +58,7 @@ impl Add<Duration> for BootTime {
 #[derive(Default)]
 pub(crate) struct Lease {
     state: Mutex<State>,
-    /// Whether the leases were used since the last renewal.
+    /// Whether the leases were used since the last call of `take_use`.
     is_used: AtomicBool,
     /// The cache that recalls invalidate. Without it, the client requests no leases.
     holder: OnceLock<Box<dyn LeaseHolder>>,
@@ -235,7 +235,8 @@ impl Lease {
         self.is_used.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns the remaining time of the lease and its number; `None` if it is not held.
+    /// Returns the remaining time of the lease and its number, or `None` if it is not held. Marks it as used, so that it is
+    /// renewed.
     pub(crate) fn held(&self) -> Option<(Duration, u64)> {
         self.is_used.store(true, Ordering::Relaxed);
         let state = self.state.lock();

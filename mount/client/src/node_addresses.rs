@@ -21,7 +21,7 @@ pub(crate) struct NodeAddresses {
     configured: Vec<String>,
     cluster: Option<ClusterId>,
     members: Vec<Member>,
-    /// The address at which a node last responded; it may differ from the address of the node in the cluster.
+    /// The address at which each node has responded, preferably a configured one. It may differ from the address in the membership.
     reached: HashMap<NodeId, String>,
     /// The placement that a leader last reported. It is a hint: any node serves any chunk.
     layout: Option<Layout>,
@@ -61,7 +61,7 @@ impl NodeAddresses {
         addresses
     }
 
-    /// Returns the address at which `member` last responded, or its address in the cluster.
+    /// Returns the address at which `member` is known to respond, or else its address in the membership.
     pub(crate) fn address_of(&self, member: &Member) -> String {
         let known = self.reached.get(&member.id);
         known.unwrap_or(&member.addresses.grpc).clone()

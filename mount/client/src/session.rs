@@ -91,7 +91,7 @@ impl Sessions {
         self.is_closing.store(true, Ordering::Release);
     }
 
-    /// Marks `epoch` as lost: the cluster does not know its session (any more), or a mutation of it has no result.
+    /// Marks `epoch` as lost, because the cluster does not know its session or one of its mutations ended without a result.
     pub(crate) fn mark_lost(&self, epoch: &Epoch, reason: &str) {
         if !epoch.lost.swap(true, Ordering::AcqRel) {
             if !self.is_closing.load(Ordering::Acquire) {
@@ -102,7 +102,7 @@ impl Sessions {
         }
     }
 
-    /// Waits until a session is lost and not replaced.
+    /// Waits until the current session is lost. Returns immediately if it is already lost and has not been replaced yet.
     pub(crate) async fn wait_for_loss(&self) {
         while !self.current.borrow().is_lost() {
             self.lost.notified().await;

@@ -60,8 +60,7 @@ impl Health {
         self.probe_after = None;
     }
 
-    /// Returns whether the caller is to probe the failed node now. No other probe starts before [`Health::probed`] is
-    /// called.
+    /// Returns whether the caller must probe the failed node now. No other probe starts until [`Health::probed`] is called.
     pub(crate) fn start_probe_if_due(&mut self, now: Instant) -> bool {
         let due = !self.probing && self.probe_after.is_some_and(|until| until <= now);
         self.probing |= due;

@@ -4,7 +4,7 @@
 //! affected leases and waits until this mount and its kernel have invalidated their caches.
 //!
 //! - Names and inodes that a command in flight may affect are not served from the cache, because other mounts may already see the new
-//!   state.
+//!   state. The exception is the attributes of an inode that is write-leased or known only to this session.
 //! - A command with an unknown outcome (a timeout) may take effect at any time until it is settled. The cache is cleared, and replies
 //!   to queries that were sent before the command is settled are not cached.
 //! - Recalls are applied to the cache immediately and in the leader's order, and then passed on to the kernel.

@@ -53,7 +53,7 @@ impl LockedFile {
         }
     }
 
-    /// Returns the state in `session`. Locks of an earlier session have ended.
+    /// Locks and returns the state for `session`. The state of any other session is discarded, because its locks have ended.
     pub async fn state_in(&self, session: SessionId) -> OwnedMutexGuard<LockState> {
         let mut state = Arc::clone(&self.state).lock_owned().await;
         if state.session != session {
@@ -91,7 +91,8 @@ impl LockTable {
         self.files.lock().get(&inode).cloned()
     }
 
-    /// Returns the entry of a file and, if the table is full, the unused delegations that the caller must return.
+    /// Returns the entry of a file, creating it if needed. If the table is full, also returns the unused delegations, which the
+    /// caller must give back to the cluster.
     pub fn file(
         &self,
         inode: InodeNumber,

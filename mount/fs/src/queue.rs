@@ -47,7 +47,7 @@ pub(crate) enum Deferral {
 struct Unclosed {
     /// The number of the entry that creates the file, and the file's quota.
     creation: (u64, Quota),
-    /// Its directory; `None` once it has had a name in another one too.
+    /// The file's directory, or `None` once the file has been linked or moved into another directory.
     directory: Option<InodeNumber>,
 }
 
@@ -83,8 +83,8 @@ pub(crate) struct WriteBackQueue<File> {
     unclosed: HashMap<InodeNumber, Unclosed>,
     /// For each file with a deferred removal or rename, the content version that it has if no other session has written to it.
     versions: HashMap<InodeNumber, u64>,
-    /// Files with deferred appends that are not entries yet, with their bytes. One entry for each append would make a chunk of each
-    /// line of a log.
+    /// Files with deferred appends that are not entries yet, with their byte counts. One entry per append would turn every line of
+    /// a log file into a separate chunk.
     appending: HashMap<InodeNumber, (File, u64)>,
     /// Bytes of the entries and of the deferred appends.
     content_bytes: u64,

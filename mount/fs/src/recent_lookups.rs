@@ -36,7 +36,7 @@ struct RecentSet {
     newer: HashSet<InodeNumber, RandomState>,
     older: HashSet<InodeNumber, RandomState>,
     since: Instant,
-    /// Minimum time for which an inode is kept. The maximum is twice as long.
+    /// The time after which the halves are rotated. An inode is kept at least this long, unless the set overflows.
     kept: Duration,
 }
 
@@ -126,7 +126,7 @@ impl State {
 }
 
 impl RecentLookups {
-    /// Creates an empty table that keeps inodes for at least `kept_ms`.
+    /// Creates an empty table that keeps inodes for at least `kept_ms`, unless it overflows.
     pub(crate) fn new(kept_ms: u64) -> RecentLookups {
         RecentLookups {
             state: Mutex::new(State {
@@ -158,7 +158,7 @@ impl RecentLookups {
         }
     }
 
-    /// Returns the `inodes` for which no lookup after a failed creation is pending.
+    /// Returns the `inodes` for which no lookup or open is expected after a failed creation.
     pub(crate) fn without_existing(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let (state, now) = (self.state.lock(), Instant::now());
         inodes
@@ -215,7 +215,7 @@ impl RecentLookups {
         }
     }
 
-    /// Returns the existing file that the creation of `name` by `caller` found, once.
+    /// Returns the file that prevented `caller` from creating `name`. Each record is returned only once, and only until it expires.
     pub(crate) fn take_existing(
         &self,
         caller: ThreadId,
@@ -233,7 +233,7 @@ impl RecentLookups {
         Some(found.attributes.clone())
     }
 
-    /// Removes the existing file of `caller`, which has sent another request.
+    /// Forgets the failed creation of `caller`, because that thread has sent another request.
     pub(crate) fn forget_existing(&self, caller: ThreadId) {
         let mut state = self.state.lock();
         if !state.existing.is_empty() {

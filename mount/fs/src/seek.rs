@@ -7,7 +7,7 @@ use quorumfs_proto::query::ExtentsPage;
 pub enum Sought {
     /// Written bytes.
     Data,
-    /// Bytes that were never written; there is a hole at the end of every file.
+    /// Bytes that no extent covers. There is also an implicit hole at the end of every file.
     Hole,
 }
 

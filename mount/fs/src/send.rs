@@ -277,7 +277,8 @@ impl<C: Cluster> Sender<C> {
         Box::pin(self.put_new_chunk(pack, pack.place(node.inode), &mut ChunkRetries::default())).await
     }
 
-    /// Puts the bytes of `pack`, which will be at `place`, as a new chunk. Sessions may end meanwhile.
+    /// Puts the bytes of `pack`, which will be at `place`, as a new chunk, and retries with another chunk if the session ends
+    /// meanwhile. An inline pack gets a chunk, but needs no put.
     pub(crate) async fn put_new_chunk(
         &self,
         pack: &Pack,
@@ -358,8 +359,8 @@ impl<C: Cluster> Sender<C> {
         self.open.page_versions.forget(node.inode);
     }
 
-    /// Appends `pieces`, each of which fits into a chunk, in one command, and clears the file's `held_append`. The caller holds the
-    /// commit lock.
+    /// Appends `pieces`, each of which fits into a chunk, in one command. On success, clears the file's `held_append`. The caller
+    /// holds the commit lock.
     pub(crate) async fn append_once(
         &self,
         node: &OpenInode<C>,
@@ -451,7 +452,7 @@ pub(crate) fn describe_chunks<C: Cluster>(
     (named, stored)
 }
 
-/// Returns the attributes of the inode that the last creation or link of `outcome` refers to.
+/// Returns the attributes of the inode in the last `Entry` result of `outcome`, such as that of a creation or link.
 pub(crate) fn entry_of(outcome: &Outcome) -> Result<Attributes, FsError> {
     let entry = outcome.results.iter().rev().find_map(|result| match result {
         OperationResult::Entry { inode, .. } => Some(*inode),

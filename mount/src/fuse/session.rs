@@ -78,7 +78,7 @@ pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result
         return Err(io::Error::other("allow_idmap needs Linux 6.12 or later"));
     }
     let background = config.set_max_background(BACKGROUND_REQUESTS_MAX);
-    // A write has at most one chunk, and an append up to this size is atomic.
+    // A write request carries at most one chunk of data, and an append up to this size is atomic.
     let write = config.set_max_write(CHUNK_BYTES_MAX);
     if background.is_err() || write.is_err() {
         return Err(io::Error::other("fuser rejected the request limits"));

@@ -82,7 +82,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates a client for the nodes given by `--node`, or for the local node. Fails if a config or credential file is unusable.
+    /// Creates a client for the nodes given by `--node`, or for the local node. Fails if a credential file is unusable or, without
+    /// `--node`, if a non-default config file is missing. An unreadable or invalid config file causes at most a warning.
     pub fn of(arguments: &Arguments) -> anyhow::Result<Node> {
         let (mut addresses, mut identity) = (arguments.node.clone(), arguments.identity.clone());
         let file = &arguments.config;

@@ -89,7 +89,7 @@ impl Barrier {
 struct RoundRole {
     state: ServerState,
     vote: Vote,
-    /// If this node leads: an index that covers everything ever acknowledged.
+    /// The commit index. Once this leader has committed an entry of its own term, it covers every acknowledged write.
     committed: Option<u64>,
     /// The term of that entry.
     committed_term: Option<u64>,
@@ -277,8 +277,8 @@ impl Consensus {
         }
     }
 
-    /// Returns the role of this node once it leads and has committed an entry of its term. Before that it does not know
-    /// what earlier leaders acknowledged.
+    /// Waits until this leader has committed an entry of its term, and returns its role. Before that it does not know what earlier
+    /// leaders acknowledged. Fails at `deadline`, or immediately if this node is not the leader.
     async fn role_as_leader(&self, deadline: Instant) -> Result<RoundRole, BarrierError> {
         loop {
             let role = self.0.raft.with_raft_state(|state| {

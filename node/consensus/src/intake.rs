@@ -83,7 +83,7 @@ impl Intake {
         self.taken_bytes.load(Ordering::Relaxed) + self.log.unflushed_bytes()
     }
 
-    /// Waits until a vote for a candidate can be saved immediately.
+    /// Waits until a vote for a candidate can be saved without waiting for disk space, or until the log has failed.
     pub async fn admit_vote(&self) {
         while self.log.is_out_of_reserve() && self.waiting_bytes() > 0 && self.log.is_healthy() {
             tokio::time::sleep(POLL_INTERVAL).await;

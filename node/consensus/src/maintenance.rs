@@ -76,7 +76,8 @@ impl Consensus {
         let free = quorumfs_runtime::blocking(move || {
             nix::sys::statvfs::statvfs(&directory).map(|v| v.blocks_available() * v.fragment_size())
         });
-        // If the free space is unknown, a full disk is noticed by a failed write, for which there is the reserve.
+        // If the free space is unknown, assume there is enough. A failed write then reveals a full disk; the reserve covers that
+        // case.
         let free_bytes = match free.await {
             Ok(Ok(free_bytes)) => free_bytes,
             _ => u64::MAX,
@@ -120,8 +121,8 @@ impl Consensus {
         }
     }
 
-    /// openraft does not purge entries that a follower still gets from the log. A follower that is slightly behind
-    /// delays the purge; if the log becomes too long or the disk too full, the follower gets a snapshot instead.
+    /// openraft does not purge entries that it is still sending to a follower, so a lagging follower delays the purge. If the log
+    /// becomes too long or the disk too full, this ends the follower's stream, and the follower gets a snapshot instead.
     fn end_streams_that_block_purge(&self, requests: &mut LogRequests) {
         let purged = self.metrics().purged.map_or(0, |log_id| log_id.index);
         if purged >= requests.purge_upto || !self.is_leader() {

@@ -14,8 +14,7 @@ pub fn decode_position(position: &Position) -> Result<(Option<LogId>, StoredMemb
     Ok((log_id, membership.unwrap_or_default()))
 }
 
-/// Returns the voters of the membership in a position (one set, or two during a change), and the index since which they
-/// apply.
+/// Returns the log index of the membership in `position`, and its voters: one set, or two during a change.
 pub fn voters_at(position: &Position) -> Result<(u64, Vec<BTreeSet<NodeId>>), codec::DecodeError> {
     let (_, stored) = decode_position(position)?;
     let since = stored.log_id().as_ref().map_or(0, |log_id| log_id.index);

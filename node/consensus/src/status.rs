@@ -19,7 +19,7 @@ pub enum Role {
     Learner,
     /// Votes, and follows a leader.
     Follower,
-    /// Is campaigning.
+    /// Is campaigning, or was elected but has lost its quorum.
     Candidate,
     /// Leads the cluster.
     Leader,

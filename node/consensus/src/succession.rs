@@ -32,7 +32,7 @@ impl Succession {
         candidates
     }
 
-    /// Records that a flush of the log was so slow that a leader would transfer leadership.
+    /// Records a log flush slow enough to make a leader transfer leadership.
     pub fn note_slow_flush(&self) {
         *self.last_slow_flush.lock() = Some(Instant::now());
     }

@@ -80,13 +80,14 @@ impl Consensus {
         }))
     }
 
-    /// Transfers leadership to another voter before this node shuts down, so that no caller waits for an election. Returns when
-    /// another node leads, or after [`RESIGN_TIMEOUT`].
+    /// Transfers leadership to another voter before this node shuts down, so that no caller waits for an election. If a voter can
+    /// take over, waits up to [`RESIGN_TIMEOUT`] for another node to lead.
     pub async fn resign(&self) {
         if !self.claims_to_lead() {
             return;
         }
-        // The last entry may be a moment old, and the preferred successor should not lose to a voter that responded first.
+        // Give the preferred successor a moment to flush the latest entry, so that it does not lose to a voter that responded
+        // first.
         let preferred = self
             .0
             .succession

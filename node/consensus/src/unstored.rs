@@ -16,7 +16,7 @@ pub struct Unstored {
 }
 
 impl Unstored {
-    /// Records that entry `index` of the log has `id`.
+    /// Records that log entry `index` contains chunk `id`, replacing any earlier record of that chunk.
     pub fn add(&mut self, index: u64, id: ChunkId) {
         if let Some(before) = self.entries.insert(id, index) {
             self.in_order.remove(&(before, id));

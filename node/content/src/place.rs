@@ -24,7 +24,7 @@ pub struct ChunkPlace {
 }
 
 impl ContentStore {
-    /// Returns the location of `id`. Its header was verified, its payload was not. Blocks.
+    /// Returns the location of `id`. Verifies the record's header, but not its payload. Blocks on disk I/O.
     pub fn place(&self, id: ChunkId) -> Result<ChunkPlace, ContentError> {
         self.with_place(id, |segment, place| {
             let (header, block_crcs) = read_header(id, segment, &*self.file(segment)?, place)?;

@@ -2,12 +2,12 @@
 //!
 //! A sealed segment is described by its footer: one read suffices, and all of the segment is known to be on disk (see
 //! `Segment::seal`). An unsealed one is read from record header to record header; payloads are skipped. Records above
-//! the highest flushed watermark in it are not known to be on disk: their payloads are verified, records that do not
-//! match are dropped as torn, the others are written again and flushed (a page that a failed flush left in the page
-//! cache is clean, and a flush alone would not write it). Then the segment is sealed.
+//! the segment's highest flushed watermark are not known to be on disk, so the payloads of the live ones are verified. Those that
+//! do not match are dropped as torn. The others are written again and flushed, because a failed flush leaves pages marked clean in
+//! the page cache, and another flush alone would not write them. Then the segment is sealed.
 //!
-//! A record that cannot be read costs only that record: the scan looks for the next one. Records are independent, so it
-//! is correct to keep those after a torn one.
+//! A corrupt record costs only that record: the scan looks for the next one. Records are independent, so it is correct to keep
+//! those after a torn one. An I/O error, however, makes opening the segment fail.
 //!
 //! Invariant: every record that is returned as live is durable.
 
@@ -30,7 +30,7 @@ use super::segment::{Segment, SegmentState, punch_leftovers, read_exact_at, read
 
 /// An opened segment.
 pub struct Found {
-    /// The segment, open for reading and for marks in place; its live records are not counted yet.
+    /// The segment, open for reading and for updating record marks in place. Its live records are not counted yet.
     pub segment: Segment,
     pub file: File,
     /// The segment's records.
@@ -184,7 +184,7 @@ impl Tolerance {
         self.unreadable_pages
     }
 
-    /// Reads `bytes` at `at`; unreadable pages become zeros.
+    /// Fills `bytes` from offset `at`. Unreadable pages become zeros; beyond the tolerated number of them, the read fails.
     fn read(&mut self, file: &File, bytes: &mut [u8], at: u64) -> io::Result<()> {
         let failed = match read_exact_at(file, bytes, at) {
             Err(error) if is_medium_error(&error) && self.unreadable_pages_max > 0 => error,

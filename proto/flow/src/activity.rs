@@ -38,7 +38,7 @@ impl Activity {
         }))
     }
 
-    /// Runs `work`; `None` if it has not ended after `silence_max` without progress.
+    /// Runs `work`. Cancels it and returns `None` once `silence_max` passes without progress.
     pub async fn timeout<T>(&self, silence_max: Duration, work: impl Future<Output = T>) -> Option<T> {
         let mut work = std::pin::pin!(work);
         let mut wait = silence_max;

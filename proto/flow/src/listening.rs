@@ -2,8 +2,8 @@
 //!
 //! The `h2` crate reads no further frame until it has buffered a ping or the response to one, and it cannot buffer anything while
 //! a large data frame waits for the socket. On a slow link that takes seconds, in which responses and progress reports lie
-//! unread, and the peer seems to have stalled. So a write only waits if a read was tried just before it. Otherwise its bytes are
-//! kept here, and sent before any later ones.
+//! unread, and the peer seems to have stalled. So a write to a full socket waits only if a read has just found no data, or if the
+//! buffer here is full. Otherwise its bytes are kept in that buffer, and sent before any later ones.
 //!
 //! Kept bytes are sent by every operation that waits, reads included, so one task must do both the reading and the writing, as in
 //! `h2`.

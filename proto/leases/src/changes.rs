@@ -51,7 +51,8 @@ impl RecentChanges {
         }
     }
 
-    /// Whether the state at `index` shows the last change of `inode`.
+    /// Whether the state at `index` is known to include the last change of `inode`. False if the record does not reach back that
+    /// far.
     pub fn is_current(&self, inode: InodeNumber, index: u64) -> bool {
         index >= self.floor
             && self

@@ -53,7 +53,7 @@ pub struct LeaseOptions {
 struct Grant {
     session: SessionId,
     epoch: u64,
-    /// The number of the next recall to the session when the lease was last granted.
+    /// The value of `next_recall` when the lease was last granted. Recalls with lower numbers predate this grant.
     before_recall: u64,
 }
 
@@ -163,8 +163,8 @@ impl LeaseTable {
         self.grants_count
     }
 
-    /// Begins to lead in `term`, or stops leading (0). `living` are the sessions that may hold leases of an earlier
-    /// leader; `applied` is the index of the state.
+    /// Starts leading in `term`, or stops leading if `term` is 0. `living` lists the sessions that may hold leases from an earlier
+    /// leader; `applied` is the index of the last applied entry.
     pub fn begin_term(
         &mut self,
         term: u64,

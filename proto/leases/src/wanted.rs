@@ -57,7 +57,7 @@ impl WantedWrites {
         wanted
     }
 
-    /// Returns the kinds of the new inodes that are wanted.
+    /// Returns the kinds of newly created inodes on which the sender should get write leases.
     pub fn new_kinds(&self) -> Vec<FileKind> {
         let directory = self.new_directories.then_some(FileKind::Directory);
         Vec::from_iter(
@@ -67,7 +67,7 @@ impl WantedWrites {
         )
     }
 
-    /// Returns the inodes that exist before the command.
+    /// Returns the candidates that already exist before the command.
     pub fn existing(&self) -> impl Iterator<Item = InodeNumber> {
         self.directories.iter().chain(&self.files).copied()
     }

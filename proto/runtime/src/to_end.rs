@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
 
-/// A future that always runs to completion. If it is dropped early, a new task finishes the work.
+/// A future that survives cancellation. If it is dropped early inside a tokio runtime, a new task finishes the work.
 pub struct ToEnd<T: 'static> {
     work: Option<BoxFuture<'static, T>>,
     when_dropped: fn(BoxFuture<'static, T>) -> BoxFuture<'static, T>,

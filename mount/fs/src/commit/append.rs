@@ -53,7 +53,7 @@ impl<C: Cluster> Committer<C> {
         more_bytes: Option<u64>,
     ) -> Result<(), FsError> {
         if self.join_held_append(node, &data, privileges) {
-            // Not interruptible: the first part may be acknowledged to another caller.
+            // Not interruptible: the first part may already have been acknowledged to another caller.
             uninterruptible(self.write_back.commit_before(node.inode)).await?;
             let _lock = node.commit_lock.lock().await;
             return match held_stage(node) {

@@ -181,7 +181,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(opened.handle)
     }
 
-    /// Atomically commits the data of an open file, links the file, and gives it the owner and permissions of `new`.
+    /// Commits the data of an open file. The last command also links the file and gives it the owner and permissions of `new`,
+    /// atomically.
     ///
     /// # Errors
     /// If the destination is invalid, the data is kept and the file can be linked elsewhere. If earlier data was lost, this and every
@@ -226,7 +227,8 @@ impl<C: Cluster> Filesystem<C> {
         entry_of(&outcome)
     }
 
-    /// Creates a file in one command. `content` must fit into one chunk.
+    /// Creates and links a file in one command. `content` must fit into one chunk. If many parent directories are missing, earlier
+    /// commands create the outer ones.
     ///
     /// # Errors
     /// [`FsError::FileTooLarge`], or the reason why the destination is invalid.

@@ -17,7 +17,7 @@ pub struct Effects {
     pub written: Vec<InodeNumber>,
     /// Operations that create directories which are empty after the command.
     pub directories: Vec<usize>,
-    /// Deferred operations, whose effects are already in the cache.
+    /// Deferred operations that change no file data. Their effects are already in the cache.
     pub deferred: Vec<usize>,
     /// Whether the command adds a name to a directory whose number is unknown, because an earlier operation creates or opens it.
     pub in_created: bool,
@@ -26,7 +26,7 @@ pub struct Effects {
 }
 
 impl Effects {
-    /// Returns the effects of `command`, except those of deferred changes, which are already in the cache.
+    /// Returns the effects of `command`, except those of deferred metadata changes, which are already in the cache.
     pub fn of(command: &Command) -> Effects {
         let mut effects = Effects {
             has_piggyback: command.has_piggyback(),

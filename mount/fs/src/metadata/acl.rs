@@ -74,7 +74,7 @@ impl<C: Cluster> Metadata<C> {
         Ok(directory.mode & 0o111 == 0o111)
     }
 
-    /// Returns the default ACL of `directory`; `None` also if the directory is gone.
+    /// Returns the default ACL of `directory`, or `None` if it has none or no longer exists.
     pub async fn default_acl(&self, directory: InodeNumber) -> Result<Option<Acl>, FsError> {
         // Most directories have no ACL, which their cached attributes show.
         match self.ask(Query::attributes(directory)).await {

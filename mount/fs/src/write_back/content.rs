@@ -61,7 +61,7 @@ impl<C: Cluster> WriteBack<C> {
         let leased = &mut *self.leases.lock();
         self.queue_other_appends(&mut leased.queue, Some(node.inode));
         let state = &mut *node.state.lock();
-        // Under both locks, so that no append is deferred between this and the entry.
+        // Seal under both locks, so that no append can be deferred between sealing and adding the entry.
         let last = self.dirty.seal_locked(node, state);
         // There may be nothing new: a commit may have finished meanwhile, and a release follows the close that queued the data.
         let is_queued = state.queued_through >= last
@@ -101,7 +101,8 @@ impl<C: Cluster> WriteBack<C> {
         true
     }
 
-    /// Adds `data` at the end of `node` without a commit, if this mount is the only writer. Returns whether it did.
+    /// Appends `data` to `node` without a commit, if this mount is the only writer, the append is short, and both the durability
+    /// mode and the queue allow it. Returns whether the append was deferred.
     pub(crate) fn defer_append(
         self: &Arc<Self>,
         node: &OpenInode<C>,
@@ -176,7 +177,7 @@ impl<C: Cluster> WriteBack<C> {
         is_taken.then_some(terms.tenure)
     }
 
-    /// Whether `bytes` more would fill half of the queue. Commits start then, so that applications need not wait for space.
+    /// Whether `bytes` more would make the queue over half full. Commits start then, so that applications need not wait for space.
     fn is_half_full(&self, queue: &WriteBackQueue<OpenInode<C>>, bytes: u64) -> bool {
         let limits = self
             .cluster

@@ -98,7 +98,7 @@ impl<C: Cluster> WriteBack<C> {
                 Ok(outcome.has_piggyback().then_some(outcome))
             }
             Err(error) if error.is_undecided() => Err(self.note_sent(through, error)),
-            // Both are sent separately, to find out which was rejected.
+            // The data and the operation will be resent separately, to find out which of them was rejected.
             Err(_) => Ok(None),
         }
     }

@@ -55,7 +55,8 @@ struct Prediction<'a> {
     quota: Option<Quota>,
 }
 
-/// Applies `operation` to the view. Returns the outcome for the application, and the change to queue.
+/// Applies `operation` to the view. Returns the outcome for the application, and the change to queue. Returns `None`, and applies
+/// nothing, if the operation would fail or cannot be predicted.
 pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcome, Change)> {
     let mut prediction = Prediction {
         known,

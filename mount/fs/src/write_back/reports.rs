@@ -49,7 +49,7 @@ impl Reports {
         }
     }
 
-    /// Returns the result of an unmount, which reports everything once.
+    /// Returns the result of an unmount: an error if any change was rejected since the previous attempt. Clears all reports.
     pub(super) fn unmount(&mut self) -> Result<(), FsError> {
         self.affected.clear();
         if std::mem::take(&mut self.is_due_at_unmount) {

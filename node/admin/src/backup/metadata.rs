@@ -54,7 +54,8 @@ impl Metadata {
         self.mode.map(|mode| if is_root { mode } else { mode & 0o1777 })
     }
 
-    /// Whether the file at `path` already has this metadata, ignoring anything that the current user cannot set.
+    /// Whether the file at `path` already has this metadata, ignoring anything that the current user cannot set. Always false for
+    /// the metadata of a symbolic link.
     pub(super) fn is_at(&self, path: &Path, is_root: bool) -> io::Result<bool> {
         let found = path.symlink_metadata()?;
         let has_value = |(name, wanted): &(Vec<u8>, Vec<u8>)| {

@@ -1,8 +1,8 @@
 //! Unpacks the archive of a directory, possibly over an earlier copy.
 //!
 //! Invariant: nothing is written through a symbolic link. The earlier copy may contain a link where the archive now has a file or
-//! directory, and anyone with write access to the source could have chosen its target. An existing file stays intact until its
-//! replacement is complete.
+//! directory, and anyone with write access to the source could have chosen its target. When a regular file replaces another, the
+//! old file stays intact until the new one is complete.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read};

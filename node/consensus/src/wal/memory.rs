@@ -162,7 +162,7 @@ impl LogMemory {
         }
     }
 
-    /// Whether there is neither a vote nor an entry.
+    /// Whether the log has no vote, no entries and no purge mark.
     pub fn is_empty(&self) -> bool {
         self.vote.is_none() && self.last_log_id().is_none()
     }
@@ -201,7 +201,7 @@ impl LogMemory {
         (!self.slots.is_empty() && self.first > expected).then_some(expected)
     }
 
-    /// Adds the next entry. Fails if it is not the next.
+    /// Appends an entry. Fails unless its index follows that of the last entry; a log without entries accepts any index.
     pub fn append(&mut self, appended: Appended) -> Result<(), String> {
         let (log_id, entry, written) = match appended {
             Appended::Unwritten { entry, ticket, bytes } => {
@@ -329,7 +329,8 @@ impl LogMemory {
         self.files.values().map(FileInfo::weight_bytes).sum()
     }
 
-    /// Returns the bytes written since entry `index`: those of the files with entries after it.
+    /// Returns the total size of the files with entries after `index`, which is an upper bound on the bytes written since that
+    /// entry.
     pub fn bytes_after(&self, index: Option<u64>) -> u64 {
         let beyond = |file: &&FileInfo| file.last_index > index;
         self.files.values().filter(beyond).map(|file| file.bytes).sum()

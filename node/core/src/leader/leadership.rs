@@ -161,8 +161,8 @@ impl Leadership {
         }
     }
 
-    /// Transfers leadership to the node in `slot`, or else to the best other voter, and suspends the automatic rule on the new
-    /// leader. If `slot` is this node's own, only the rule is suspended.
+    /// Transfers leadership to the node in `slot`, or to the best other voter if `slot` is `None`, and suspends the automatic rule
+    /// on the new leader. If `slot` is this node's own, this only suspends the rule.
     ///
     /// # Errors
     /// [`ChangeError`] if no transfer was started.
@@ -334,7 +334,7 @@ impl Leadership {
     }
 }
 
-/// Whether a node moves enough data, or handles enough requests, to delay probes.
+/// Whether a node may delay probes: it moves much data, handles many requests, or is fetching missing replicas.
 fn is_busy(report: &NodeSummary) -> bool {
     report.read_bytes_per_s + report.written_bytes_per_s >= BUSY_BYTES_PER_S
         || report.operations_per_s >= BUSY_OPERATIONS_PER_S

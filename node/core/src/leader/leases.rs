@@ -66,7 +66,7 @@ struct State {
     table: LeaseTable,
     /// The most recent stream of each session that takes leases.
     streams: HashMap<SessionId, mpsc::WeakSender<Notice>>,
-    /// Number of recalls that were sent.
+    /// The number of attempts to send a recall, including repeated and failed ones.
     recalls: u64,
     /// The sequence numbers of unacknowledged commit requests.
     committing: HashSet<u64>,
@@ -146,7 +146,8 @@ impl Leases {
         }
     }
 
-    /// Records when all leases of `session` expire, according to the session itself. Other sessions need not wait beyond that.
+    /// Records when the leases that `session` got from earlier leaders expire, as reported by the session itself. Other sessions
+    /// need not wait for those leases any longer than that.
     pub fn report(&self, session: SessionId, expires_in: Duration) {
         let is_earlier = self.state.lock().table.report(session, expires_in, self.now());
         if is_earlier {
@@ -238,7 +239,7 @@ impl Leases {
     }
 
     /// Waits until no other session can serve a state of the `shown` inodes older than index `as_of`. Returns immediately unless a
-    /// recall is outstanding, and takes at most twice [`LEASE_MS`].
+    /// recall is outstanding or an earlier leader's leases may still be valid. Takes at most twice [`LEASE_MS`].
     pub async fn settle(&self, session: SessionId, shown: &ShownInodes, as_of: u64) {
         self.wait(|state| state.table.must_wait(session, shown, as_of, self.now()))
             .await;

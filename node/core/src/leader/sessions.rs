@@ -64,7 +64,7 @@ struct Contact {
     is_direct: bool,
     /// The time at which the connection ended.
     ended_at: Option<Instant>,
-    /// The channel that requests a keep-alive from the session.
+    /// The channel through which the leader requests a keep-alive from the session.
     nudges: mpsc::WeakSender<()>,
     /// The last unlinked inode that the session was queried about.
     asked: InodeNumber,
@@ -141,7 +141,7 @@ impl SessionTracker {
         self.note(session, stream, |_| {});
     }
 
-    /// Records that a session of this node, which has no stream, is in use.
+    /// Records that one of this node's own sessions is in use. Such sessions have no stream.
     pub fn in_use(&self, session: SessionId) {
         let (nobody, _) = mpsc::channel(1);
         let mut contacts = self.contacts.lock();
@@ -169,7 +169,8 @@ impl SessionTracker {
         update(contact);
     }
 
-    /// Returns the time since the host of `session` closed its latest connection, as happens when the process exits.
+    /// Returns the time since this leader noticed that the host of `session` closed its latest connection, as happens when the
+    /// process exits. Always `None` for a connection through a proxy.
     pub fn closed_for(&self, session: SessionId) -> Option<Duration> {
         self.contacts.lock().get_mut(&session)?.closed_for()
     }
@@ -199,7 +200,8 @@ impl SessionTracker {
         Ok(())
     }
 
-    /// Gives a key to a session that was opened before all nodes supported keys, on the stream that opened it.
+    /// Records the key of a session that was opened before all nodes supported keys. Does nothing unless `stream` opened the
+    /// session.
     async fn give_key(&self, view: &View, session: SessionId, stream: &CallStream) -> Result<(), Failure> {
         if view.feature_level() < level::BOUNDED_WORK || view.session_key(session)?.is_some() {
             return Ok(());

@@ -111,7 +111,7 @@ impl Relocations {
         self.consensus.members()
     }
 
-    /// Returns the recorded addresses of the members, and the addresses queued by [`Relocations::claim`] since the last call.
+    /// Returns the recorded addresses of the members, and takes the addresses queued by [`Relocations::claim`] since the last call.
     pub fn addresses_to_ask(&self) -> BTreeSet<String> {
         let mut addresses = std::mem::take(&mut *self.claims.lock());
         let members = self.consensus.members();

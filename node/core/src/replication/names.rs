@@ -25,7 +25,7 @@ const CACHE_MS: u64 = 5_000;
 pub struct FileNames {
     /// Paths from the root without a leading slash; bytes that are not UTF-8 are replaced.
     pub paths: Vec<String>,
-    /// Whether the list is complete; `false` if a limit was reached.
+    /// Whether the list is complete; `false` if a limit was reached, the scan failed, or no result is available yet.
     pub complete: bool,
 }
 
@@ -54,7 +54,8 @@ impl FileNameCache {
         }
     }
 
-    /// Returns the files that reference the given chunks. The result may be a few seconds old. Blocking.
+    /// Returns the files that reference the given chunks. The result may be a few seconds old. While another scan runs, returns the
+    /// previous result, which may be for different chunks. Blocking.
     pub fn files_of(&self, chunks: impl FnOnce() -> BTreeSet<ChunkId>) -> FileNames {
         let chunks = chunks();
         if chunks.is_empty() {

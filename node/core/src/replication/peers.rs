@@ -125,7 +125,7 @@ pub struct PeerChunks {
     transport: Arc<Transport>,
     progress_timeout: Duration,
     push_progress: Activity,
-    /// The chunks of clients that wait for their first push.
+    /// Chunks received from clients and still waiting for their first push.
     pub outbox: Outbox,
     /// Measures the arrival of the chunks that clients and peers send to this node. A slow sender makes this node's link look slow
     /// too, so the measurement is used only to extend timeouts.
@@ -157,7 +157,7 @@ impl PeerChunks {
         }
     }
 
-    /// Records that this node transfers `bytes` of a chunk for a client.
+    /// Records that this node transfers `bytes` of a chunk for a client. Transfers below the bulk size are ignored.
     pub fn note_foreground_work(&self, bytes: usize) {
         if bytes >= BULK_BYTES_MIN {
             self.foreground.advance();

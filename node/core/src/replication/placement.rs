@@ -42,7 +42,8 @@ pub struct PlacementSnapshot {
 }
 
 impl PlacementSnapshot {
-    /// Whether `node`, which must be this node, should hold `chunk`.
+    /// Whether `node`, which must be this node, should hold `chunk` under an active or planned layout. Always true if none is
+    /// active.
     pub fn should_hold(&self, chunk: ChunkId, node: NodeId) -> bool {
         self.active.is_empty() || self.layouts().any(|layout| layout.is_holder(chunk, node))
     }
@@ -80,7 +81,7 @@ impl PlacementSnapshot {
     }
 }
 
-/// The placement decoded from the metadata, cached.
+/// The cached placement, and the metadata from which it was decoded.
 struct State {
     membership: Option<bytes::Bytes>,
     replicas: Replicas,

@@ -50,7 +50,8 @@ impl Tls {
     }
 }
 
-/// Whether the client starts a TLS handshake. Any other client is sent an HTTP error.
+/// Whether the client starts a TLS handshake. A client that sends anything else gets an HTTP error. Also true if the client closes
+/// the connection without sending anything; the handshake then fails.
 pub(super) async fn begins_tls(stream: &mut TcpStream) -> bool {
     let mut first = [0];
     match stream.peek(&mut first).await {

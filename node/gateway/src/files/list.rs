@@ -31,7 +31,7 @@ use crate::connections::ClientProgress;
 
 /// The cursor of the next page: the last path seen (percent-encoded), or an offset if the listing is sorted.
 const NEXT_AFTER: HeaderName = HeaderName::from_static("x-next-after");
-/// Number of entries on all pages.
+/// The total number of entries on all pages; sent only for sorted listings.
 const TOTAL_COUNT: HeaderName = HeaderName::from_static("x-total-count");
 
 /// One entry of a listing.

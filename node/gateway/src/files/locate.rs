@@ -44,7 +44,8 @@ pub(super) async fn locate_directory(access: &Access, names: &[Name]) -> Result<
     Ok(Directory::Found(nearest))
 }
 
-/// Returns the attributes of the inode at `path`; otherwise a 404 that names the first missing component.
+/// Returns the attributes of the inode at `path`. Fails with 409 if a parent component is a symbolic link, or with a 404 that names
+/// the first component that is missing or is not a directory.
 pub(super) async fn find_entry(access: &Access, path: &FilePath) -> Result<Attributes, ApiError> {
     if let Some(found) = if_exists(access.resolve(path.names()).await)? {
         return Ok(found);

@@ -36,8 +36,8 @@ impl Transaction<'_> {
         Ok(OperationResult::Done)
     }
 
-    /// Drops privileges after a write or truncation. `privileges` decides whether setuid and setgid are cleared. File capabilities
-    /// are always dropped, as on Linux.
+    /// Drops privileges after a write or truncation. `privileges` decides whether setuid and setgid are cleared. From feature level
+    /// `BOUNDED_WORK` on, file capabilities are dropped in either case, as on Linux.
     pub(super) fn lose_privileges(
         &mut self,
         inode: InodeNumber,

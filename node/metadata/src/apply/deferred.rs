@@ -42,7 +42,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Applies a deferred operation, using the time at which applications saw its effect.
+    /// Applies a deferred operation, using the time at which applications saw its effect, or the command's time if that is earlier.
     pub(super) fn operate_deferred(
         &mut self,
         operation: &Operation,

@@ -2,8 +2,8 @@
 //!
 //! Each inode records its innermost quota directory, and each quota records the enclosing quota. At the end of a mutation, the
 //! previous usage of its inodes is subtracted along that chain, and their new usage is added. An inode has only one quota
-//! directory, so a hard link across a quota boundary is rejected. So is moving a non-empty directory across one, because that would
-//! require recounting its subtree.
+//! directory, so a hard link across a quota boundary is rejected, except during a recount. Moving a non-empty directory across a
+//! boundary is rejected too, unless it has its own quota, because that would require recounting its subtree.
 //!
 //! When a non-empty directory gains or loses a quota, [`super::LogBody::CountForQuotas`] steps through all directory entries of the
 //! filesystem in key order. During this recount, a new or moved inode finds its quota by walking up to the root, because its
@@ -157,6 +157,7 @@ impl Transaction<'_> {
     ///
     /// # Errors
     /// [`FsError::QuotaExceeded`] if usage grows and ends up above a limit, unless that growth was admitted under a write lease.
+    /// Steps without a session, such as a recount, are never rejected.
     pub(super) fn count_changes(&mut self) -> Result<(), Failure> {
         if self.writer.summary.quotas.is_empty() {
             return Ok(());

@@ -11,7 +11,8 @@ use crate::tables::{OpenUntilToken, Tokens};
 use crate::tokens::{Token, TokenId};
 
 impl RowWriter {
-    /// Creates, replaces or removes a token. The result is [`FsError::NoSpace`] if there are too many tokens.
+    /// Creates, replaces or removes a token. The result is [`FsError::NoSpace`] if there are too many tokens. From feature level
+    /// `CONDITIONS` on, storing a token also enables authentication in a cluster that was open until its first token.
     pub(super) fn set_token(
         &mut self,
         now: Timestamp,

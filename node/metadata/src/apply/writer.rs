@@ -99,8 +99,8 @@ impl RowWriter {
         self.undo_log.push(Change { table, key, previous });
     }
 
-    /// Sets the root directory's timestamps. The root is created before any time is known, so this happens when the feature level
-    /// first allows it.
+    /// Sets the root directory's timestamps that are still unset. The root is created before any time is known, so this happens
+    /// when the feature level first allows it.
     pub(in crate::apply) fn initialize_root_times(&mut self, now: Timestamp) -> Result<(), StorageFault> {
         let Some(mut root) = self.get::<Inodes>(&InodeNumber::ROOT)? else {
             return Err(StorageFault::inconsistent("there is no root directory"));

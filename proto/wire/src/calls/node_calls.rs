@@ -44,8 +44,8 @@ where
     R: Numbered + Send + 'static,
     H: Send + 'static,
 {
-    /// Creates the calls; `open` opens a stream for the given requests. Must be called in a tokio runtime, which runs the task
-    /// that reads the responses. `arrivals` shows the bytes that the connection receives.
+    /// Creates the client; `open` opens a stream for the given requests. Must be called in a tokio runtime, which runs the task
+    /// that reads the responses. `arrivals` tracks when the connection last received bytes.
     pub fn new<Open, Opening, Replies>(
         limits: NodeLimits,
         arrivals: Activity,

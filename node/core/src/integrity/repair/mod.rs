@@ -83,7 +83,7 @@ impl LastError {
 pub struct RepairOptions {
     /// Maximum number of bytes verified per second.
     pub bytes_per_s: u64,
-    /// Time from the start of one pass to the start of the next, if the first has ended by then.
+    /// Time between the starts of consecutive passes. If a pass takes longer, the next one starts as soon as it ends.
     pub interval: Duration,
     /// File in which the cursor is stored.
     pub cursor_file: PathBuf,

@@ -16,7 +16,7 @@ use crate::replication::peers::VERIFY_IDS_MAX;
 use quorumfs_metadata::{Failure, StorageFault};
 use quorumfs_transport::Purpose;
 
-/// Maximum number of chunks per request, or up to 2 GiB. For a larger file, the response says where to continue.
+/// Maximum number of chunks per request, which cover up to 2 GiB. For a file with more chunks, the response says where to continue.
 const CHUNKS_MAX: usize = 2048;
 /// Extents looked up per query.
 const EXTENTS_PAGE: u32 = 1024;
@@ -234,7 +234,8 @@ impl Repair {
         verdicts
     }
 
-    /// Waits a limited time for `member` to repair its corrupt or missing replicas, and returns which were repaired.
+    /// Waits a limited time for `member` to repair its corrupt or missing replicas. Returns, for each of them, whether it was
+    /// repaired.
     async fn wait_for_repairs(
         self: &Arc<Self>,
         member: &Member,

@@ -38,7 +38,7 @@ pub enum Gone {
 /// The state of a removal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Removal {
-    /// The nodes are removed, and enough of the remaining voters hold all their assigned chunks.
+    /// The nodes are removed. If the voters changed, enough of the remaining voters hold all their assigned chunks.
     Done,
     /// The nodes are removed; too few of the remaining voters are known to hold all their assigned chunks, for this reason.
     Out(String),
@@ -200,8 +200,8 @@ impl MembershipChanges {
         }
     }
 
-    /// Returns the voters without `leaving`, or `None` if no leaving node is a voter. If an even number would remain, a learner is
-    /// added.
+    /// Returns the voters without `leaving`, or `None` if no leaving node is a voter. If an even number would remain, adds a
+    /// learner to the result, or fails if no learner is available.
     fn remaining_without(&self, leaving: &BTreeSet<NodeId>) -> Result<Option<BTreeSet<NodeId>>, ChangeError> {
         // Check both halves of a joint configuration, because a previous leader's unfinished change must be completed.
         let sets = self.consensus.voter_sets();

@@ -51,7 +51,7 @@ fn of_process() -> (u64, u64) {
     (field(&status, "VmRSS:") << 10, field(&status, "Threads:"))
 }
 
-/// Returns the number after `name` in proc_pid_status(5).
+/// Returns the number after `name` in proc_pid_status(5), or 0 if the field is missing.
 fn field(status: &str, name: &str) -> u64 {
     let value = status.lines().find_map(|line| line.strip_prefix(name));
     let number = value.and_then(|value| value.split_whitespace().next());

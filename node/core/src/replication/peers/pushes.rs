@@ -285,8 +285,8 @@ impl PeerChunks {
         bytes_per_s.is_some_and(|rate| rate < SLOW_LINK_BYTES_PER_S)
     }
 
-    /// Whether this node would deliver a chunk much faster than a relay that has been forwarding it for `waited`, and its link has
-    /// nothing else to carry.
+    /// Whether this node would deliver a chunk much faster than a relay that has been forwarding it for `waited`, and this node's
+    /// own link is idle apart from pushes to much slower peers.
     pub fn would_outpace_relay(&self, waited: Duration) -> bool {
         let all = self.streams.lock();
         let meters = || all.values().map(|streams| &streams.pushes.meter);

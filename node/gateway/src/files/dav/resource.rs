@@ -90,7 +90,7 @@ impl Call {
     }
 
     /// Returns a resource's directory entry and its parent's attributes. Fails with 403 for the root, and with 409 if the parent is
-    /// missing.
+    /// missing or is not a directory.
     pub(super) async fn entry(&self, resource: &Resource) -> Result<(Entry, Attributes), ApiError> {
         let Some((_, parents)) = resource.names.split_last() else {
             return Err(ApiError::forbidden(
@@ -138,7 +138,7 @@ pub fn is_same_name(one: &Name, other: &Name) -> bool {
 /// public name.
 ///
 /// # Errors
-/// 400 if the path is not under `/dav/`.
+/// 400 if the header is not UTF-8, has a query or fragment, or is not a valid path under `/dav/`.
 pub fn destination(headers: &HeaderMap) -> Result<Option<Vec<Name>>, ApiError> {
     let Some(value) = headers.get("destination") else {
         return Ok(None);

@@ -214,7 +214,7 @@ impl ListParameters {
         Ok(())
     }
 
-    /// Whether an entry is to be listed; `below` is its path below the directory in which the listing begins.
+    /// Whether an entry passes the filters. `below` is its path relative to the directory in which the listing begins.
     pub(super) fn includes(&self, below: &[u8], kind: FileKind) -> bool {
         below.starts_with(&self.prefix.partial)
             && self.includes_kind(kind)

@@ -111,7 +111,8 @@ impl Authorizer {
         is_open
     }
 
-    /// Returns the permissions of `token`. Fails with 401 if it is unknown or expired, and with 503 if this node is still starting.
+    /// Returns the permissions of `token`. Fails with 401 if it is unknown or expired, and with 503 if this node is still starting
+    /// or cannot read its metadata. The local admin token works in both of those states.
     fn permission(&self, token: &TokenText) -> Result<Permission, ApiError> {
         if token.id == OwnToken::ID {
             return if self.own.is(token) {

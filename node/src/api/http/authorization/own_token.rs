@@ -22,7 +22,7 @@ impl OwnToken {
     /// Reads the token in `directory`, or creates one if it is missing or invalid.
     ///
     /// # Errors
-    /// If the file cannot be read or written.
+    /// If the file cannot be read or written, or is not UTF-8.
     pub fn load_or_make(directory: &Path) -> io::Result<OwnToken> {
         let file = directory.join(FILE);
         let text = match std::fs::read_to_string(&file) {
