@@ -99,9 +99,6 @@ pub(crate) struct Entries {
     pub(crate) through: u64,
 }
 
-/// Maximum number of attempts at one append whose chunk the cluster declares dead.
-const APPEND_CHUNK_ATTEMPTS_MAX: usize = 3;
-
 /// Sends file data to the cluster, for both the write-back queue and direct commits.
 pub(crate) struct Sender<C: Cluster> {
     cluster: Arc<C>,
@@ -367,7 +364,8 @@ impl<C: Cluster> Sender<C> {
         pieces: &[Bytes],
         privileges: Privileges,
     ) -> Result<(), FsError> {
-        'attempts: for _ in 0..APPEND_CHUNK_ATTEMPTS_MAX {
+        let mut retries = ChunkRetries::default();
+        'attempts: loop {
             self.lock_table.check_fence(node, || self.cluster.session())?;
             let (mut chunks, mut stored, mut extents, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
             for piece in pieces {
@@ -384,7 +382,10 @@ impl<C: Cluster> Sender<C> {
                 } else {
                     let _upload = node.uploads.begin();
                     match self.cluster.put_chunk(&chunk).await {
-                        Err(FsError::ChunkDead) => continue 'attempts,
+                        Err(FsError::ChunkDead) => {
+                            retries.record(chunk.id().session)?;
+                            continue 'attempts;
+                        }
                         put => put?,
                     }
                     chunks.push(chunk.stored());
@@ -400,7 +401,10 @@ impl<C: Cluster> Sender<C> {
                 }],
             };
             let outcome = match self.leases.send_command(command, &stored, 0).await {
-                Err(FsError::ChunkDead) => continue,
+                Err(FsError::ChunkDead) => {
+                    retries.record(extents.first().ok_or(FsError::Io)?.chunk.session)?;
+                    continue;
+                }
                 other => other?,
             };
             {
@@ -427,7 +431,6 @@ impl<C: Cluster> Sender<C> {
             self.open.page_versions.forget(node.inode);
             return Ok(());
         }
-        Err(FsError::Io)
     }
 }
 
