@@ -388,7 +388,8 @@ fn file_result(
             let is_good = state == ReplicaState::Healthy || repaired;
             node.repaired += u64::from(repaired);
             // If the chunk is assigned to other nodes, its corrupt replica has been removed and needs no replacement.
-            not_healthy += u64::from(!matches!(state, ReplicaState::Healthy | ReplicaState::Elsewhere));
+            not_healthy +=
+                u64::from(repaired || matches!(state, ReplicaState::Missing | ReplicaState::Corrupt));
             not_repaired += u64::from(belongs && !is_good);
             good += u64::from(is_good);
             replica_results.push(ReplicaResult {
