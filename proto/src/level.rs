@@ -37,5 +37,7 @@ pub const UNRESERVED_NAMES: u32 = 14;
 /// Inode rows are written in layout 2, which has separate fields for the quota directory and the removal cursor.
 /// `Operation::CreateDetached` also accepts regular files.
 pub const RECORDS: u32 = 15;
+/// Compaction of partly dead chunks. Snapshot locks and settings, excluded directories and purging.
+pub const SPACE: u32 = 16;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = RECORDS;
+pub const NEWEST: u32 = SPACE;
