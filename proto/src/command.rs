@@ -67,8 +67,12 @@ impl Command {
         {
             return Err(FsError::InvalidArgument);
         }
-        let stands_alone =
-            |operation: &Operation| matches!(operation, Operation::Accessed { .. } | Operation::Snapshot(_));
+        let stands_alone = |operation: &Operation| {
+            matches!(
+                operation,
+                Operation::Accessed { .. } | Operation::Snapshot(_) | Operation::AdministerSnapshots(_)
+            )
+        };
         if self.operations.len() > 1 && self.operations.iter().any(stands_alone) {
             return Err(FsError::InvalidArgument);
         }
@@ -352,7 +356,7 @@ pub enum Operation {
         action: PathLockAction,
     },
     /// Creates or deletes a snapshot and returns `Snapshot`, or sets the schedule and returns `Done`. Must be the only operation of
-    /// its command.
+    /// its command. Fails with [`FsError::NotPermitted`] if mounts are not allowed to take the action.
     Snapshot(SnapshotAction),
     /// Reserves inode numbers for deferred creations. They are never issued again, and stay valid after the session ends. Returns
     /// `Reserved`.
@@ -427,9 +431,16 @@ pub enum Operation {
         /// Whether appends may be deferred.
         defers_appends: Option<bool>,
     },
+    /// Like [`Operation::Snapshot`], with the rights of an administrator.
+    AdministerSnapshots(SnapshotAction),
 }
 
 impl Operation {
+    /// Whether the leader must reject the operation from a client that has only a mount's certificate.
+    pub fn needs_administrator(&self) -> bool {
+        matches!(self, Operation::AdministerSnapshots(_))
+    }
+
     /// Returns the extents that the operation writes.
     pub fn extents(&self) -> &[Extent] {
         match self {

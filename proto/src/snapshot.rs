@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::attributes::{Attributes, Timestamp};
 use crate::error::FsError;
 use crate::ids::InodeNumber;
+use crate::level;
 use crate::name::Name;
 
 /// The name of the virtual directory that lists a directory's snapshots. A real entry with this name hides it.
@@ -16,6 +17,8 @@ pub const SNAPSHOTS_DIRECTORY: &str = ".snapshots";
 pub const SNAPSHOTS_MAX: usize = 4096;
 /// Maximum size of the name of a snapshot.
 pub const SNAPSHOT_NAME_BYTES_MAX: usize = 64;
+/// Maximum duration of a lock, about ten years. Nobody can undo a lock, so a mistyped year must not be accepted.
+pub const LOCK_DAYS_MAX: u16 = 3660;
 /// The lower bits of an [`InodeNumber`], which are the same in all snapshots. The others are a [`SnapshotId`].
 pub const INODE_BITS: u32 = 40;
 
@@ -155,17 +158,95 @@ impl Schedule {
     }
 }
 
+/// The settings that protect and limit snapshots. They are separate from [`Schedule`], whose encoding older mounts rely on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotSettings {
+    /// The number of days for which the schedule locks each daily snapshot; 0 for no locks.
+    pub lock_days: u16,
+    /// The percentage of the cluster's capacity that automatic snapshots may retain.
+    pub cap_percent: Option<u8>,
+    /// Whether mounts may delete automatic and before-restore snapshots.
+    pub mounts_may_delete: bool,
+}
+
+impl SnapshotSettings {
+    /// The settings of a new cluster.
+    pub const NEW: SnapshotSettings = SnapshotSettings {
+        lock_days: 0,
+        cap_percent: None,
+        mounts_may_delete: false,
+    };
+    /// The settings of a cluster that predates them, whose scripts may delete snapshots with `rmdir`.
+    pub const UPGRADED: SnapshotSettings = SnapshotSettings {
+        mounts_may_delete: true,
+        ..SnapshotSettings::NEW
+    };
+    /// The maximum of `lock_days`. Locked daily snapshots must leave room for those of the schedule and of restores.
+    pub const LOCK_DAYS_MAX: u16 = 732;
+
+    /// Returns the settings after `change`.
+    ///
+    /// # Errors
+    /// [`FsError::Range`] if a value is out of range.
+    pub fn changed_by(self, change: SettingsChange) -> Result<SnapshotSettings, FsError> {
+        let new = SnapshotSettings {
+            lock_days: change.lock_days.unwrap_or(self.lock_days),
+            cap_percent: change.cap_percent.unwrap_or(self.cap_percent),
+            mounts_may_delete: change.mounts_may_delete.unwrap_or(self.mounts_may_delete),
+        };
+        let is_valid =
+            new.lock_days <= Self::LOCK_DAYS_MAX && matches!(new.cap_percent, None | Some(1..=100));
+        is_valid.then_some(new).ok_or(FsError::Range)
+    }
+}
+
+/// A change of the [`SnapshotSettings`]. `None` keeps a setting.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingsChange {
+    /// The new [`SnapshotSettings::lock_days`].
+    pub lock_days: Option<u16>,
+    /// The new [`SnapshotSettings::cap_percent`].
+    pub cap_percent: Option<Option<u8>>,
+    /// The new [`SnapshotSettings::mounts_may_delete`].
+    pub mounts_may_delete: Option<bool>,
+}
+
 /// A change of the snapshots. The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotAction {
     /// Creates a snapshot. Fails with [`FsError::TooManyLinks`] if [`SNAPSHOTS_MAX`] already exist.
     Create(Name, SnapshotKind),
-    /// Deletes a snapshot. Later log entries free the data that only this snapshot retained.
+    /// Deletes a snapshot. Later log entries free the data that only this snapshot retained. Fails with
+    /// [`FsError::NotPermitted`] if it is locked.
     Delete(Name),
     /// Sets the schedule.
     SetSchedule(Schedule),
     /// Sets the schedule, unless one was set before.
     BeginSchedule(Schedule),
+    /// Locks a snapshot, or extends its lock. Fails with [`FsError::NotPermitted`] if it is locked until a later date, and with
+    /// [`FsError::Range`] if the duration exceeds [`LOCK_DAYS_MAX`].
+    Lock {
+        /// The name of the snapshot.
+        name: Name,
+        /// The date before which nobody can delete it.
+        until: Timestamp,
+        /// The time from now to `until` by the sender's clock. The cluster must also observe this much time passing.
+        duration_s: u64,
+    },
+    /// Changes the settings. Fails with [`FsError::Range`] if a value is out of range.
+    ChangeSettings(SettingsChange),
+}
+
+impl SnapshotAction {
+    /// Returns the feature level that introduced the action.
+    pub fn level(&self) -> u32 {
+        match self {
+            Self::Create(..) | Self::Delete(_) | Self::SetSchedule(_) | Self::BeginSchedule(_) => {
+                level::SNAPSHOTS
+            }
+            _ => level::SPACE,
+        }
+    }
 }
 
 /// All snapshots.

@@ -150,19 +150,20 @@ impl<C: Cluster> Snapshots<C> {
         }
     }
 
-    /// Changes the snapshots of the whole cluster. Returns the one that was made or deleted.
+    /// Changes the snapshots of the whole cluster, with the rights of a mount. Returns the one that was made or deleted.
     pub async fn change_snapshots(&self, action: SnapshotAction) -> Result<Option<Snapshot>, FsError> {
-        Ok(
-            match self
-                .metadata
-                .mutate(Operation::Snapshot(action))
-                .await?
-                .results
-                .pop()
-            {
-                Some(OperationResult::Snapshot(snapshot)) => Some(*snapshot),
-                _ => None,
-            },
-        )
+        self.change(Operation::Snapshot(action)).await
+    }
+
+    /// Like [`Snapshots::change_snapshots`], with the rights of an administrator. All nodes must support `level::SPACE`.
+    pub async fn administer(&self, action: SnapshotAction) -> Result<Option<Snapshot>, FsError> {
+        self.change(Operation::AdministerSnapshots(action)).await
+    }
+
+    async fn change(&self, operation: Operation) -> Result<Option<Snapshot>, FsError> {
+        Ok(match self.metadata.mutate(operation).await?.results.pop() {
+            Some(OperationResult::Snapshot(snapshot)) => Some(*snapshot),
+            _ => None,
+        })
     }
 }

@@ -140,16 +140,20 @@ pub fn reports_for<T, A: ProgressReport>(request: &Request<T>, work: Activity) -
     Some(Reports::new(connection.arrivals, work))
 }
 
+/// Returns the role of a request's client. Without TLS nobody is authenticated, so every client has the rights of a node.
+pub fn role_of_client(extensions: &Extensions) -> Role {
+    let Some(tls) = extensions.get::<TlsConnectInfo<Connection>>() else {
+        return Role::Node;
+    };
+    let role = tls
+        .peer_certs()
+        .and_then(|certificates| certificates.first().map(role_of));
+    role.unwrap_or(Role::Mount)
+}
+
 /// Rejects a TLS request unless the client has a node certificate.
 pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
-    let Some(tls) = request.extensions().get::<TlsConnectInfo<Connection>>() else {
-        return Ok(request);
-    };
-    let certificates = tls.peer_certs();
-    let shown = certificates
-        .as_ref()
-        .and_then(|certificates| certificates.first());
-    if shown.is_some_and(|shown| role_of(shown) == Role::Node) {
+    if role_of_client(request.extensions()) == Role::Node {
         Ok(request)
     } else {
         Err(Status::permission_denied(format!(

@@ -2,15 +2,16 @@
 //!
 //! The digest depends only on the values in the records, and not on their stored layout or on whether they have been flushed. Each
 //! record is hashed in the layout that the current feature level writes. Every member knows that layout, so old and new versions
-//! agree during a rolling upgrade. Only the counters of `meta` are included, because that table also holds consensus data.
+//! agree during a rolling upgrade. Of the row `state` in `meta`, only the counters are included, because it also holds consensus data.
+//! The other rows of `meta`, such as settings, are included from [`level::SPACE`] on.
 
 use bytes::Bytes;
-use quorumfs_proto::{Sha256, codec};
+use quorumfs_proto::{Sha256, codec, level};
 use sha2::Digest as _;
 
 use super::fault::StorageFault;
 use super::overlay::parse_key;
-use super::tables::{History, InodeRecord, Record as _, Table, decode};
+use super::tables::{History, InodeRecord, Meta, Record as _, Rows as _, Table, decode};
 use super::view::View;
 
 /// The number of rows that are hashed between two calls of `pause`.
@@ -22,8 +23,12 @@ impl View {
         let mut hasher = sha2::Sha256::new();
         hasher.update(codec::encode(&self.counters()));
         let mut rows = 0u64;
-        for table in Table::ALL.into_iter().filter(|table| *table != Table::Meta) {
+        for table in Table::ALL {
             self.layers.for_each_row(table, |key, value| {
+                if table == Table::Meta && (self.feature_level() < level::SPACE || Meta::parse(key).is_some())
+                {
+                    return Ok(());
+                }
                 hasher.update([table.number()]);
                 let canonical = reencode(table, key, value, self.feature_level())?;
                 for part in [key, canonical.as_deref().unwrap_or(value)] {

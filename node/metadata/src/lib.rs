@@ -46,6 +46,7 @@ mod query_cost;
 mod quotas;
 mod snapshot;
 mod snapshot_directories;
+mod snapshot_locks;
 mod state;
 mod store;
 mod summary;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
+use quorumfs_proto::snapshot::{Snapshot, SnapshotId, SnapshotSettings};
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use super::fault::StorageFault;
@@ -11,7 +11,8 @@ use super::marks::MarkTable;
 use super::overlay::Layers;
 use super::tables::{
     FORMAT, Format, Marks, Meta, MetaRecord, QuotaCount, QuotaRecord, Quotas, Replicas, ReservedBytes,
-    Sessions, Silences, SnapshotCounter, SnapshotState, Snapshots,
+    Sessions, Silences, SnapshotCounter, SnapshotLock, SnapshotLocks, SnapshotSettingsRow, SnapshotState,
+    Snapshots,
 };
 
 /// The log position of a state. The consensus layer's part is stored as opaque bytes.
@@ -60,6 +61,8 @@ pub(super) struct Summary {
     pub(super) quotas: OrdMap<InodeNumber, QuotaRecord>,
     /// Whether a quota recount is in progress, during which the quota directory in an inode's record may be stale.
     pub(super) counts_for_quotas: bool,
+    pub(super) snapshot_locks: OrdMap<SnapshotId, SnapshotLock>,
+    pub(super) snapshot_settings: SnapshotSettings,
     /// The snapshots, oldest first.
     pub(super) snapshots: OrdMap<SnapshotId, Snapshot>,
     pub(super) snapshot_counter: SnapshotCounter,
@@ -100,6 +103,12 @@ impl Summary {
             reserved_bytes: layers.get::<ReservedBytes>(&())?.unwrap_or(0),
             quotas,
             counts_for_quotas: layers.contains::<QuotaCount>(&())?,
+            snapshot_locks: layers
+                .scan_all::<SnapshotLocks>()?
+                .collect::<Result<OrdMap<_, _>, _>>()?,
+            snapshot_settings: layers
+                .get::<SnapshotSettingsRow>(&())?
+                .unwrap_or(SnapshotSettings::UPGRADED),
             snapshots: snapshots.collect::<Result<OrdMap<_, _>, _>>()?,
             snapshot_counter: layers.get::<SnapshotState>(&())?.unwrap_or_default(),
             queue_from: (0, InodeNumber(0)),

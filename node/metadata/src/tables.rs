@@ -20,11 +20,11 @@ mod past;
 mod records;
 mod versions;
 
-pub(super) use past::{History, HistoryKey, Snapshots};
+pub(super) use past::{History, HistoryKey, SnapshotLocks, Snapshots};
 pub use records::{ChunkRecord, Replicas, SessionRecord};
 pub(super) use records::{
     Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NO_CHUNK, OrphanRecord,
-    QuotaRecord, SnapshotCounter, UnlinkedRecord,
+    QuotaRecord, SnapshotCounter, SnapshotLock, UnlinkedRecord,
 };
 pub(super) use versions::{Record, decode};
 
@@ -86,6 +86,7 @@ tables! {
     27 History "history",
     28 WriteLeases "write_leases",
     29 Evictions "evictions",
+    30 SnapshotLocks "snapshot_locks",
 }
 
 impl Table {
@@ -255,6 +256,12 @@ row_of_meta!(
     SnapshotState,
     b"snapshots",
     SnapshotCounter
+);
+row_of_meta!(
+    /// Absent in an upgraded cluster that has not changed the settings.
+    SnapshotSettingsRow,
+    b"snapshot_settings",
+    quorumfs_proto::snapshot::SnapshotSettings
 );
 row_of_meta!(
     /// Absent until a schedule is set.

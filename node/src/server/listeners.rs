@@ -23,7 +23,6 @@ use crate::api::http::authorization::{self, Authorizer};
 use crate::api::http::metrics::with_request_metrics;
 use crate::api::http::stopping::until_stopping;
 use crate::api::http::{admin, aliases, pages, status};
-use quorumfs_metadata::level;
 use quorumfs_node_core::config::Config;
 use quorumfs_node_core::connection_info::{incoming, only_from_nodes, protected, role_of};
 use quorumfs_node_core::node::Node;
@@ -95,9 +94,10 @@ pub async fn serve_http(
             .layer(axum::Extension(client))
             .layer(axum::middleware::map_response(aliases::add_to_response))
             .merge(pages::routes()),
-        has_conditions: Arc::new(move || {
-            let level = for_level.parts().map(|parts| parts.placement.feature_level());
-            level.is_some_and(|level| level >= level::CONDITIONS)
+        feature_level: Arc::new(move || {
+            for_level
+                .parts()
+                .map_or(0, |parts| parts.placement.feature_level())
         }),
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         timeouts: limits.timeouts,

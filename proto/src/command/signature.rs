@@ -73,7 +73,8 @@ impl Operation {
             Operation::SetQuota { .. } => it.since(level::QUOTAS),
             Operation::Require(Condition::Unlocked { .. }) => it.since(level::CONDITIONS),
             Operation::LockPath { .. } => it.grows().since(level::CONDITIONS),
-            Operation::Snapshot(_) => it.since(level::SNAPSHOTS),
+            Operation::Snapshot(action) => it.since(action.level()),
+            Operation::AdministerSnapshots(_) => it.since(level::SPACE),
             Operation::ReserveInodes { .. } => it.since(level::WRITE_BACK),
             Operation::SetDurability(_) => it.since(level::DURABILITY),
             Operation::RecordWriteLeases { .. } | Operation::SetWriteBack { .. } => {

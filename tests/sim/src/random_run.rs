@@ -81,7 +81,7 @@ async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], node
         mount
             .fs
             .snapshots()
-            .change_snapshots(SnapshotAction::Delete(Name::new(name.into_bytes())?))
+            .administer(SnapshotAction::Delete(Name::new(name.into_bytes())?))
             .await?;
     }
     empty(&mount, "").await?;

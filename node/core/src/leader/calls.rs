@@ -98,7 +98,10 @@ impl LeaderCalls {
         debug!(target: "requests", "arrived: {}", mutation.command);
         let _piggyback = self.admit_piggyback(session, &mut mutation.command)?;
         let command = &mutation.command;
-        if let [Operation::Snapshot(SnapshotAction::Create(..))] = command.operations[..] {
+        if let [Operation::Snapshot(action) | Operation::AdministerSnapshots(action)] =
+            &command.operations[..]
+            && matches!(action, SnapshotAction::Create(..))
+        {
             leases.have_all_commit().await;
         }
         let names = names_of(command);

@@ -334,6 +334,11 @@ impl WritePath {
         self.propose(LogBody::SetToken { id, token }).await
     }
 
+    /// Fails a mutation with `verdict`, unless it has been applied before.
+    pub async fn reject(&self, request: quorumfs_proto::RequestId, verdict: FsError) -> ClientResponse {
+        self.propose(LogBody::Refuse { request, verdict }).await
+    }
+
     /// Ends a session.
     pub async fn end_session(&self, session: SessionId) -> ClientResponse {
         self.propose(LogBody::EndSession { session }).await

@@ -32,6 +32,8 @@ pub(super) struct Access {
     pub(super) status: StatusSource,
     /// Whether all nodes support conditional commands.
     pub(super) has_conditions: bool,
+    /// Whether all nodes support [`quorumfs_proto::level::SPACE`].
+    pub(super) has_space_level: bool,
     /// The directory to which the request's token is restricted. Snapshot contents that were outside it are hidden from the request.
     pub(super) home: Option<Arc<[Name]>>,
 }

@@ -72,7 +72,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, options};
 use quorumfs_client::Client;
 use quorumfs_fs::{Filesystem, FsOptions};
-use quorumfs_proto::Name;
+use quorumfs_proto::{Name, level};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -146,8 +146,8 @@ pub struct RestState {
     pub status: StatusSource,
     /// Additional routes, which share this module's handling of errors and panics.
     pub admin: Router,
-    /// Whether all nodes support conditional commands.
-    pub has_conditions: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// Returns the cluster's feature level, as far as this node has applied the log.
+    pub feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
     /// The time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).
     pub request_timeout: Duration,
     /// The timeouts for inactive clients.
@@ -159,7 +159,7 @@ pub fn router(state: RestState) -> Router {
     let service = Arc::new(Service {
         client: state.client,
         status: state.status,
-        has_conditions: state.has_conditions,
+        feature_level: state.feature_level,
         request_timeout: state.request_timeout,
         timeouts: state.timeouts,
         idempotency: Arc::new(IdempotencyCache::new()),
@@ -221,7 +221,7 @@ pub fn router(state: RestState) -> Router {
 struct Service {
     client: watch::Receiver<ClientHandle>,
     status: StatusSource,
-    has_conditions: Arc<dyn Fn() -> bool + Send + Sync>,
+    feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
     request_timeout: Duration,
     timeouts: ClientTimeouts,
     idempotency: Arc<IdempotencyCache<Stored>>,
@@ -247,11 +247,13 @@ impl Service {
             ClientHandle::Ready(filesystem) => filesystem,
             ClientHandle::Connecting { reason } => return Err(ApiError::unavailable(reason)),
         };
+        let feature_level = (self.feature_level)();
         Ok(Access {
             filesystem,
             timeout: self.request_timeout,
             status: Arc::clone(&self.status),
-            has_conditions: (self.has_conditions)(),
+            has_conditions: feature_level >= level::CONDITIONS,
+            has_space_level: feature_level >= level::SPACE,
             home: confinement::home(),
         })
     }

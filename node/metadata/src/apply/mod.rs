@@ -30,6 +30,7 @@ mod writer;
 use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::limits::LANES_MAX;
+use quorumfs_proto::snapshot::SnapshotSettings;
 use quorumfs_proto::{Durability, FsError, Outcome, RequestId};
 
 use super::command::{Applied, ApplyResult, Effects, LogBody, LogCommand, TooFragmented};
@@ -133,6 +134,9 @@ impl RowWriter {
                 }
                 if before == level::FIRST && *level >= level::WRITE_LEASES {
                     self.put::<WriteBack>(&(), &WriteBackSettings::NEW);
+                }
+                if before == level::FIRST && *level >= level::SPACE {
+                    self.put_snapshot_settings(SnapshotSettings::NEW);
                 }
                 if before < level::AUDITS && *level >= level::AUDITS {
                     self.initialize_root_times(now)?;

@@ -1,7 +1,10 @@
-//! Creates and deletes snapshots, which writes a constant number of rows, and prunes the history that they no longer need.
+//! Creates, locks and deletes snapshots, which writes a constant number of rows, and prunes the history that they no longer need.
 
 use bytes::Bytes;
-use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotAction, SnapshotId, SnapshotKind};
+use quorumfs_proto::snapshot::{
+    LOCK_DAYS_MAX, SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotAction, SnapshotId, SnapshotKind,
+    SnapshotSettings,
+};
 use quorumfs_proto::{FsError, Name, OperationResult, Timestamp};
 
 use super::transaction::Transaction;
@@ -11,21 +14,54 @@ use crate::fault::{Failure, StorageFault};
 use crate::limits::level;
 use crate::overlay::KeyRange;
 use crate::pruning::kept_extent;
-use crate::tables::{History, HistoryKey, SnapshotCounter, SnapshotSchedule, SnapshotState, Snapshots};
+use crate::tables::{
+    History, HistoryKey, SnapshotCounter, SnapshotLock, SnapshotLocks, SnapshotSchedule, SnapshotSettingsRow,
+    SnapshotState, Snapshots,
+};
 
 impl RowWriter {
+    /// Rejects an action that a mount is not allowed to take. A mount that must not delete automatic snapshots must not make them
+    /// expire either, by changing the schedule or by displacing them with its own.
+    pub(super) fn require_allowed_for_mount(&self, action: &SnapshotAction) -> Result<(), FsError> {
+        let is_manual = match action {
+            SnapshotAction::Create(_, kind) => *kind == SnapshotKind::Manual,
+            SnapshotAction::Delete(name) => {
+                self.summary.snapshot_named(name).ok_or(FsError::NotFound)?.kind == SnapshotKind::Manual
+            }
+            SnapshotAction::SetSchedule(_) | SnapshotAction::BeginSchedule(_) => false,
+            _ => return Err(FsError::NotPermitted),
+        };
+        if is_manual || self.summary.snapshot_settings.mounts_may_delete {
+            Ok(())
+        } else {
+            Err(FsError::NotPermitted)
+        }
+    }
+
     /// Applies a snapshot action. A rejected action changes nothing.
     pub(super) fn change_snapshots(
         &mut self,
         now: Timestamp,
         action: &SnapshotAction,
     ) -> Result<OperationResult, Failure> {
-        if self.summary.feature_level < level::SNAPSHOTS {
+        if self.summary.feature_level < action.level() {
             return Err(FsError::NotSupported.into());
         }
         let snapshot = match action {
             SnapshotAction::Create(name, kind) => self.create_snapshot(now, name, *kind)?,
             SnapshotAction::Delete(name) => self.delete_snapshot(name)?,
+            SnapshotAction::Lock {
+                name,
+                until,
+                duration_s,
+            } => {
+                self.lock_snapshot(name, *until, *duration_s)?;
+                return Ok(OperationResult::Done);
+            }
+            SnapshotAction::ChangeSettings(change) => {
+                self.put_snapshot_settings(self.summary.snapshot_settings.changed_by(*change)?);
+                return Ok(OperationResult::Done);
+            }
             SnapshotAction::BeginSchedule(_) if self.layers.contains::<SnapshotSchedule>(&())? => {
                 return Ok(OperationResult::Done);
             }
@@ -80,12 +116,41 @@ impl RowWriter {
             .snapshot_named(name)
             .ok_or(FsError::NotFound)?
             .clone();
+        if self.summary.locked_until(snapshot.id).is_some() {
+            return Err(FsError::NotPermitted);
+        }
+        if self.summary.snapshot_locks.remove(&snapshot.id).is_some() {
+            self.remove::<SnapshotLocks>(&snapshot.id);
+        }
         self.remove::<Snapshots>(&snapshot.id);
         self.summary.snapshots.remove(&snapshot.id);
         if self.summary.snapshot_counter.unchanged_since == Some(snapshot.id) {
             self.note_change();
         }
         Ok(snapshot)
+    }
+
+    fn lock_snapshot(&mut self, name: &Name, until: Timestamp, duration_s: u64) -> Result<(), FsError> {
+        let id = self.summary.snapshot_named(name).ok_or(FsError::NotFound)?.id;
+        if duration_s > u64::from(LOCK_DAYS_MAX) * 86_400 {
+            return Err(FsError::Range);
+        }
+        let mut observed_s = self.summary.observed_s().saturating_add(duration_s);
+        match self.summary.active_lock(id) {
+            Some(lock) if until < lock.until => return Err(FsError::NotPermitted),
+            Some(lock) if until == lock.until => return Ok(()),
+            Some(lock) => observed_s = observed_s.max(lock.observed_s),
+            None => {}
+        }
+        let lock = SnapshotLock { until, observed_s };
+        self.put::<SnapshotLocks>(&id, &lock);
+        self.summary.snapshot_locks.insert(id, lock);
+        Ok(())
+    }
+
+    pub(super) fn put_snapshot_settings(&mut self, settings: SnapshotSettings) {
+        self.put::<SnapshotSettingsRow>(&(), &settings);
+        self.summary.snapshot_settings = settings;
     }
 
     /// Records that the live filesystem differs from every automatic snapshot.

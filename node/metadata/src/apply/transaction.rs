@@ -367,7 +367,11 @@ impl<'w> Transaction<'w> {
             Operation::CreateDetached { parent, inode } => self.create_detached(*parent, inode),
             Operation::Require(condition) => self.require(condition),
             Operation::LockPath { path, action } => self.change_path_locks(path, action),
-            Operation::Snapshot(action) => self.writer.change_snapshots(self.now, action),
+            Operation::Snapshot(action) => {
+                self.writer.require_allowed_for_mount(action)?;
+                self.writer.change_snapshots(self.now, action)
+            }
+            Operation::AdministerSnapshots(action) => self.writer.change_snapshots(self.now, action),
             Operation::SetDurability(durability) => {
                 self.writer.put::<DefaultDurability>(&(), durability);
                 Ok(OperationResult::Done)

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 
+use super::records::SnapshotLock;
 use super::{RowKey, Rows, Table};
 
 impl Table {
@@ -30,6 +31,21 @@ impl Rows for Snapshots {
     }
     fn parse(key: &[u8]) -> Option<SnapshotId> {
         Some(SnapshotId(u32::from_be_bytes(key.try_into().ok()?)))
+    }
+}
+
+/// The locks on snapshots. An expired lock stays until its snapshot is deleted.
+pub(crate) struct SnapshotLocks;
+
+impl Rows for SnapshotLocks {
+    const TABLE: Table = Table::SnapshotLocks;
+    type Key = SnapshotId;
+    type Value = SnapshotLock;
+    fn key(id: &SnapshotId) -> RowKey {
+        Snapshots::key(id)
+    }
+    fn parse(key: &[u8]) -> Option<SnapshotId> {
+        Snapshots::parse(key)
     }
 }
 

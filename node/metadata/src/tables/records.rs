@@ -192,6 +192,15 @@ pub(crate) struct QuotaRecord {
     pub(crate) around: InodeNumber,
 }
 
+/// The lock on a snapshot. [`crate::snapshot_locks`] decides when it expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotLock {
+    /// The date that was requested.
+    pub(crate) until: Timestamp,
+    /// The observed time at which the requested duration has passed.
+    pub(crate) observed_s: u64,
+}
+
 /// State shared by all snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotCounter {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorumfs_proto::codec::{DecodeError, decode_fields, encode_checked_as, open_checked};
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::PathLock;
-use quorumfs_proto::snapshot::{Schedule, Snapshot};
+use quorumfs_proto::snapshot::{Schedule, Snapshot, SnapshotSettings};
 use quorumfs_proto::{
     Attributes, FileKind, FsError, InodeNumber, OperationResult, Outcome, SymlinkTarget, Timestamp, level,
 };
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::records::{
     ChunkRecord, Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, OrphanRecord,
-    QuotaRecord, SessionRecord, SnapshotCounter, UnlinkedRecord,
+    QuotaRecord, SessionRecord, SnapshotCounter, SnapshotLock, UnlinkedRecord,
 };
 use crate::command::SessionKey;
 use crate::tokens::Token;
@@ -62,7 +62,7 @@ macro_rules! single_layout {
 single_layout! {
     (), u32, u64, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
     MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget, Token,
-    UnlinkedRecord, quorumfs_proto::Durability, quorumfs_proto::durability::WriteBackSettings,
+    UnlinkedRecord, quorumfs_proto::Durability, quorumfs_proto::durability::WriteBackSettings, SnapshotLock, SnapshotSettings,
 }
 
 /// Attributes in their on-disk layout, which is independent of their encoding on the wire.

@@ -16,7 +16,7 @@ use super::support::*;
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
 fn take(text: &str, kind: SnapshotKind) -> Operation {
-    Operation::Snapshot(SnapshotAction::Create(name(text), kind))
+    Operation::AdministerSnapshots(SnapshotAction::Create(name(text), kind))
 }
 
 fn rename(from: (InodeNumber, &str), to: (InodeNumber, &str)) -> Operation {
@@ -41,7 +41,7 @@ impl Node {
     }
 
     fn delete_snapshot(&mut self, text: &str) {
-        self.operate(Operation::Snapshot(SnapshotAction::Delete(name(text))))
+        self.operate(Operation::AdministerSnapshots(SnapshotAction::Delete(name(text))))
             .unwrap();
     }
 

@@ -6,11 +6,14 @@ use std::time::{Duration, Instant};
 
 use quorumfs_metadata::{Failure, SessionKey, UnlinkedReply, level};
 use quorumfs_proto::call::SessionState;
-use quorumfs_proto::{ClientRequest, ClientResponse, Refusal, SessionId, Timestamp, codec};
+use quorumfs_proto::{
+    ClientRequest, ClientResponse, FsError, Operation, Refusal, SessionId, Timestamp, codec,
+};
 use quorumfs_wire as wire;
 use tracing::error;
 
 use quorumfs_node_core::call_stream::CallStream;
+use quorumfs_node_core::connection_info::Role;
 use quorumfs_node_core::leader::leases::LeaseCall;
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::observe::metrics::CountedCommand;
@@ -23,6 +26,7 @@ const UNLINKED_ASKED_MAX: usize = 2048;
 pub(super) async fn answer(
     node: &Node,
     stream: &CallStream,
+    role: Role,
     request: wire::CallRequest,
 ) -> wire::CallResponse {
     enum Counted {
@@ -62,7 +66,7 @@ pub(super) async fn answer(
         ClientRequest::CloseSession { .. } | ClientRequest::CloseSessionWithKey { .. }
     );
     let began = Instant::now();
-    let executed = execute(node, stream, call, &request, &mut response).await;
+    let executed = execute(node, stream, role, call, &request, &mut response).await;
     let (reply, took) = (&executed.unwrap_or_else(ClientResponse::from), began.elapsed());
     response.reply = codec::encode(reply);
     // Only the leader's time may be sent, and a node that refuses a call might not be the leader.
@@ -124,6 +128,7 @@ fn description_of(node: &Node, session: SessionId) -> Option<String> {
 async fn execute(
     node: &Node,
     stream: &CallStream,
+    role: Role,
     call: ClientRequest,
     request: &wire::CallRequest,
     response: &mut wire::CallResponse,
@@ -139,6 +144,18 @@ async fn execute(
             let session = mutation.request.session;
             check_session(parts, stream, session).await?;
             parts.sessions.note_call(session, stream);
+            if role == Role::Mount
+                && mutation
+                    .command
+                    .operations
+                    .iter()
+                    .any(Operation::needs_administrator)
+            {
+                return Ok(parts
+                    .write_path
+                    .reject(mutation.request, FsError::NotPermitted)
+                    .await);
+            }
             let call = begin_lease_call(node, parts, stream, session, request).await?;
             let (reply, lease) = parts.calls.mutate(mutation, call, request).await?;
             response.lease = lease;

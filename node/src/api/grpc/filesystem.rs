@@ -25,7 +25,7 @@ use super::calls::{self, origin_of};
 use super::cluster_view;
 use super::transfer_budget::{PutBudget, TransferBudget};
 use quorumfs_node_core::call_stream::{CallStream, Notice};
-use quorumfs_node_core::connection_info::{connection_of, reports_for};
+use quorumfs_node_core::connection_info::{connection_of, reports_for, role_of_client};
 use quorumfs_node_core::leader::write::PutError;
 use quorumfs_node_core::node::{Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::kinds::OperationKind;
@@ -82,6 +82,7 @@ impl FileSystem for FileSystemService {
     ) -> Rpc<ReplyStream<wire::CallResponse>> {
         let node = self.node.clone();
         let extensions = request.extensions();
+        let role = role_of_client(extensions);
         let (stream, notices) = CallStream::new(connection_of(extensions));
         let reports = reports_for(&request, Activity::default());
         if wants_notices(&request) {
@@ -99,7 +100,7 @@ impl FileSystem for FileSystemService {
                 stream.hello(&hello);
                 stream.comes_from(&request.local_addresses);
             }
-            async move { calls::answer(&node, &stream, request).await }
+            async move { calls::answer(&node, &stream, role, request).await }
         };
         let answers = answer_calls(request.into_inner(), CALLS_PER_STREAM_MAX, (), reports, answer);
         let nudges = ReceiverStream::new(notices.nudges).map(|()| wire::CallResponse {

@@ -175,7 +175,7 @@ impl OperationKind {
             Operation::Remove { .. } => OperationKind::Delete,
             Operation::CreateDetached { .. } => OperationKind::Mkdir,
             Operation::SetDurability(_) | Operation::SetWriteBack { .. } => OperationKind::Setting,
-            Operation::Snapshot(_) => OperationKind::Snapshot,
+            Operation::Snapshot(_) | Operation::AdministerSnapshots(_) => OperationKind::Snapshot,
             Operation::LockPath { .. } => OperationKind::Lock,
             Operation::Deferred { .. }
             | Operation::DeferredWriteV1 { .. }

@@ -61,12 +61,37 @@ impl Service {
     }
 }
 
+/// Applies `action` with the rights of an administrator, in a form that the leader can decode.
+async fn administer(
+    filesystem: Arc<Filesystem<Client>>,
+    action: SnapshotAction,
+    has_space_level: bool,
+) -> Result<Option<Snapshot>, FsError> {
+    if !has_space_level {
+        match filesystem.snapshots().change_snapshots(action.clone()).await {
+            // The level has been raised, and this node has not applied that entry yet.
+            Err(FsError::NotPermitted) => {}
+            changed => return changed,
+        }
+    }
+    filesystem.snapshots().administer(action).await
+}
+
 impl Access {
+    /// Fails with 501 unless all nodes support `feature`, which came with [`quorumfs_proto::level::SPACE`].
+    pub(super) fn require_space_level(&self, feature: &str) -> Result<(), ApiError> {
+        if self.has_space_level {
+            Ok(())
+        } else {
+            Err(needs_newer_nodes(feature))
+        }
+    }
+
     pub(super) async fn change_snapshots(
         &self,
         action: SnapshotAction,
     ) -> Result<Option<Snapshot>, CallError> {
-        self.change(|filesystem| async move { filesystem.snapshots().change_snapshots(action).await })
+        self.change(|filesystem| administer(filesystem, action, self.has_space_level))
             .await
     }
 
@@ -85,7 +110,7 @@ impl Access {
         };
         let action = SnapshotAction::Create(name.clone(), kind);
         let create = |filesystem: Arc<Filesystem<Client>>| {
-            without_time_limit(async move { filesystem.snapshots().change_snapshots(action).await })
+            without_time_limit(administer(filesystem, action, self.has_space_level))
         };
         match fs_result(patient.change(create).await)? {
             Err(FsError::Exists) => Err(ApiError::conflict(

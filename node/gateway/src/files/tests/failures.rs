@@ -93,7 +93,7 @@ async fn without_a_client_the_reason_is_reported() {
         client,
         admin: Router::new(),
         status: Arc::new(|| json!({ "writable": false, "reason": REASON })),
-        has_conditions: Arc::new(|| false),
+        feature_level: Arc::new(|| 0),
         request_timeout: Duration::from_secs(2),
     });
     let ask = async |uri: &str| {

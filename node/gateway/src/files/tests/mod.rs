@@ -70,7 +70,7 @@ fn serving(
         client,
         admin: Router::new(),
         status: Arc::new(|| json!({ "writable": true, "node": 1 })),
-        has_conditions: Arc::new(|| true),
+        feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         request_timeout,
     })
 }
