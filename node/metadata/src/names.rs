@@ -36,8 +36,8 @@ pub struct ChunkFiles {
 }
 
 /// The number of rows that may still be read.
-struct Budget {
-    rows: u64,
+pub(super) struct Budget {
+    pub(super) rows: u64,
 }
 
 impl Budget {
@@ -157,7 +157,7 @@ impl View {
     }
 
     /// Returns the path of a directory with a slash at its end, empty for the root; `known` caches paths.
-    fn path_of_directory(
+    pub(super) fn path_of_directory(
         &self,
         moment: Option<Moment>,
         directory: InodeNumber,

@@ -1,9 +1,7 @@
-//! Finds history entries that no snapshot needs, and measures the data that snapshots retain.
+//! Finds history entries that no snapshot needs.
 //!
 //! Deleting a snapshot removes only its own row. The leader then scans the history and proposes bounded lists of rows to prune.
 //! `apply` checks each row again with the same function, so a crash leaves no partial state.
-
-use std::collections::HashMap;
 
 use bytes::Bytes;
 use quorumfs_proto::snapshot::SnapshotId;
@@ -12,15 +10,13 @@ use super::fault::StorageFault;
 use super::overlay::{KeyRange, Layers};
 use super::past::{Moment, RowHistory};
 use super::summary::Summary;
-use super::tables::{Chunks, ExtentRecord, History, HistoryKey, Table, decode};
+use super::tables::{ExtentRecord, HistoryKey, Table, decode};
 use super::view::View;
 
 /// The number of entries after which a search stops: roughly ten milliseconds of work.
 const SEARCHED_ENTRIES_MAX: usize = if cfg!(test) { 7 } else { 16 << 10 };
 /// The number of entries after which no more rows are added to a command: a few milliseconds in `apply`.
 const PRUNED_ENTRIES_MAX: usize = if cfg!(test) { 3 } else { 512 };
-/// Maximum number of shared chunks that a measurement tracks, which takes about 24 MiB.
-const SHARED_CHUNKS_MAX: usize = 1 << 19;
 
 /// The result of one search for garbage.
 #[derive(Clone, Debug, Default)]
@@ -98,31 +94,5 @@ impl View {
     /// Returns how many snapshots were ever deleted.
     pub fn snapshots_deleted(&self) -> usize {
         self.summary.snapshot_counter.last.0 as usize - self.summary.snapshots.len()
-    }
-
-    /// Returns the number of entries of the history, and the bytes of the chunks that only they refer to. Reads all of them.
-    pub fn kept_by_snapshots(&self) -> Result<(u64, u64), StorageFault> {
-        let (mut entries, mut bytes, mut shared) = (0, 0, HashMap::new());
-        for entry in self.layers.scan_all::<History>()? {
-            let (key, value) = entry?;
-            entries += 1;
-            let Some(ExtentRecord { chunk: id, .. }) = kept_extent(key.table, value.as_deref())? else {
-                continue;
-            };
-            let chunk = self.layers.get::<Chunks>(&id)?;
-            let chunk = chunk
-                .ok_or_else(|| StorageFault::inconsistent(format!("chunk {id} has a history but no row")))?;
-            let met = shared.remove(&id).unwrap_or(0) + 1;
-            if met == chunk.references {
-                bytes += u64::from(chunk.length);
-                continue;
-            }
-            // References to one chunk are usually adjacent, so the chunks still tracked are probably shared with live files.
-            if shared.len() == SHARED_CHUNKS_MAX {
-                shared.clear();
-            }
-            shared.insert(id, met);
-        }
-        Ok((entries, bytes))
     }
 }

@@ -21,6 +21,7 @@ mod model_sessions;
 mod quotas;
 mod ranges;
 mod records;
+mod retained;
 mod rewriting;
 mod scripts;
 mod signatures;

@@ -19,7 +19,7 @@ fn take(text: &str, kind: SnapshotKind) -> Operation {
     Operation::AdministerSnapshots(SnapshotAction::Create(name(text), kind))
 }
 
-fn rename(from: (InodeNumber, &str), to: (InodeNumber, &str)) -> Operation {
+pub(super) fn rename(from: (InodeNumber, &str), to: (InodeNumber, &str)) -> Operation {
     Operation::Rename {
         from_parent: Target::Inode(from.0),
         from_name: name(from.1),
@@ -32,7 +32,7 @@ fn rename(from: (InodeNumber, &str), to: (InodeNumber, &str)) -> Operation {
 
 impl Node {
     /// Makes a snapshot, and returns its root.
-    fn snapshot(&mut self, text: &str) -> InodeNumber {
+    pub(super) fn snapshot(&mut self, text: &str) -> InodeNumber {
         self.operate(take(text, SnapshotKind::Manual)).unwrap();
         self.view()
             .lookup(ROOT.in_snapshot(SnapshotId::LIST), &name(text))
@@ -40,12 +40,12 @@ impl Node {
             .inode
     }
 
-    fn delete_snapshot(&mut self, text: &str) {
+    pub(super) fn delete_snapshot(&mut self, text: &str) {
         self.operate(Operation::AdministerSnapshots(SnapshotAction::Delete(name(text))))
             .unwrap();
     }
 
-    fn free_all(&mut self) {
+    pub(super) fn free_all(&mut self) {
         while self.answer_all(1, &[]) > 0 || self.view().has_reclaimable().unwrap() {
             self.reclaim(3);
         }
@@ -57,7 +57,7 @@ impl Node {
         }
     }
 
-    fn write(&mut self, file: InodeNumber, offsets: &[u64], length: u32) {
+    pub(super) fn write(&mut self, file: InodeNumber, offsets: &[u64], length: u32) {
         self.result_of(write_chunks(
             Target::Inode(file),
             1,
@@ -67,7 +67,7 @@ impl Node {
         ));
     }
 
-    fn file(&mut self, parent: InodeNumber, text: &str) -> InodeNumber {
+    pub(super) fn file(&mut self, parent: InodeNumber, text: &str) -> InodeNumber {
         let file = self.entry(create(parent, text, NewKind::File));
         self.write(file, &[0], 100);
         file
@@ -75,7 +75,8 @@ impl Node {
 
     /// Returns the number of history entries, and the bytes that only they reference.
     fn kept(&self) -> (u64, u64) {
-        self.view().kept_by_snapshots().unwrap()
+        let total = self.view().snapshot_space().unwrap().total();
+        (total.rows, total.bytes)
     }
 }
 
@@ -117,7 +118,7 @@ fn picture(view: &View, top: InodeNumber) -> BTreeMap<String, (Attributes, Strin
 }
 
 /// Makes one change that the three numbers choose; many are refused. `past` are the roots of snapshots.
-fn change(node: &mut Node, (what, one, other): (u8, usize, usize), past: &[InodeNumber]) {
+pub(super) fn change(node: &mut Node, (what, one, other): (u8, usize, usize), past: &[InodeNumber]) {
     let pick = |root: InodeNumber, kind: FileKind, number: usize| {
         let all = picture(&node.view(), root)
             .into_values()
