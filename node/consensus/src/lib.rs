@@ -570,6 +570,8 @@ fn takes_space(command: &LogCommand) -> bool {
         | LogBody::SetReplicas { .. }
         | LogBody::RaiseFeatureLevel { .. }
         | LogBody::Audit
+        | LogBody::ObserveTime { .. }
+        | LogBody::SetTimeBack
         | LogBody::Settle { .. }
         | LogBody::OpenSessionWithKey { .. }
         | LogBody::OpenContentSession { .. }

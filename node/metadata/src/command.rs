@@ -14,6 +14,7 @@ use quorumfs_proto::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::retention::{ClockReading, ScheduleState};
 use super::tokens::{Token, TokenId};
 
 /// The payload of one log entry.
@@ -164,6 +165,15 @@ pub enum LogBody {
         /// The change.
         change: LeaseRecordChange,
     },
+    /// Records the observed time, by which snapshots and their locks age, and the state of the schedule.
+    ObserveTime {
+        /// The leader's clocks.
+        reading: ClockReading,
+        /// The new state.
+        state: ScheduleState,
+    },
+    /// Sets the command time back to the timestamp of this entry, after a date in the future was corrected.
+    SetTimeBack,
 }
 
 /// A change of the recorded write leases of a session. The order of the variants is part of the encoding.
@@ -296,6 +306,8 @@ impl fmt::Display for LogCommand {
             LogBody::NoteSilences { silences } => write!(f, "{} sessions are silent", silences.len()),
             LogBody::CountForQuotas { .. } => f.write_str("count for quotas"),
             LogBody::Snapshot(action) => write!(f, "snapshots: {action:?}"),
+            LogBody::ObserveTime { .. } => f.write_str("record the observed time"),
+            LogBody::SetTimeBack => f.write_str("set the time back"),
             LogBody::PruneHistory { rows } => write!(f, "prune the history of {} rows", rows.len()),
             LogBody::WriteLeases { session, .. } => write!(f, "record the write leases of session {session}"),
             LogBody::SetToken { id, token: None } => write!(f, "remove token {:016x}", id.0),

@@ -1,5 +1,7 @@
 //! The summary: counters and small tables that are kept in memory next to the rows.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use imbl::OrdMap;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotId, SnapshotSettings};
@@ -9,10 +11,11 @@ use super::fault::StorageFault;
 use super::limits::check_feature_level;
 use super::marks::MarkTable;
 use super::overlay::Layers;
+use super::retention::RetentionRecord;
 use super::tables::{
     FORMAT, Format, Marks, Meta, MetaRecord, QuotaCount, QuotaRecord, Quotas, Replicas, ReservedBytes,
-    Sessions, Silences, SnapshotCounter, SnapshotLock, SnapshotLocks, SnapshotSettingsRow, SnapshotState,
-    Snapshots,
+    Retention, Sessions, Silences, SnapshotCounter, SnapshotLock, SnapshotLocks, SnapshotSettingsRow,
+    SnapshotState, Snapshots,
 };
 
 /// The log position of a state. The consensus layer's part is stored as opaque bytes.
@@ -63,6 +66,7 @@ pub(super) struct Summary {
     pub(super) counts_for_quotas: bool,
     pub(super) snapshot_locks: OrdMap<SnapshotId, SnapshotLock>,
     pub(super) snapshot_settings: SnapshotSettings,
+    pub(super) retention: Arc<RetentionRecord>,
     /// The snapshots, oldest first.
     pub(super) snapshots: OrdMap<SnapshotId, Snapshot>,
     pub(super) snapshot_counter: SnapshotCounter,
@@ -102,6 +106,7 @@ impl Summary {
             named_change: NamedChange::default(),
             reserved_bytes: layers.get::<ReservedBytes>(&())?.unwrap_or(0),
             quotas,
+            retention: Arc::new(layers.get::<Retention>(&())?.unwrap_or_default()),
             counts_for_quotas: layers.contains::<QuotaCount>(&())?,
             snapshot_locks: layers
                 .scan_all::<SnapshotLocks>()?

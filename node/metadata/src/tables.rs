@@ -264,6 +264,12 @@ row_of_meta!(
     quorumfs_proto::snapshot::SnapshotSettings
 );
 row_of_meta!(
+    /// The observed time and the state of the schedule.
+    Retention,
+    b"retention",
+    crate::retention::RetentionRecord
+);
+row_of_meta!(
     /// Absent until a schedule is set.
     SnapshotSchedule,
     b"schedule",

@@ -372,6 +372,11 @@ impl View {
         self.summary.last_stamp
     }
 
+    /// Returns the observed time and the state of the schedule.
+    pub fn retention(&self) -> &crate::retention::RetentionRecord {
+        &self.summary.retention
+    }
+
     /// Returns the feature level: it determines what `apply` does and is raised once all members support it.
     pub fn feature_level(&self) -> u32 {
         self.summary.feature_level

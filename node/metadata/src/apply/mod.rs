@@ -15,6 +15,7 @@ mod orphans;
 mod path_locks;
 mod quotas;
 mod ranges;
+mod retention;
 mod rewrite;
 mod rows;
 mod saving;
@@ -206,6 +207,14 @@ impl RowWriter {
             }
             LogBody::WriteLeases { session, change } => {
                 self.change_write_leases(*session, change).map(without_effects)
+            }
+            LogBody::ObserveTime { reading, state } => {
+                self.observe_time(*reading, state);
+                Ok(without_effects(ApplyResult::Done))
+            }
+            LogBody::SetTimeBack => {
+                self.set_time_back(entry.stamp);
+                Ok(without_effects(ApplyResult::Done))
             }
             LogBody::PruneHistory { rows } => Ok(Applied {
                 result: ApplyResult::Done,

@@ -99,6 +99,7 @@ impl RowWriter {
             index: self.index,
             next_inode: self.summary.next_inode,
         };
+        self.note_snapshot_time(id, now);
         self.put::<Snapshots>(&id, &snapshot);
         self.summary.snapshots.insert(id, snapshot.clone());
         self.put_counter(SnapshotCounter {
