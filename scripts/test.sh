@@ -54,7 +54,8 @@ install_missing() {
 
 # Installs the tools that every test run needs.
 install_runner() {
-  install_missing cc:gcc curl:curl rsync:rsync setfattr:attr setfacl:acl strace:strace python3:python3 mkfs.btrfs:btrfs-progs tc:iproute2
+  install_missing cc:gcc curl:curl rsync:rsync setfattr:attr setfacl:acl strace:strace python3:python3 tc:iproute2 \
+    mkfs.btrfs:btrfs-progs mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs
   cargo nextest --version >/dev/null 2>&1 && return
   step "installing cargo-nextest"
   mkdir -p "$target/tools/bin"
@@ -66,7 +67,7 @@ install_runner() {
 
 # Installs the tools that only some cluster tests need: applications, clients and conformance suites.
 install_tools() {
-  install_missing mkfs.ext4:e2fsprogs tar:tar bsdtar:libarchive-tools cmp:diffutils setpriv:util-linux chronyd:chrony faketime:faketime litmus:litmus ip:iproute2 \
+  install_missing tar:tar bsdtar:libarchive-tools cmp:diffutils setpriv:util-linux chronyd:chrony faketime:faketime litmus:litmus ip:iproute2 \
     mount.davfs:davfs2 rclone:rclone fusermount3:fuse3 cadaver:cadaver gio:libglib2.0-bin dbus-run-session:dbus-daemon \
     /usr/libexec/gvfsd-dav:gvfs-backends \
     chromium:chromium chromedriver:chromium-driver

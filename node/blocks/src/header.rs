@@ -135,7 +135,7 @@ impl Header {
         bytes.extend_from_slice(&self.number.to_le_bytes());
         bytes.extend_from_slice(&self.content);
         bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
-        file.write_all_at(&bytes, slot * BLOCK_BYTES)
+        crate::disk::waiting_for_quota(|| file.write_all_at(&bytes, slot * BLOCK_BYTES))
     }
 }
 

@@ -14,8 +14,9 @@
 //!
 //! A silently lost write is not detected if it leaves both the block and its checksum in their earlier state.
 //!
-//! This crate does not interpret the contents of the blocks.
+//! This crate does not interpret the contents of the blocks. Its module [`disk`] serves all stores of a node.
 
+pub mod disk;
 mod header;
 mod layout;
 mod unchanged;
@@ -28,6 +29,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use parking_lot::Mutex;
 
+use self::disk::waiting_for_quota;
 use self::header::{Found, Header};
 use self::layout::{BLOCK_BYTES, Run, SUM_BYTES};
 pub use self::unchanged::UnchangedFile;
@@ -270,13 +272,13 @@ impl redb::StorageBackend for BlockFile {
         let bytes = layout::physical_bytes(len)
             .ok_or_else(|| invalid("the length of a database must be a multiple of the block size"))?;
         let before = self.len()?;
-        self.file.set_len(bytes)?;
+        waiting_for_quota(|| self.file.set_len(bytes))?;
         // Clear the checksums of the truncated blocks, because the file may grow again.
         if len < before {
             for run in layout::runs((len / BLOCK_BYTES).max(1)..before / BLOCK_BYTES) {
                 if run.sums_at < bytes {
                     let sums = vec![0; (run.count * SUM_BYTES) as usize];
-                    self.file.write_all_at(&sums, run.sums_at)?;
+                    waiting_for_quota(|| self.file.write_all_at(&sums, run.sums_at))?;
                 }
             }
         }
@@ -305,8 +307,8 @@ impl redb::StorageBackend for BlockFile {
             for (block, bytes) in (run.block..).zip(now.chunks_exact(BLOCK_BYTES as usize)) {
                 Sum::of(block, header, bytes).put(&mut sums);
             }
-            self.file.write_all_at(now, run.data_at)?;
-            self.file.write_all_at(&sums, run.sums_at)?;
+            waiting_for_quota(|| self.file.write_all_at(now, run.data_at))?;
+            waiting_for_quota(|| self.file.write_all_at(&sums, run.sums_at))?;
             rest = later;
         }
         Ok(())

@@ -28,6 +28,7 @@ use super::fatal::{FatalError, FatalSignal};
 use super::log::LogStore;
 use super::types::{Entry, chunks_of};
 use super::unstored::Unstored;
+use quorumfs_blocks::disk::within_quota;
 use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{MetadataStore, Position, StorageFault};
 
@@ -321,8 +322,10 @@ impl Flusher {
         let wanted = self.work.lock().unstored.count() > 0;
         let marked = self.unstored_mark.exists();
         let changed = match (wanted, marked) {
-            (true, false) => std::fs::File::create(&self.unstored_mark).and_then(|mark| mark.sync_all()),
-            (false, true) => std::fs::remove_file(&self.unstored_mark),
+            (true, false) => {
+                within_quota(|| std::fs::File::create(&self.unstored_mark)).and_then(|mark| mark.sync_all())
+            }
+            (false, true) => within_quota(|| std::fs::remove_file(&self.unstored_mark)),
             (true, true) | (false, false) => return Ok(()),
         };
         let changed = changed.and_then(|()| self.log.sync_directory());

@@ -1,8 +1,10 @@
 //! Periodic maintenance: bounds the log's length, checks free disk space, and transfers leadership away from a slow disk.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
+use quorumfs_blocks::disk::Disk;
 
 use super::{Consensus, Ordering};
 
@@ -18,6 +20,10 @@ const PURGE_WAIT_MAX: Duration = Duration::from_secs(1);
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 /// Commands that increase disk usage are rejected when the free space is less than the size of this many log files.
 const SPACE_FILES_MIN: u64 = 2;
+/// A log is shortened if it has grown by less than [`QUIET_GROWTH_BYTES`] in this time, and exceeds [`QUIET_LOG_BYTES`].
+const QUIET_INTERVAL: Duration = Duration::from_secs(10);
+const QUIET_GROWTH_BYTES: u64 = 256 << 10;
+const QUIET_LOG_BYTES: u64 = 32 << 20;
 
 /// The time of the last action.
 #[derive(Default)]
@@ -42,6 +48,11 @@ struct LogRequests {
     purge_upto: u64,
     /// The time since which a purge has been waiting for a follower.
     waits_since: Option<Instant>,
+    quiet_check: Last,
+    /// The length of the log at the last such check.
+    checked_bytes: u64,
+    /// While the log is quiet and long: the bytes to keep behind the snapshot.
+    quiet_keep_bytes: Option<u64>,
 }
 
 impl Consensus {
@@ -49,37 +60,40 @@ impl Consensus {
         let (mut requests, mut last_transfer) = (LogRequests::default(), Last::default());
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut disk = None;
         loop {
             tick.tick().await;
             self.update_election_switch();
-            self.check_free_space().await;
+            disk = disk.or_else(|| Disk::of(&self.0.options.directory).ok().map(Arc::new));
+            self.check_free_space(disk.clone()).await;
             // A node with unreliable metadata does not purge its log, which may be all that it has left (see
             // `StateMachine::stall_or_fail`). Only the disk's capacity bounds the log then.
             if self.trouble().is_some() {
                 continue;
             }
+            self.check_quiet(&mut requests).await;
             self.bound_log(&mut requests).await;
             self.end_streams_that_block_purge(&mut requests);
             self.transfer_if_slow(&mut last_transfer).await;
         }
     }
 
-    async fn check_free_space(&self) {
+    async fn check_free_space(&self, disk: Option<Arc<Disk>>) {
         let status = self.0.log.status();
         if !status.reserve_held {
             // Not awaited: creating the reserve can take a long time on a slow disk, and must not delay the check below.
             let log = self.0.log.clone();
             drop(quorumfs_runtime::blocking(move || log.ensure_reserve()));
         }
-        let directory = self.0.options.directory.clone();
+        if let Some(disk) = disk.clone().filter(|disk| disk.take_refresh_due()) {
+            drop(quorumfs_runtime::blocking(move || disk.refresh()));
+        }
         let needed_bytes = SPACE_FILES_MIN * self.0.options.wal.file_bytes;
-        let free = quorumfs_runtime::blocking(move || {
-            nix::sys::statvfs::statvfs(&directory).map(|v| v.blocks_available() * v.fragment_size())
-        });
+        let free = quorumfs_runtime::blocking(move || disk?.space().ok());
         // If the free space is unknown, assume there is enough. A failed write then reveals a full disk; the reserve covers that
         // case.
         let free_bytes = match free.await {
-            Ok(Ok(free_bytes)) => free_bytes,
+            Ok(Some(space)) => space.available_bytes,
             _ => u64::MAX,
         };
         let room = status.reserve_held && !status.disk_full && free_bytes >= needed_bytes;
@@ -91,6 +105,23 @@ impl Consensus {
         }
     }
 
+    /// Notices when a burst of writes has ended, so that its entries do not occupy the disk until the next burst.
+    async fn check_quiet(&self, requests: &mut LogRequests) {
+        if !requests.quiet_check.due(QUIET_INTERVAL) {
+            return;
+        }
+        let bytes = self.0.log.status().bytes;
+        let before = std::mem::replace(&mut requests.checked_bytes, bytes);
+        requests.quiet_keep_bytes = None;
+        if bytes > QUIET_LOG_BYTES && bytes.abs_diff(before) < QUIET_GROWTH_BYTES {
+            let metadata = self.0.metadata.clone();
+            if let Ok(Ok(file_bytes)) = quorumfs_runtime::blocking(move || metadata.file_bytes()).await {
+                // A follower gains nothing from a log that is larger than a snapshot, which is a fraction of the database file.
+                requests.quiet_keep_bytes = Some(self.0.options.keep_log_bytes.min(file_bytes / 4));
+            }
+        }
+    }
+
     /// Requests a snapshot when the log has grown enough since the last one, and purges the files that a snapshot covers. If the
     /// reserve is used up, does both as soon as they can free any space.
     async fn bound_log(&self, requests: &mut LogRequests) {
@@ -98,7 +129,12 @@ impl Consensus {
         let taken = self.0.watched.borrow_watched().snapshot;
         let is_out_of_reserve = self.0.log.is_out_of_reserve();
         let grown = self.0.log.bytes_after(taken.map(|id| id.index));
-        let is_large = grown > self.0.options.snapshot_log_bytes + self.0.options.wal.file_bytes;
+        // A new burst ends the quiet state immediately.
+        let quiet_keep_bytes = requests
+            .quiet_keep_bytes
+            .filter(|_| self.0.log.status().bytes < requests.checked_bytes + QUIET_GROWTH_BYTES);
+        let allowed_bytes = quiet_keep_bytes.map_or(self.0.options.snapshot_log_bytes, |_| 0);
+        let is_large = grown > allowed_bytes + self.0.options.wal.file_bytes;
         let gives_space = is_out_of_reserve
             && self.purgeable_behind(self.0.metadata.durable_position().index, 0) > requests.purge_upto;
         let is_behind = taken.map_or(0, |id| id.index) < self.0.metadata.durable_position().index;
@@ -112,7 +148,7 @@ impl Consensus {
         let keep_bytes = if is_out_of_reserve {
             0
         } else {
-            self.0.options.keep_log_bytes
+            quiet_keep_bytes.unwrap_or(self.0.options.keep_log_bytes)
         };
         let upto = self.purgeable_behind(taken.index, keep_bytes);
         if upto > requests.purge_upto {

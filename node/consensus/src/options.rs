@@ -126,7 +126,7 @@ impl ConsensusOptions {
             tasks: Arc::default(),
             observer: Arc::new(NoObserver),
         };
-        options.log_in_files_of(file_bytes);
+        options.scale_log(file_bytes);
         options
     }
 
@@ -140,13 +140,14 @@ impl ConsensusOptions {
         self.slow_flush_ms = self.slow_flush_ms.max(2 * ms);
     }
 
-    /// Sets the size of log files, and all bounds of the log in proportion: a small disk gets small files, so that it has space
-    /// for data.
-    pub fn log_in_files_of(&mut self, file_bytes: u64) {
-        self.wal.file_bytes = file_bytes;
-        self.keep_log_bytes = file_bytes;
-        self.snapshot_log_bytes = 4 * file_bytes;
-        self.hold_log_bytes_max = 16 * file_bytes;
+    /// Sets all bounds of the log in proportion to `unit_bytes`: a small disk gets a small log, so that it has space for data.
+    pub fn scale_log(&mut self, unit_bytes: u64) {
+        // Even an empty log occupies two files: the current one and the reserve.
+        const FILE_BYTES_MAX: u64 = 16 << 20;
+        self.wal.file_bytes = unit_bytes.min(FILE_BYTES_MAX);
+        self.keep_log_bytes = unit_bytes;
+        self.snapshot_log_bytes = 4 * unit_bytes;
+        self.hold_log_bytes_max = 16 * unit_bytes;
     }
 
     pub(super) fn raft_config(&self) -> Config {

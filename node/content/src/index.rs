@@ -69,6 +69,8 @@ struct Inner {
     /// Replicas that failed their check.
     aside: BTreeMap<ChunkId, RecordLocation>,
     payload_bytes: u64,
+    /// Bytes of all payloads that were inserted or removed.
+    turnover_bytes: u64,
     segments: BTreeMap<u32, Arc<Segment>>,
 }
 
@@ -125,6 +127,7 @@ impl Index {
             places: kept.into_iter().collect(),
             aside: BTreeMap::new(),
             payload_bytes,
+            turnover_bytes: 0,
             segments,
         };
         let index = Index {
@@ -176,6 +179,11 @@ impl Index {
         (inner.places.len() as u64, inner.payload_bytes)
     }
 
+    /// Returns the bytes of all payloads that were inserted or removed.
+    pub fn turnover_bytes(&self) -> u64 {
+        self.inner.read().turnover_bytes
+    }
+
     /// Returns the index's approximate memory use, in bytes.
     pub fn resident_bytes(&self) -> u64 {
         let inner = self.inner.read();
@@ -208,6 +216,7 @@ impl Index {
         let mut inner = self.inner.write();
         segment.add_live(entry.layout());
         inner.payload_bytes += u64::from(entry.length);
+        inner.turnover_bytes += u64::from(entry.length);
         let before = inner
             .places
             .insert(entry.id, RecordLocation::new(segment.sequence, entry));
@@ -235,6 +244,7 @@ impl Index {
             if let Some(place) = inner.places.remove(id) {
                 tracing::debug!(target: "chunks", chunk = %id, "the copy is removed");
                 inner.payload_bytes -= u64::from(place.length);
+                inner.turnover_bytes += u64::from(place.length);
                 gone.push((*id, place));
             }
             gone.extend(inner.aside.remove(id).map(|place| (*id, place)));

@@ -8,7 +8,7 @@
 //!
 //! `record` defines the format, and `segment` manages one file. At startup, `scan` opens each segment, `salvage` handles
 //! unreadable ones, and `index` is rebuilt. `writer`, `direct` and `io_thread` append and flush, and `fault` remembers a failed
-//! flush. `store`, `place` and `reclaim` implement the public interface.
+//! flush. `store`, `place`, `reclaim` and `rewrite` implement the public interface.
 //!
 //! This crate does not read metadata: its callers decide which chunks are still needed.
 
@@ -22,6 +22,7 @@ mod place;
 mod quarantine;
 mod reclaim;
 mod record;
+mod rewrite;
 mod salvage;
 mod scan;
 mod segment;
@@ -34,6 +35,7 @@ mod writer;
 pub use error::{ContentError, Stopped};
 pub use options::{ContentOptions, Unlisted};
 pub use place::ChunkPlace;
-pub use reclaim::{Quarantined, Rewritten};
+pub use reclaim::Quarantined;
+pub use rewrite::{Activity, Rewritten};
 pub use space::Space;
 pub use store::{ContentStore, FlushCounts, OpenReport};

@@ -1,10 +1,10 @@
 //! Discarding: chunks are removed from the index, their records are marked dead in place, the marks are flushed, and only then
-//! are holes punched. A segment without a live record is unlinked, and a sparse one is rewritten.
+//! are holes punched. A segment without a live record is unlinked; `rewrite` empties sparse ones.
 //!
 //! Small records in the active segment are not punched out until it is sealed, unless the disk is short of space: each hole
 //! delays the appends and flushes of its file, and most often the whole segment is soon dead or sparse.
 //!
-//! Only rewriting needs space on the disk, and it frees more than it takes. So a full disk can be emptied.
+//! Discarding allocates no space, so a full disk can be emptied.
 //!
 //! After a crash a discarded chunk may reappear if its mark had not been flushed, but never without its bytes; the caller that
 //! decides which chunks are dead finds it again. A chunk whose mark was flushed and whose hole was not yet punched stays
@@ -16,18 +16,14 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
+use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::{ChunkId, Sha256};
 
 use super::error::ContentError;
-use super::index::{RecordLocation, Removed};
-use super::record::{Entry, PAGE_ALIGNED_FROM_BYTES, Table};
+use super::index::Removed;
+use super::record::{PAGE_ALIGNED_FROM_BYTES, Table};
 use super::segment::{Sealing, Segment, holes, punch};
 use super::store::ContentStore;
-
-/// A segment is rewritten when at most 1/2 of what it occupies on disk is live.
-const SPARSE_PART: u64 = 2;
-/// Below this many bytes rewriting is not worth the I/O; the disk's own granularity may waste as much.
-const SPARSE_BYTES_MIN: u64 = 64 << 10;
 
 /// Maximum total size of bad replicas that are kept until good ones have been written; beyond it they are removed immediately.
 const QUARANTINE_BYTES_MAX: u64 = 256 << 20;
@@ -41,19 +37,6 @@ pub enum Quarantined {
     Healthy,
     /// This node has no replica.
     NotHeld,
-}
-
-/// The result of [`ContentStore::rewrite_sparse`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rewritten {
-    /// Segments rewritten and unlinked.
-    pub segments: u64,
-    /// Bytes of records that were copied.
-    pub moved_bytes: u64,
-    /// Bytes of disk that the old segments occupied.
-    pub freed_bytes: u64,
-    /// Chunks whose replica here is corrupt; they are no longer held.
-    pub damaged: Vec<ChunkId>,
 }
 
 /// Records marked dead, whose space can be freed when the marks are on disk.
@@ -127,95 +110,11 @@ impl ContentStore {
         self.release(removed)
     }
 
-    /// Rewrites segments with few live records, the sparsest first, until about `budget_bytes` of records have moved;
-    /// at least one segment if one is sparse. Frees the space of dead records in the others. Blocks for as long as that
-    /// takes.
-    pub fn rewrite_sparse(&self, budget_bytes: u64) -> Result<Rewritten, ContentError> {
-        self.writer.fault.check()?;
-        let _one_at_a_time = self.reclaim.lock();
-        let short_of_space = self.writer.is_short_of_space()?;
-        let mut sparse = Vec::new();
-        for segment in self.index.segments() {
-            let is_sealed = segment.is_sealed();
-            let is_sparse = is_sealed && !self.index.has_quarantined(&segment) && {
-                let (taken, live) = (allocated_bytes(&segment)?, segment.live_bytes());
-                live <= taken / SPARSE_PART && taken - live >= SPARSE_BYTES_MIN
-            };
-            // Rewriting a sparse segment frees all its space, but needs free space for the copied records first.
-            if segment.has_unpunched() && (short_of_space || is_sealed && !is_sparse) {
-                self.punch_waiting(&segment)?;
-            }
-            if is_sparse {
-                sparse.push((segment.live_bytes(), segment));
-            }
-        }
-        sparse.sort_by_key(|(live, segment)| (*live, segment.sequence));
-        let mut done = Rewritten::default();
-        for (live, segment) in sparse {
-            if done.segments > 0 && done.moved_bytes + live > budget_bytes {
-                break;
-            }
-            match self.rewrite(&segment) {
-                Ok(damaged) => done.damaged.extend(damaged),
-                // A segment that cannot be read must not prevent the rewriting of the others.
-                Err(error @ ContentError::Io { .. }) => {
-                    tracing::warn!(%error, path = %segment.path.display(), "cannot rewrite a sparse segment; it stays as it is");
-                    continue;
-                }
-                Err(error) => return Err(error),
-            }
-            done.moved_bytes += live;
-            done.segments += 1;
-            done.freed_bytes += self.remove_empty_segments()?.freed_bytes;
-        }
-        Ok(done)
-    }
-
     /// Frees the space of dead records that waited for the sealing of `segment`.
-    fn punch_waiting(&self, segment: &Segment) -> Result<u64, ContentError> {
+    pub(super) fn punch_waiting(&self, segment: &Segment) -> Result<u64, ContentError> {
         let file = self.file(segment)?;
         let table = segment.table(&file)?;
         punch_all(segment, &file, &table, &segment.take_unpunched())
-    }
-
-    /// Moves the live records of `segment`; returns the chunks whose records are corrupt.
-    fn rewrite(&self, segment: &Arc<Segment>) -> Result<Vec<ChunkId>, ContentError> {
-        let table = segment.table(&*self.file(segment)?)?;
-        let mut damaged = Vec::new();
-        let mut copies: Vec<(Entry, Arc<Segment>, Entry)> = Vec::new();
-        let copied = table.live().try_for_each(|entry| {
-            let place = RecordLocation::new(segment.sequence, entry);
-            if self.index.get(entry.id).is_none_or(|(now, _)| now != place) {
-                return Ok(());
-            }
-            match self.read_whole(entry.id) {
-                Ok(chunk) => {
-                    let (to, copy) = self.writer.append_copy(&chunk)?;
-                    copies.push((*entry, to, copy));
-                    Ok(())
-                }
-                Err(ContentError::Corrupt { .. }) => {
-                    damaged.push(entry.id);
-                    Ok(())
-                }
-                Err(error) => Err(error),
-            }
-        });
-        if let Err(error) = copied.and_then(|()| self.sync()) {
-            // The copies are dropped; the originals stay in the index.
-            let useless = copies.into_iter().map(|(_, to, copy)| Removed {
-                segment: to,
-                positions: vec![copy.position_units],
-            });
-            self.release(useless.collect())?;
-            return Err(error);
-        }
-        for (entry, to, copy) in &copies {
-            self.index.relocate(segment, entry, to, copy);
-        }
-        // The records of the corrupt chunks are removed with the segment.
-        self.index.remove(&damaged);
-        Ok(damaged)
     }
 
     /// Completes opening, after the index has been rebuilt: frees records that a later one supersedes, and removes
@@ -233,7 +132,7 @@ impl ContentStore {
     }
 
     /// Marks records that the index no longer references, and frees their space.
-    fn release(&self, removed: Vec<Removed>) -> Result<u64, ContentError> {
+    pub(super) fn release(&self, removed: Vec<Removed>) -> Result<u64, ContentError> {
         let mut failure = None;
         let mut marked = Vec::new();
         for Removed { segment, positions } in removed {
@@ -265,6 +164,9 @@ impl ContentStore {
             }
         }
         freed_bytes += self.remove_empty_segments()?.freed_bytes;
+        if short_of_space && freed_bytes > 0 {
+            self.writer.disk.note_freed();
+        }
         failure.map_or(Ok(freed_bytes), Err)
     }
 
@@ -285,7 +187,7 @@ impl ContentStore {
     }
 
     /// Unlinks the sealed segments without a live record.
-    fn remove_empty_segments(&self) -> Result<Removal, ContentError> {
+    pub(super) fn remove_empty_segments(&self) -> Result<Removal, ContentError> {
         let mut removal = Removal::default();
         for segment in self.index.segments() {
             if segment.live_records() > 0
@@ -295,7 +197,7 @@ impl ContentStore {
                 continue;
             }
             let bytes = allocated_bytes(&segment).unwrap_or(0);
-            match std::fs::remove_file(&segment.path) {
+            match within_quota(|| std::fs::remove_file(&segment.path)) {
                 Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
                     return Err(ContentError::io("remove", &segment.path, source));
                 }
@@ -320,7 +222,7 @@ fn punch_all(segment: &Segment, file: &File, table: &Table, positions: &[u32]) -
     let mut freed_bytes = 0;
     let mut result = Ok(());
     for (from, to) in holes(table, positions) {
-        match punch(file, from, to) {
+        match within_quota(|| punch(file, from, to)) {
             Ok(bytes) => freed_bytes += bytes,
             Err(source) => result = Err(ContentError::io("punch a hole into", &segment.path, source)),
         }
@@ -329,13 +231,13 @@ fn punch_all(segment: &Segment, file: &File, table: &Table, positions: &[u32]) -
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Removal {
+pub(super) struct Removal {
     segments: u64,
-    freed_bytes: u64,
+    pub freed_bytes: u64,
 }
 
-/// Returns the bytes that a segment occupies on disk.
-fn allocated_bytes(segment: &Segment) -> Result<u64, ContentError> {
+/// Returns the bytes that a segment occupies on disk, according to the filesystem.
+pub(super) fn allocated_bytes(segment: &Segment) -> Result<u64, ContentError> {
     // st_blocks counts units of 512 bytes, whatever the filesystem's block size is.
     std::fs::metadata(&segment.path)
         .map(|metadata| metadata.blocks() * 512)

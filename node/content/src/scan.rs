@@ -91,10 +91,7 @@ pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Fo
     };
 
     if let Some((footer, table)) = read_footer(&file, salt, file_bytes).map_err(failed("read"))? {
-        // Space that is not freed now is freed with the segment.
-        if let Err(error) = punch_leftovers(&file, &table) {
-            tracing::warn!(%error, path = %path.display(), "cannot punch holes for discarded chunks");
-        }
+        free_leftovers(&file, &table, &path);
         let segment = Segment::new(path, sequence, salt, SegmentState::Sealed(footer), 0);
         return Ok(Some(Found {
             segment,
@@ -124,6 +121,7 @@ pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Fo
         file.sync_data()
             .map_err(|source| Stopped::because("flush", &segment.path, &source))
     })?;
+    free_leftovers(&file, &scanned.table, &segment.path);
     Ok(Some(Found {
         segment,
         file,
@@ -131,6 +129,13 @@ pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Fo
         end,
         condition,
     }))
+}
+
+fn free_leftovers(file: &File, table: &Table, path: &Path) {
+    // Space that is not freed now is freed with the segment.
+    if let Err(error) = punch_leftovers(file, table) {
+        tracing::warn!(%error, path = %path.display(), "cannot punch holes for discarded chunks");
+    }
 }
 
 fn read_footer(file: &File, salt: u64, file_bytes: u64) -> io::Result<Option<(Footer, Table)>> {

@@ -19,6 +19,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::uio::pwritev;
 use parking_lot::Mutex;
+use quorumfs_blocks::disk::{Disk, within_quota};
 
 use super::error::ContentError;
 use super::record::{
@@ -31,7 +32,7 @@ use super::record::{
 pub const SEGMENT_RECORDS_MAX: usize = 1 << 16;
 
 /// Preallocations are multiples of this.
-const SEGMENT_STEP_BYTES: u64 = 64 << 10;
+pub const SEGMENT_STEP_BYTES: u64 = 64 << 10;
 
 /// `flushed` of a sealed segment: the whole file.
 const ALL: u64 = u64::MAX;
@@ -101,6 +102,7 @@ impl Segment {
     /// Creates an empty segment of `wanted` bytes, or of fewer if the disk has less space, but at least `least`. It is not
     /// durable: the caller flushes file and directory before it acknowledges anything in it.
     pub fn create(
+        disk: &Disk,
         directory: &Path,
         sequence: u32,
         salt: u64,
@@ -108,15 +110,12 @@ impl Segment {
         least: u64,
     ) -> Result<(Segment, File, u64), ContentError> {
         let path = directory.join(file_name(sequence, salt));
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path)
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create_new(true).mode(0o600);
+        let file = within_quota(|| options.open(&path))
             .map_err(|source| ContentError::io("create", &path, source))?;
-        let prepared = preallocate(&file, wanted, least).and_then(|capacity| {
-            file.write_all_at(&encode_segment_header(sequence, salt), 0)?;
+        let prepared = preallocate(disk, &file, wanted, least).and_then(|capacity| {
+            within_quota(|| file.write_all_at(&encode_segment_header(sequence, salt), 0))?;
             Ok(capacity)
         });
         match prepared {
@@ -151,6 +150,14 @@ impl Segment {
     /// Returns the bytes of the live records.
     pub fn live_bytes(&self) -> u64 {
         self.live_bytes.load(Ordering::Acquire)
+    }
+
+    /// Returns the length of the segment without its unused preallocation.
+    pub fn used_bytes(&self) -> u64 {
+        match &*self.state.lock() {
+            SegmentState::Open(table) => table.entries.last().map_or(0, |entry| entry.layout().end()),
+            SegmentState::Sealed(footer) => footer.end(),
+        }
     }
 
     /// Returns the position up to which records are known to be on disk.
@@ -246,10 +253,9 @@ impl Segment {
                 continue;
             };
             let at = table.entries[index].layout().position;
-            file.write_all_at(&DEAD_MARK, at).map_err(failed)?;
+            within_quota(|| file.write_all_at(&DEAD_MARK, at)).map_err(failed)?;
             if let Some(footer) = &footer {
-                file.write_all_at(&[DEAD_STATE], footer.state_at(index))
-                    .map_err(failed)?;
+                within_quota(|| file.write_all_at(&[DEAD_STATE], footer.state_at(index))).map_err(failed)?;
             }
             table.dead[index] = true;
         }
@@ -299,7 +305,7 @@ pub fn read_table(file: &File, footer: &Footer) -> io::Result<Table> {
 pub fn write_record(file: &File, layout: Layout, head: &[u8], payload: &[u8]) -> io::Result<()> {
     const ZEROS: [u8; 8] = [0; 8];
     let padding = (layout.record_bytes() as usize) - head.len() - payload.len();
-    write_parts(file, layout.position, &mut [head, payload, &ZEROS[..padding]])
+    within_quota(|| write_parts(file, layout.position, &mut [head, payload, &ZEROS[..padding]]))
 }
 
 /// Writes `parts`, one after the other, at `at`; with one system call, unless that writes only some of the bytes.
@@ -357,25 +363,16 @@ pub fn drop_cached(file: &File, from: u64, bytes: u64) {
 }
 
 /// Preallocates `file` as near to `wanted` bytes as the disk allows, at least `least`. Returns the size.
-fn preallocate(file: &File, wanted: u64, least: u64) -> io::Result<u64> {
+fn preallocate(disk: &Disk, file: &File, wanted: u64, least: u64) -> io::Result<u64> {
     let least = align_up(least, SEGMENT_STEP_BYTES);
     let mut size = align_up(wanted, SEGMENT_STEP_BYTES).max(least);
     loop {
-        match fallocate(file, FallocateFlags::empty(), 0, size as i64) {
-            Ok(()) => return Ok(size),
-            // The filesystem cannot preallocate: the file is sparse, and a full disk is detected when a record is
-            // written.
-            Err(Errno::EOPNOTSUPP) => {
-                file.set_len(size)?;
-                return Ok(size);
-            }
-            Err(Errno::ENOSPC | Errno::EDQUOT) if size > least => {
-                // Frees what was allocated before the failure.
-                file.set_len(0)?;
+        match disk.allocate(file, size) {
+            // After EDQUOT the caller chooses the size again, because only now does it know what it must leave free.
+            Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && size > least => {
                 size = align_up(size / 2, SEGMENT_STEP_BYTES).max(least);
             }
-            Err(Errno::EINTR) => {}
-            Err(errno) => return Err(errno.into()),
+            result => return result.map(|()| size),
         }
     }
 }

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
+use quorumfs_blocks::disk::Disk;
 use quorumfs_measure::HistogramSnapshot;
 use quorumfs_proto::limits::BLOCK_BYTES;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
@@ -125,6 +126,7 @@ impl ContentStore {
     ) -> Result<(ContentStore, OpenReport), ContentError> {
         let began = Instant::now();
         let (folder, listed) = open_and_list(directory, options.unlisted)?;
+        let disk = Disk::of(directory).map_err(|source| ContentError::io("inspect", directory, source))?;
         let mut report = OpenReport::default();
         let mut next_sequence = 0;
         let mut segments = Vec::new();
@@ -166,6 +168,7 @@ impl ContentStore {
         let writer = Arc::new(SegmentWriter::new(
             directory.to_path_buf(),
             folder,
+            disk,
             options.within_bounds(),
             Arc::clone(&index),
             next_sequence,

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use quorumfs_blocks::disk::{Disk, DiskSpace, QUOTA_RESERVE_BYTES};
 use quorumfs_measure::{Distribution, HistogramSnapshot};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
@@ -28,7 +29,9 @@ use super::fault::Fault;
 use super::index::Index;
 use super::options::ContentOptions;
 use super::record::{Entry, Footer, Layout, Mark, RecordHeader, SEGMENT_HEADER_BYTES};
-use super::segment::{SEGMENT_RECORDS_MAX, Sealing, Segment, SegmentState, begin_writing_out, write_record};
+use super::segment::{
+    SEGMENT_RECORDS_MAX, SEGMENT_STEP_BYTES, Sealing, Segment, SegmentState, begin_writing_out, write_record,
+};
 use super::space::Space;
 use quorumfs_proto::Chunk;
 
@@ -44,6 +47,19 @@ const SEGMENT_PART_OF_SPACE: u64 = 4;
 
 /// The reserve is at most the disk's capacity divided by this number, so that a small disk has space for data too.
 const RESERVE_PART_OF_CAPACITY: u64 = 16;
+
+/// In a quiet store, an open segment keeps 1/64 of the store's size preallocated, so that a large store keeps large segments …
+const QUIET_PREALLOCATION_PART: u64 = 64;
+/// … but at least this much, which exceeds the largest footer.
+const QUIET_PREALLOCATION_BYTES_MIN: u64 = 8 << 20;
+
+/// Where a record comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    New,
+    /// From a sparse segment. It may use half of the reserve, because moving it frees space.
+    Moved,
+}
 
 /// A segment that takes, or has taken, records.
 #[derive(Clone, Debug)]
@@ -133,6 +149,7 @@ pub struct SegmentWriter {
     pub directory: PathBuf,
     /// The directory's file. Flushed when an entry of the directory has changed; locked as long as the store is open.
     pub folder: File,
+    pub disk: Disk,
     /// The first failed flush.
     pub fault: Arc<Fault>,
     options: ContentOptions,
@@ -151,6 +168,7 @@ impl SegmentWriter {
     pub fn new(
         directory: PathBuf,
         folder: File,
+        disk: Disk,
         options: ContentOptions,
         index: Arc<Index>,
         next_sequence: u32,
@@ -159,6 +177,7 @@ impl SegmentWriter {
         SegmentWriter {
             directory,
             folder,
+            disk,
             fault: Arc::new(Fault::new()),
             options,
             index,
@@ -182,7 +201,7 @@ impl SegmentWriter {
                 return Ok(Appended::Quietly);
             }
             let full_before = tail.full.len();
-            let (segment, entry) = self.write(tail, chunk)?;
+            let (segment, entry) = self.write(tail, chunk, Origin::New)?;
             self.index.insert(&segment, &entry);
             Ok(if tail.full.len() > full_before {
                 Appended::SegmentFull
@@ -194,7 +213,7 @@ impl SegmentWriter {
 
     /// Writes a second record of `chunk` that is not entered in the index. Not durable.
     pub fn append_copy(&self, chunk: &Chunk) -> Result<(Arc<Segment>, Entry), ContentError> {
-        self.with_tail(|tail| self.write(tail, chunk))
+        self.with_tail(|tail| self.write(tail, chunk, Origin::Moved))
     }
 
     /// Calls `write`. On a full disk, frees the unused space of the segment for full-size chunks and retries once.
@@ -269,40 +288,108 @@ impl SegmentWriter {
         Ok(())
     }
 
+    /// Stops appending to `segment`, so that the next flush seals it.
+    pub fn end_segment(&self, segment: &Segment) {
+        let is_it = |open: &OpenSegment| open.segment.sequence == segment.sequence;
+        let stream = &mut *self.stream.lock();
+        if self.tail.lock().stream.as_ref().is_some_and(is_it) {
+            self.end_stream_locked(stream);
+        }
+        let tail = &mut *self.tail.lock();
+        tail.full.extend(tail.active.take_if(|open| is_it(open)));
+        self.changes.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Frees the preallocated space of the open segments, except for an amount in proportion to the store.
+    pub fn trim_preallocations(&self) {
+        let kept_bytes =
+            (self.index.counts().1 / QUIET_PREALLOCATION_PART).max(QUIET_PREALLOCATION_BYTES_MIN);
+        let mut trimmed = Vec::new();
+        let no_direct_write = self.stream.lock();
+        for open in self.tail.lock().open() {
+            let capacity = (open.end + kept_bytes).next_multiple_of(SEGMENT_STEP_BYTES);
+            if capacity < open.capacity {
+                open.capacity = capacity;
+                trimmed.push(open.clone());
+            }
+        }
+        drop(no_direct_write);
+        // `tail` is not locked here, so that a hanging disk does not block `space`.
+        for open in trimmed {
+            // A segment that was sealed meanwhile must keep its length. After a failure, sealing frees the space.
+            let state = open.segment.state.lock();
+            if matches!(*state, SegmentState::Open(_)) && open.file.set_len(open.capacity).is_ok() {
+                self.disk.note_freed();
+            }
+        }
+    }
+
+    /// Returns the bytes that are preallocated for further records in `segment`.
+    pub fn unused_bytes(&self, segment: &Segment) -> u64 {
+        let mut tail = self.tail.lock();
+        let open = tail.open().find(|open| open.segment.sequence == segment.sequence);
+        open.map_or(0, |open| open.capacity - open.end)
+    }
+
+    fn preallocated_bytes(&self) -> u64 {
+        self.tail.lock().open().map(|open| open.capacity - open.end).sum()
+    }
+
     /// Returns the space on the disk.
     pub fn space(&self) -> Result<Space, ContentError> {
-        let (capacity_bytes, available_bytes) = self.disk_space()?;
-        let reserve = self.reserve_bytes(capacity_bytes);
-        let preallocated: u64 = self.tail.lock().open().map(|open| open.capacity - open.end).sum();
+        let preallocated = self.preallocated_bytes();
+        let (disk, reserve) = self.disk_and_reserve()?;
+        let capacity_bytes = if disk.is_under_quota {
+            self.index.counts().1 + preallocated + disk.available_bytes
+        } else {
+            disk.capacity_bytes
+        };
         Ok(Space {
             capacity_bytes,
-            available_bytes,
-            space_bytes: available_bytes.saturating_sub(reserve) + preallocated,
+            available_bytes: disk.available_bytes,
+            space_bytes: disk.available_bytes.saturating_sub(reserve) + preallocated,
         })
+    }
+
+    /// Returns the space for [`SegmentWriter::append_copy`].
+    pub fn space_for_copies(&self) -> Result<u64, ContentError> {
+        Ok(self.space_for_segments(Origin::Moved)? + self.preallocated_bytes())
     }
 
     /// Whether the next segment would be smaller than intended, for lack of space.
     pub fn is_short_of_space(&self) -> Result<bool, ContentError> {
-        let (capacity_bytes, available_bytes) = self.disk_space()?;
-        let room = available_bytes.saturating_sub(self.reserve_bytes(capacity_bytes));
-        Ok(room / SEGMENT_PART_OF_SPACE < self.options.segment_bytes)
+        Ok(self.space_for_segments(Origin::New)? / SEGMENT_PART_OF_SPACE < self.options.segment_bytes)
     }
 
-    fn reserve_bytes(&self, capacity_bytes: u64) -> u64 {
-        self.options
-            .reserve_bytes
-            .min(capacity_bytes / RESERVE_PART_OF_CAPACITY)
+    fn space_for_segments(&self, origin: Origin) -> Result<u64, ContentError> {
+        let (disk, reserve) = self.disk_and_reserve()?;
+        Ok(disk.available_bytes.saturating_sub(match origin {
+            Origin::New => reserve,
+            Origin::Moved => reserve / 2,
+        }))
     }
 
-    fn disk_space(&self) -> Result<(u64, u64), ContentError> {
-        let stat = nix::sys::statvfs::fstatvfs(&self.folder)
-            .map_err(|errno| ContentError::io("get the free space of", &self.directory, errno.into()))?;
-        let unit = stat.fragment_size();
-        Ok((stat.blocks() * unit, stat.blocks_available() * unit))
+    /// Returns the space on the disk, and the bytes of it that the store leaves free.
+    fn disk_and_reserve(&self) -> Result<(DiskSpace, u64), ContentError> {
+        let disk = self
+            .disk
+            .space()
+            .map_err(|source| ContentError::io("get the free space of", &self.directory, source))?;
+        let reserve = if disk.is_under_quota {
+            QUOTA_RESERVE_BYTES
+        } else {
+            disk.capacity_bytes / RESERVE_PART_OF_CAPACITY
+        };
+        Ok((disk, reserve.min(self.options.reserve_bytes)))
     }
 
     /// Writes the record to the end of the active segment, or of a new one if it does not fit.
-    fn write(&self, tail: &mut Tail, chunk: &Chunk) -> Result<(Arc<Segment>, Entry), ContentError> {
+    fn write(
+        &self,
+        tail: &mut Tail,
+        chunk: &Chunk,
+        origin: Origin,
+    ) -> Result<(Arc<Segment>, Entry), ContentError> {
         let length = chunk.length();
         // At startup the record in the newest segment wins, so a replacement must not go into an older segment than the
         // quarantined record.
@@ -312,7 +399,7 @@ impl SegmentWriter {
         let fits = |active: &OpenSegment| active.fits(length) && is_late_enough(active);
         if !tail.active.as_ref().is_some_and(fits) {
             tail.full.extend(tail.active.take());
-            tail.active = Some(self.next_segment(tail, length)?);
+            tail.active = Some(self.next_segment(tail, length, origin)?);
         }
         let active = tail.active.as_mut().expect("made above where there was none");
         let (layout, head) = active.next_record(chunk);
@@ -327,40 +414,60 @@ impl SegmentWriter {
     }
 
     /// Creates a new segment with space for a payload of `length`.
-    fn next_segment(&self, tail: &mut Tail, length: u32) -> Result<OpenSegment, ContentError> {
+    fn next_segment(
+        &self,
+        tail: &mut Tail,
+        length: u32,
+        origin: Origin,
+    ) -> Result<OpenSegment, ContentError> {
         if tail.full.len() >= FULL_SEGMENTS_MAX {
             self.seal_full(tail)?;
             if tail.full.len() >= FULL_SEGMENTS_MAX {
                 return Err(ContentError::NoSpace);
             }
         }
-        match self.create_segment(tail, length) {
-            // The unused preallocation of full segments may suffice.
-            Err(ContentError::NoSpace) if !tail.full.is_empty() => {
-                self.seal_full(tail)?;
-                self.create_segment(tail, length)
+        match self.create_segment(tail, length, origin) {
+            // The unused preallocation of full segments may suffice. If the attempt has revealed a quota, a smaller segment may fit.
+            Err(ContentError::NoSpace) => {
+                if !tail.full.is_empty() {
+                    self.seal_full(tail)?;
+                }
+                self.create_segment(tail, length, origin)
             }
             result => result,
         }
     }
 
-    fn create_segment(&self, tail: &mut Tail, length: u32) -> Result<OpenSegment, ContentError> {
+    fn create_segment(
+        &self,
+        tail: &mut Tail,
+        length: u32,
+        origin: Origin,
+    ) -> Result<OpenSegment, ContentError> {
         let first = Layout {
             position: SEGMENT_HEADER_BYTES,
             length,
         };
         let least = first.end() + Footer::bytes(1);
-        let (capacity, available) = self.disk_space()?;
-        let room = available.saturating_sub(self.reserve_bytes(capacity));
+        self.disk.prepare_growth(self.options.segment_bytes);
+        let room = self.space_for_segments(origin)?;
         if room < least {
             return Err(ContentError::NoSpace);
         }
-        let wanted = (room / SEGMENT_PART_OF_SPACE)
+        // A segment in the reserve stays small, because new records go into it too.
+        let wanted = (self.space_for_segments(Origin::New)? / SEGMENT_PART_OF_SPACE)
             .max(u64::from(4 * CHUNK_BYTES_MAX).min(room))
             .min(self.options.segment_bytes)
             .max(least);
         let sequence = tail.next_sequence;
-        let created = Segment::create(&self.directory, sequence, rand::random(), wanted, least);
+        let created = Segment::create(
+            &self.disk,
+            &self.directory,
+            sequence,
+            rand::random(),
+            wanted,
+            least,
+        );
         let (segment, file, capacity) = created.map_err(|error| match error {
             ContentError::Io { error, .. } if error.kind() == std::io::ErrorKind::NotFound => {
                 self.fault.files_gone(&self.directory).into()

@@ -148,11 +148,8 @@ impl Database {
         corruption: CorruptionSignal,
     ) -> Result<Database, StorageFault> {
         let mut options = OpenOptions::new();
-        let file = options
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .open(path)
+        options.read(true).write(true).create_new(true);
+        let file = quorumfs_blocks::disk::within_quota(|| options.open(path))
             .map_err(StorageFault::io("create a metadata database"))?;
         let redb = guarded(&corruption, || {
             let blocks = BlockFile::create(file, corruption.for_blocks());
@@ -253,7 +250,7 @@ fn convert_plain_file(path: &Path, plain: &File, cache_bytes: usize) -> Result<b
     let beside = path_beside(path, CONVERSION);
     remove_leftover(&beside)?;
     let bytes = plain.metadata().map_err(StorageFault::io(DOING))?.len();
-    if available_bytes(path)? < bytes + bytes / 8 {
+    if available_bytes(path, bytes, bytes + bytes / 8)? < bytes + bytes / 8 {
         tracing::warn!(
             bytes,
             "no space to convert the metadata database of an earlier version: its blocks have no checksums until a \

@@ -3,6 +3,8 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use quorumfs_blocks::disk::Disk;
+
 use super::fault::StorageFault;
 
 /// The file name suffix for a Raft snapshot that is being received. A number follows it.
@@ -73,11 +75,18 @@ pub(super) fn sync_directory_of(path: &Path) -> Result<(), StorageFault> {
         .map_err(StorageFault::io("sync the metadata directory"))
 }
 
-/// Returns the free space on the disk of `path`.
-pub(super) fn available_bytes(path: &Path) -> Result<u64, StorageFault> {
-    let space = nix::sys::statvfs::statvfs(directory_of(path))
-        .map_err(|errno| StorageFault::io("get the free space of the metadata disk")(errno.into()))?;
-    Ok(space.blocks_available() as u64 * space.fragment_size() as u64)
+/// Returns the free space on the disk of `path`, for a write that adds about `growth_bytes` and may need up to `needed_bytes`.
+pub(super) fn available_bytes(
+    path: &Path,
+    growth_bytes: u64,
+    needed_bytes: u64,
+) -> Result<u64, StorageFault> {
+    Disk::of(directory_of(path))
+        .and_then(|disk| {
+            disk.prepare_growth(growth_bytes);
+            disk.available_for(needed_bytes)
+        })
+        .map_err(StorageFault::io("get the free space of the metadata disk"))
 }
 
 pub(super) fn directory_of(path: &Path) -> &Path {

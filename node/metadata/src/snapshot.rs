@@ -151,9 +151,9 @@ impl Installation {
         let written_bytes = std::fs::metadata(self.file.path())
             .map_err(StorageFault::io("get the size of a snapshot's file"))?
             .len();
-        let available_bytes = available_bytes(self.file.path())?;
         // Pages are two thirds full; the bytes already in the file are not needed again.
         let needed_bytes = (self.bytes * 3 / 2).saturating_sub(written_bytes) + FLUSH_MARGIN_BYTES;
+        let available_bytes = available_bytes(self.file.path(), self.bytes, needed_bytes)?;
         match available_bytes < needed_bytes {
             true => Err(StorageFault::NoSpace {
                 needed_bytes,

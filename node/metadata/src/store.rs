@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
@@ -264,7 +265,8 @@ impl MetadataStore {
     pub fn install(&self, received: Received) -> Result<Position, StorageFault> {
         let _no_flush = self.flushing.lock();
         let Received { state: next, file } = received;
-        std::fs::rename(file.path(), &self.path).map_err(StorageFault::io("put the snapshot in place"))?;
+        within_quota(|| std::fs::rename(file.path(), &self.path))
+            .map_err(StorageFault::io("put the snapshot in place"))?;
         sync_directory_of(&self.path)?;
         let position = next.durable_position.clone();
         next.layers
@@ -304,16 +306,21 @@ impl MetadataStore {
         drop(replaced);
     }
 
+    /// Returns the length of the database file.
+    pub fn file_bytes(&self) -> Result<u64, StorageFault> {
+        std::fs::metadata(&self.path)
+            .map(|file| file.len())
+            .map_err(StorageFault::io("get the size of the metadata database"))
+    }
+
     /// Checks the free space: redb does not survive a full disk in the middle of a commit.
     fn check_space(&self, frozen: &Overlay) -> Result<(), StorageFault> {
-        let file_bytes = std::fs::metadata(&self.path)
-            .map_err(StorageFault::io("get the size of the metadata database"))?
-            .len();
-        let available_bytes = available_bytes(&self.path)?;
+        let file_bytes = self.file_bytes()?;
         // redb copies each changed page, in the worst case the entire file. New rows need additional pages, which are two thirds
         // full.
         let needed_bytes =
             (frozen.row_count() * PAGE_BYTES).min(file_bytes) + frozen.bytes() * 2 + FLUSH_MARGIN_BYTES;
+        let available_bytes = available_bytes(&self.path, frozen.bytes(), needed_bytes)?;
         if available_bytes < needed_bytes {
             return Err(StorageFault::NoSpace {
                 needed_bytes,

@@ -62,7 +62,7 @@ pub fn consensus_options(
         .space()
         .context("cannot get the size of the disk")?
         .capacity_bytes;
-    options.log_in_files_of(log_file_bytes(capacity_bytes));
+    options.scale_log(log_unit_bytes(capacity_bytes));
     options.had_log = node.directory().took_part();
     options.tasks = node.tasks().clone();
     if let Some(ms) = config.election_ms {
@@ -82,9 +82,9 @@ pub fn is_corrupt_metadata(error: &anyhow::Error) -> bool {
     fault.is_some_and(StorageFault::is_corruption)
 }
 
-/// Returns the size of a log file on a disk of `capacity_bytes`: the log and its reserve take several files, and a small disk must
+/// Returns the unit of the log's bounds on a disk of `capacity_bytes`: the log takes several units, and a small disk must
 /// have space for data.
-fn log_file_bytes(capacity_bytes: u64) -> u64 {
+fn log_unit_bytes(capacity_bytes: u64) -> u64 {
     const PART_OF_CAPACITY: u64 = 64;
     (capacity_bytes / PART_OF_CAPACITY).clamp(8 << 20, 64 << 20)
 }

@@ -345,6 +345,58 @@ fn what_a_node_keeps_is_for_its_user_alone() {
 }
 
 #[test]
+fn a_filesystem_quota_is_like_a_full_disk() {
+    let sandbox = Sandbox::light("disk-quota");
+    let disk = sandbox.make_directory("disk").display().to_string();
+    shell(&format!(
+        "truncate -s 3G '{disk}.img'; mkfs.btrfs -q '{disk}.img'; mount -o loop '{disk}.img' '{disk}'
+         btrfs quota enable '{disk}'; btrfs quota rescan -w '{disk}'; btrfs qgroup limit 130M '{disk}'"
+    ));
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(1)
+        .data_directory(1, sandbox.path("disk/data"))
+        .start();
+    assert!(
+        cluster
+            .quorumfs(&[1], &["snapshot", "schedule", "--off"])
+            .status
+            .success()
+    );
+    let http = cluster.http(1);
+    let fits = |name: &str| {
+        http.post(&format!("/upload/{name}"), vec![7; 1 << 20])
+            .expect(&[201, 507])
+            .status
+            == 201
+    };
+    let fill = |prefix: &str| {
+        (0..)
+            .take_while(|number| fits(&format!("{prefix}{number}")))
+            .count()
+    };
+    let stored = fill("first");
+    assert!(stored >= 30, "{stored} MiB");
+
+    cluster.kill(1);
+    cluster.start_all();
+    cluster.wait_ready();
+    fill("second");
+    for number in 1..stored {
+        http.delete(&format!("/upload/first{number}")).expect(&[204]);
+    }
+    wait_for("deleting gives space back", HANG, || fits("after-deleting"));
+
+    fill("third");
+    shell(&format!("btrfs qgroup limit 500M '{disk}'"));
+    for number in 0..30 {
+        wait_for("the raised quota is noticed", HANG, || {
+            fits(&format!("fourth{number}"))
+        });
+    }
+    assert_eq!(http.get("/download/first0").text().len(), 1 << 20);
+}
+
+#[test]
 fn a_node_whose_disk_is_frozen_is_alive_and_continues_after_the_thaw() {
     /// Processes that wait for a frozen filesystem cannot be killed, so a failed test must thaw it too.
     struct Frozen(String);

@@ -16,6 +16,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorumfs_blocks::disk::{Disk, QUOTA_RESERVE_BYTES, within_quota};
 use quorumfs_proto::codec;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,8 @@ const SMALL_FILE_BYTES: u64 = 4 << 20;
 const LEFT_BYTES_MAX: u64 = 64 << 20;
 /// … but at most the disk's capacity divided by this number.
 const LEFT_PART_OF_CAPACITY: u64 = 32;
+/// Under a quota less is left, because the chunk store leaves less too.
+const LEFT_BYTES_UNDER_QUOTA: u64 = QUOTA_RESERVE_BYTES / 3;
 
 /// The purpose of a new file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,7 +152,7 @@ impl WalDirectory {
         let (file, capacity_bytes) = self
             .allocate_some(&path, needed_bytes, purpose)
             .map_err(io_error("create log file", &path))?;
-        if let Err(error) = file.write_all_at(&batch, 0) {
+        if let Err(error) = within_quota(|| file.write_all_at(&batch, 0)) {
             // Preallocation does not guarantee space on some filesystems (ZFS), so the disk may still be full; a later attempt
             // starts again.
             let _ = std::fs::remove_file(&path);
@@ -175,38 +178,47 @@ impl WalDirectory {
             error.is_some_and(|error| error.kind() == ErrorKind::StorageFull)
         };
         let whole_bytes = self.file_bytes.max(needed_bytes);
+        if purpose == Purpose::Growth {
+            Disk::of(&self.path)?.prepare_growth(whole_bytes);
+        }
         let whole = self.allocate_leaving_space(path, whole_bytes);
         if !is_full(&whole) {
             return Ok((whole?, whole_bytes));
         }
-        if needed_bytes <= self.file_bytes && std::fs::rename(self.reserve_path(), path).is_ok() {
+        if needed_bytes <= self.file_bytes
+            && within_quota(|| std::fs::rename(self.reserve_path(), path)).is_ok()
+        {
             let reserve = OpenOptions::new().read(true).write(true).open(path)?;
             return Ok((reserve, self.file_bytes));
         }
         let small_bytes = SMALL_FILE_BYTES.min(self.file_bytes).max(needed_bytes);
         let small = match purpose {
             Purpose::Growth => self.allocate_leaving_space(path, small_bytes),
-            Purpose::Opening => allocate(path, small_bytes),
+            Purpose::Opening => allocate(&Disk::of(&self.path)?, path, small_bytes),
         };
         Ok((small?, small_bytes))
     }
 
     fn allocate_leaving_space(&self, path: &Path, bytes: u64) -> io::Result<File> {
+        let disk = Disk::of(&self.path)?;
         // If the free space is unknown, a full disk is noticed by a failed write.
-        if let Ok(stat) = nix::sys::statvfs::statvfs(&self.path) {
-            let unit = stat.fragment_size();
-            let left_bytes = (stat.blocks() * unit / LEFT_PART_OF_CAPACITY).min(LEFT_BYTES_MAX);
-            if stat.blocks_available() * unit < bytes + left_bytes {
+        if let Ok(space) = disk.space() {
+            let left_bytes = if space.is_under_quota {
+                LEFT_BYTES_UNDER_QUOTA
+            } else {
+                (space.capacity_bytes / LEFT_PART_OF_CAPACITY).min(LEFT_BYTES_MAX)
+            };
+            if space.available_bytes < bytes + left_bytes {
                 return Err(ErrorKind::StorageFull.into());
             }
         }
-        allocate(path, bytes)
+        allocate(&disk, path, bytes)
     }
 
     /// Removes file `sequence` durably: if a later file were gone and an earlier one not, opening would fail.
     pub fn remove(&self, sequence: u64) -> Result<(), WalError> {
         let path = self.file_path(sequence);
-        std::fs::remove_file(&path).map_err(io_error("remove log file", &path))?;
+        within_quota(|| std::fs::remove_file(&path)).map_err(io_error("remove log file", &path))?;
         self.sync()
     }
 
@@ -470,7 +482,7 @@ impl Tail {
         }
         let file = OpenOptions::new().write(true).open(path);
         let file = file.map_err(io_error("open log file", path))?;
-        file.write_all_at(&self.last_batch, self.end - self.last_batch.len() as u64)
+        within_quota(|| file.write_all_at(&self.last_batch, self.end - self.last_batch.len() as u64))
             .map_err(io_error("rewrite log file", path))?;
         file.set_len(self.end)
             .map_err(io_error("truncate log file", path))?;
@@ -489,23 +501,15 @@ fn read_front(path: &Path, bytes_max: u64, bytes: &mut Vec<u8>) -> Result<(), Wa
 }
 
 /// Creates a file with `bytes` allocated; removes it again if there is no space.
-fn allocate(path: &Path, bytes: u64) -> io::Result<File> {
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)?;
-    let length = i64::try_from(bytes).map_err(|_| io::Error::from(ErrorKind::FileTooLarge))?;
-    match nix::fcntl::fallocate(&file, nix::fcntl::FallocateFlags::empty(), 0, length) {
-        Ok(()) => Ok(file),
-        // A filesystem that cannot preallocate extends the file instead: slower, but correct.
-        Err(nix::errno::Errno::EOPNOTSUPP) => file.set_len(bytes).map(|()| file),
-        Err(error) => {
-            let _ = std::fs::remove_file(path);
-            Err(io::Error::from(error))
-        }
+fn allocate(disk: &Disk, path: &Path, bytes: u64) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create_new(true).mode(0o600);
+    let file = within_quota(|| options.open(path))?;
+    if let Err(error) = disk.allocate(&file, bytes) {
+        let _ = within_quota(|| std::fs::remove_file(path));
+        return Err(error);
     }
+    Ok(file)
 }
 
 fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> WalError {

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex};
+use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::codec;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{Notify, oneshot};
@@ -287,7 +288,14 @@ impl WalWriter {
         match direct.write(offset, batch).await {
             Ok(()) => Ok(true),
             // Perhaps only a part was written, for lack of space.
-            Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::WriteZero) => Ok(false),
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::WriteZero
+                ) =>
+            {
+                Ok(false)
+            }
             Err(error) => Err(io_error("write and flush log file", path())(error)),
         }
     }
@@ -399,7 +407,7 @@ impl WalWriter {
             return Ok(());
         }
         let path = self.directory.file_path(self.open.sequence);
-        let written = self.open.file.write_all_at(&batch, self.open.offset);
+        let written = self.retry_while_full(|| self.open.file.write_all_at(&batch, self.open.offset));
         written
             .and_then(|()| self.open.file.sync_data())
             .map_err(|error| WalError::Io {
@@ -425,7 +433,7 @@ impl WalWriter {
     /// Calls `act`, and repeats it while the disk is full.
     fn retry_while_full<T>(&self, act: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
-            match act() {
+            match within_quota(&act) {
                 Err(error) if error.kind() == ErrorKind::StorageFull => self.wait_for_space(),
                 result => {
                     self.shared.counters.disk_full.store(false, Ordering::Relaxed);

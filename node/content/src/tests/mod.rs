@@ -3,6 +3,7 @@
 pub(crate) mod bad_sectors;
 mod damage;
 mod disk_full;
+mod filesystems;
 mod model;
 mod speed;
 mod store;
@@ -15,7 +16,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use quorumfs_proto::{Chunk, ChunkId, SessionId};
 
-use super::{ContentError, ContentOptions, ContentStore, OpenReport, Unlisted};
+use super::{Activity, ContentError, ContentOptions, ContentStore, OpenReport, Unlisted};
 
 /// The id of the test chunk `counter`.
 fn id(counter: u64) -> ChunkId {

@@ -53,7 +53,7 @@ proptest! {
                     store.discard(&counters.iter().map(|counter| id(*counter)).collect::<Vec<_>>()).unwrap();
                     model.retain(|counter, _| !counters.contains(counter));
                 }
-                Step::Rewrite => drop(store.rewrite_sparse(u64::MAX).unwrap()),
+                Step::Rewrite => drop(store.rewrite_sparse(100_000, Activity::Quiet).unwrap()),
                 Step::Reopen => {
                     // Dropped without a sync, as after a kill: the kernel still has the pages.
                     drop(store);

@@ -322,7 +322,7 @@ async fn small_chunks_keep_their_room_until_their_segment_is_sealed() {
         store.read(id(0), 0, 1),
         Err(ContentError::NotFound { .. })
     ));
-    store.rewrite_sparse(0).unwrap();
+    store.rewrite_sparse(0, Activity::Busy).unwrap();
     assert_eq!(disk_bytes(folder.path()), before, "the segment takes records");
     while segment_files(folder.path()).len() == 1 {
         append_small(1);
@@ -335,7 +335,7 @@ async fn small_chunks_keep_their_room_until_their_segment_is_sealed() {
             * 512
     };
     let before = sealed();
-    store.rewrite_sparse(0).unwrap();
+    store.rewrite_sparse(0, Activity::Busy).unwrap();
     assert!(before - sealed() >= 300 * 4096, "{before} {}", sealed());
     assert_served(&store, &chunk(300, 4096));
 }
@@ -397,7 +397,7 @@ async fn sparse_segments_of_small_records_are_rewritten() {
     let dead: Vec<ChunkId> = dead.iter().map(|chunk| chunk.id()).collect();
     store.discard(&dead).unwrap();
     let before = disk_bytes(folder.path());
-    let rewritten = store.rewrite_sparse(64 << 20).unwrap();
+    let rewritten = store.rewrite_sparse(64 << 20, Activity::Busy).unwrap();
     assert!(rewritten.segments >= 1, "{rewritten:?}");
     assert!(rewritten.freed_bytes > 2 * rewritten.moved_bytes, "{rewritten:?}");
     assert!(disk_bytes(folder.path()) < before);
@@ -448,7 +448,7 @@ async fn readers_are_not_disturbed_by_discards_and_rewriting() {
             .filter(|id| id.counter % 10 != 0)
             .collect();
         store.discard(&dead).unwrap();
-        store.rewrite_sparse(64 << 20).unwrap();
+        store.rewrite_sparse(64 << 20, Activity::Busy).unwrap();
     }
     stop.store(true, Ordering::Relaxed);
     for reader in readers {

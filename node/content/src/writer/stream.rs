@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use quorumfs_proto::Chunk;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
-use super::{OpenSegment, SegmentWriter};
+use super::{OpenSegment, Origin, SegmentWriter};
 use crate::direct::{DirectFile, RECORDS_TOGETHER_MAX};
 use crate::error::ContentError;
 use crate::record::{PAGE_BYTES, encode_segment_header};
@@ -55,7 +55,7 @@ impl SegmentWriter {
         self.end_stream_locked(&mut self.stream.lock())
     }
 
-    fn end_stream_locked(&self, stream: &mut Stream) -> bool {
+    pub(super) fn end_stream_locked(&self, stream: &mut Stream) -> bool {
         stream.file = None;
         let tail = &mut *self.tail.lock();
         tail.stream.take().map(|ended| tail.full.push(ended)).is_some()
@@ -119,7 +119,7 @@ impl SegmentWriter {
                     return Err(ContentError::NoSpace);
                 }
                 let tail = &mut *self.tail.lock();
-                let open = self.next_segment(tail, CHUNK_BYTES_MAX)?;
+                let open = self.next_segment(tail, CHUNK_BYTES_MAX, Origin::New)?;
                 tail.stream.insert(open).clone()
             }
         };

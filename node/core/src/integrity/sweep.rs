@@ -9,8 +9,8 @@
 //! whenever something may have been missed: after startup, a Raft snapshot installation, a queue overflow or a failed deletion. One
 //! also runs at least hourly, to catch replicas that arrived late. Passes work in pages, with pauses, on blocking threads.
 //!
-//! Segments of small records that are mostly dead are compacted at a limited rate. Their dead records share pages with live ones, so
-//! punching holes frees little. Compaction moves every stored record, whether or not it is referenced.
+//! Segments whose dead records still occupy space are compacted at a limited rate, and more thoroughly once the chunk store is
+//! quiet. Compaction moves every stored record, whether or not it is referenced.
 
 mod marks;
 
@@ -26,7 +26,7 @@ use tracing::{debug, info, warn};
 use self::marks::{ENDED, Marks, Progress, Stretch};
 use super::repair::Repair;
 use quorumfs_consensus::Consensus;
-use quorumfs_content::{ContentError, ContentStore, Rewritten};
+use quorumfs_content::{Activity, ContentError, ContentStore, Rewritten};
 use quorumfs_metadata::{Failure, MetadataStore, SessionRecord, View};
 use quorumfs_runtime::Tasks;
 
@@ -38,7 +38,9 @@ const QUEUE_CHUNKS_MAX: usize = 1 << 20;
 const BATCH_CHUNKS: usize = 256;
 /// Interval between searches for sparse segments.
 const REWRITE_INTERVAL_MS: u64 = 10_000;
-/// Bytes moved in one compaction step, during which deletions wait. A step always finishes its segment.
+/// The chunk store is quiet if fewer bytes than this were stored or discarded in that interval.
+const QUIET_TURNOVER_BYTES: u64 = 1 << 20;
+/// Bytes moved in one compaction step, during which deletions wait.
 const REWRITE_SLICE_BYTES: u64 = 8 << 20;
 /// Bytes of records moved per second: a disk that is nearly full of small dead files is usable again within an hour.
 const REWRITE_BYTES_PER_S: u64 = 16 << 20;
@@ -206,16 +208,24 @@ impl Sweeper {
     }
 
     async fn run_rewriting(self: Arc<Self>) {
+        let (mut checked_at, mut checked_bytes) = (Instant::now(), self.content.turnover_bytes());
+        let mut activity = Activity::Busy;
         loop {
+            let turnover_bytes = self.content.turnover_bytes();
+            let is_busy = turnover_bytes - checked_bytes >= QUIET_TURNOVER_BYTES;
+            if is_busy || checked_at.elapsed() >= Duration::from_millis(REWRITE_INTERVAL_MS) {
+                activity = if is_busy { Activity::Busy } else { Activity::Quiet };
+                (checked_at, checked_bytes) = (Instant::now(), turnover_bytes);
+            }
             let (content, repair) = (self.content.clone(), self.repair.clone());
             let rewritten = quorumfs_runtime::blocking(move || {
-                let rewritten = content.rewrite_sparse(REWRITE_SLICE_BYTES)?;
+                let rewritten = content.rewrite_sparse(REWRITE_SLICE_BYTES, activity)?;
                 repair.dropped(&rewritten.damaged);
                 Ok::<_, ContentError>(rewritten)
             });
             let moved = match rewritten.await {
                 Ok(Ok(rewritten)) => rewritten,
-                // Compaction temporarily needs extra space, so it cannot free anything on a full disk.
+                // Even a hole can need space. The space monitor reports the full disk.
                 Ok(Err(ContentError::NoSpace)) => Rewritten::default(),
                 Ok(Err(error)) => {
                     warn!(%error, "cannot rewrite sparse segments");
@@ -226,7 +236,7 @@ impl Sweeper {
                     Rewritten::default()
                 }
             };
-            let pause_ms = match moved.segments {
+            let pause_ms = match moved.moved_bytes {
                 0 => REWRITE_INTERVAL_MS,
                 _ => moved.moved_bytes * 1000 / REWRITE_BYTES_PER_S,
             };

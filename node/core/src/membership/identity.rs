@@ -407,10 +407,12 @@ fn write(directory: &Path, identity: &Identity) -> std::io::Result<()> {
     };
     let text = toml::to_string(&file).map_err(std::io::Error::other)?;
     let temporary = directory.join(temporary_name());
-    let mut out = create_private(&temporary)?;
-    out.write_all(text.as_bytes())?;
-    out.sync_all()?;
-    std::fs::rename(&temporary, directory.join(IDENTITY_FILE))?;
+    quorumfs_blocks::disk::within_quota(|| {
+        let mut out = create_private(&temporary)?;
+        out.write_all(text.as_bytes())?;
+        out.sync_all()?;
+        std::fs::rename(&temporary, directory.join(IDENTITY_FILE))
+    })?;
     File::open(directory)?.sync_all()
 }
 

@@ -43,6 +43,12 @@ replace! {
     };
     fn statvfs(name: *const c_char, space: *mut libc::statvfs) -> c_int => |call| tell_space(disk(call), space);
     fn fstatvfs(of: c_int, space: *mut libc::statvfs) -> c_int where is_simulated(of) => |call| tell_space(disk(call), space);
+    // Like tmpfs, a simulated disk frees every page of a hole, and has no quota.
+    fn fstatfs64(of: c_int, status: *mut libc::statfs64) -> c_int where is_simulated(of) => |_| {
+        status.write(zeroed());
+        (*status).f_type = libc::TMPFS_MAGIC;
+        Ok(0)
+    };
 
     // A directory stream is represented by its descriptor.
     fn opendir(name: *const c_char) -> *mut c_void => |call| list(call, libc::AT_FDCWD, path(name));
