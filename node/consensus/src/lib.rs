@@ -143,6 +143,8 @@ struct Inner {
     last_leader_contact: Arc<Mutex<Option<Instant>>>,
     /// Whether commands that take space are admitted.
     has_room: AtomicBool,
+    /// Whether the commands of restores are admitted.
+    has_metadata_reserve: AtomicBool,
     meters: Arc<Meters>,
     /// Whether a read has found inconsistent metadata rows, so that an audit is needed.
     suspects: AtomicBool,
@@ -306,6 +308,7 @@ impl Consensus {
             stood_down,
             last_leader_contact: Arc::default(),
             has_room: AtomicBool::new(true),
+            has_metadata_reserve: AtomicBool::new(true),
             meters,
             suspects: AtomicBool::new(false),
             audited,
@@ -403,7 +406,7 @@ impl Consensus {
         }
         self.recovered()
             .map_err(|reason| ProposeError::Unavailable { reason })?;
-        if !self.has_room() && takes_space(&command) {
+        if !self.has_room() && !self.may_use_metadata_reserve(&command) {
             return Err(ProposeError::NoSpace);
         }
         let units =

@@ -1,12 +1,16 @@
 //! Periodic maintenance: bounds the log's length, checks free disk space, and transfers leadership away from a slow disk.
+//!
+//! The last [`SPACE_FILES_MIN`] log files' worth of free space is the metadata reserve. Deletions may use all of it. Restores may use
+//! it while a new log file and a flush of the metadata would still fit, so that deletions can always become durable.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
 use quorumfs_blocks::disk::Disk;
+use quorumfs_metadata::{LogBody, LogCommand};
 
-use super::{Consensus, Ordering};
+use super::{Consensus, Ordering, takes_space};
 
 /// Interval of the maintenance. It also bounds the delay until a hanging flush is noticed.
 const TICK: Duration = Duration::from_millis(200);
@@ -78,6 +82,28 @@ impl Consensus {
         }
     }
 
+    /// Whether enough of the metadata reserve is left for restores.
+    pub fn has_metadata_reserve(&self) -> bool {
+        self.0.has_metadata_reserve.load(Ordering::Relaxed)
+    }
+
+    /// Whether `command` is admitted although only the metadata reserve is free.
+    pub(super) fn may_use_metadata_reserve(&self, command: &LogCommand) -> bool {
+        let has_snapshots = || {
+            self.0
+                .metadata
+                .view()
+                .is_ok_and(|view| view.snapshots().next().is_some())
+        };
+        match &command.body {
+            LogBody::Call(call) if call.command.restore_source().is_some() => {
+                call.command.frees_space() || self.has_metadata_reserve()
+            }
+            LogBody::Call(call) if call.command.adds_history() && has_snapshots() => false,
+            _ => !takes_space(command),
+        }
+    }
+
     async fn check_free_space(&self, disk: Option<Arc<Disk>>) {
         let status = self.0.log.status();
         if !status.reserve_held {
@@ -88,7 +114,8 @@ impl Consensus {
         if let Some(disk) = disk.clone().filter(|disk| disk.take_refresh_due()) {
             drop(quorumfs_runtime::blocking(move || disk.refresh()));
         }
-        let needed_bytes = SPACE_FILES_MIN * self.0.options.wal.file_bytes;
+        let file_bytes = self.0.options.wal.file_bytes;
+        let needed_bytes = SPACE_FILES_MIN * file_bytes + self.0.metadata.overlay_bytes();
         let free = quorumfs_runtime::blocking(move || disk?.space().ok());
         // If the free space is unknown, assume there is enough. A failed write then reveals a full disk; the reserve covers that
         // case.
@@ -96,7 +123,15 @@ impl Consensus {
             Ok(Some(space)) => space.available_bytes,
             _ => u64::MAX,
         };
-        let room = status.reserve_held && !status.disk_full && free_bytes >= needed_bytes;
+        let can_log = status.reserve_held && !status.disk_full;
+        let room = can_log && free_bytes >= needed_bytes;
+        let has_reserve = room
+            || can_log && {
+                let metadata = self.0.metadata.clone();
+                let unflushed = quorumfs_runtime::blocking(move || metadata.unflushed_bytes_max()).await;
+                matches!(unflushed, Ok(Ok(bytes)) if free_bytes >= file_bytes + bytes)
+            };
+        self.0.has_metadata_reserve.store(has_reserve, Ordering::Relaxed);
         if self.0.has_room.swap(room, Ordering::Relaxed) && !room {
             tracing::warn!(
                 free_bytes,
@@ -123,11 +158,11 @@ impl Consensus {
     }
 
     /// Requests a snapshot when the log has grown enough since the last one, and purges the files that a snapshot covers. If the
-    /// reserve is used up, does both as soon as they can free any space.
+    /// log's reserve or the metadata reserve is used up, does both as soon as they can free any space.
     async fn bound_log(&self, requests: &mut LogRequests) {
         let raft = &self.0.raft;
         let taken = self.0.watched.borrow_watched().snapshot;
-        let is_out_of_reserve = self.0.log.is_out_of_reserve();
+        let is_out_of_reserve = self.0.log.is_out_of_reserve() || !self.has_metadata_reserve();
         let grown = self.0.log.bytes_after(taken.map(|id| id.index));
         // A new burst ends the quiet state immediately.
         let quiet_keep_bytes = requests

@@ -313,13 +313,28 @@ impl MetadataStore {
             .map_err(StorageFault::io("get the size of the metadata database"))
     }
 
-    /// Checks the free space: redb does not survive a full disk in the middle of a commit.
-    fn check_space(&self, frozen: &Overlay) -> Result<(), StorageFault> {
+    /// Returns the free space that is needed to flush everything that has been applied.
+    pub fn unflushed_bytes_max(&self) -> Result<u64, StorageFault> {
+        let (rows, bytes) = {
+            let layers = &self.state.lock().layers;
+            let overlays = layers.frozen.iter().chain([&layers.active]);
+            overlays.fold((0, 0), |(rows, bytes), overlay| {
+                (rows + overlay.row_count(), bytes + overlay.bytes())
+            })
+        };
+        self.flush_bytes_max(rows, bytes)
+    }
+
+    fn flush_bytes_max(&self, rows: u64, bytes: u64) -> Result<u64, StorageFault> {
         let file_bytes = self.file_bytes()?;
         // redb copies each changed page, in the worst case the entire file. New rows need additional pages, which are two thirds
         // full.
-        let needed_bytes =
-            (frozen.row_count() * PAGE_BYTES).min(file_bytes) + frozen.bytes() * 2 + FLUSH_MARGIN_BYTES;
+        Ok((rows * PAGE_BYTES).min(file_bytes) + bytes * 2 + FLUSH_MARGIN_BYTES)
+    }
+
+    /// Checks the free space: redb does not survive a full disk in the middle of a commit.
+    fn check_space(&self, frozen: &Overlay) -> Result<(), StorageFault> {
+        let needed_bytes = self.flush_bytes_max(frozen.row_count(), frozen.bytes())?;
         let available_bytes = available_bytes(&self.path, frozen.bytes(), needed_bytes)?;
         if available_bytes < needed_bytes {
             return Err(StorageFault::NoSpace {

@@ -6,6 +6,7 @@ use super::Target;
 use crate::ids::InodeNumber;
 use crate::name::Name;
 use crate::path_lock::{LockToken, PathUse};
+use crate::snapshot::SnapshotId;
 
 /// A precondition of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +28,14 @@ pub enum Condition {
         change: PathUse,
         /// The lock tokens that the sender presents.
         tokens: Vec<LockToken>,
+    },
+    /// The command is part of a restore whose snapshot still exists. Otherwise it fails with [`crate::FsError::Stale`]. Such a
+    /// command may use the metadata reserve, and keeps the leader from deleting the snapshot.
+    Restoring {
+        /// The snapshot that is being restored.
+        source: SnapshotId,
+        /// Whether quotas do not reject the command, because the sender has found that the completed restore fits.
+        overdraws_quotas: bool,
     },
 }
 

@@ -72,6 +72,7 @@ impl Operation {
             Operation::Accessed { .. } => it.since(level::RANGES),
             Operation::SetQuota { .. } => it.since(level::QUOTAS),
             Operation::Require(Condition::Unlocked { .. }) => it.since(level::CONDITIONS),
+            Operation::Require(Condition::Restoring { .. }) => it.since(level::SPACE),
             Operation::LockPath { .. } => it.grows().since(level::CONDITIONS),
             Operation::Snapshot(action) => it.since(action.level()),
             Operation::AdministerSnapshots(_) => it.since(level::SPACE),

@@ -2,14 +2,37 @@
 
 use std::ops::Range;
 
-use super::{Command, NameUse, Operation, Signature};
+use super::{Command, Condition, NameUse, Operation, Signature};
 use crate::ids::InodeNumber;
 use crate::lease::Allowance;
+use crate::snapshot::SnapshotId;
 
 impl Command {
     /// Whether the command needs little or no additional space. Such commands are accepted even if the disks are full.
     pub fn frees_space(&self) -> bool {
         self.chunks.is_empty() && !self.signatures().any(|signature| signature.needs_space)
+    }
+
+    /// Returns the source snapshot if the command is part of a restore. A command with new data never is.
+    pub fn restore_source(&self) -> Option<SnapshotId> {
+        if !self.chunks.is_empty() {
+            return None;
+        }
+        self.operations.iter().find_map(|operation| match operation {
+            Operation::Require(Condition::Restoring { source, .. }) => Some(*source),
+            _ => None,
+        })
+    }
+
+    /// Whether the command changes metadata without deleting anything. That takes space if snapshots preserve the earlier rows.
+    /// Deferred changes do not count, because applications have already seen them.
+    pub fn adds_history(&self) -> bool {
+        let adds = |operation: &Operation| match operation {
+            Operation::Rename { .. } | Operation::Allocate { clears: false, .. } => true,
+            Operation::SetAttributes { changes, .. } => changes.size.is_none(),
+            _ => false,
+        };
+        self.operations.iter().any(adds) && !self.is_deferred()
     }
 
     /// Returns an upper bound of the file data and the inodes that the command creates.

@@ -244,7 +244,9 @@ impl WritePath {
             let written = mutation.command.written_ranges();
             written.is_some_and(|written| self.space.has_reserved(&written))
         };
-        let has_space = mutation.command.frees_space() || self.has_space(session, has_reserved).await;
+        let has_space = mutation.command.frees_space()
+            || (mutation.command.restore_source().is_some() && self.space.quorum_has_metadata_reserve())
+            || self.has_space(session, has_reserved).await;
         let result = if has_space {
             let unconfirmed = self.unconfirmed(&stored).await;
             if !unconfirmed.is_empty() {

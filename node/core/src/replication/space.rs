@@ -66,6 +66,8 @@ pub struct NodeSpace {
     pub available_bytes: u64,
     /// Whether the node accepts data and log entries.
     pub has_space: bool,
+    /// Whether the node accepts the log entries of restores.
+    pub has_metadata_reserve: bool,
 }
 
 impl NodeSpace {
@@ -124,6 +126,7 @@ impl SpaceMonitor {
             capacity_bytes: 0,
             available_bytes: 0,
             has_space: true,
+            has_metadata_reserve: true,
         });
         let monitor = SpaceMonitor {
             consensus,
@@ -204,6 +207,11 @@ impl SpaceMonitor {
     /// Returns `false` if a quorum is reachable but too few nodes have unreserved space.
     pub fn quorum_has_space(&self) -> bool {
         self.quorum_space_now(self.reserved_bytes()) != QuorumSpace::Full
+    }
+
+    /// Returns `false` if a quorum is reachable but too few nodes have space even for a restore.
+    pub fn quorum_has_metadata_reserve(&self) -> bool {
+        self.quorum_space_by(|space| space.has_metadata_reserve) != QuorumSpace::Full
     }
 
     /// Whether the write-back queues of all sessions would still fit after reserving another `reserved_bytes`.
@@ -411,6 +419,7 @@ impl SpaceMonitor {
                     capacity_bytes: space.capacity_bytes,
                     available_bytes: space.space_bytes,
                     has_space,
+                    has_metadata_reserve: self.consensus.has_metadata_reserve(),
                 };
             }
             Err(error) => warn!(%error, "cannot determine the free disk space"),
@@ -498,6 +507,7 @@ impl SpaceMonitor {
                 capacity_bytes: status.capacity_bytes,
                 available_bytes: status.available_bytes,
                 has_space: status.has_room,
+                has_metadata_reserve: status.has_metadata_reserve,
             };
             let mut peers = self.peers.lock();
             if peers.get(&node).is_none_or(|(known, _)| *known <= at) {

@@ -27,6 +27,16 @@ impl Transaction<'_> {
                     false => Err(FsError::Stale.into()),
                 }
             }
+            Condition::Restoring {
+                source,
+                overdraws_quotas,
+            } => {
+                if !self.writer.summary.snapshots.contains_key(source) {
+                    return Err(FsError::Stale.into());
+                }
+                self.is_within_allowance |= *overdraws_quotas && self.fresh.is_empty();
+                Ok(OperationResult::Done)
+            }
             Condition::Unlocked { path, change, tokens } => {
                 self.require_unlocked(path, *change, tokens)?;
                 Ok(OperationResult::Done)

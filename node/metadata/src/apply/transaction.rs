@@ -106,13 +106,13 @@ pub(super) struct Transaction<'w> {
     references: BTreeMap<ChunkId, i64>,
     /// The change in the number of bytes reserved by fallocate.
     reserved_change: i64,
-    fresh: BTreeMap<ChunkId, &'w NewChunk>,
+    pub(super) fresh: BTreeMap<ChunkId, &'w NewChunk>,
     results: Vec<OperationResult>,
     /// Set if the previous operation marked the next one as deferred.
     pub(super) deferred: Option<Deferred>,
     /// Whether applications have already seen the effect of an operation, so that inode quotas and reserved names must not reject it.
     pub(super) has_deferred: bool,
-    /// Whether the command's growth was granted with write leases, so that quotas do not reject it.
+    /// Whether the command's growth was granted with write leases or is a restore's temporary excess, so that quotas do not reject it.
     pub(super) is_within_allowance: bool,
     /// The current tenure of the session, once it has been read. Each deferred removal is compared with it.
     pub(super) tenure: Option<Tenure>,

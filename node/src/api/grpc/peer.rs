@@ -469,6 +469,7 @@ impl Peer for PeerService {
             capacity_bytes: space.capacity_bytes,
             available_bytes: space.available_bytes,
             has_room: space.has_space,
+            has_metadata_reserve: space.has_metadata_reserve,
             available_bytes_of_all: parts.space.available_bytes_of_all(),
             cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_space(),
             applied_index: parts.metadata.position().index,
