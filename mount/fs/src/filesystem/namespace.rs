@@ -28,16 +28,16 @@ pub struct MovedDirectories {
     pub exchanged: Option<InodeNumber>,
 }
 
-/// A directory that is filled before it is linked, so that its entries appear atomically. It is removed on drop unless it was linked.
+/// A directory or file that is filled before it is linked, so that it appears atomically. It is removed on drop unless it was linked.
 pub struct Detached<C: Cluster> {
     filesystem: Arc<Filesystem<C>>,
-    /// The inode of the directory.
+    /// The inode number.
     pub inode: InodeNumber,
     has_name: bool,
 }
 
 impl<C: Cluster> Detached<C> {
-    /// Records that a command has linked the directory.
+    /// Records that a command has linked the inode.
     pub fn named(mut self) {
         self.has_name = true;
     }
@@ -332,19 +332,33 @@ impl<C: Cluster> Filesystem<C> {
         parent: InodeNumber,
         inode: NewInode,
     ) -> Result<Detached<C>, FsError> {
-        let _pending = self.unlinked.begin_call();
         let create = Operation::CreateDetached {
             parent: Target::Inode(parent),
             inode,
         };
-        let outcome = self.metadata.mutate_all(Command::single(create), &[]).await?;
-        let made = entry_of(&outcome)?;
-        self.unlinked.add_detached(made.inode);
-        Ok(Detached {
-            filesystem: Arc::clone(self),
-            inode: made.inode,
-            has_name: false,
-        })
+        let (_, mut made) = self.apply_detached(vec![create]).await?;
+        made.pop().ok_or(FsError::Io)
+    }
+
+    /// Applies `operations`, which create and fill unnamed inodes, and returns those inodes in order.
+    pub async fn apply_detached(
+        self: &Arc<Self>,
+        operations: Vec<Operation>,
+    ) -> Result<(Outcome, Vec<Detached<C>>), FsError> {
+        let _pending = self.unlinked.begin_call();
+        let outcome = self.metadata.mutate_all(Command::of(operations), &[]).await?;
+        let mut made = Vec::new();
+        for result in &outcome.results {
+            if let OperationResult::Entry { inode, created: true } = *result {
+                self.unlinked.add_detached(inode);
+                made.push(Detached {
+                    filesystem: Arc::clone(self),
+                    inode,
+                    has_name: false,
+                });
+            }
+        }
+        Ok((outcome, made))
     }
 
     /// Returns the WebDAV locks that affect `path`, which starts at the root.

@@ -10,7 +10,9 @@ mod pairs;
 mod preview;
 mod rebuild;
 pub(super) mod restore;
+mod restore_commands;
 pub(super) mod send;
+mod survey;
 pub(super) mod versions;
 
 use std::sync::Arc;

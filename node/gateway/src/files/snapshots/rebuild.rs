@@ -1,32 +1,36 @@
 //! Restores a live tree to its state in a snapshot, using ordinary commands that share the snapshot's chunks.
 //!
 //! Existing directories keep their inodes, so their snapshots, quotas, mounts and the processes working in them are unaffected.
-//! Unchanged files also keep their inodes. Every other entry is replaced by one command, or by several for a file with over a
-//! thousand extents. The restore as a whole is not atomic; if it is interrupted, it must be run again.
+//! Unchanged files also keep their inodes. The restore as a whole is not atomic; if it is interrupted, it must be run again.
+//!
+//! Invariant: nothing is removed before its replacement is complete. A replacement is built without a name, and takes the name in
+//! one command. Entries that are not in the snapshot are removed last, because they may be renamed versions of entries that are.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use quorumfs_client::Client;
+use quorumfs_fs::Detached;
 use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, SetTime, Target, XattrMode};
+use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{
-    Attributes, FileKind, FsError, InodeNumber, Operation, OperationResult, Query, XattrName,
+    Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Query, XattrName,
 };
 use tokio::sync::Mutex;
 
 use super::pairs::{Pair, Pairs, is_hard_linked, is_unchanged};
-use crate::files::access::Access;
+use super::restore_commands::RestoreCommands;
 use crate::files::copying::{
     COMMAND_BYTES_MAX, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr, kind_like, processed, share,
-    share_rest,
 };
 use crate::files::error::CallError;
 
 /// The number of directories that are restored concurrently, so that small ones share log flushes.
 const DIRECTORIES_MAX: usize = 4;
-/// How long to retry after a quota error, because removed trees release their quota usage gradually.
-const RECLAIMING_TIME: Duration = Duration::from_secs(30);
+/// The maximum number of operations that one entry adds to a command.
+const ENTRY_OPERATIONS: usize = 3;
 const SET_ID_BITS: u16 = 0o6000;
 
 /// A live directory to restore to the state `wanted`.
@@ -37,19 +41,28 @@ pub(super) struct Directory {
     pub(super) present: Option<Attributes>,
 }
 
-/// The next command for one directory, and the subdirectories that remain to be restored.
+/// An entry to create or replace.
+struct Entry {
+    name: Name,
+    wanted: Attributes,
+    replaces: bool,
+    /// The live inode to link, once it is complete.
+    inode: Option<InodeNumber>,
+}
+
+/// The next entries of one directory, and the subdirectories that remain to be restored.
 #[derive(Default)]
 struct Batch {
-    operations: Vec<Operation>,
-    /// The source of each inode that the command creates, with the index of the creating operation.
-    made: Vec<(usize, Attributes)>,
+    entries: Vec<Entry>,
+    /// The inodes that were built for the entries. They are discarded if the restore fails.
+    detached: Vec<Detached<Client>>,
     bytes: u64,
     below: Vec<Directory>,
 }
 
 /// One restore.
 pub(super) struct Rebuild {
-    pub(super) access: Access,
+    pub(super) commands: RestoreCommands,
     pub(super) listed: CopyProgress,
     /// Whether to also restore setuid and setgid bits, file capabilities and `trusted.` attributes.
     pub(super) is_privileged: bool,
@@ -60,58 +73,73 @@ pub(super) struct Rebuild {
 }
 
 impl Rebuild {
-    /// Restores one entry. If it is a directory, returns it without restoring its contents.
+    /// Restores one entry. Returns it if it is a directory whose contents remain to be restored.
     pub(super) async fn name(&self, parent: InodeNumber, pair: Pair) -> Result<Option<Directory>, CallError> {
         let mut batch = Batch::default();
         self.add(&mut batch, parent, pair).await?;
-        self.send(&mut batch).await?;
+        self.send(&mut batch, parent, None).await?;
         Ok(batch.below.pop())
     }
 
-    /// Restores a directory recursively.
-    pub(super) async fn tree(&self, top: Directory) -> Result<(), CallError> {
-        self.remove_added(&top).await?;
-        let (mut left, mut running) = (vec![top], FuturesUnordered::new());
-        loop {
-            while running.len() < DIRECTORIES_MAX
-                && let Some(directory) = left.pop()
-            {
-                running.push(self.directory(directory));
+    /// Restores a directory recursively, but leaves the entries that are not in the snapshot.
+    pub(super) fn tree(&self, top: Directory) -> BoxFuture<'_, Result<(), CallError>> {
+        Box::pin(async move {
+            let (mut left, mut running) = (vec![top], FuturesUnordered::new());
+            loop {
+                while running.len() < DIRECTORIES_MAX
+                    && let Some(directory) = left.pop()
+                {
+                    running.push(self.directory(directory));
+                }
+                match running.next().await {
+                    Some(below) => left.extend(below?),
+                    None => return Ok(()),
+                }
             }
-            match running.next().await {
-                Some(below) => left.extend(below?),
-                None => return Ok(()),
-            }
-        }
+        })
     }
 
-    /// Removes the entries that are not in the snapshot. This runs first; otherwise a moved file would count twice against a quota.
-    async fn remove_added(&self, top: &Directory) -> Result<(), CallError> {
-        let mut left = Vec::from_iter(top.present.as_ref().map(|_| (top.wanted.inode, top.inode)));
-        while let Some((wanted, inode)) = left.pop() {
-            let (mut pairs, mut batch) = (Pairs::of(wanted, Some(inode)), Batch::default());
-            while let Some(pair) = pairs.next(&self.access).await? {
-                left.extend(
-                    pair.directories()
-                        .map(|(wanted, present)| (wanted.inode, present.inode)),
-                );
-                // If a hard-linked file is kept, its other names must be restored as links to it. Record it now, because removing
-                // any of its links changes its ctime.
-                if let (Some(wanted), Some(present)) = (&pair.wanted, &pair.other)
-                    && pair.is_kept_hard_link()
-                {
-                    self.linked.lock().await.insert(wanted.inode, present.inode);
-                }
-                if pair.wanted.is_none() {
-                    self.add(&mut batch, inode, pair).await?;
-                }
-                if batch.operations.len() >= OPERATIONS_MAX {
-                    self.send(&mut batch).await?;
-                }
+    /// Removes the entries of the live directory `inode` that are not in `wanted`, provided that the snapshot `saved` preserves them.
+    pub(super) async fn remove_added(
+        &self,
+        wanted: &Attributes,
+        inode: InodeNumber,
+        saved: &Snapshot,
+    ) -> Result<(), CallError> {
+        let (mut pairs, parent) = (Pairs::of(wanted.inode, Some(inode)), Target::Inode(inode));
+        let mut operations = Vec::new();
+        while let Some(pair) = pairs.next(&self.commands.access).await? {
+            if let (None, Some(added)) = (&pair.wanted, &pair.other)
+                && self.is_saved(added, saved).await?
+            {
+                operations.push(Operation::Remove {
+                    parent,
+                    name: pair.name,
+                });
+                self.removed.fetch_add(1, Ordering::Relaxed);
             }
-            self.send(&mut batch).await?;
+            if operations.len() >= OPERATIONS_MAX {
+                self.commands.apply(std::mem::take(&mut operations)).await?;
+            }
         }
-        Ok(())
+        operations.push(self.set_attributes(wanted, parent));
+        self.commands.apply(operations).await.map(drop)
+    }
+
+    /// Returns `false` for an entry that was created or written after the restore began.
+    async fn is_saved(&self, entry: &Attributes, saved: &Snapshot) -> Result<bool, CallError> {
+        if entry.ctime < saved.time {
+            return Ok(true);
+        }
+        match self
+            .commands
+            .access
+            .attributes(entry.inode.in_snapshot(saved.id))
+            .await
+        {
+            Err(CallError::Rejected(FsError::NotFound | FsError::Stale)) => Ok(false),
+            then => Ok(then?.content_version == entry.content_version),
+        }
     }
 
     async fn directory(&self, directory: Directory) -> Result<Vec<Directory>, CallError> {
@@ -125,22 +153,19 @@ impl Rebuild {
         if let Some(present) = present.filter(|_| has_changed) {
             self.set_xattrs(&wanted, inode, present.xattr_count).await?;
         }
-        while let Some(pair) = pairs.next(&self.access).await? {
-            // This entry was created after the restore began, so leave it alone.
+        while let Some(pair) = pairs.next(&self.commands.access).await? {
             if pair.wanted.is_none() {
                 continue;
             }
             has_changed |= pair.directories().is_none() && !pair.is_unchanged();
             self.add(&mut batch, inode, pair).await?;
-            if batch.operations.len() >= OPERATIONS_MAX || batch.bytes >= COMMAND_BYTES_MAX {
-                self.send(&mut batch).await?;
+            if batch.entries.len() * ENTRY_OPERATIONS >= OPERATIONS_MAX || batch.bytes >= COMMAND_BYTES_MAX {
+                self.send(&mut batch, inode, None).await?;
             }
         }
         // Set the directory's attributes last, because changing its entries updates its mtime.
-        batch
-            .operations
-            .extend(has_changed.then(|| self.set_attributes(&wanted, Target::Inode(inode))));
-        self.send(&mut batch).await?;
+        let last = has_changed.then(|| self.set_attributes(&wanted, Target::Inode(inode)));
+        self.send(&mut batch, inode, last).await?;
         Ok(batch.below)
     }
 
@@ -156,104 +181,173 @@ impl Rebuild {
         if pair.is_unchanged() {
             return Ok(());
         }
-        if let (Some(wanted), Some(present)) = (&pair.wanted, &pair.other)
-            && is_hard_linked(wanted)
-            && self.linked.lock().await.get(&wanted.inode) == Some(&present.inode)
-        {
-            return Ok(());
-        }
-        let (parent, existing) = (Target::Inode(parent), IfExists::Refuse);
-        batch.operations.extend(pair.other.map(|_| Operation::Remove {
-            parent,
-            name: pair.name.clone(),
-        }));
-        let (name, Some(wanted)) = (pair.name, pair.wanted) else {
-            self.removed.fetch_add(1, Ordering::Relaxed);
+        let Some(wanted) = pair.wanted else {
             return Ok(());
         };
+        let (source, replaces) = (wanted.inode, pair.other.is_some());
         let linked = if is_hard_linked(&wanted) {
             Some(self.linked.lock().await)
         } else {
             None
         };
-        if let Some(made) = linked.as_ref().and_then(|linked| linked.get(&wanted.inode)) {
-            batch.operations.push(Operation::Link {
-                inode: Target::Inode(*made),
-                parent,
-                name,
-                existing,
-            });
-            self.listed.count(1, 0);
+        let mut inode = linked.as_ref().and_then(|linked| linked.get(&source).copied());
+        if pair.other.is_some_and(|present| Some(present.inode) == inode) {
             return Ok(());
         }
-        let inode = NewInode {
-            kind: kind_like(&self.access, &wanted).await?,
-            mode: 0,
-            uid: wanted.uid,
-            gid: wanted.gid,
-        };
-        let (index, source) = (batch.operations.len(), wanted.inode);
-        let made = Target::Created(index as u16);
-        batch.operations.push(Operation::Create {
-            parent,
-            name,
-            inode,
-            existing,
-        });
-        if wanted.kind == FileKind::File {
-            batch.operations.push(share(source, made, 0, wanted.size));
+        if wanted.kind == FileKind::Directory && replaces {
+            let made = self.build_directory(parent, &wanted).await?;
+            inode = Some(made.inode);
+            batch.detached.push(made);
+        } else if wanted.kind == FileKind::File && inode.is_none() {
             batch.bytes += wanted.size;
         }
-        batch.operations.push(self.set_attributes(&wanted, made));
-        batch.made.push((index, wanted));
+        batch.entries.push(Entry {
+            name: pair.name,
+            wanted,
+            replaces,
+            inode,
+        });
         // Send the batch now, because the file's other hard links need the new inode number.
-        if let Some(mut linked) = linked {
-            linked.extend(self.send(batch).await?.map(|made| (source, made)));
+        if let Some(mut linked) = linked.filter(|_| inode.is_none()) {
+            linked.extend(self.send(batch, parent, None).await?.map(|made| (source, made)));
         }
         Ok(())
     }
 
-    /// Commits the batch, and returns the last inode that it created.
-    async fn send(&self, batch: &mut Batch) -> Result<Option<InodeNumber>, CallError> {
-        if batch.operations.is_empty() {
+    /// Builds a complete, unnamed copy of the directory `wanted`.
+    async fn build_directory(
+        &self,
+        parent: InodeNumber,
+        wanted: &Attributes,
+    ) -> Result<Detached<Client>, CallError> {
+        let create = Operation::CreateDetached {
+            parent: Target::Inode(parent),
+            inode: self.new_inode(wanted).await?,
+        };
+        let (_, mut made) = self.commands.apply_detached(vec![create]).await?;
+        let made = made.pop().ok_or(CallError::Rejected(FsError::Io))?;
+        self.set_xattrs(wanted, made.inode, 0).await?;
+        let directory = Directory {
+            wanted: wanted.clone(),
+            inode: made.inode,
+            present: None,
+        };
+        self.tree(directory).await?;
+        Ok(made)
+    }
+
+    /// Builds complete, unnamed copies of the batch's regular files.
+    async fn build_files(&self, batch: &mut Batch) -> Result<(), CallError> {
+        let mut files = Vec::from_iter(&mut batch.entries);
+        files.retain(|entry| entry.wanted.kind == FileKind::File && entry.inode.is_none());
+        if files.is_empty() {
+            return Ok(());
+        }
+        let mut operations = Vec::new();
+        for Entry { wanted, .. } in &files {
+            let (inode, made) = (
+                self.new_inode(wanted).await?,
+                Target::Created(operations.len() as u16),
+            );
+            operations.extend([
+                Operation::CreateUnlinked { inode },
+                share(wanted.inode, made, 0, wanted.size),
+                self.set_attributes(wanted, made),
+            ]);
+        }
+        let (outcome, made) = self.commands.apply_detached(operations).await?;
+        let results = outcome.results.chunks(ENTRY_OPERATIONS);
+        for ((entry, made), results) in files.into_iter().zip(made).zip(results) {
+            let (wanted, to) = (&entry.wanted, Target::Inode(made.inode));
+            let mut shared = processed(results.get(1));
+            while shared < wanted.size {
+                let rest = vec![
+                    share(wanted.inode, to, shared, wanted.size),
+                    self.set_attributes(wanted, to),
+                ];
+                match processed(self.commands.apply(rest).await?.results.first()) {
+                    0 => return Err(CallError::Rejected(FsError::Stale)),
+                    bytes => shared += bytes,
+                }
+            }
+            self.set_xattrs(wanted, made.inode, 0).await?;
+            entry.inode = Some(made.inode);
+            batch.detached.push(made);
+        }
+        Ok(())
+    }
+
+    /// Puts the batch's entries in place with one command, which ends with `last`. Returns the inode of the last entry.
+    async fn send(
+        &self,
+        batch: &mut Batch,
+        parent: InodeNumber,
+        last: Option<Operation>,
+    ) -> Result<Option<InodeNumber>, CallError> {
+        if batch.entries.is_empty() && last.is_none() {
             return Ok(None);
         }
-        let (operations, began) = (std::mem::take(&mut batch.operations), Instant::now());
-        let outcome = loop {
-            match self.access.apply(operations.clone()).await {
-                Err(CallError::Rejected(FsError::QuotaExceeded))
-                    if self.removed.load(Ordering::Relaxed) > 0 && began.elapsed() < RECLAIMING_TIME =>
-                {
-                    tokio::time::sleep(RECLAIMING_TIME / 100).await
-                }
-                outcome => break outcome?,
+        self.build_files(batch).await?;
+        let (parent, existing) = (Target::Inode(parent), IfExists::Refuse);
+        let (mut operations, mut named_at) = (Vec::new(), Vec::new());
+        for entry in &batch.entries {
+            let name = entry.name.clone();
+            operations.extend(entry.replaces.then(|| Operation::Remove {
+                parent,
+                name: name.clone(),
+            }));
+            let index = operations.len();
+            named_at.push(index);
+            if let Some(inode) = entry.inode.map(Target::Inode) {
+                operations.push(Operation::Link {
+                    inode,
+                    parent,
+                    name,
+                    existing,
+                });
+            } else {
+                let inode = self.new_inode(&entry.wanted).await?;
+                operations.push(Operation::Create {
+                    parent,
+                    name,
+                    inode,
+                    existing,
+                });
+                operations.push(self.set_attributes(&entry.wanted, Target::Created(index as u16)));
             }
-        };
+        }
+        operations.extend(last);
+        let outcome = self.commands.apply(operations).await?;
+        batch.detached.drain(..).for_each(Detached::named);
         self.listed
-            .count(batch.made.len() as u64, std::mem::take(&mut batch.bytes));
-        let mut last = None;
-        for (index, wanted) in std::mem::take(&mut batch.made) {
+            .count(batch.entries.len() as u64, std::mem::take(&mut batch.bytes));
+        let mut last_inode = None;
+        for (entry, index) in std::mem::take(&mut batch.entries).into_iter().zip(named_at) {
             let Some(&OperationResult::Entry { inode, .. }) = outcome.results.get(index) else {
                 return Err(CallError::Rejected(FsError::Io));
             };
-            let shared = processed(outcome.results.get(index + 1));
-            if wanted.kind == FileKind::File && shared < wanted.size {
-                share_rest(&self.access, wanted.inode, inode, shared, wanted.size).await?;
-                self.access
-                    .apply(vec![self.set_attributes(&wanted, Target::Inode(inode))])
-                    .await?;
+            last_inode = Some(inode);
+            if entry.inode.is_none() {
+                self.set_xattrs(&entry.wanted, inode, 0).await?;
+                if entry.wanted.kind == FileKind::Directory {
+                    batch.below.push(Directory {
+                        wanted: entry.wanted,
+                        inode,
+                        present: None,
+                    });
+                }
             }
-            self.set_xattrs(&wanted, inode, 0).await?;
-            if wanted.kind == FileKind::Directory {
-                batch.below.push(Directory {
-                    wanted,
-                    inode,
-                    present: None,
-                });
-            }
-            last = Some(inode);
         }
-        Ok(last)
+        Ok(last_inode)
+    }
+
+    async fn new_inode(&self, wanted: &Attributes) -> Result<NewInode, CallError> {
+        Ok(NewInode {
+            kind: kind_like(&self.commands.access, wanted).await?,
+            mode: 0,
+            uid: wanted.uid,
+            gid: wanted.gid,
+        })
     }
 
     fn set_attributes(&self, wanted: &Attributes, inode: Target) -> Operation {
@@ -287,15 +381,15 @@ impl Rebuild {
         let (inode, mode, values) = (
             Target::Inode(to),
             XattrMode::Set,
-            self.access.xattrs(wanted.inode).await?,
+            self.commands.access.xattrs(wanted.inode).await?,
         );
         let present = match present_count {
             0 => Vec::new(),
-            _ => self.access.query(Query::xattr_names(to)).await?,
+            _ => self.commands.access.query(Query::xattr_names(to)).await?,
         };
         for name in present {
             if is_permitted(&name) && values.iter().all(|(stays, _)| *stays != name) {
-                self.access
+                self.commands
                     .apply(vec![Operation::RemoveXattr { inode, name }])
                     .await?;
             }
@@ -303,7 +397,7 @@ impl Rebuild {
         // Send one command per attribute: a value can be 64 KiB, and the size of a command is limited.
         for (name, value) in values {
             if is_permitted(&name) {
-                self.access
+                self.commands
                     .apply(vec![Operation::SetXattr {
                         inode,
                         name,

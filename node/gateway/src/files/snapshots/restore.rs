@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
-use axum::http::Uri;
+use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 use bytes::Bytes;
 use quorumfs_proto::command::Condition;
@@ -17,7 +17,9 @@ use utoipa::ToSchema;
 use super::catalog::{SnapshotView, no_snapshot, snapshot_name};
 use super::pairs::Pair;
 use super::preview::{Preview, RestoreChange};
-use super::rebuild::{Directory, Rebuild};
+use super::rebuild::Rebuild;
+use super::restore_commands::RestoreCommands;
+use super::survey::Survey;
 use super::versions::{home_of, in_no_snapshot, is_same_version, path_in};
 use crate::files::access::fs_result;
 use crate::files::dav::PermittedDirectory;
@@ -145,16 +147,26 @@ pub(in crate::files) async fn restore(
             changes: Some(preview.changes),
         }));
     }
-    let rebuild = Rebuild {
+    let commands = RestoreCommands {
         access,
+        source: version.snapshot.id,
+        overdraws_quotas: false,
+    };
+    let rebuild = Rebuild {
+        commands: commands.clone(),
         listed: service.copies.begin(&path_in(&version, &path), &to)?,
         is_privileged: unprivileged.is_none(),
         linked: Default::default(),
         removed: Default::default(),
     };
     let replaces = to == path && present.is_some();
-    let done =
-        quorumfs_runtime::spawn(async move { run(rebuild, version, (&to, &home), replaces).await }).await;
+    let done = quorumfs_runtime::spawn(async move {
+        tokio::select! {
+            done = run(rebuild, version, (&to, &home), replaces) => done,
+            never = commands.keep_source() => match never {},
+        }
+    })
+    .await;
     done.map_err(|error| ApiError::internal(format!("a restore failed: {error}")))?
         .map(Json)
 }
@@ -237,18 +249,18 @@ fn nominal_time(snapshot: &Snapshot) -> Timestamp {
 }
 
 async fn run(
-    rebuild: Rebuild,
+    mut rebuild: Rebuild,
     version: Version,
     (to, home): (&[Name], &[Name]),
     replaces: bool,
 ) -> Result<Restored, ApiError> {
-    let access = &rebuild.access;
+    let access = rebuild.commands.access.clone();
     let unlocked = Condition::Unlocked {
         path: to.to_vec(),
         change: PathUse::Replaces,
         tokens: Vec::new(),
     };
-    access.apply(vec![Operation::Require(unlocked)]).await?;
+    rebuild.commands.apply(vec![Operation::Require(unlocked)]).await?;
     let (mut replaced_in, mut other) = (None, None);
     if replaces {
         let saved = access.create_dated("-before-restore", SnapshotKind::BeforeRestore);
@@ -256,22 +268,29 @@ async fn run(
         other = fs_result(access.resolve(to).await)?.ok();
     }
     let stopped = |error| stopped(error, &version.snapshot, replaced_in.as_ref());
-    let wanted = version.found;
-    let top = match to.split_last() {
-        None => wanted.map(|wanted| Directory {
-            wanted,
-            inode: InodeNumber::ROOT,
-            present: other,
-        }),
-        Some((name, above)) => {
-            let parent = parent_at(&rebuild, above, home, &version.snapshot).await?;
-            let name = name.clone();
-            let pair = Pair { name, wanted, other };
-            rebuild.name(parent, pair).await.map_err(stopped)?
-        }
+    let (name, parent) = match to.split_last() {
+        // The root is a directory in both states, so its name is never used.
+        None => (&version.snapshot.name, InodeNumber::ROOT),
+        Some((name, above)) => (name, parent_at(&rebuild, above, home, &version.snapshot).await?),
     };
-    if let Some(top) = top {
+    let top = Pair {
+        name: name.clone(),
+        wanted: version.found,
+        other,
+    };
+    let survey = Survey::of(&access, parent, &top).await.map_err(stopped)?;
+    rebuild.commands.overdraws_quotas = survey.may_overdraw_quotas();
+    rebuild.linked = survey.kept_links.into();
+    if let Some(top) = rebuild.name(parent, top).await.map_err(stopped)? {
         rebuild.tree(top).await.map_err(stopped)?;
+    }
+    if let Some(saved) = &replaced_in {
+        for (wanted, inode) in &survey.with_added {
+            rebuild
+                .remove_added(wanted, *inode, saved)
+                .await
+                .map_err(stopped)?;
+        }
     }
     let [entries, bytes] = rebuild.listed.done();
     Ok(Restored {
@@ -292,7 +311,7 @@ async fn parent_at(
     home: &[Name],
     snapshot: &Snapshot,
 ) -> Result<InodeNumber, ApiError> {
-    let (mut parent, existing) = match locate_directory(&rebuild.access, path).await? {
+    let (mut parent, existing) = match locate_directory(&rebuild.commands.access, path).await? {
         locate::Directory::Found(found) => return Ok(found.inode),
         locate::Directory::Missing { nearest, existing } => (nearest.inode, existing),
         locate::Directory::Blocked { at, .. } => {
@@ -303,7 +322,12 @@ async fn parent_at(
         }
     };
     for at in existing..path.len() {
-        let mut versions = rebuild.access.versions(&path[..=at], home).await?.into_iter();
+        let mut versions = rebuild
+            .commands
+            .access
+            .versions(&path[..=at], home)
+            .await?
+            .into_iter();
         let then = versions
             .find(|version| version.snapshot.id == snapshot.id)
             .and_then(|version| version.found);
@@ -321,6 +345,15 @@ fn stopped(error: CallError, from: &Snapshot, replaced_in: Option<&Snapshot>) ->
         CallError::Rejected(FsError::Exists | FsError::NotFound | FsError::Stale) => ApiError::conflict(
             "changed_meanwhile",
             "another client changed the same entries or deleted the snapshot during the restore",
+        ),
+        CallError::Rejected(FsError::NoSpace) => ApiError::new(
+            StatusCode::INSUFFICIENT_STORAGE,
+            "no_space",
+            format!(
+                "the disks have no space left even for a restore; add space, or delete unwanted files and \
+                 the snapshots newer than '{}', but not that one",
+                from.name
+            ),
         ),
         other => other.into(),
     };
