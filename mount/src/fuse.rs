@@ -13,6 +13,7 @@ mod convert;
 mod credentials;
 mod dentries;
 mod file_calls;
+mod full_disks;
 mod inode_map;
 mod inode_use;
 mod kernel_caches;

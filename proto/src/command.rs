@@ -438,7 +438,10 @@ pub enum Operation {
 impl Operation {
     /// Whether the leader must reject the operation from a client that has only a mount's certificate.
     pub fn needs_administrator(&self) -> bool {
-        matches!(self, Operation::AdministerSnapshots(_))
+        matches!(
+            self,
+            Operation::AdministerSnapshots(_) | Operation::Require(Condition::Restoring { .. })
+        )
     }
 
     /// Returns the extents that the operation writes.

@@ -97,6 +97,8 @@ pub enum Query {
     Durability,
     /// Requests the settings for deferred changes: [`Reply::WriteBack`].
     WriteBack,
+    /// Requests an explanation of ENOSPC, for a log: [`Reply::SpaceAdvice`].
+    SpaceAdvice,
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -157,6 +159,8 @@ pub enum Reply {
     Durability(Durability),
     /// The settings for deferred changes.
     WriteBack(WriteBackSettings),
+    /// Sentences that say how much space snapshots hold, and how to free it.
+    SpaceAdvice(String),
 }
 
 impl Reply {
@@ -251,6 +255,11 @@ impl Query {
     /// Requests the settings for deferred changes.
     pub fn write_back() -> TypedQuery<WriteBackSettings> {
         typed!(WriteBack, Query::WriteBack)
+    }
+
+    /// Requests an explanation of ENOSPC.
+    pub fn space_advice() -> TypedQuery<String> {
+        typed!(SpaceAdvice, Query::SpaceAdvice)
     }
 
     /// Requests all snapshots.

@@ -19,6 +19,7 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 use quorumfs_runtime::Tasks;
 
 use super::convert;
+use super::full_disks;
 use super::inode_map::InodeMap;
 use super::inode_use::InodeUse;
 use super::kernel_caches::{KernelCaches, KernelLeases};
@@ -245,7 +246,13 @@ impl<C: Cluster> FuseAdapter<C> {
             statistics.record(verb, ending, bytes, began.elapsed());
             match done {
                 Some(Ok(value)) => respond(reply, value),
-                Some(Err(error)) => reply.refuse(errno(error)),
+                Some(Err(error)) => {
+                    reply.refuse(errno(error));
+                    // For an extended attribute, ENOSPC also means that the inode has too many.
+                    if error == FsError::NoSpace && !matches!(verb, Verb::SetXattr) {
+                        full_disks::explain(&filesystem);
+                    }
+                }
                 None => {
                     reply.refuse(Errno::EINTR);
                     // The caller is gone. A failed write is reported later, like any other write-back failure.

@@ -36,7 +36,8 @@ impl View {
             | Query::PathLocks { .. }
             | Query::Durability
             | Query::WriteBack
-            | Query::Space => false,
+            | Query::Space
+            | Query::SpaceAdvice => false,
         }
     }
 }

@@ -64,7 +64,7 @@ impl View {
                 to,
                 extents_max,
             } => self.extents(*inode, *from, *to, *extents_max).map(Reply::Extents),
-            Query::Space => Err(FsError::NotSupported.into()),
+            Query::Space | Query::SpaceAdvice => Err(FsError::NotSupported.into()),
             Query::Locks { inode } => Ok(Reply::Locks(self.locks(*inode)?)),
             Query::Quotas { inode } if inode.is_past() => Ok(Reply::Quotas(Vec::new())),
             Query::Quotas { inode } => Ok(Reply::Quotas(self.quotas(*inode)?)),

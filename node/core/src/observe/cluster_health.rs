@@ -161,7 +161,7 @@ impl Facts {
                  Applications wait unless the other nodes have one"
                 .into(),
             Some(Obstacle::Full(_)) => {
-                format!("{nodes}, but the disks are full. Files can only be read and deleted")
+                format!("{nodes}, but the disks are full. Files can only be read, restored and deleted")
             }
         }
     }

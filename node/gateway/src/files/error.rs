@@ -4,7 +4,7 @@
 
 use axum::Json;
 use axum::http::StatusCode;
-use axum::http::header::{HeaderName, HeaderValue, RETRY_AFTER};
+use axum::http::header::{CONTENT_LENGTH, HeaderName, HeaderValue, RETRY_AFTER};
 use axum::response::{IntoResponse, Response};
 use quorumfs_proto::FsError;
 use serde::Serialize;
@@ -118,10 +118,23 @@ impl IntoResponse for ApiError {
             message: self.message,
             hint: self.hint,
         };
-        let mut response = (self.status, Json(body)).into_response();
+        let mut response = (self.status, Json(&body)).into_response();
+        if body.code == "no_space" && body.hint.is_none() {
+            response.extensions_mut().insert(body);
+        }
         response.headers_mut().extend(self.headers);
         response
     }
+}
+
+/// Adds `advice` as the hint of a response that reports full disks and has none.
+pub(super) fn with_space_advice(mut response: Response, advice: impl FnOnce() -> Option<String>) -> Response {
+    if let Some(mut body) = response.extensions_mut().remove::<ErrorBody>() {
+        body.hint = advice().or_else(|| Some("`quorumfs status` shows what uses the space".to_string()));
+        response.headers_mut().remove(CONTENT_LENGTH);
+        *response.body_mut() = Json(body).into_response().into_body();
+    }
+    response
 }
 
 /// The failure of a call to the cluster.
@@ -158,10 +171,7 @@ impl From<FsError> for ApiError {
             FsError::NotPermitted | FsError::AccessDenied => (StatusCode::FORBIDDEN, "not_permitted"),
             FsError::ReadOnly => (StatusCode::FORBIDDEN, "read_only"),
             FsError::FileTooLarge | FsError::TooBig => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
-            FsError::NoSpace => {
-                return ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "no_space", error.to_string())
-                    .hint("delete files and the snapshots that contain them, or add disk space; deletes still work on a full cluster");
-            }
+            FsError::NoSpace => (StatusCode::INSUFFICIENT_STORAGE, "no_space"),
             FsError::QuotaExceeded => {
                 return ApiError::new(
                     StatusCode::INSUFFICIENT_STORAGE,

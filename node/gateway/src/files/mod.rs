@@ -208,6 +208,10 @@ pub fn router(state: RestState) -> Router {
         .route("/status", get(status))
         .merge(snapshots::routes().layer(DefaultBodyLimit::max(4 * JSON_BYTES_MAX)))
         .layer(axum::middleware::from_fn(confinement::note_home))
+        .layer(axum::middleware::map_response_with_state(
+            service.clone(),
+            explain_full_disks,
+        ))
         .with_state(service)
         .merge(state.admin)
         .fallback(not_found)
@@ -215,6 +219,12 @@ pub fn router(state: RestState) -> Router {
         .layer(DefaultBodyLimit::disable())
         .layer(axum::middleware::from_fn(origin::reject_cross_site))
         .layer(CatchPanicLayer::custom(panicked))
+}
+
+async fn explain_full_disks(State(service): State<Arc<Service>>, response: Response) -> Response {
+    error::with_space_advice(response, || {
+        (service.status)()["space_advice"].as_str().map(String::from)
+    })
 }
 
 /// The state that all requests share.

@@ -201,7 +201,7 @@ impl OperationKind {
             Query::Extents { .. } => OperationKind::Extents,
             Query::Durability | Query::WriteBack => OperationKind::Setting,
             Query::Past(_) => OperationKind::Versions,
-            Query::Space | Query::Quotas { .. } => OperationKind::Space,
+            Query::Space | Query::SpaceAdvice | Query::Quotas { .. } => OperationKind::Space,
             Query::Locks { .. } | Query::PathLocks { .. } => OperationKind::GetLocks,
         }
     }
