@@ -44,6 +44,7 @@ use quorumfs_node_core::leader::eviction::Evictor;
 use quorumfs_node_core::leader::leadership::Leadership;
 use quorumfs_node_core::leader::leases::Leases;
 use quorumfs_node_core::leader::names::NamesInUse;
+use quorumfs_node_core::leader::omissions::OmissionWorker;
 use quorumfs_node_core::leader::read::ReadPath;
 use quorumfs_node_core::leader::rewrite::Rewriter;
 use quorumfs_node_core::leader::sessions::SessionTracker;
@@ -446,6 +447,13 @@ async fn run_parts(
     );
     let snapshots = SnapshotKeeper::start(tasks, state, writing, config.usual_schedule);
     tasks.supervise("rewriting", rewriter.clone(), Rewriter::run);
+    let omissions = OmissionWorker {
+        consensus: consensus.clone(),
+        metadata: metadata.clone(),
+        write_path: write_path.clone(),
+        snapshots: snapshots.clone(),
+    };
+    tasks.supervise("snapshots-omissions", Arc::new(omissions), OmissionWorker::run);
     tasks.supervise("placement", placement.clone(), Placement::run);
     tasks.supervise("space", space.clone(), SpaceMonitor::run);
     tasks.supervise_until_done("clock", clock, ClockMonitor::run);

@@ -20,14 +20,15 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// If the command created or deleted a snapshot, returns the lease keys to recall: that of the snapshot, and that of all
+    /// If the command created, deleted or purged snapshots, returns the lease keys to recall: theirs, and that of all
     /// `.snapshots` directories.
     pub fn changed_snapshots(&self) -> impl Iterator<Item = InodeNumber> + use<> {
         let changed = match &self.results[..] {
-            [OperationResult::Snapshot(snapshot)] => Some([snapshot.id, SnapshotId::LIST]),
-            _ => None,
+            [OperationResult::Snapshot(snapshot)] => vec![snapshot.id, SnapshotId::LIST],
+            [OperationResult::Purged(ids)] => [&ids[..], &[SnapshotId::LIST]].concat(),
+            _ => Vec::new(),
         };
-        changed.into_iter().flatten().map(SnapshotId::leased_as)
+        changed.into_iter().map(SnapshotId::leased_as)
     }
 
     /// Whether the leader kept the command's piggybacked operation. If it did not, the first result belongs to the deferred write.
@@ -104,4 +105,6 @@ pub enum OperationResult {
         /// The first of the consecutive numbers.
         first: InodeNumber,
     },
+    /// A path was purged from these snapshots.
+    Purged(Vec<SnapshotId>),
 }

@@ -9,9 +9,10 @@ use crate::durability::{Durability, WriteBackSettings};
 use crate::ids::InodeNumber;
 use crate::lock::FileLocks;
 use crate::name::{Name, SymlinkTarget, XattrName};
+use crate::omission::{OmissionList, PurgePreview};
 use crate::path_lock::LockedPath;
 use crate::quota::Quota;
-use crate::snapshot::{DeletedEntries, SnapshotList, Version};
+use crate::snapshot::{DeletedEntries, SnapshotId, SnapshotList, Version};
 
 /// A query. The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,6 +116,10 @@ pub enum PastQuery {
     },
     /// Lists the deleted entries of this directory that snapshots still contain: [`Reply::Deleted`].
     Deleted(InodeNumber),
+    /// Lists the omissions of a snapshot, or with `None` the exclusions that are in force: [`Reply::Omissions`].
+    Omissions(Option<SnapshotId>),
+    /// Previews the purge of a path: [`Reply::Purge`].
+    Purge(Vec<Name>),
 }
 
 /// The detail of the entries of a listing.
@@ -161,6 +166,10 @@ pub enum Reply {
     WriteBack(WriteBackSettings),
     /// Sentences that say how much space snapshots hold, and how to free it.
     SpaceAdvice(String),
+    /// Excluded directories and purged names.
+    Omissions(OmissionList),
+    /// The effect that a purge would have.
+    Purge(PurgePreview),
 }
 
 impl Reply {
@@ -275,6 +284,16 @@ impl Query {
     /// Requests the deleted entries of `directory` that snapshots still contain.
     pub fn deleted(directory: InodeNumber) -> TypedQuery<DeletedEntries> {
         typed!(Deleted, Query::Past(PastQuery::Deleted(directory)))
+    }
+
+    /// Requests the omissions of `snapshot`, or with `None` the exclusions that are in force.
+    pub fn omissions(snapshot: Option<SnapshotId>) -> TypedQuery<OmissionList> {
+        typed!(Omissions, Query::Past(PastQuery::Omissions(snapshot)))
+    }
+
+    /// Requests the effect that purging `path` would have.
+    pub fn purge_preview(path: Vec<Name>) -> TypedQuery<PurgePreview> {
+        typed!(Purge, Query::Past(PastQuery::Purge(path)))
     }
 
     /// Requests the attributes of the inode called `name` in `parent`.

@@ -10,6 +10,7 @@ use crate::error::FsError;
 use crate::ids::InodeNumber;
 use crate::level;
 use crate::name::Name;
+use crate::omission::OmitAction;
 
 /// The name of the virtual directory that lists a directory's snapshots. A real entry with this name hides it.
 pub const SNAPSHOTS_DIRECTORY: &str = ".snapshots";
@@ -32,7 +33,7 @@ impl SnapshotId {
     pub const LIST: SnapshotId = SnapshotId(0xEF_FFFF);
 
     /// Returns the lease key for all inodes of this snapshot. One lease suffices, because they change only when the snapshot is
-    /// deleted.
+    /// deleted or a path is purged.
     pub fn leased_as(self) -> InodeNumber {
         InodeNumber(0).in_snapshot(self)
     }
@@ -235,6 +236,8 @@ pub enum SnapshotAction {
     },
     /// Changes the settings. Fails with [`FsError::Range`] if a value is out of range.
     ChangeSettings(SettingsChange),
+    /// Excludes or includes a directory, or purges a path.
+    Omit(OmitAction),
 }
 
 impl SnapshotAction {

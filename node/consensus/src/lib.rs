@@ -581,6 +581,8 @@ fn takes_space(command: &LogCommand) -> bool {
         | LogBody::UnlinkedReplies { .. }
         | LogBody::Reclaim { .. }
         | LogBody::NoteSilences { .. }
+        | LogBody::WalkOmissions { .. }
+        | LogBody::FinishPurge { .. }
         | LogBody::CountForQuotas { .. }
         | LogBody::Snapshot(_)
         | LogBody::PruneHistory { .. }

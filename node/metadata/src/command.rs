@@ -174,6 +174,18 @@ pub enum LogBody {
     },
     /// Sets the command time back to the timestamp of this entry, after a date in the future was corrected.
     SetTimeBack,
+    /// One step of purging trees or marking them as excluded. The leader repeats it while [`super::View::has_walks`] is true.
+    WalkOmissions {
+        /// The approximate number of rows that this step reads or writes.
+        work_max: u32,
+    },
+    /// Records that the history has been pruned after a purge. The purge ends once none of its chunks is left to compact.
+    FinishPurge {
+        /// The result of [`super::View::purge_to_finish`] before pruning began. The entry has no effect after a later purge.
+        index: u64,
+        /// The [`super::View::purged_chunks`] that have been compacted.
+        chunks: Vec<ChunkId>,
+    },
 }
 
 /// A change of the recorded write leases of a session. The order of the variants is part of the encoding.
@@ -304,6 +316,8 @@ impl fmt::Display for LogCommand {
             }
             LogBody::Reclaim { work_max } => write!(f, "reclaim {work_max} rows"),
             LogBody::NoteSilences { silences } => write!(f, "{} sessions are silent", silences.len()),
+            LogBody::WalkOmissions { .. } => f.write_str("continue exclusions and purges"),
+            LogBody::FinishPurge { index, .. } => write!(f, "finish the purge of entry {index}"),
             LogBody::CountForQuotas { .. } => f.write_str("count for quotas"),
             LogBody::Snapshot(action) => write!(f, "snapshots: {action:?}"),
             LogBody::ObserveTime { .. } => f.write_str("record the observed time"),

@@ -5,7 +5,7 @@
 //! from the live table.
 //!
 //! Inodes created after a snapshot, and names that refer to them, are always treated as absent from it. Temporary files therefore
-//! leave no history.
+//! leave no history. Excluded and purged inodes are absent too; [`crate::presence`] adds those checks to the reads here.
 
 use std::iter::Peekable;
 

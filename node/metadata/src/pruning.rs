@@ -8,7 +8,7 @@ use quorumfs_proto::snapshot::SnapshotId;
 
 use super::fault::StorageFault;
 use super::overlay::{KeyRange, Layers};
-use super::past::{Moment, RowHistory};
+use super::past::RowHistory;
 use super::summary::Summary;
 use super::tables::{ExtentRecord, HistoryKey, Table, decode};
 use super::view::View;
@@ -43,12 +43,15 @@ impl RowHistory {
             let after = at
                 .checked_sub(1)
                 .map_or(SnapshotId(0), |before| self.entries[before].0);
-            // Check only the newest snapshot that reads the entry. An inode that is too new for it is too new for older ones.
-            let Some(moment) = summary.newest_between(after, entry.0).map(Moment::of) else {
+            let shows = |value: &Option<Bytes>| {
+                let newest =
+                    layers.newest_showing(summary, (self.table, &self.row), value.as_deref(), after, entry.0);
+                newest.map(|newest| newest.is_some())
+            };
+            if summary.newest_between(after, entry.0).is_none() {
                 garbage.push(entry);
                 continue;
-            };
-            let shows = |value: &Option<Bytes>| moment.shows(self.table, &self.row, value.as_deref());
+            }
             let hides_later = || match later {
                 Some(later) => shows(later),
                 None => shows(&layers.encoded(self.table, &self.row)?),

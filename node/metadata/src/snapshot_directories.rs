@@ -2,7 +2,7 @@
 //!
 //! A lookup never returns them, because older mounts would truncate their inode numbers. Instead, a client that finds no real
 //! `.snapshots` entry derives the inode number using [`SnapshotId::LIST`]. The listings change only when a snapshot is created or
-//! deleted.
+//! deleted, or a path is purged.
 
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::query::DirectoryEntry;
@@ -44,11 +44,16 @@ impl Layers {
             return Err(FsError::Stale.into());
         }
         let newest = summary.snapshots.get_max().map(|(_, newest)| newest);
-        // Inode numbers are never reused, so a live directory that is missing from the newest snapshot is missing from all of them.
-        let listed = newest
-            .map(|newest| self.listed(list, newest))
-            .transpose()?
-            .flatten();
+        let mut listed = None;
+        // Inode numbers are never reused, so a live directory that is missing from a snapshot without omissions is missing from all
+        // older ones.
+        let candidates = summary.snapshots.values().rev();
+        for snapshot in candidates.take_while(|snapshot| list.in_present().0 < snapshot.next_inode) {
+            listed = self.listed(summary, list, snapshot)?;
+            if listed.is_some() || snapshot.id > summary.omissions.through {
+                break;
+            }
+        }
         let time = newest.map(|newest| newest.time).unwrap_or_default();
         Ok(Attributes {
             parent: list.in_present(),
@@ -61,10 +66,14 @@ impl Layers {
     /// Returns the attributes that the parent directory of `list` has in `snapshot`, if it exists there.
     pub(super) fn listed(
         &self,
+        summary: &Summary,
         list: InodeNumber,
         snapshot: &Snapshot,
     ) -> Result<Option<Attributes>, Failure> {
-        let found = Failure::split(self.inode_at(Some(Moment::of(snapshot)), list))?;
+        if self.is_hidden(summary, Moment::of(snapshot), list.in_present())? {
+            return Ok(None);
+        }
+        let found = Failure::split(self.shown_inode(summary, list.in_snapshot(snapshot.id)))?;
         Ok(found
             .ok()
             .map(|record| record.attributes)
@@ -84,7 +93,7 @@ impl Layers {
             .values()
             .filter(|snapshot| snapshot.name.cookie() > after)
         {
-            entries.extend(self.listed(list, snapshot)?.map(|found| DirectoryEntry {
+            entries.extend(self.listed(summary, list, snapshot)?.map(|found| DirectoryEntry {
                 name: snapshot.name.clone(),
                 inode: found.inode,
                 kind: found.kind,

@@ -10,12 +10,13 @@ use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 use super::fault::StorageFault;
 use super::limits::check_feature_level;
 use super::marks::MarkTable;
+use super::omission_index::OmissionIndex;
 use super::overlay::Layers;
 use super::retention::RetentionRecord;
 use super::tables::{
-    FORMAT, Format, Marks, Meta, MetaRecord, QuotaCount, QuotaRecord, Quotas, Replicas, ReservedBytes,
-    Retention, Sessions, Silences, SnapshotCounter, SnapshotLock, SnapshotLocks, SnapshotSettingsRow,
-    SnapshotState, Snapshots,
+    FORMAT, Format, Marks, Meta, MetaRecord, Omissions, QuotaCount, QuotaRecord, Quotas, Replicas,
+    ReservedBytes, Retention, Sessions, Silences, SnapshotCounter, SnapshotLock, SnapshotLocks,
+    SnapshotSettingsRow, SnapshotState, Snapshots,
 };
 
 /// The log position of a state. The consensus layer's part is stored as opaque bytes.
@@ -67,6 +68,7 @@ pub(super) struct Summary {
     pub(super) snapshot_locks: OrdMap<SnapshotId, SnapshotLock>,
     pub(super) snapshot_settings: SnapshotSettings,
     pub(super) retention: Arc<RetentionRecord>,
+    pub(super) omissions: OmissionIndex,
     /// The snapshots, oldest first.
     pub(super) snapshots: OrdMap<SnapshotId, Snapshot>,
     pub(super) snapshot_counter: SnapshotCounter,
@@ -107,6 +109,7 @@ impl Summary {
             reserved_bytes: layers.get::<ReservedBytes>(&())?.unwrap_or(0),
             quotas,
             retention: Arc::new(layers.get::<Retention>(&())?.unwrap_or_default()),
+            omissions: OmissionIndex::new(layers.scan_all::<Omissions>()?.collect::<Result<_, _>>()?),
             counts_for_quotas: layers.contains::<QuotaCount>(&())?,
             snapshot_locks: layers
                 .scan_all::<SnapshotLocks>()?

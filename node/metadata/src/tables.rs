@@ -16,15 +16,18 @@ use quorumfs_proto::{ChunkId, InodeNumber, Lane, Name, SessionId, SymlinkTarget,
 use super::command::SessionKey;
 use super::tokens::{Token, TokenId};
 
+mod omissions;
 mod past;
 mod records;
 mod versions;
 
+pub(super) use omissions::{Omissions, PurgedChunks, WalkKind, Walks};
 pub(super) use past::{History, HistoryKey, SnapshotLocks, Snapshots};
 pub use records::{ChunkRecord, Replicas, SessionRecord};
 pub(super) use records::{
-    Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NO_CHUNK, OrphanRecord,
-    QuotaRecord, SnapshotCounter, SnapshotLock, UnlinkedRecord,
+    Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NO_CHUNK, OPEN_END, OmissionKey,
+    OmissionRecord, OrphanRecord, QuotaRecord, SnapshotCounter, SnapshotLock, SnapshotSet, UnlinkedRecord,
+    WalkRecord,
 };
 pub(super) use versions::{Record, decode};
 
@@ -87,6 +90,9 @@ tables! {
     28 WriteLeases "write_leases",
     29 Evictions "evictions",
     30 SnapshotLocks "snapshot_locks",
+    31 Omissions "omissions",
+    32 Walks "walks",
+    33 PurgedChunks "purged_chunks",
 }
 
 impl Table {
@@ -249,6 +255,12 @@ row_of_meta!(
     /// The total bytes reserved by fallocate. Absent if space was never reserved.
     ReservedBytes,
     b"set_aside",
+    u64
+);
+row_of_meta!(
+    /// The log index of the last purge, until its data has been freed.
+    PendingPurge,
+    b"purge",
     u64
 );
 row_of_meta!(

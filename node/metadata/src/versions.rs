@@ -1,7 +1,7 @@
 //! Queries across snapshots: the list of snapshots, the versions of a path, and the deleted entries of a directory.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::snapshot::{
@@ -27,6 +27,8 @@ impl View {
                 snapshots: self.snapshots().cloned().collect(),
                 schedule: self.schedule()?.unwrap_or_default(),
             }),
+            PastQuery::Omissions(snapshot) => Reply::Omissions(self.omissions(*snapshot)?),
+            PastQuery::Purge(path) => Reply::Purge(self.preview_purge(path)?),
             PastQuery::Versions { path, depth_min } => {
                 Reply::Versions(self.versions(path, usize::from(*depth_min))?)
             }
@@ -62,7 +64,11 @@ impl View {
             };
             for (depth, directory) in &above {
                 let then = self.resolve(directory.in_snapshot(snapshot.id), &path[*depth..]);
-                if let Ok(found) = Failure::split(then)? {
+                if let Ok(found) = Failure::split(then)?
+                    && !self
+                        .layers
+                        .is_hidden(&self.summary, Moment::of(snapshot), *directory)?
+                {
                     (version.found, version.depth) = (Some(found), *depth as u16);
                     break;
                 }
@@ -91,18 +97,38 @@ impl View {
 
     fn deleted(&self, directory: InodeNumber) -> Result<DeletedEntries, Failure> {
         self.directory(directory)?;
+        // The snapshots that show the directory's entries.
+        let mut open = BTreeSet::new();
+        for snapshot in self.snapshots() {
+            if !self.summary.hides_entries(directory.in_snapshot(snapshot.id))
+                && !self
+                    .layers
+                    .is_hidden(&self.summary, Moment::of(snapshot), directory)?
+            {
+                open.insert(snapshot.id);
+            }
+        }
         let (mut latest, mut total) = (BTreeMap::new(), 0);
         let entries = KeyRange::prefix(&directory.0.to_be_bytes());
         for history in self.layers.histories(entries.in_history(Table::Dirents))? {
             let history = history?;
             let (mut after, mut last) = (SnapshotId(0), None);
             for (until, value) in &history.entries {
-                if let Some(snapshot) = self
-                    .summary
-                    .newest_between(std::mem::replace(&mut after, *until), *until)
-                    && Moment::of(snapshot).shows(Table::Dirents, &history.row, value.as_deref())?
+                let (after, mut until) = (std::mem::replace(&mut after, *until), *until);
+                while let Some(newest) = open.range(..=until).next_back()
+                    && let Some(snapshot) = self.layers.newest_showing(
+                        &self.summary,
+                        (Table::Dirents, &history.row),
+                        value.as_deref(),
+                        after,
+                        *newest,
+                    )?
                 {
-                    last = Some(snapshot);
+                    if open.contains(&snapshot.id) {
+                        last = Some(snapshot);
+                        break;
+                    }
+                    until = snapshot.id;
                 }
             }
             if let Some(snapshot) = last

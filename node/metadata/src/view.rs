@@ -88,7 +88,10 @@ impl View {
         self.directory(parent)?;
         if is_list(parent) {
             let snapshot = self.summary.snapshot_named(name).ok_or(FsError::NotFound)?;
-            return Ok(self.layers.listed(parent, snapshot)?.ok_or(FsError::NotFound)?);
+            return Ok(self
+                .layers
+                .listed(&self.summary, parent, snapshot)?
+                .ok_or(FsError::NotFound)?);
         }
         let (moment, key) = (
             self.summary.moment_of(parent)?,
@@ -98,7 +101,13 @@ impl View {
             .layers
             .get_at::<Dirents>(moment, &key)?
             .ok_or(FsError::NotFound)?;
-        Ok(self.layers.inode_at(moment, entry.inode)?.reply())
+        let Some(moment) = moment else {
+            return self.attributes(entry.inode);
+        };
+        if self.summary.hides_entries(parent) || !self.layers.has_inode(&self.summary, moment, entry.inode)? {
+            return Err(FsError::NotFound.into());
+        }
+        self.attributes(entry.inode.in_snapshot(moment.id))
     }
 
     /// Returns the attributes of the inode at this path, starting at `from`; symbolic links are not followed.
@@ -167,6 +176,9 @@ impl View {
             let entries = self.layers.list_entries(&self.summary, directory, after)?;
             return Ok(Box::new(entries.into_iter().map(Ok)));
         }
+        if self.summary.hides_entries(directory) {
+            return Ok(Box::new(std::iter::empty()));
+        }
         let (moment, number) = (
             self.summary.moment_of(directory)?,
             directory.in_present().0.to_be_bytes(),
@@ -177,15 +189,22 @@ impl View {
             .layers
             .scan_at::<Dirents>(moment, KeyRange::prefix(&number).starting_at(&first))?;
         let entry = move |(key, record): (DirentKey, Option<DirentRecord>)| {
-            record.map(|DirentRecord { inode, kind }| DirectoryEntry {
+            if let Some((moment, record)) = moment.zip(record)
+                && !self.layers.has_inode(&self.summary, moment, record.inode)?
+            {
+                return Ok(None);
+            }
+            Ok(record.map(|DirentRecord { inode, kind }| DirectoryEntry {
                 name: key.name,
                 inode: moment.map_or(inode, |moment| inode.in_snapshot(moment.id)),
                 kind,
                 cookie: key.cookie,
                 attributes: None,
-            })
+            }))
         };
-        Ok(Box::new(rows.filter_map(move |row| row.map(entry).transpose())))
+        Ok(Box::new(
+            rows.filter_map(move |row| row.and_then(entry).transpose()),
+        ))
     }
 
     /// Returns the target of a symbolic link.
@@ -451,7 +470,7 @@ impl View {
 
     pub(super) fn inode(&self, inode: InodeNumber) -> Result<InodeRecord, Failure> {
         if !is_list(inode) {
-            return self.layers.inode_at(self.summary.moment_of(inode)?, inode);
+            return self.layers.shown_inode(&self.summary, inode);
         }
         Ok(InodeRecord::new(
             self.layers.list_attributes(&self.summary, inode)?,

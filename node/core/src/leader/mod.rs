@@ -9,6 +9,7 @@ mod footprint;
 pub mod leadership;
 pub mod leases;
 pub mod names;
+pub mod omissions;
 pub mod read;
 pub mod removals;
 mod retention;

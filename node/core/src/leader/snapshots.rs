@@ -275,7 +275,7 @@ impl SnapshotKeeper {
     }
 
     /// Removes all garbage from the history, one command at a time. Returns the time spent scanning rows that are still needed.
-    async fn prune(&self) -> anyhow::Result<Duration> {
+    pub(super) async fn prune(&self) -> anyhow::Result<Duration> {
         let (mut next, mut in_vain) = (Some(Bytes::new()), Duration::ZERO);
         while let Some(from) = next {
             let (view, began) = (self.metadata.view()?, Instant::now());

@@ -10,9 +10,11 @@ mod attributes;
 mod conditions;
 mod content;
 mod deferred;
+mod exclusions;
 mod locks;
 mod orphans;
 mod path_locks;
+mod purge;
 mod quotas;
 mod ranges;
 mod retention;
@@ -25,6 +27,7 @@ mod tokens;
 mod transaction;
 mod trees;
 mod unlinked;
+mod walks;
 mod write_leases;
 mod writer;
 
@@ -191,6 +194,14 @@ impl RowWriter {
             LogBody::CountForQuotas { entries_max } => Ok(Applied {
                 result: ApplyResult::Done,
                 effects: Transaction::count_for_quotas(self, index, now, *entries_max)?,
+            }),
+            LogBody::WalkOmissions { work_max } => {
+                self.walk_omissions(*work_max)?;
+                Ok(without_effects(ApplyResult::Done))
+            }
+            LogBody::FinishPurge { index, chunks } => Ok(Applied {
+                result: ApplyResult::Done,
+                effects: self.finish_purge(*index, chunks)?,
             }),
             LogBody::NoteSilences { silences } => {
                 self.note_silences(silences);

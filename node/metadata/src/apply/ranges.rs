@@ -132,7 +132,7 @@ impl Transaction<'_> {
             return Ok((None, self.inode(source)?.clone()));
         };
         let moment = self.writer.summary.moment_of(past)?;
-        let record = self.writer.layers.inode_at(moment, past)?;
+        let record = self.writer.layers.shown_inode(&self.writer.summary, past)?;
         match record.attributes.kind {
             FileKind::File => Ok((moment, record)),
             _ => Err(FsError::InvalidArgument.into()),

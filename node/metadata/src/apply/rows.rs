@@ -58,7 +58,10 @@ impl Rows for Transaction<'_> {
                 inode,
                 directory,
                 names_left,
-            } => self.count_in(inode, directory, names_left),
+            } => {
+                self.inherit_exclusion(inode, directory, names_left)?;
+                self.count_in(inode, directory, names_left)
+            }
             Accounting::Moves { directory, into } => self.require_no_cycle(directory, into),
             Accounting::Resized(inode, size) => {
                 self.truncate(inode, size)?;
@@ -95,6 +98,7 @@ impl Transaction<'_> {
             self.writer.put::<Symlinks>(&inode, target);
         }
         if let Some(directory) = directory {
+            self.inherit_exclusion(inode, directory.inode, 0)?;
             self.count_in(inode, directory.inode, 0)?;
         }
         Ok(inode)

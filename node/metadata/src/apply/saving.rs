@@ -2,6 +2,8 @@
 //!
 //! History entries are written like any other row, so a rollback undoes them too.
 
+use quorumfs_proto::snapshot::SnapshotId;
+
 use crate::fault::StorageFault;
 use crate::overlay::{Cell, Layers};
 use crate::past::Moment;
@@ -67,17 +69,22 @@ impl Saving {
             return Ok(None);
         };
         let before = layers.encoded(table, row)?;
-        if !moment.shows(table, row, before.as_deref())? && !moment.shows(table, row, new.as_deref())? {
-            return Ok(None);
+        let showing = |value| layers.newest_showing(summary, (table, row), value, SnapshotId(0), moment.id);
+        let mut until = showing(before.as_deref())?.map(|snapshot| snapshot.id);
+        if until != Some(moment.id) {
+            until = until.max(showing(new.as_deref())?.map(|snapshot| snapshot.id));
         }
+        let Some(until) = until else {
+            return Ok(None);
+        };
         let key = HistoryKey {
             table,
             row: row.clone(),
-            until: moment.id,
+            until,
         };
         // The entry of a later snapshot also serves this one, even if the later snapshot was deleted. Usually there is no later
         // snapshot, and a point lookup is cheaper than a scan.
-        let is_saved = match moment.id == summary.snapshot_counter.last {
+        let is_saved = match until == summary.snapshot_counter.last {
             true => layers.contains::<History>(&key)?,
             false => layers.saved(&key)?.is_some(),
         };

@@ -1,11 +1,12 @@
 //! Creates, locks and deletes snapshots, which writes a constant number of rows, and prunes the history that they no longer need.
 
 use bytes::Bytes;
+use quorumfs_proto::omission::OmitAction;
 use quorumfs_proto::snapshot::{
     LOCK_DAYS_MAX, SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotAction, SnapshotId, SnapshotKind,
     SnapshotSettings,
 };
-use quorumfs_proto::{FsError, Name, OperationResult, Timestamp};
+use quorumfs_proto::{ChunkId, FsError, Name, OperationResult, Timestamp};
 
 use super::transaction::Transaction;
 use super::writer::RowWriter;
@@ -60,6 +61,14 @@ impl RowWriter {
             }
             SnapshotAction::ChangeSettings(change) => {
                 self.put_snapshot_settings(self.summary.snapshot_settings.changed_by(*change)?);
+                return Ok(OperationResult::Done);
+            }
+            SnapshotAction::Omit(action) => {
+                match action {
+                    OmitAction::Exclude(directory) => self.exclude(now, *directory)?,
+                    OmitAction::Include(directory) => self.include(*directory)?,
+                    OmitAction::Purge { path, skips_locked } => return self.purge(now, path, *skips_locked),
+                }
                 return Ok(OperationResult::Done);
             }
             SnapshotAction::BeginSchedule(_) if self.layers.contains::<SnapshotSchedule>(&())? => {
@@ -125,6 +134,7 @@ impl RowWriter {
         }
         self.remove::<Snapshots>(&snapshot.id);
         self.summary.snapshots.remove(&snapshot.id);
+        self.forget_omissions();
         if self.summary.snapshot_counter.unchanged_since == Some(snapshot.id) {
             self.note_change();
         }
@@ -190,11 +200,14 @@ impl Transaction<'_> {
         rows: &[Bytes],
     ) -> Result<Effects, StorageFault> {
         let mut step = Transaction::new(writer, now, 0);
-        rows.iter().try_for_each(|row| step.prune(row))?;
-        step.finish_step(Ok(()), index, "pruning the history")
+        let mut released = Vec::new();
+        rows.iter().try_for_each(|row| step.prune(row, &mut released))?;
+        let effects = step.finish_step(Ok(()), index, "pruning the history")?;
+        writer.note_purged_chunks(&released, &effects.dead)?;
+        Ok(effects)
     }
 
-    fn prune(&mut self, beginning: &[u8]) -> Result<(), StorageFault> {
+    fn prune(&mut self, beginning: &[u8], released: &mut Vec<ChunkId>) -> Result<(), StorageFault> {
         let Some(history) = self
             .writer
             .layers
@@ -212,6 +225,7 @@ impl Transaction<'_> {
             });
             if let Some(extent) = kept_extent(history.table, value.as_deref())? {
                 self.drop_reference(&extent);
+                released.push(extent.chunk);
             }
         }
         Ok(())

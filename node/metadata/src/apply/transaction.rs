@@ -223,13 +223,15 @@ impl<'w> Transaction<'w> {
             match loaded.state {
                 LoadedState::AsStored => {}
                 LoadedState::Changed => {
-                    if self.session.is_some() && loaded.record.attributes.links > 0 {
+                    let is_excluded = self.writer.current_mark(&loaded.record).is_some();
+                    if self.session.is_some() && loaded.record.attributes.links > 0 && !is_excluded {
                         self.writer.note_change();
                     }
                     self.writer.put::<Inodes>(&inode, &loaded.record);
                 }
                 LoadedState::Gone => {
                     self.writer.remove::<Inodes>(&inode);
+                    self.writer.end_exclusion(inode);
                     continue;
                 }
             }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
-    Attributes, ChunkId, FileKind, FsError, InodeNumber, Outcome, SessionId, Sha256, Timestamp,
+    Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, Outcome, SessionId, Sha256, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -55,6 +55,8 @@ pub(crate) struct InodeRecord {
     pub(crate) quota_directory: InodeNumber,
     /// For a removed directory that is being emptied, the cookie at which removing entries resumes.
     pub(crate) removal_cursor: Option<u64>,
+    /// The inode's mark: the exclusion from snapshots that it has inherited, which may have ended since.
+    pub(crate) exclusion: Option<OmissionKey>,
 }
 
 /// A truncation whose extents have not been freed yet: those at or above `from` and older than `version` are dead.
@@ -73,6 +75,7 @@ impl InodeRecord {
             trim_cursor: 0,
             quota_directory: InodeNumber(0),
             removal_cursor: None,
+            exclusion: None,
         }
     }
 
@@ -179,6 +182,64 @@ pub(crate) struct UnlinkedRecord {
     pub(crate) maker: Option<SessionId>,
     /// Number of sessions that hold it.
     pub(crate) holds: u32,
+}
+
+/// The end of an exclusion that is still in force.
+pub(crate) const OPEN_END: SnapshotId = SnapshotId(u32::MAX);
+
+/// Ascending, inclusive ranges of snapshot numbers. Whether a range covers deleted snapshots is irrelevant.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotSet(pub(crate) Vec<(SnapshotId, SnapshotId)>);
+
+impl SnapshotSet {
+    pub(crate) fn contains(&self, id: SnapshotId) -> bool {
+        let at = self.0.partition_point(|(_, last)| *last < id);
+        self.0.get(at).is_some_and(|(first, _)| *first <= id)
+    }
+
+    pub(crate) fn add(&mut self, other: &SnapshotSet) {
+        self.0.extend(&other.0);
+        self.0.sort();
+        self.0.dedup_by(|next, kept| {
+            let overlaps = next.0 <= kept.1;
+            if overlaps {
+                kept.1 = kept.1.max(next.1);
+            }
+            overlaps
+        });
+    }
+
+    /// Returns the end of the last range.
+    pub(crate) fn end(&self) -> SnapshotId {
+        self.0.last().map_or(SnapshotId(0), |(_, last)| *last)
+    }
+}
+
+/// Identifies an exclusion or a purge. A directory that is excluded again gets a new key, so old marks stay without effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct OmissionKey {
+    pub(crate) directory: InodeNumber,
+    /// The log index of the action.
+    pub(crate) index: u64,
+}
+
+/// The entries of a directory that some snapshots leave out.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OmissionRecord {
+    /// The purged name, or `None` for an exclusion, which covers all names.
+    pub(crate) name: Option<Name>,
+    /// An exclusion has one range, which is empty if no snapshot was taken while it was in force.
+    pub(crate) snapshots: SnapshotSet,
+    pub(crate) time: Timestamp,
+}
+
+/// The progress of a walk in one directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WalkRecord {
+    /// The key of the last entry that was visited.
+    pub(crate) after: Option<Bytes>,
+    /// For a purge, the snapshots from which the entries are removed.
+    pub(crate) snapshots: SnapshotSet,
 }
 
 /// The quota of a directory.

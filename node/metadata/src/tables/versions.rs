@@ -20,8 +20,8 @@ use quorumfs_proto::{
 use serde::{Deserialize, Serialize};
 
 use super::records::{
-    ChunkRecord, Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, OrphanRecord,
-    QuotaRecord, SessionRecord, SnapshotCounter, SnapshotLock, UnlinkedRecord,
+    ChunkRecord, Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, OmissionRecord,
+    OrphanRecord, QuotaRecord, SessionRecord, SnapshotCounter, SnapshotLock, UnlinkedRecord, WalkRecord,
 };
 use crate::command::SessionKey;
 use crate::tokens::Token;
@@ -61,6 +61,7 @@ macro_rules! single_layout {
 
 single_layout! {
     crate::retention::RetentionRecord,
+    OmissionRecord, WalkRecord,
     (), u32, u64, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
     MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget, Token,
     UnlinkedRecord, quorumfs_proto::Durability, quorumfs_proto::durability::WriteBackSettings, SnapshotLock, SnapshotSettings,
@@ -94,14 +95,19 @@ struct AttributeFields {
     parent: InodeNumber,
 }
 
-/// Layout 2 has the fields of [`InodeRecord`] in order. Layout 1 has only the first three, and reuses them: a directory stores its
-/// quota directory as the trim cursor and its removal cursor as a cut, and other inodes store their quota directory as the parent.
+/// Layout 3 has the fields of [`InodeRecord`] in order. Layout 2 lacks the exclusion, and is written for inodes without one. Layout 1
+/// has only the first three fields, and reuses them: a directory stores its quota directory as the trim cursor and its removal
+/// cursor as a cut, and other inodes store their quota directory as the parent.
 impl Record for InodeRecord {
     fn encode(&self, feature_level: u32) -> Bytes {
         let mut attributes = StoredAttributes(self.attributes.clone());
         if feature_level >= level::RECORDS {
             let added = (self.quota_directory, self.removal_cursor);
-            encode_checked_as(2, &(attributes, &self.cuts, self.trim_cursor, added))
+            let fields = (attributes, &self.cuts, self.trim_cursor, added);
+            match self.exclusion {
+                Some(mark) => encode_checked_as(3, &(fields, mark)),
+                None => encode_checked_as(2, &fields),
+            }
         } else if self.attributes.kind == FileKind::Directory {
             let cut = self.removal_cursor.map(|from| Cut { from, version: 0 });
             encode_checked_as(1, &(attributes, cut.as_slice(), self.quota_directory))
@@ -125,15 +131,21 @@ impl Record for InodeRecord {
                 }
                 Ok(record)
             }
-            2 => {
+            2 | 3 => {
+                let (fields, exclusion) = if version == 3 {
+                    decode_fields(fields).map(|(fields, mark)| (fields, Some(mark)))?
+                } else {
+                    (decode_fields(fields)?, None)
+                };
                 let (StoredAttributes(attributes), cuts, trim_cursor, (quota_directory, removal_cursor)) =
-                    decode_fields(fields)?;
+                    fields;
                 Ok(InodeRecord {
                     attributes,
                     cuts,
                     trim_cursor,
                     quota_directory,
                     removal_cursor,
+                    exclusion,
                 })
             }
             found => Err(DecodeError::UnknownVersion { found }),

@@ -18,6 +18,7 @@ mod locks;
 mod model;
 mod model_attributes;
 mod model_sessions;
+mod omissions;
 mod quotas;
 mod ranges;
 mod records;

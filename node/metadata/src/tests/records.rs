@@ -57,10 +57,10 @@ fn assert_layout<R: Record + Debug + PartialEq>(record: &R, level: u32, parts: &
     assert_eq!(&decode::<R>(&row).unwrap(), record);
     row[1] ^= 1;
     assert!(matches!(decode::<R>(&row), Err(DecodeError::Checksum { .. })));
-    let future = codec::encode_checked_as(3, &());
+    let future = codec::encode_checked_as(4, &());
     assert_eq!(
         decode::<R>(&future),
-        Err(DecodeError::UnknownVersion { found: 3 })
+        Err(DecodeError::UnknownVersion { found: 4 })
     );
 }
 
@@ -91,6 +91,16 @@ fn inode_rows_keep_their_released_bytes() {
     };
     assert_layout(&directory, EARLIER_LEVEL, &[&[1], &bytes, &[1, 34, 0, 33]]);
     assert_layout(&directory, level::RECORDS, &[&[2], &bytes, &[0, 0, 33, 1, 34]]);
+
+    let exclusion = Some(crate::tables::OmissionKey {
+        directory: InodeNumber(35),
+        index: 36,
+    });
+    let marked = InodeRecord {
+        exclusion,
+        ..directory
+    };
+    assert_layout(&marked, level::SPACE, &[&[3], &bytes, &[0, 0, 33, 1, 34, 35, 36]]);
 }
 
 #[test]

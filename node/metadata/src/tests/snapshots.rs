@@ -81,7 +81,7 @@ impl Node {
 }
 
 /// Returns all that can be read below `top`, by path, in the smallest pages.
-fn picture(view: &View, top: InodeNumber) -> BTreeMap<String, (Attributes, String)> {
+pub(super) fn picture(view: &View, top: InodeNumber) -> BTreeMap<String, (Attributes, String)> {
     let (mut all, mut left) = (BTreeMap::new(), vec![(String::new(), top)]);
     while let Some((path, inode)) = left.pop() {
         let mut attributes = view.attributes(inode).unwrap();

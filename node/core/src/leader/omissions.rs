@@ -1,0 +1,73 @@
+//! The leader's background work for exclusions and purges: it walks their trees, and then frees the purged data.
+//!
+//! All progress is in the metadata, so a new leader continues the work. A purge is finished only after a complete pruning pass that
+//! began after its walk had ended.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorumfs_consensus::Consensus;
+use quorumfs_metadata::{LogBody, MetadataStore};
+use tracing::{debug, info};
+
+use super::snapshots::SnapshotKeeper;
+use super::write::WritePath;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of rows that one step reads or writes: a few milliseconds in `apply`.
+const WALK_WORK_MAX: u32 = 1024;
+/// Maximum number of chunks that are compacted between two records of progress.
+const CHUNKS_MAX: usize = 16 << 10;
+
+/// Completes exclusions and purges.
+pub struct OmissionWorker {
+    /// Tells whether this node leads.
+    pub consensus: Consensus,
+    /// Holds the remaining work.
+    pub metadata: Arc<MetadataStore>,
+    /// Commits the steps.
+    pub write_path: Arc<WritePath>,
+    /// Prunes the history.
+    pub snapshots: Arc<SnapshotKeeper>,
+}
+
+impl OmissionWorker {
+    /// Runs until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Err(error) = self.work().await {
+                debug!(%error, "cannot continue an exclusion or a purge now; will retry");
+            }
+        }
+    }
+
+    async fn work(&self) -> anyhow::Result<()> {
+        while self.consensus.is_leader() {
+            let purge = self.metadata.view()?.purge_to_finish()?;
+            if let Some(index) = purge {
+                self.finish_purge(index).await?;
+            } else if self.metadata.view()?.has_walks()? {
+                let work_max = WALK_WORK_MAX;
+                self.write_path
+                    .housekeep(LogBody::WalkOmissions { work_max })
+                    .await?;
+            } else {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn finish_purge(&self, index: u64) -> anyhow::Result<()> {
+        self.snapshots.prune().await?;
+        while self.metadata.view()?.purge_to_finish()? == Some(index) {
+            let chunks = self.metadata.view()?.purged_chunks(CHUNKS_MAX)?;
+            self.write_path
+                .housekeep(LogBody::FinishPurge { index, chunks })
+                .await?;
+        }
+        info!("the data of a purged path has been freed");
+        Ok(())
+    }
+}
