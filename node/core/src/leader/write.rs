@@ -163,7 +163,9 @@ impl WritePath {
                     self.peers.patience(VERIFY_TIMEOUT),
                     self.peers.ask_for_receipt(&member, id, false),
                 );
-                matches!(answer.await, Ok(Ok(Some(_))))
+                // After a timeout the client sends the chunk here, and should not wait for the same node again.
+                let answer = answer.await.inspect_err(|_| self.replicator.suspect(member.id));
+                matches!(answer, Ok(Ok(Some(_))))
             };
             holds.then_some(member.id)
         };

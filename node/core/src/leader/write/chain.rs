@@ -91,6 +91,8 @@ enum Event {
     /// The transfer continues, but is too slow to wait for.
     Lagging,
     Ended(Result<(), ReplicaError>),
+    /// The node has confirmed its replica, but stopped responding while it was forwarding the chunk.
+    Silent,
 }
 
 /// Whether a node is forwarding the chunk to its successor in the chain.
@@ -112,7 +114,7 @@ struct Replication {
     head: Arc<Replicator>,
     chunk: Chunk,
     span: Arc<ReplicationSpan>,
-    /// Unbounded, but each replica sends at most two events. The channel closes once the client's result is known.
+    /// Unbounded, but each replica sends at most three events. The channel closes once the client's result is known.
     events: mpsc::UnboundedSender<(NodeId, Event)>,
 }
 
@@ -187,6 +189,9 @@ impl Replicator {
                 }
                 Event::Ended(Err(refusal)) => refusals.push((node, refusal)),
                 Event::Lagging => {}
+                // The leader verifies a stand-in's holders. It would wait for this one in vain, and then need the chunk again.
+                Event::Silent if head == Head::StandIn => _ = holders.remove(&node),
+                Event::Silent => continue,
             }
             promising.remove(&node);
             if replaced.insert(node)
@@ -204,6 +209,11 @@ impl Replicator {
         }
         replication.span.answered(Ending::Failed);
         Err(refusals)
+    }
+
+    /// Prefers other nodes to `node` for a while, because it did not respond.
+    pub(super) fn suspect(&self, node: NodeId) {
+        self.suspects.add(node);
     }
 
     /// Returns the nodes that should hold a new chunk, and those that can replace them, best first.
@@ -456,7 +466,12 @@ impl Replica {
                 .peers
                 .ask_for_receipt(&relay.member, self.of.chunk.id(), false);
             let patience = self.of.head.peers.patience_with(relay.member.id, RELAY_TIMEOUT);
-            is_forwarding = timeout(patience, answer).await == Ok(Ok(Some(Receipt { is_forwarding: true })));
+            let Ok(Ok(receipt)) = timeout(patience, answer).await else {
+                // Sending fails if the client's result is already known.
+                let _ = self.of.events.send((relay.member.id, Event::Silent));
+                return;
+            };
+            is_forwarding = receipt.is_some_and(|receipt| receipt.is_forwarding);
         }
     }
 }
