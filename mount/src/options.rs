@@ -100,8 +100,8 @@ struct PlainArguments {
     /// Comma-separated mount options: the generic ones (ro, remount, nodev, nosuid, noexec, noatime, …), timeout=SECONDS,
     /// mount-timeout=SECONDS, durability=close|fsync, cache_ms=MILLISECONDS, cache-dir=DIRECTORY, cache-size=SIZE, allow_other,
     /// noallow_other, allow_idmap, claim-root, snapdir=NAME, nosnapdir, manage-snapshots, stack, fsname=NAME, tls-ca=FILE,
-    /// tls-cert=FILE, tls-key=FILE, log-file=FILE. With dirsync, directory changes are durable when the call returns; with sync,
-    /// writes are too. Both override durability=fsync
+    /// tls-cert=FILE, tls-key=FILE, log-file=FILE, snapshot=NAME. With dirsync, directory changes are durable when the call returns;
+    /// with sync, writes are too. Both override durability=fsync
     #[arg(short = 'o', value_name = "OPTIONS", action = ArgAction::Append)]
     options: Vec<String>,
     /// Stay in the foreground and log to standard error
@@ -217,7 +217,7 @@ impl HelperArguments {
     }
 }
 
-fn request_of(spec: &str, directory: PathBuf, options: MountOptions) -> Result<MountRequest, Usage> {
+fn request_of(spec: &str, directory: PathBuf, mut options: MountOptions) -> Result<MountRequest, Usage> {
     // The source of a remount is not used, and may be an arbitrary `fsname`.
     let parsed = if options.remount {
         Ok(Spec::default())
@@ -226,6 +226,10 @@ fn request_of(spec: &str, directory: PathBuf, options: MountOptions) -> Result<M
     };
     if options.cache_bytes.is_some() && options.cache_directory.is_none() {
         return Err(Usage::Invalid("cache-size needs cache-dir".to_owned()));
+    }
+    // `rw` is not an error, because mount(8) passes it by default.
+    if options.snapshot.is_some() {
+        options.flags.insert(MsFlags::MS_RDONLY);
     }
     Ok(MountRequest {
         source: options.source.clone().unwrap_or_else(|| spec.to_owned()),

@@ -20,6 +20,7 @@ use nix::mount::MsFlags;
 use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
 use quorumfs_proto::command::AttributeChanges;
 use quorumfs_proto::query::EntryDetail;
+use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::Certificates;
@@ -85,6 +86,9 @@ pub enum ServeError {
         /// The cause of the failure.
         error: FsError,
     },
+    /// The snapshot cannot be mounted.
+    #[error("cannot mount the snapshot `{0}`: {1}; `quorumfs snapshot list` shows the snapshots")]
+    Snapshot(Name, FsError),
     /// The option `claim-root` could not be applied.
     #[error("cannot take ownership of the root directory: {0}")]
     ClaimRoot(FsError),
@@ -355,7 +359,11 @@ async fn start(
     })
     .await
     .map_err(ServeError::Connect)?;
-    let root = resolve_root(&client, &request.spec.subdirectory).await?;
+    let top = match &request.options.snapshot {
+        Some(name) => resolve_snapshot(&client, name).await?,
+        None => InodeNumber::ROOT,
+    };
+    let root = resolve_root(&client, top, &request.spec.subdirectory).await?;
     let durability = choose_durability(&client, request).await;
     let filesystem = Filesystem::with_leases(
         client.clone(),
@@ -473,12 +481,21 @@ fn description(mount_point: &MountPoint) -> String {
     )
 }
 
-/// Returns the inode of the subdirectory that is mounted.
-async fn resolve_root(client: &Client, path: &[Name]) -> Result<InodeNumber, ServeError> {
+/// Returns the root directory of the snapshot `name`.
+async fn resolve_snapshot(client: &Client, name: &Name) -> Result<InodeNumber, ServeError> {
+    let list = InodeNumber::ROOT.in_snapshot(SnapshotId::LIST);
+    let found = client.ask(Query::lookup(list, name.clone())).await;
+    found
+        .map(|root| root.inode)
+        .map_err(|error| ServeError::Snapshot(name.clone(), error))
+}
+
+/// Returns the inode of the mounted subdirectory of `top`.
+async fn resolve_root(client: &Client, top: InodeNumber, path: &[Name]) -> Result<InodeNumber, ServeError> {
     if path.is_empty() {
-        return Ok(InodeNumber::ROOT);
+        return Ok(top);
     }
-    let resolved = match client.ask(Query::resolve(InodeNumber::ROOT, path.to_vec())).await {
+    let resolved = match client.ask(Query::resolve(top, path.to_vec())).await {
         Ok(attributes) if attributes.kind == FileKind::Directory => Ok(attributes.inode),
         Ok(_) => Err(FsError::NotDirectory),
         Err(error) => Err(error),

@@ -4,6 +4,9 @@
 //! other numbers stay the same. The swapped number of the cluster's root is rejected, so that a forged file handle cannot reach
 //! that directory, which is outside of the mount.
 //!
+//! When a snapshot is mounted, its ID is removed from the numbers, so that a file has the same number in every snapshot. Backup
+//! programs rely on that to recognize unchanged files. Live inodes get the ID instead, and so are never mistaken for these files.
+//!
 //! The kernel may know one directory by several numbers (`places`, `snapshot_inodes`), which differ in a tag in the upper bits.
 //! The cluster never reuses inode numbers, so the translation needs no lookup counts.
 
@@ -26,26 +29,39 @@ pub fn untagged(inode: INodeNo) -> INodeNo {
 /// The mapping of one mount.
 #[derive(Clone, Copy, Debug)]
 pub struct InodeMap {
+    /// The number of the mounted directory in the live filesystem.
     root: InodeNumber,
+    /// The upper bits of the numbers in the mounted snapshot, or 0.
+    snapshot_bits: u64,
 }
 
 impl InodeMap {
     /// Creates the mapping for a mount of the cluster's directory `root`.
     pub fn new(root: InodeNumber) -> InodeMap {
-        InodeMap { root }
+        InodeMap {
+            root: root.in_present(),
+            snapshot_bits: root.0 ^ root.in_present().0,
+        }
+    }
+
+    /// Whether `inode` is a `.snapshots` directory or lies below one.
+    pub fn is_below_snapshots(self, inode: InodeNumber) -> bool {
+        inode.is_past() && self.snapshot_bits == 0
     }
 
     pub fn to_kernel(self, inode: InodeNumber) -> INodeNo {
-        INodeNo(self.swap(inode).0)
+        INodeNo(self.swap(InodeNumber(inode.0 ^ self.snapshot_bits)).0)
     }
 
-    /// Fails with [`FsError::Stale`] for the cluster's root if only a subdirectory is mounted.
+    /// Fails with [`FsError::Stale`] for the cluster's root if only a subdirectory is mounted, and for any inode outside a
+    /// mounted snapshot.
     pub fn to_cluster(self, inode: INodeNo) -> Result<InodeNumber, FsError> {
         let inode = InodeNumber(untagged(inode).0);
-        if inode == self.root && self.root != InodeNumber::ROOT {
+        let leaves_snapshot = self.snapshot_bits != 0 && inode.is_past();
+        if leaves_snapshot || (inode == self.root && self.root != InodeNumber::ROOT) {
             return Err(FsError::Stale);
         }
-        Ok(self.swap(inode))
+        Ok(InodeNumber(self.swap(inode).0 ^ self.snapshot_bits))
     }
 
     fn swap(self, inode: InodeNumber) -> InodeNumber {
@@ -64,6 +80,19 @@ mod tests {
     use quorumfs_proto::snapshot::INODE_BITS;
 
     use super::*;
+
+    #[test]
+    fn a_mounted_snapshot_has_the_live_numbers() {
+        let past = |number| InodeNumber(number).in_snapshot(SnapshotId(5));
+        let map = InodeMap::new(past(7));
+        for (inode, number) in [(past(7), INodeNo::ROOT), (past(8), INodeNo(8))] {
+            assert_eq!(
+                (map.to_kernel(inode), map.to_cluster(number)),
+                (number, Ok(inode))
+            );
+        }
+        assert_eq!(map.to_cluster(map.to_kernel(InodeNumber(8))), Err(FsError::Stale));
+    }
 
     #[test]
     fn a_whole_mount_changes_no_number() {

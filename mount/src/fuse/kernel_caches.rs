@@ -237,7 +237,11 @@ impl ReplyGuard<'_> {
     /// Returns how long the kernel may cache `name` in `parent`, and records the name for later recalls.
     pub fn keep_name(&self, parent: INodeNo, name: &[u8], attributes: &Attributes) -> Duration {
         let caches = self.caches;
-        let directory = match (attributes.inode.snapshot(), entrance_of(parent)) {
+        let snapshot = attributes
+            .inode
+            .snapshot()
+            .filter(|_| caches.inodes.is_below_snapshots(attributes.inode));
+        let directory = match (snapshot, entrance_of(parent)) {
             (None, _) => caches.inodes.to_cluster(parent),
             (Some(id), Some(_)) => Ok(InodeNumber(parent.0).in_snapshot(id)),
             // The kernel is not notified when a snapshot is deleted, so it must look up the snapshot's name every time.

@@ -56,7 +56,7 @@ impl View {
             self.dentries.record(*parent, name, attr.ino);
         }
         if attr.kind == FileType::Directory {
-            attr.ino = if attributes.inode.is_past() {
+            attr.ino = if self.inodes.is_below_snapshots(attributes.inode) {
                 self.entrances.number(attributes.inode, &place)
             } else {
                 self.places.number(attr.ino, place)

@@ -69,6 +69,8 @@ pub struct MountOptions {
     pub cache_directory: Option<PathBuf>,
     /// `cache-size=SIZE`: size limit of the disk cache.
     pub cache_bytes: Option<u64>,
+    /// `snapshot=NAME`: the snapshot that is mounted instead of the live filesystem.
+    pub snapshot: Option<Name>,
     /// `snapdir=NAME`, or `nosnapdir`: the name under which each directory shows its snapshots.
     pub snapshots_name: Option<Name>,
     /// `manage-snapshots`: root can make and delete snapshots on a mount of a subdirectory too.
@@ -97,6 +99,7 @@ impl Default for MountOptions {
             kernel_cache: Duration::ZERO,
             cache_directory: None,
             cache_bytes: None,
+            snapshot: None,
             snapshots_name: Some(Name::of_snapshots()),
             manages_snapshots: false,
             claims_root: false,
@@ -223,6 +226,11 @@ impl MountOptions {
             "allow_other" => self.access = plain().and(Ok(Some(Access::Everyone)))?,
             "allow_idmap" => self.access = plain().and(Ok(Some(Access::Idmapped)))?,
             "noallow_other" => self.access = plain().and(Ok(Some(Access::Owner)))?,
+            "snapshot" => {
+                let text = needed("NAME")?;
+                let name = Name::new(text.as_bytes().to_vec());
+                self.snapshot = Some(name.map_err(|_| bad(text, "a name from `quorumfs snapshot list`"))?);
+            }
             "snapdir" => {
                 let text = needed("NAME")?;
                 let name = Name::new(text.as_bytes().to_vec());

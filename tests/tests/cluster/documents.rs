@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorumfs_tests::environment::{binary, wait_for, workspace_directory};
+use quorumfs_tests::environment::{binary, tool, wait_for, workspace_directory};
 use quorumfs_tests::machines::{Machine, machines};
 use quorumfs_tests::process::read_log;
 use quorumfs_tests::{Cluster, Sandbox, shell};
@@ -115,6 +115,54 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
     assert_eq!(
         run("ls projects; diff -r . ../backup/files; ls .snapshots | grep -c backup-"),
         "drafts\nplan.odt\n1\n"
+    );
+}
+
+#[test]
+fn restic_and_borg_read_only_changed_files_from_a_newer_snapshot() {
+    if tool("restic").and(tool("borg")).is_none() {
+        return;
+    }
+    let sandbox = Sandbox::light("manual-restic");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, home) = (cluster.mount(), sandbox.make_directory("backup"));
+    let run = |script: &str| {
+        let settings = "export RESTIC_PASSWORD=test RESTIC_CACHE_DIR=$PWD/cache BORG_BASE_DIR=$PWD";
+        let live = mount.directory().display();
+        shell(&cluster.script_in(&home, &format!("{settings} live='{live}'\n{script}")))
+    };
+    let statistics = "getfattr --only-values -n user.quorumfs.statistics mounted >statistics; umount";
+    let printed = block(BACKUP, "restic --repo")
+        .replace("a.example.org:3030", &cluster.members())
+        .replace("/mnt/snapshot", "mounted")
+        .replace("/backup/", "")
+        .replace("umount", statistics);
+    // The programs share the page cache, so this counts the bytes that either of them has read.
+    let bytes_read = |night: u32| {
+        run(&printed.replace("export-", &format!("export-{night}-")));
+        let statistics: serde_json::Value = serde_json::from_str(&run("cat statistics")).expect("JSON");
+        let verbs = statistics["verbs"].as_array().expect("a list");
+        verbs
+            .iter()
+            .filter_map(|verb| verb["bytes"].as_u64())
+            .sum::<u64>()
+    };
+    run(
+        "restic --repo restic init; borg init -e none borg; cd $live; mkdir -p a/b
+        for file in one a/two a/b/three; do head -c 1M /dev/urandom >$file; done
+        head -c 100K /dev/urandom >a/changed; echo small >newest",
+    );
+    assert!(bytes_read(1) > 3 << 20);
+    // Only the ctime reveals this change.
+    run(
+        "touch -r $live/a/changed times; head -c 100K /dev/urandom >$live/a/changed
+        touch -r times $live/a/changed; cat $live/one >/dev/null",
+    );
+    let again = bytes_read(2);
+    assert!((100 << 10..300 << 10).contains(&again), "{again} bytes");
+    run(
+        "restic --repo restic restore latest --target restored; diff -r $live restored/mounted
+        borg extract borg::$(borg list --short --last 1 borg); diff -r $live mounted",
     );
 }
 

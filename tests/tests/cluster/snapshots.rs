@@ -31,6 +31,29 @@ fn a_snapshot_has_what_another_mount_held_back() {
 }
 
 #[test]
+fn a_mounted_snapshot_is_read_only_and_has_the_live_inode_numbers() {
+    let sandbox = Sandbox::light("snapshots-mounted");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, members) = (cluster.mount(), cluster.members());
+    let past = sandbox.make_directory("past").display().to_string();
+    let script = format!(
+        r#"mkdir -p a/b; echo old >a/b/file; ln a/b/file a/link; quorumfs snapshot create then
+        list() {{ find "$1" -mindepth 1 -printf '%P %i %n %s %C@ %T@\n' | sort; }}
+        before=$(list a); rm -r a
+        fails 'snapshot list' quorumfs-mount -o snapshot=never {members} {past}
+        quorumfs-mount -o snapshot=then,rw {members}:/a {past}
+        test "$(list {past})" = "$before"; grep old {past}/b/../link; df {past}
+        fails Read-only touch {past}/new
+        quorumfs-mount -o remount,rw {members} {past}
+        fails Read-only touch {past}/new; fails Read-only rm {past}/link
+        quorumfs snapshot delete then
+        fails Stale cat {past}/link
+        umount {past}"#
+    );
+    shell(&cluster.script_in(mount.directory(), &script));
+}
+
+#[test]
 fn a_snapshot_waits_for_the_closed_files_of_a_paused_mount() {
     /// Longer than the timeout of a REST request and the wait for open files, and shorter than the eviction time that is set below.
     const PAUSE: Duration = Duration::from_secs(12);
