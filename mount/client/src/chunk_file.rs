@@ -28,6 +28,8 @@ use quorumfs_proto::chunk::blocks_match;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_wire::GetChunkResponse;
 
+use crate::interface::ChunkPart;
+
 /// Maximum number of cached locations. Each has about 1 KiB of checksums; together they cover 8 GiB of data.
 const PLACES_MAX: usize = 8 << 10;
 /// Only files with this name prefix are opened.
@@ -58,6 +60,45 @@ impl ChunkFiles {
         }
     }
 
+    /// Reads the missing bytes of those `parts` whose locations are cached and still valid. Returns how many parts it has read.
+    pub(crate) async fn read_parts(&self, parts: &mut [(ChunkPart, Option<Bytes>)]) -> usize {
+        let mut reads = Vec::new();
+        for (at, (part, _)) in parts.iter().enumerate().filter(|(_, (_, bytes))| bytes.is_none()) {
+            let result = Err(io::ErrorKind::WouldBlock);
+            reads.extend(self.places.get(&part.chunk).map(|place| PartRead {
+                at,
+                part: *part,
+                place,
+                result,
+            }));
+        }
+        reads.sort_by(|a, b| a.place.path.as_os_str().cmp(b.place.path.as_os_str()));
+        // The first pass hands all cache misses to the disk, which then works on them concurrently.
+        read_pending(&mut reads, MayWait::None);
+        if reads.iter().any(PartRead::is_pending) {
+            let reading = quorumfs_runtime::blocking(move || {
+                read_pending(&mut reads, MayWait::Disk);
+                reads
+            });
+            reads = reading.await.unwrap_or_default();
+        }
+        let count = reads.iter().filter(|read| read.result.is_ok()).count();
+        for read in reads {
+            match read.result {
+                Ok(bytes) => parts[read.at].1 = Some(bytes),
+                Err(_) => drop(self.places.remove(&read.part.chunk)),
+            }
+        }
+        count
+    }
+
+    /// Caches the location in `answer`, if it is well-formed.
+    pub(crate) fn remember(&self, id: ChunkId, answer: GetChunkResponse) {
+        if let Ok(file) = ChunkFile::from_reply(answer) {
+            self.places.insert(id, Arc::new(file));
+        }
+    }
+
     /// Reads from the location in `answer`, and caches that location.
     ///
     /// # Errors
@@ -73,6 +114,36 @@ impl ChunkFiles {
         let bytes = file.read(offset, length).await?;
         self.places.insert(id, file);
         Ok(bytes)
+    }
+}
+
+/// The read of the part with the index `at` in a batch.
+struct PartRead {
+    at: usize,
+    part: ChunkPart,
+    place: Arc<ChunkFile>,
+    result: Result<Bytes, io::ErrorKind>,
+}
+
+impl PartRead {
+    fn is_pending(&self) -> bool {
+        matches!(self.result, Err(io::ErrorKind::WouldBlock))
+    }
+}
+
+/// Tries each pending read. Adjacent reads from one file open it once, because opening costs more than reading a block.
+fn read_pending(reads: &mut [PartRead], may_wait: MayWait) {
+    for of_file in reads.chunk_by_mut(|a, b| a.place.path.as_os_str() == b.place.path.as_os_str()) {
+        let mut file = None;
+        for read in of_file.iter_mut().filter(|read| read.is_pending()) {
+            read.result = match file.get_or_insert_with(|| read.place.open()) {
+                Ok(file) => read
+                    .place
+                    .read_from(file, read.part, may_wait)
+                    .map_err(|error| error.kind()),
+                Err(error) => Err(error.kind()),
+            };
+        }
     }
 }
 
@@ -113,14 +184,7 @@ impl ChunkFile {
     /// Reads and verifies the blocks that contain the range. Data in the page cache is read on the current thread, which is
     /// cheaper than switching threads.
     async fn read(self: &Arc<Self>, offset: u32, length: u32) -> io::Result<Bytes> {
-        let end = offset.saturating_add(length);
-        let blocks = (offset / BLOCK_BYTES) as usize..end.div_ceil(BLOCK_BYTES) as usize;
-        let Some(block_crcs) = self.block_crcs.get(blocks.clone()).filter(|_| end <= self.length) else {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        };
-        let from = blocks.start * BLOCK_BYTES as usize;
-        let bytes = (blocks.end * BLOCK_BYTES as usize).min(self.length as usize) - from;
-        let position = self.position + from as u64;
+        let (position, bytes) = self.blocks(offset, length)?;
         let file = self.open()?;
         let mut payload = Vec::with_capacity(bytes);
         match fill(&file, &mut payload, bytes, position, MayWait::None) {
@@ -132,11 +196,49 @@ impl ChunkFile {
             }
             read => read?,
         }
-        if !blocks_match(&payload, block_crcs) {
+        self.verified(payload, offset, length)
+    }
+
+    /// Reads `part` from `file`, which is the file at this location. A read that may not wait leaves the disk working on it.
+    fn read_from(&self, file: &File, part: ChunkPart, may_wait: MayWait) -> io::Result<Bytes> {
+        let (position, bytes) = self.blocks(part.offset, part.length)?;
+        let mut payload = Vec::with_capacity(bytes);
+        fill(file, &mut payload, bytes, position, may_wait).inspect_err(|_| {
+            // SAFETY: the call touches no memory.
+            unsafe {
+                libc::posix_fadvise(
+                    file.as_raw_fd(),
+                    position as libc::off_t,
+                    bytes as libc::off_t,
+                    libc::POSIX_FADV_WILLNEED,
+                )
+            };
+        })?;
+        self.verified(payload, part.offset, part.length)
+    }
+
+    /// Returns the position in the file and the size of the blocks that contain a range.
+    fn blocks(&self, offset: u32, length: u32) -> io::Result<(u64, usize)> {
+        let (from, end) = (offset - offset % BLOCK_BYTES, offset.saturating_add(length));
+        if end > self.length {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let bytes = end.next_multiple_of(BLOCK_BYTES).min(self.length) - from;
+        Ok((self.position + u64::from(from), bytes as usize))
+    }
+
+    /// Verifies `payload`, the blocks that contain a range, and returns the range.
+    fn verified(&self, payload: Vec<u8>, offset: u32, length: u32) -> io::Result<Bytes> {
+        let blocks = (offset / BLOCK_BYTES) as usize..(offset + length).div_ceil(BLOCK_BYTES) as usize;
+        if !self
+            .block_crcs
+            .get(blocks)
+            .is_some_and(|crcs| blocks_match(&payload, crcs))
+        {
             let what = "a block does not match its checksum";
             return Err(io::Error::new(io::ErrorKind::InvalidData, what));
         }
-        let begin = offset as usize - from;
+        let begin = (offset % BLOCK_BYTES) as usize;
         Ok(Bytes::from(payload).slice(begin..begin + length as usize))
     }
 

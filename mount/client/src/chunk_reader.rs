@@ -8,6 +8,8 @@
 //! Invariants: one stream for each node, opened with the first request; the bytes in flight are bounded by a window. An attempt
 //! ends if its stream breaks, or if nothing arrives from the node for [`ATTEMPT_SILENCE_MS_MAX`].
 
+mod parts;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -170,7 +172,7 @@ impl ChunkReader {
                     Ok((bytes, blocks)) => {
                         transfer.complete();
                         if let (Some(disk), Some(blocks)) = (&self.disk, blocks) {
-                            disk.keep(id, blocks);
+                            disk.keep(vec![(id, blocks)]);
                         }
                         return Ok(bytes);
                     }
@@ -307,9 +309,10 @@ impl NodeReader {
             offset,
             length,
             session,
-            accepts_place: self.may_have_files() && (offset > 0 || length > SMALL_BYTES_MAX),
+            accepts_place: self.may_have_files() && is_worth_locating(offset, length),
+            parts: Vec::new(),
         };
-        let answer = self.ask(request).await?;
+        let answer = self.ask(request.clone()).await?;
         if answer.place.is_none() {
             return requested_range(answer, offset, length);
         }
@@ -331,9 +334,9 @@ impl NodeReader {
 
     /// Sends `request`, updates the node's health, and converts an error status.
     async fn ask(&self, request: GetChunkRequest) -> Result<GetChunkResponse, ReadError> {
-        let sent_at = Instant::now();
+        let (sent_at, parts) = (Instant::now(), request.parts.len());
         let in_flight = InFlight::begin(&self.health);
-        let transfer = self.meter.begin(request.length as usize);
+        let transfer = self.meter.begin(request.bytes() as usize);
         let number = self.asked.fetch_add(1, Ordering::Relaxed) + 1;
         let result = tokio::select! {
             biased;
@@ -344,7 +347,16 @@ impl NodeReader {
             () = self.overtaken(number) => Err(ReadError::Failed(String::from("the node responds only to later requests"))),
         };
         drop(in_flight);
-        if result.as_ref().is_ok_and(|answer| answer.place.is_none()) {
+        let has_all_data = |answer: &GetChunkResponse| {
+            answer.place.is_none()
+                && answer
+                    .parts
+                    .iter()
+                    .filter(|part| !part.payload.is_empty())
+                    .count()
+                    == parts
+        };
+        if result.as_ref().is_ok_and(has_all_data) {
             transfer.complete();
         }
         let now = Instant::now();
@@ -405,6 +417,10 @@ impl NodeReader {
             reader.health.lock().probed(back, Instant::now());
         });
     }
+}
+
+fn is_worth_locating(offset: u32, length: u32) -> bool {
+    offset > 0 || length > SMALL_BYTES_MAX
 }
 
 /// Converts the status of a response.

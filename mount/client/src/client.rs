@@ -26,7 +26,9 @@ use crate::chunk_writer::ChunkWriter;
 use crate::cluster::Cluster;
 use crate::connector::{Connector, Purpose};
 use crate::disk_cache::DiskCache;
-use crate::interface::{Cluster as _, Covered, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder};
+use crate::interface::{
+    ChunkPart, Cluster as _, Covered, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder,
+};
 use crate::keep_alive::KeepAlive;
 use crate::leader_link::{LeaderLink, Protocol};
 use crate::mutation::{Abandoned, Mutator};
@@ -475,6 +477,11 @@ impl crate::interface::Cluster for Client {
 
     async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
         Box::pin(Client::get_chunk(self, id, offset, length)).await
+    }
+
+    async fn get_parts(&self, parts: &[ChunkPart]) -> Result<Vec<Bytes>, FsError> {
+        let reading = self.inner.chunk_reader.get_parts(parts);
+        Box::pin(self.bounded_by_silence(self.read_progress(), reading)).await
     }
 
     fn lease(&self) -> Option<(Duration, u64)> {

@@ -119,8 +119,8 @@ impl DiskCache {
         }
     }
 
-    /// Caches the blocks of `range`, unless too many writes are already pending.
-    pub(crate) fn keep(self: &Arc<Self>, id: ChunkId, range: ChunkRange) {
+    /// Caches the blocks of `ranges`, unless too many writes are already pending.
+    pub(crate) fn keep(self: &Arc<Self>, ranges: Vec<(ChunkId, ChunkRange)>) {
         let Ok(permit) = Arc::clone(&self.writes).try_acquire_owned() else {
             return;
         };
@@ -129,17 +129,19 @@ impl DiskCache {
             let _permit = permit;
             // Dropped before the permit, so that holding all permits proves that no write still uses the cache.
             let cache = cache;
-            match write(&path_of(&cache.folder, id), id, range) {
-                Ok(bytes) => {
-                    // A value that is replaced counts as evicted, and its file would be removed.
-                    cache.files.remove(&id);
-                    cache.files.insert(id, bytes);
-                }
-                // For example a full disk: everything works without the cache.
-                Err(error) => {
-                    tracing::debug!(chunk = %id, %error, "cannot keep a chunk on the local disk");
-                    cache.files.remove(&id);
-                    remove(&path_of(&cache.folder, id));
+            for (id, range) in ranges {
+                match write(&path_of(&cache.folder, id), id, range) {
+                    Ok(bytes) => {
+                        // A value that is replaced counts as evicted, and its file would be removed.
+                        cache.files.remove(&id);
+                        cache.files.insert(id, bytes);
+                    }
+                    // For example a full disk: everything works without the cache.
+                    Err(error) => {
+                        tracing::debug!(chunk = %id, %error, "cannot keep a chunk on the local disk");
+                        cache.files.remove(&id);
+                        remove(&path_of(&cache.folder, id));
+                    }
                 }
             }
         }));
@@ -326,9 +328,9 @@ mod tests {
         {
             let cache = Arc::new(DiskCache::open(&place, 1 << 30).unwrap());
             assert_eq!(cache.read(ID, 0, 10).await, None);
-            cache.keep(ID, first.clone());
+            cache.keep(vec![(ID, first.clone())]);
             written(&cache).await;
-            cache.keep(ID, last.clone());
+            cache.keep(vec![(ID, last.clone())]);
             written(&cache).await;
             assert!(DiskCache::open(&place, 1).is_err(), "two processes");
         }
@@ -345,7 +347,7 @@ mod tests {
     async fn p3_a_damaged_block_is_not_there() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Arc::new(DiskCache::open(folder.path(), 1 << 30).unwrap());
-        cache.keep(ID, range(0, 8192));
+        cache.keep(vec![(ID, range(0, 8192))]);
         written(&cache).await;
         let path = path_of(folder.path(), ID);
         let file = OpenOptions::new().write(true).open(&path).unwrap();
@@ -360,7 +362,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let cache = Arc::new(DiskCache::open(folder.path(), BYTES_MAX).unwrap());
         for counter in 0..40 {
-            cache.keep(ChunkId { counter, ..ID }, range(0, 1 << 18));
+            cache.keep(vec![(ChunkId { counter, ..ID }, range(0, 1 << 18))]);
             written(&cache).await;
         }
         let found = find(folder.path()).unwrap();

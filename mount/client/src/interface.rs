@@ -16,6 +16,17 @@ use quorumfs_proto::{
     ChunkId, Command, FsError, InodeNumber, NewChunk, Outcome, Query, SessionId, Timestamp,
 };
 
+/// A range of a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChunkPart {
+    /// The chunk.
+    pub chunk: ChunkId,
+    /// The offset in the chunk.
+    pub offset: u32,
+    /// The number of bytes.
+    pub length: u32,
+}
+
 /// Returns those of the given unlinked inodes that this client does not have open.
 pub type UnlinkedHandler = Box<dyn Fn(&[InodeNumber]) -> Vec<InodeNumber> + Send + Sync>;
 
@@ -161,6 +172,14 @@ pub trait Cluster: Send + Sync + 'static {
         offset: u32,
         length: u32,
     ) -> impl Future<Output = Result<Bytes, FsError>> + Send;
+
+    /// Like [`Cluster::get_chunk`] for each of `parts`, but with few requests.
+    fn get_parts(&self, parts: &[ChunkPart]) -> impl Future<Output = Result<Vec<Bytes>, FsError>> + Send {
+        let reads = parts
+            .iter()
+            .map(|part| self.get_chunk(part.chunk, part.offset, part.length));
+        futures::future::try_join_all(Vec::from_iter(reads))
+    }
 
     /// Returns the remaining time and the number of this session's lease, if it holds one. [`Covered`] values with that number
     /// are valid until they are recalled.

@@ -66,7 +66,8 @@ pub use chunk::FreshChunk;
 pub use client::{Client, ClientOptions, ConnectError};
 pub use disk_cache::DiskCache;
 pub use interface::{
-    Cluster, Covered, FreshContent, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder, take_reply,
+    ChunkPart, Cluster, Covered, FreshContent, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder,
+    take_reply,
 };
 pub use quorumfs_flow::Activity;
 pub use time_limit::{has_time_limit, without_time_limit};

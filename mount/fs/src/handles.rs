@@ -45,6 +45,8 @@ pub struct SharedInode<Put> {
     pub commit_lock: tokio::sync::Mutex<()>,
     /// Held while the kernel's pages of this file are dropped.
     pub page_drop_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Held while the extents of a cell are queried, so that a reader and its readahead do not send the same query.
+    pub(crate) extents_lock: tokio::sync::Mutex<()>,
     /// The puts of this file, for the timeout of calls that wait for them.
     pub(crate) uploads: Uploads,
     pub state: Mutex<InodeState<Put>>,
@@ -421,6 +423,7 @@ impl<Put> OpenFiles<Put> {
                 inode,
                 commit_lock: tokio::sync::Mutex::new(()),
                 page_drop_lock: Arc::default(),
+                extents_lock: tokio::sync::Mutex::new(()),
                 uploads: Uploads::default(),
                 state: Mutex::new(InodeState {
                     committed: None,

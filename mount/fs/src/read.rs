@@ -3,19 +3,22 @@
 //! Futures that contact the cluster are boxed. The future of a read is moved several times before it runs, and moving it with those
 //! futures inline would take longer than a cache hit.
 
+mod fetch;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures::future::try_join_all;
 use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::query::ExtentsPage;
 use quorumfs_proto::{FsError, Query};
 use tokio::sync::Semaphore;
 
+use crate::caches::cell::cells;
 use crate::caches::chunk_cache::ChunkCache;
 use crate::caches::page_tail::{Order, Reader};
 use crate::commit::Committer;
@@ -31,7 +34,8 @@ use crate::{Cluster, FsOptions, OpenInode, Put};
 /// Maximum number of extents per query. They cover 2 GiB of sequentially written data, and take about 40 KiB on the wire.
 const EXTENTS_PER_QUERY_MAX: u32 = 2048;
 
-/// Maximum number of attempts of a read that finds a chunk missing. The pause below is multiplied by the attempt number.
+/// Maximum number of attempts of a read that finds a chunk of the same extents missing. The pause below is multiplied by the attempt
+/// number.
 const READ_ATTEMPTS_MAX: u32 = 5;
 const READ_RETRY_MS: u64 = 50;
 
@@ -41,8 +45,17 @@ const OUTDATED_LOOKUPS_MAX: u32 = 3;
 /// Maximum number of retries of a short read because the file has grown meanwhile.
 const GROWTH_RETRIES_MAX: u32 = 100;
 
-/// Concurrent fetches of one read.
-const CONCURRENT_FETCHES_MAX: usize = 16;
+/// Maximum number of attempts of a read whose data keeps moving to other chunks.
+const MOVES_MAX: u32 = 100;
+
+/// What a read fetches.
+#[derive(Clone, Copy, Debug)]
+enum Method {
+    /// Whatever suits this access pattern.
+    For(Pattern),
+    /// Only blocks of the chunks that the read itself needs.
+    Blocks,
+}
 
 /// The data of a range as of one moment.
 #[derive(Debug)]
@@ -68,6 +81,7 @@ pub(crate) struct Reads<C: Cluster> {
     committer: Arc<Committer<C>>,
     metadata: Arc<Metadata<C>>,
     chunks: ChunkCache,
+    cache_bytes: u64,
     readahead_permits: Semaphore,
 }
 
@@ -87,6 +101,7 @@ impl<C: Cluster> Reads<C> {
             committer: Arc::clone(committer),
             metadata: Arc::clone(metadata),
             chunks: ChunkCache::new(options.cache_bytes),
+            cache_bytes: options.cache_bytes,
             readahead_permits: Semaphore::new(READAHEAD_FETCHES_MAX),
         })
     }
@@ -108,14 +123,15 @@ impl<C: Cluster> Reads<C> {
             let newest = self.metadata.ask(Query::attributes(file.node.inode)).await?;
             file.node.state.lock().update_attributes(&newest);
         }
-        let (mut attempt, mut growth_retries) = (1, 0);
-        while attempt <= READ_ATTEMPTS_MAX {
+        let (mut retries, mut growth_retries) = (Retries::default(), 0);
+        loop {
             let view = self.view(&file.node, range.clone()).await?;
             let end = view.range.end;
             let assembled = match self.cached(&view) {
                 Some(bytes) => Ok(bytes),
                 None => {
-                    let mut assembling = Box::pin(interruptible(self.assemble(view, observation.pattern)));
+                    let method = retries.method(observation.pattern);
+                    let mut assembling = Box::pin(interruptible(self.assemble(&file.node, &view, method)));
                     match futures::poll!(&mut assembling) {
                         Poll::Ready(assembled) => assembled,
                         Poll::Pending => {
@@ -140,14 +156,10 @@ impl<C: Cluster> Reads<C> {
 
                     return Ok(bytes);
                 }
-                Err(FsError::Stale) => {
-                    forget_extents(&file.node, attempt).await;
-                    attempt += 1;
-                }
+                Err(FsError::Stale) => Box::pin(retries.prepare(&file.node, &view)).await?,
                 other => return other,
             }
         }
-        Err(missing_chunk(&file.node, offset))
     }
 
     /// Reads committed data of exactly this content `version`, or fails with [`FsError::Stale`].
@@ -161,17 +173,18 @@ impl<C: Cluster> Reads<C> {
     ) -> Result<Bytes, FsError> {
         let range = offset..offset.saturating_add(u64::from(length)).min(FILE_BYTES_MAX);
         let observation = self.observe(file, offset, length, ahead);
-        for attempt in 1..=READ_ATTEMPTS_MAX {
+        let mut retries = Retries::default();
+        loop {
             let view = self.view(&file.node, range.clone()).await?;
             if view.version != version || !view.dirty.is_empty() {
                 return Err(FsError::Stale);
             }
-            match interruptible(self.assemble(view, observation.pattern)).await {
-                Err(FsError::Stale) => forget_extents(&file.node, attempt).await,
+            let method = retries.method(observation.pattern);
+            match interruptible(self.assemble(&file.node, &view, method)).await {
+                Err(FsError::Stale) => retries.prepare(&file.node, &view).await?,
                 other => return other,
             }
         }
-        Err(missing_chunk(&file.node, offset))
     }
 
     /// Records a read and starts the readahead that it calls for.
@@ -311,7 +324,13 @@ impl<C: Cluster> Reads<C> {
             if view.range != range || version_and_size(&node.state.lock()) != Some((version, size)) {
                 continue;
             }
-            let bytes = self.assemble(view, Pattern::Sequential).await.ok()?;
+            let bytes = match self.assemble(node, &view, Method::Blocks).await {
+                Err(FsError::Stale) => {
+                    node.state.lock().extents.clear();
+                    continue;
+                }
+                read => read.ok()?,
+            };
             let (at, byte) = (range.start, *bytes.first()?);
             return Some(LastByte { version, at, byte });
         }
@@ -333,27 +352,21 @@ impl<C: Cluster> Reads<C> {
         self.chunks.cached(part.chunk, range)
     }
 
-    async fn assemble(&self, view: RangeView, pattern: Pattern) -> Result<Bytes, FsError> {
-        let RangeView {
-            range,
-            dirty,
-            extents,
-            ..
-        } = view;
-        let mut fetched = stream::iter(extents)
-            .filter_map(|(extent, used_end)| {
-                std::future::ready(extent.within(range.clone()).map(|part| (part, used_end)))
-            })
-            .map(|(part, used_end)| self.fetch(part, used_end, pattern))
-            .buffered(CONCURRENT_FETCHES_MAX)
-            .try_collect::<Vec<(u64, Bytes)>>()
-            .await?;
+    async fn assemble(
+        &self,
+        node: &OpenInode<C>,
+        view: &RangeView,
+        method: Method,
+    ) -> Result<Bytes, FsError> {
+        let RangeView { range, dirty, .. } = view;
+        let reads = Vec::from_iter(cells(range).map(|cell| self.read_cell(node, view, cell, method)));
+        let mut fetched = Vec::from_iter(try_join_all(reads).await?.into_iter().flatten());
         let length = (range.end - range.start) as usize;
         if dirty.is_empty() && fetched.len() == 1 && fetched[0].1.len() == length {
             return Ok(fetched.swap_remove(0).1);
         }
         let mut bytes = BytesMut::zeroed(length);
-        let dirty = dirty.into_iter().map(|part| (part.offset, part.bytes));
+        let dirty = dirty.iter().map(|part| (part.offset, part.bytes.clone()));
         for (offset, part) in fetched.into_iter().chain(dirty) {
             let at = (offset - range.start) as usize;
             bytes[at..at + part.len()].copy_from_slice(&part);
@@ -361,74 +374,70 @@ impl<C: Cluster> Reads<C> {
         Ok(bytes.freeze())
     }
 
-    /// Returns the bytes of `part` and their offset in the file. The file uses its chunk up to `used_end`.
-    async fn fetch(&self, part: Extent, used_end: u32, pattern: Pattern) -> Result<(u64, Bytes), FsError> {
-        let range = part.chunk_offset..part.chunk_offset + part.length;
-        let get = |offset, length| self.cluster.get_chunk(part.chunk, offset, length);
-        let bytes = self
-            .chunks
-            .read(part.chunk, range, used_end, pattern, get)
-            .await?;
-        Ok((part.file_offset, bytes))
-    }
-
-    /// Fetches the chunks of `range` into the cache, in the background. The read that needs a chunk repeats and reports
-    /// a failed fetch.
-    fn read_ahead(self: &Arc<Self>, node: &OpenInode<C>, range: Range<u64>) {
-        let size = node.state.lock().committed_size();
-        let range = range.start..range.end.min(size);
-        if range.is_empty() {
-            return;
-        }
-        let (reads, node) = (Arc::clone(self), Arc::clone(node));
-        quorumfs_runtime::spawn(async move {
-            // At most one query: with very many extents, readahead does not pay.
-            let known = view_of(&node.state.lock(), range.clone());
-            let known = match known {
-                Ok(view) => Ok(view),
-                Err(from) => match reads.look_up_extents(&node, from, EXTENTS_PER_QUERY_MAX).await {
-                    Ok(_) => view_of(&node.state.lock(), range),
-                    Err(_) => return,
-                },
-            };
-            let Ok(view) = known else { return };
-            let fetches = view.extents.into_iter().map(|(extent, used_end)| {
-                let reads = Arc::clone(&reads);
-                async move {
-                    let Ok(_permit) = reads.readahead_permits.acquire().await else {
-                        return;
-                    };
-                    let first_byte = Extent { length: 1, ..extent };
-                    if let Err(error) = reads.fetch(first_byte, used_end, Pattern::Sequential).await {
-                        tracing::debug!(chunk = %extent.chunk, %error, "cannot fetch a chunk ahead of its reader");
-                    }
-                }
-            });
-            stream::iter(fetches)
-                .buffer_unordered(CONCURRENT_FETCHES_MAX)
-                .collect::<()>()
-                .await;
-        });
-    }
-
     pub(crate) fn chunks(&self) -> &ChunkCache {
         &self.chunks
     }
 }
 
-/// Clears the cached extents, so that they are queried again: a chunk is missing, so the data has changed or has
-/// moved to other chunks.
-async fn forget_extents<Put>(node: &SharedInode<Put>, attempt: u32) {
-    tracing::debug!(inode = %node.inode, attempt, "no node has a chunk; the extents are queried again");
-    node.state.lock().extents.clear();
-    if attempt > 1 {
-        tokio::time::sleep(Duration::from_millis(READ_RETRY_MS * u64::from(attempt))).await;
+/// The attempts of one read that found a chunk missing, because the data has changed or has moved to other chunks.
+#[derive(Default)]
+struct Retries {
+    total: u32,
+    /// The number of consecutive attempts with the extents `last`.
+    unchanged: u32,
+    last: Vec<Extent>,
+}
+
+impl Retries {
+    /// Returns the method for the next attempt. A lost chunk must not fail the reads of its neighbours in the cell.
+    fn method(&self, pattern: Pattern) -> Method {
+        if self.unchanged > 1 {
+            Method::Blocks
+        } else {
+            Method::For(pattern)
+        }
+    }
+
+    /// Records a failed attempt, and clears the cached extents so that they are queried again. Fails if the chunk is lost.
+    async fn prepare<Put>(&mut self, node: &SharedInode<Put>, view: &RangeView) -> Result<(), FsError> {
+        let extents = clipped(&view.extents, &view.range);
+        self.unchanged = if extents == self.last {
+            self.unchanged + 1
+        } else {
+            1
+        };
+        (self.last, self.total) = (extents, self.total + 1);
+        node.state.lock().extents.clear();
+        if self.unchanged == READ_ATTEMPTS_MAX || self.total == MOVES_MAX {
+            tracing::error!(inode = %node.inode, offset = view.range.start, "no node has a chunk that the file references; check for unreachable nodes with `quorumfs status`");
+            return Err(FsError::Io);
+        }
+        tracing::debug!(inode = %node.inode, attempt = self.total, "no node has a chunk; the extents are queried again");
+        if self.unchanged > 1 {
+            tokio::time::sleep(Duration::from_millis(READ_RETRY_MS * u64::from(self.unchanged))).await;
+        }
+        Ok(())
     }
 }
 
-fn missing_chunk<Put>(node: &SharedInode<Put>, offset: u64) -> FsError {
-    tracing::error!(inode = %node.inode, offset, "no node has a chunk that the file references; check for unreachable nodes with `quorumfs status`");
-    FsError::Io
+/// Returns the parts of `extents` that are in `range`.
+fn clipped(extents: &[(Extent, u32)], range: &Range<u64>) -> Vec<Extent> {
+    extents
+        .iter()
+        .filter_map(|(extent, _)| extent.within(range.clone()))
+        .collect()
+}
+
+/// Returns the committed extents of `range`, each with the end of the used part of its chunk, or the first offset whose extents are
+/// not cached.
+fn extents_of<Put>(state: &InodeState<Put>, range: &Range<u64>) -> Result<Vec<(Extent, u32)>, u64> {
+    let Some(committed) = &state.committed else {
+        return Ok(Vec::new());
+    };
+    let range = range.start..range.end.min(committed.size).max(range.start);
+    let extents = state.extents.lookup(committed.content_version, range)?;
+    let used = |extent| (extent, state.extents.chunk_end(&extent));
+    Ok(extents.into_iter().map(used).collect())
 }
 
 /// Returns a view of `range`, or the first offset whose extents are not cached.
@@ -443,10 +452,7 @@ fn view_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<RangeView,
     let extents = if write_buffer::covers(&dirty, range.clone()) {
         Vec::new()
     } else {
-        let committed = range.start..range.end.min(size).max(range.start);
-        let extents = state.extents.lookup(version, committed)?;
-        let used = |extent| (extent, state.extents.chunk_end(&extent));
-        extents.into_iter().map(used).collect()
+        extents_of(state, &range)?
     };
     Ok(RangeView {
         version,

@@ -3,7 +3,34 @@
 use bytes::Bytes;
 use quorumfs_proto::{BadChunk, Chunk, ChunkRange, Sha256};
 
-use crate::messages::{ChunkStatus, GetChunkResponse, PutChunkRequest};
+use crate::messages::{ChunkPart, ChunkStatus, GetChunkRequest, GetChunkResponse, PutChunkRequest};
+
+impl GetChunkRequest {
+    /// Maximum number of `parts`. Their lengths add up to at most one chunk.
+    pub const PARTS_MAX: usize = 256;
+
+    /// Returns the number of requested bytes.
+    pub fn bytes(&self) -> u64 {
+        if self.parts.is_empty() {
+            self.length.into()
+        } else {
+            self.parts.iter().map(|part| u64::from(part.length)).sum()
+        }
+    }
+}
+
+/// Builds the request for one part alone.
+impl From<ChunkPart> for GetChunkRequest {
+    fn from(part: ChunkPart) -> GetChunkRequest {
+        GetChunkRequest {
+            chunk: part.chunk,
+            offset: part.offset,
+            length: part.length,
+            accepts_place: part.accepts_place,
+            ..GetChunkRequest::default()
+        }
+    }
+}
 
 /// A message is not a valid chunk or range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

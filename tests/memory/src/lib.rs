@@ -67,6 +67,10 @@ pub struct MemoryCluster {
     pub puts_begun: AtomicU64,
     /// The number of chunk reads.
     pub gets: AtomicU64,
+    /// The bytes that chunk reads have requested.
+    pub get_bytes: AtomicU64,
+    /// Taking this lock for writing blocks all chunk reads.
+    pub get_gate: tokio::sync::RwLock<()>,
     /// The number of queries.
     pub queries: AtomicU64,
     /// The error that all puts return, if set.
@@ -179,6 +183,8 @@ impl MemoryCluster {
             puts: AtomicU64::new(0),
             puts_begun: AtomicU64::new(0),
             gets: AtomicU64::new(0),
+            get_bytes: AtomicU64::new(0),
+            get_gate: tokio::sync::RwLock::new(()),
             queries: AtomicU64::new(0),
             put_fault: Mutex::new(None),
             is_full: AtomicBool::new(false),
@@ -547,6 +553,8 @@ impl Cluster for Connection {
 
     async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
         self.cluster.gets.fetch_add(1, Ordering::Relaxed);
+        self.cluster.get_bytes.fetch_add(length.into(), Ordering::Relaxed);
+        drop(self.cluster.get_gate.read().await);
         self.pause().await;
         let chunk = self
             .cluster

@@ -45,6 +45,7 @@ mod released;
 mod removed_in_use;
 mod requests;
 mod rest;
+mod scattered;
 mod sessions;
 mod snapshots;
 mod sync_options;

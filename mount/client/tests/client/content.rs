@@ -176,6 +176,16 @@ async fn exactly_the_range_is_read() {
         let read = client.get_chunk(chunk.id(), offset, length).await.unwrap();
         assert_eq!(read, chunk.payload()[offset as usize..(offset + length) as usize]);
     }
+    // Like an older node, the fake one ignores the parts of a request.
+    let parts = [5, 9000].map(|offset| quorumfs_client::ChunkPart {
+        chunk: chunk.id(),
+        offset,
+        length: 10,
+    });
+    let read = quorumfs_client::Cluster::get_parts(&client, &parts)
+        .await
+        .unwrap();
+    assert_eq!(read, [&chunk.payload()[5..15], &chunk.payload()[9000..9010]]);
     let beyond = client.get_chunk(chunk.id(), u32::MAX, 1).await;
     assert_eq!(beyond, Err(FsError::InvalidArgument));
 }

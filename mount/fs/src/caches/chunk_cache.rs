@@ -2,23 +2,27 @@
 //!
 //! For a sequential reader a chunk is fetched and cached as one entry (from its start to the last byte that the file uses); for a
 //! random reader in blocks of [`BLOCK_FETCH_BYTES`]. Each entry is an allocation of its own, so its weight is the memory it takes.
-//! Concurrent readers of the same bytes share one fetch.
+//! Concurrent readers of the same bytes share one fetch. Scattered data is cached by its position in the file instead, one entry per cell.
 //!
 //! Chunks are immutable, so entries are never stale. This module must not know files or the network: its caller passes the fetch.
 
 use std::future::Future;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use futures::future::try_join_all;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
+use quorumfs_client::ChunkPart;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::statistics::CacheStatistics;
-use quorumfs_proto::{ChunkId, FsError};
+use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
 
+use super::cell::{Gathered, parts_of};
 use crate::readahead::Pattern;
+use crate::write_buffer::CELL_BYTES;
 
 /// Minimum size of a fetch for a random read. It costs about as much as 4 KiB, and adjacent bytes are likely to be read next.
 pub const BLOCK_FETCH_BYTES: u32 = 64 << 10;
@@ -43,12 +47,46 @@ enum Span {
     Block(u32),
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Key {
+    Chunk(ChunkId, Span),
+    /// The cell of a file with this number.
+    Cell(InodeNumber, u64),
+}
+
+#[derive(Clone, Debug)]
+enum Entry {
+    Chunk(Bytes),
+    Cell(Arc<Gathered>),
+}
+
+impl Entry {
+    /// Returns `range` of the entry of a chunk, if it is long enough.
+    fn range(&self, range: Range<usize>) -> Option<Bytes> {
+        match self {
+            Entry::Chunk(bytes) if bytes.len() >= range.end => Some(bytes.slice(range)),
+            _ => None,
+        }
+    }
+
+    fn extents(&self, wanted: &[Extent]) -> Option<Bytes> {
+        match self {
+            Entry::Cell(cell) => cell.slice(wanted),
+            Entry::Chunk(_) => None,
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 struct ByteWeighter;
 
-impl Weighter<(ChunkId, Span), Bytes> for ByteWeighter {
-    fn weight(&self, _: &(ChunkId, Span), bytes: &Bytes) -> u64 {
-        bytes.len() as u64 + ENTRY_OVERHEAD_BYTES
+impl Weighter<Key, Entry> for ByteWeighter {
+    fn weight(&self, _: &Key, entry: &Entry) -> u64 {
+        let bytes = match entry {
+            Entry::Chunk(bytes) => bytes.len(),
+            Entry::Cell(cell) => cell.memory_bytes(),
+        };
+        bytes as u64 + ENTRY_OVERHEAD_BYTES
     }
 }
 
@@ -56,7 +94,7 @@ impl Weighter<(ChunkId, Span), Bytes> for ByteWeighter {
 pub struct ChunkCache {
     lookups: AtomicU64,
     fetches: AtomicU64,
-    entries: Cache<(ChunkId, Span), Bytes, ByteWeighter>,
+    entries: Cache<Key, Entry, ByteWeighter>,
 }
 
 impl ChunkCache {
@@ -97,8 +135,7 @@ impl ChunkCache {
             .into_iter()
             .find_map(|(span, start)| {
                 let in_entry = (range.start - start) as usize..(range.end - start) as usize;
-                let entry = self.entries.get(&(chunk, span))?;
-                (entry.len() >= in_entry.end).then(|| entry.slice(in_entry))
+                self.entries.get(&Key::Chunk(chunk, span))?.range(in_entry)
             });
         if found.is_some() {
             self.lookups.fetch_add(1, Ordering::Relaxed);
@@ -124,11 +161,11 @@ impl ChunkCache {
         Fetching: Future<Output = Result<Bytes, FsError>> + Send,
     {
         debug_assert!(range.end <= used_end && used_end <= CHUNK_BYTES_MAX);
-        if let Some(whole) = self.entries.get(&(chunk, Span::Whole))
-            && whole.len() >= range.end as usize
+        if let Some(whole) = self.entries.get(&Key::Chunk(chunk, Span::Whole))
+            && let Some(bytes) = whole.range(range.start as usize..range.end as usize)
         {
             self.lookups.fetch_add(1, Ordering::Relaxed);
-            return Ok(whole.slice(range.start as usize..range.end as usize));
+            return Ok(bytes);
         }
         if pattern == Pattern::Sequential || used_end <= BLOCK_FETCH_BYTES {
             return self
@@ -174,14 +211,16 @@ impl ChunkCache {
         for _ in 0..SHORT_ENTRIES_MAX {
             let fetched = async {
                 self.fetches.fetch_add(1, Ordering::Relaxed);
-                fetch(start, end - start).await
+                fetch(start, end - start).await.map(Entry::Chunk)
             };
-            let bytes = self.entries.get_or_insert_async(&key, fetched).await?;
-            if bytes.len() >= in_entry.end {
-                return Ok(bytes.slice(in_entry));
+            let key = Key::Chunk(key.0, key.1);
+            let entry = self.entries.get_or_insert_async(&key, fetched).await?;
+            if let Some(bytes) = entry.range(in_entry.clone()) {
+                return Ok(bytes);
             }
             // It was fetched for an extent that ends earlier in the same chunk. The next fetch is shared again.
-            self.entries.remove_if(&key, |held| held.len() < in_entry.end);
+            self.entries
+                .remove_if(&key, |held| held.range(in_entry.clone()).is_none());
         }
         let bytes = fetch(start, end - start).await?;
         if bytes.len() < in_entry.end {
@@ -189,6 +228,56 @@ impl ChunkCache {
             return Err(FsError::Io);
         }
         Ok(bytes.slice(in_entry))
+    }
+
+    /// Returns the bytes from the first to the last of `wanted`, which lie in one cell, if they have been gathered.
+    pub(crate) fn cached_cell(&self, inode: InodeNumber, wanted: &[Extent]) -> Option<Bytes> {
+        let key = Key::Cell(inode, wanted.first()?.file_offset / CELL_BYTES);
+        let bytes = self.entries.get(&key)?.extents(wanted)?;
+        self.lookups.fetch_add(1, Ordering::Relaxed);
+        Some(bytes)
+    }
+
+    /// Returns the data of `extents`, which lie in one cell, from the cache or from `fetch`.
+    pub(crate) async fn gather<Fetching>(
+        &self,
+        inode: InodeNumber,
+        extents: Vec<Extent>,
+        fetch: impl FnOnce(Vec<ChunkPart>) -> Fetching,
+    ) -> Result<Arc<Gathered>, FsError>
+    where
+        Fetching: Future<Output = Result<Vec<Bytes>, FsError>>,
+    {
+        let key = Key::Cell(
+            inode,
+            extents.first().map_or(0, |first| first.file_offset / CELL_BYTES),
+        );
+        self.lookups.fetch_add(1, Ordering::Relaxed);
+        let vacancy = loop {
+            match self.entries.get_value_or_guard_async(&key).await {
+                Ok(Entry::Cell(cell)) if cell.slice(&extents).is_some() => return Ok(cell),
+                // The cell has been written to or compacted since.
+                Ok(_) => drop(
+                    self.entries
+                        .remove_if(&key, |held| held.extents(&extents).is_none()),
+                ),
+                Err(vacancy) => break vacancy,
+            }
+        };
+        let (mut parts, mut missing) = (Vec::new(), Vec::new());
+        for part in parts_of(&extents) {
+            match self.cached(part.chunk, part.offset..part.offset + part.length) {
+                Some(bytes) => parts.push((part, bytes)),
+                None => missing.push(part),
+            }
+        }
+        self.fetches.fetch_add(1, Ordering::Relaxed);
+        let fetched = fetch(missing.clone()).await?;
+        parts.extend(missing.into_iter().zip(fetched));
+        let cell = Arc::new(Gathered::new(extents, parts));
+        // This fails only if the key has been removed meanwhile.
+        let _ = vacancy.insert(Entry::Cell(Arc::clone(&cell)));
+        Ok(cell)
     }
 
     pub fn bytes(&self) -> u64 {

@@ -10,7 +10,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::{ChunkId, Extent};
+
+use super::cell::dense_chunk_bytes;
 
 /// Maximum number of cached extents per file, unless a single read needs more. They cover 16 GiB of full chunks in about 1 MiB.
 pub const EXTENTS_MAX: usize = 16_384;
@@ -18,6 +21,12 @@ pub const EXTENTS_MAX: usize = 16_384;
 /// How much of the file before the newest reply stays cached at the limit. It equals the largest read, which may need several
 /// replies.
 const KEPT_BEFORE_BYTES: u64 = 1 << 20;
+
+/// The number of extents before the newest reply that stay as well, because a reader is that far behind its readahead.
+const KEPT_BEFORE_EXTENTS: usize = 6144;
+
+/// Minimum number of extents from which the layout of a part of a file is judged.
+const SAMPLE_EXTENTS_MIN: usize = 1024;
 
 /// Memory of an extent, with its share of the other maps.
 const EXTENT_COST_BYTES: usize = 128;
@@ -77,6 +86,8 @@ pub struct ExtentCache {
     known: BTreeMap<u64, u64>,
     /// The end of the used part of each chunk, as far as seen.
     chunk_ends: HashMap<ChunkId, u32>,
+    /// The result of [`dense_chunk_bytes`] for the newest reply that was large or complete.
+    dense_chunk_bytes: Option<u64>,
 }
 
 impl ExtentCache {
@@ -96,6 +107,7 @@ impl ExtentCache {
         self.extents = BTreeMap::new();
         self.known = BTreeMap::new();
         self.chunk_ends = HashMap::new();
+        self.dense_chunk_bytes = None;
         self.update_count();
     }
 
@@ -111,6 +123,11 @@ impl ExtentCache {
         self.chunk_ends
             .get(&extent.chunk)
             .map_or(end, |known_end| end.max(*known_end))
+    }
+
+    /// Whether the chunks around the newest reply are known to be mostly in use, and to have at most `bytes_max` in total.
+    pub fn chunks_fit(&self, bytes_max: u64) -> bool {
+        self.dense_chunk_bytes.is_some_and(|bytes| bytes <= bytes_max)
     }
 
     /// Returns the extents that overlap `range` at `version`.
@@ -151,8 +168,17 @@ impl ExtentCache {
             return;
         }
         if self.extents.len() + extents.len() > EXTENTS_MAX {
-            self.forget(0..range.start.saturating_sub(KEPT_BEFORE_BYTES));
+            let mut before = self
+                .extents
+                .range(..range.start.saturating_sub(KEPT_BEFORE_BYTES));
+            let kept_from = before
+                .nth_back(KEPT_BEFORE_EXTENTS)
+                .map_or(0, |(offset, _)| *offset);
+            self.forget(0..kept_from);
             self.forget(range.end..u64::MAX);
+        }
+        if extents.len() >= SAMPLE_EXTENTS_MIN || range == (0..FILE_BYTES_MAX) {
+            self.dense_chunk_bytes = dense_chunk_bytes(&extents);
         }
         self.cut(range.clone());
         for extent in extents {
@@ -175,6 +201,7 @@ impl ExtentCache {
             self.version = after;
             return;
         }
+        self.dense_chunk_bytes = None;
         self.version = after;
         for extent in extents {
             let range = extent.file_offset..extent.file_end();

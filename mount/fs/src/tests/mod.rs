@@ -15,6 +15,7 @@ mod order;
 mod random;
 mod ranges;
 mod rejections;
+mod scattered;
 mod slow_links;
 pub(crate) mod support;
 mod tmpfile;

@@ -220,6 +220,7 @@ impl PeerChunks {
             length,
             session: 0,
             accepts_place: false,
+            parts: Vec::new(),
         };
         let answer = streams
             .fetch

@@ -12,7 +12,7 @@ use futures::stream::{self, PollNext};
 use quorumfs_flow::Activity;
 use quorumfs_measure::Ending;
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::limits::CHUNK_BYTES_MAX;
+use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_proto::{Chunk, InodeNumber, SessionId, codec};
 use quorumfs_wire as wire;
 use quorumfs_wire::calls::{ReplyStream, answer_calls, wants_notices};
@@ -22,6 +22,7 @@ use tonic::{Request, Response, Streaming};
 
 use super::Rpc;
 use super::calls::{self, origin_of};
+use super::chunk_parts::{get_parts, served_bytes};
 use super::cluster_view;
 use super::transfer_budget::{PutBudget, TransferBudget};
 use quorumfs_node_core::call_stream::{CallStream, Notice};
@@ -65,9 +66,10 @@ fn put_bytes(request: &wire::PutChunkRequest) -> u32 {
         .min(CHUNK_BYTES_MAX)
 }
 
-/// Returns the size of the response to a read, ignoring the rounding to whole blocks.
+/// Returns the size of the response to a read. The rounding to whole blocks matters only if there are many ranges.
 fn get_bytes(request: &wire::GetChunkRequest) -> u32 {
-    request.length.min(CHUNK_BYTES_MAX)
+    let rounding = 2 * BLOCK_BYTES * request.parts.len().min(wire::GetChunkRequest::PARTS_MAX) as u32;
+    request.bytes().min(CHUNK_BYTES_MAX.into()) as u32 + rounding
 }
 
 #[tonic::async_trait]
@@ -181,7 +183,7 @@ impl FileSystem for FileSystemService {
             async move {
                 let (began, session) = (Instant::now(), request.session);
                 let response = get_chunk(&node, &request).await;
-                let (status, bytes) = (response.status(), response.payload.len() as u64);
+                let (status, bytes) = (response.status(), served_bytes(&request, &response));
                 count_chunk(&node, OperationKind::Read, session, status, bytes, began);
                 response
             }
@@ -238,6 +240,9 @@ async fn get_chunk(node: &Node, request: &wire::GetChunkRequest) -> wire::GetChu
     let Some(parts) = node.parts() else {
         return get_error(wire::ChunkStatus::Unavailable, node.not_ready());
     };
+    if !request.parts.is_empty() {
+        return get_parts(&parts.read_path, request).await;
+    }
     let (id, offset, length) = match requested_range(request) {
         Ok(range) => range,
         Err(malformed) => return get_error(malformed.status(), malformed.to_string()),

@@ -1,6 +1,7 @@
 //! The gRPC services for mounts and for other nodes.
 
 mod calls;
+mod chunk_parts;
 mod cluster_view;
 pub mod filesystem;
 pub mod peer;

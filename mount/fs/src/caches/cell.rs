@@ -1,0 +1,118 @@
+//! Gathers the data of a *cell*, an aligned MiB of a file, that is scattered over many chunks.
+//!
+//! After random writes, a cell has a few blocks in each of up to hundreds of chunks. A sequential reader that fetched these chunks
+//! whole would mostly get overwritten data, or data that is evicted before it is needed. So only the used ranges are fetched.
+//!
+//! Invariant: a gathered cell serves only readers whose extents equal its own, so it is never stale. This module does no I/O.
+
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use quorumfs_client::ChunkPart;
+use quorumfs_proto::Extent;
+use quorumfs_proto::limits::BLOCK_BYTES;
+
+use crate::write_buffer::CELL_BYTES;
+
+/// A cell is scattered if its chunks have more than this many other bytes.
+const WASTED_BYTES_MAX: u64 = CELL_BYTES / 4;
+
+/// Returns the cells that overlap `range`.
+pub fn cells(range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
+    (range.start / CELL_BYTES..range.end.div_ceil(CELL_BYTES))
+        .map(|cell| cell * CELL_BYTES..(cell + 1) * CELL_BYTES)
+}
+
+/// Whether it is wasteful to fetch whole chunks for a range. Each of its `extents` comes with the end of the used part of its chunk.
+pub fn is_scattered(extents: &[(Extent, u32)]) -> bool {
+    let mut extents = extents.to_vec();
+    extents.sort_unstable_by_key(|(extent, _)| extent.chunk);
+    let wasted = extents.chunk_by(|a, b| a.0.chunk == b.0.chunk).map(|of_chunk| {
+        // These lengths include bytes next to the range, which the reader needs as well.
+        let used: u64 = of_chunk.iter().map(|(extent, _)| u64::from(extent.length)).sum();
+        u64::from(of_chunk[0].1).saturating_sub(used)
+    });
+    extents.len() > 1 && wasted.sum::<u64>() > WASTED_BYTES_MAX
+}
+
+/// Returns the total size of the chunks of `extents`, unless much of the data between their used parts is unused.
+pub fn dense_chunk_bytes(extents: &[Extent]) -> Option<u64> {
+    let (mut used, mut spanned, mut total) = (0, 0, 0);
+    for of_chunk in parts_of(extents).chunk_by(|a, b| a.chunk == b.chunk) {
+        let (first, last) = (of_chunk.first()?, of_chunk.last()?);
+        used += of_chunk.iter().map(|part| u64::from(part.length)).sum::<u64>();
+        spanned += u64::from(last.offset + last.length - first.offset);
+        total += u64::from(last.offset + last.length);
+    }
+    (3 * used >= 2 * spanned).then_some(total)
+}
+
+/// Returns the ranges of chunks that contain `extents`, sorted. Ranges that are less than a block apart are joined.
+pub fn parts_of(extents: &[Extent]) -> Vec<ChunkPart> {
+    let mut parts = Vec::from_iter(extents.iter().map(|extent| ChunkPart {
+        chunk: extent.chunk,
+        offset: extent.chunk_offset,
+        length: extent.length,
+    }));
+    parts.sort_unstable_by_key(|part| (part.chunk, part.offset));
+    parts.dedup_by(|next, part| {
+        let joins = next.chunk == part.chunk && next.offset < part.offset + part.length + BLOCK_BYTES;
+        if joins {
+            part.length = part.length.max(next.offset + next.length - part.offset);
+        }
+        joins
+    });
+    parts
+}
+
+/// The data of consecutive extents, in the order of the file.
+#[derive(Debug)]
+pub struct Gathered {
+    extents: Vec<Extent>,
+    /// From the start of the first extent to the end of the last, with zeros for holes.
+    bytes: Bytes,
+}
+
+impl Gathered {
+    /// Assembles `extents` from the bytes of their [`parts_of`].
+    pub fn new(extents: Vec<Extent>, mut parts: Vec<(ChunkPart, Bytes)>) -> Gathered {
+        parts.sort_by_key(|(part, _)| (part.chunk, part.offset));
+        let start = extents.first().map_or(0, |first| first.file_offset);
+        let end = extents.last().map_or(0, Extent::file_end);
+        let mut bytes = BytesMut::with_capacity((end - start) as usize);
+        for extent in &extents {
+            let after = parts.partition_point(|(part, _)| {
+                (part.chunk, part.offset) <= (extent.chunk, extent.chunk_offset)
+            });
+            let (part, data) = &parts[after - 1];
+            bytes.resize((extent.file_offset - start) as usize, 0);
+            bytes.extend_from_slice(
+                &data[(extent.chunk_offset - part.offset) as usize..][..extent.length as usize],
+            );
+        }
+        Gathered {
+            extents,
+            bytes: bytes.freeze(),
+        }
+    }
+
+    /// Returns the bytes from the first of `wanted` to the last, if that range was gathered from exactly these extents.
+    pub fn slice(&self, wanted: &[Extent]) -> Option<Bytes> {
+        let range = wanted.first()?.file_offset..wanted.last()?.file_end();
+        let from = self
+            .extents
+            .partition_point(|extent| extent.file_end() <= range.start);
+        let own = self.extents[from..]
+            .iter()
+            .map_while(|extent| extent.within(range.clone()));
+        let start = self.extents.first()?.file_offset;
+        own.eq(wanted.iter().copied()).then(|| {
+            self.bytes
+                .slice((range.start - start) as usize..(range.end - start) as usize)
+        })
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes.len() + size_of_val(&self.extents[..])
+    }
+}
