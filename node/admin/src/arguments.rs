@@ -290,6 +290,20 @@ pub enum SnapshotAction {
     },
     /// Show or change the retention schedule of automatic snapshots.
     Schedule(ScheduleChanges),
+    /// Exclude the contents of a directory from future snapshots and backups.
+    Exclude {
+        /// Directory, from the root of the filesystem.
+        path: String,
+    },
+    /// Include an excluded directory in future snapshots again.
+    Include {
+        /// Directory, from the root of the filesystem.
+        path: String,
+    },
+    /// List the excluded directories.
+    Exclusions,
+    /// Permanently remove a file or directory from all snapshots. The live filesystem is not changed.
+    Purge(PurgeArgs),
     /// Write a full or incremental backup of a snapshot to standard output, as a tar stream.
     Send(SendArgs),
     /// Update a local backup from a `send` stream on standard input.
@@ -304,6 +318,21 @@ pub enum SnapshotAction {
         #[arg(long)]
         remove_first: bool,
     },
+}
+
+#[derive(Debug, clap::Args)]
+pub struct PurgeArgs {
+    /// File or directory, from the root of the filesystem. It may have been deleted.
+    pub path: String,
+    /// Show what would be purged, and change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Leave the path in locked snapshots, instead of failing.
+    #[arg(long)]
+    pub skip_locked: bool,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 /// Changes to the snapshot schedule. Omitted settings keep their values.

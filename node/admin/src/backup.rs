@@ -21,6 +21,7 @@ pub use base::Unusable;
 pub use unpack::Removal;
 use unpack::{TEXT_BYTES_MAX, Tree};
 
+use crate::output::{complain, printable};
 use crate::tar_members::TarStream;
 
 const COMPLETE: &str = "snapshot.json";
@@ -36,6 +37,9 @@ struct Manifest {
     format: u32,
     snapshot: Identity,
     since: Option<Identity>,
+    /// The directories whose contents the snapshot lacks.
+    #[serde(default)]
+    excluded: Vec<String>,
     /// The suffix of the staging directory's name. The receiver picks it after the snapshot was taken, so that no file in the
     /// snapshot has that name.
     #[serde(default)]
@@ -99,6 +103,12 @@ pub fn receive(stream: impl Read, dir: &Path, removal: Removal) -> anyhow::Resul
     );
     let locked = begin(&mut manifest, dir)
         .with_context(|| format!("cannot receive the stream into {}", dir.display()))?;
+    for path in &manifest.excluded {
+        complain!(
+            "/{} is excluded from snapshots, so its contents are not backed up",
+            printable(path)
+        );
+    }
     let unpack = || {
         let staging = format!(".quorumfs-receiving-{}", manifest.staging.unwrap_or_default());
         let mut tree = Tree::new(dir, &staging, removal)?;

@@ -59,6 +59,12 @@ fn print(mut response: Response) -> anyhow::Result<()> {
 /// Like `cp -r`: downloads into `to` if it is an existing directory, and otherwise creates `to` as the copy.
 fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
     let response = node.send(&Method::GET, &format!("/archive/{}", encoded(path)))?;
+    if let Some(excluded) = response.headers().get("quorumfs-excluded") {
+        complain!(
+            "these directories are excluded from the snapshot, and are empty in the copy: {}",
+            String::from_utf8_lossy(excluded.as_bytes())
+        );
+    }
     let Some(to) = to else {
         ensure!(
             !io::stdout().is_terminal(),

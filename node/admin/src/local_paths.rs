@@ -16,7 +16,7 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::ensure;
 use quorumfs_runtime::mount_table;
 
-use crate::arguments::{Command, QuotaAction, TokenAction};
+use crate::arguments::{Command, PurgeArgs, QuotaAction, SnapshotAction, TokenAction};
 use crate::node::Node;
 use crate::output::{complain, confirm};
 use crate::undo::is_or_was_there;
@@ -101,6 +101,14 @@ fn paths_of(command: &Command) -> Vec<&String> {
         | Command::Put { path, .. }
         | Command::History { path }
         | Command::Du { directory: path, .. }
+        | Command::Snapshot {
+            action:
+                Some(
+                    SnapshotAction::Exclude { path }
+                    | SnapshotAction::Include { path }
+                    | SnapshotAction::Purge(PurgeArgs { path, .. }),
+                ),
+        }
         | Command::Quota {
             action: QuotaAction::Get { path } | QuotaAction::Set { path, .. } | QuotaAction::Remove { path },
         } => vec![path],

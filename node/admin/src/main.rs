@@ -19,6 +19,7 @@ mod local_paths;
 mod local_time;
 mod members;
 mod node;
+mod omissions;
 mod output;
 mod progress;
 mod quota;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::arguments::{ScheduleChanges, SendArgs, SnapshotAction};
 use crate::node::{Node, encoded, has_error_code};
 use crate::output::{complain, say};
-use crate::{backup, local_time, progress};
+use crate::{backup, local_time, omissions, progress};
 
 /// A snapshot, as in `GET /snapshots`.
 #[derive(Deserialize)]
@@ -86,6 +86,10 @@ pub fn run(
                 .try_for_each(|name| node.send(&Method::DELETE, &url_of(name)).map(drop))?;
         }
         SnapshotAction::Schedule(changes) => schedule(&node()?, changes, json)?,
+        SnapshotAction::Exclude { path } => omissions::exclude(&node()?, path, json)?,
+        SnapshotAction::Include { path } => omissions::include(&node()?, path, json)?,
+        SnapshotAction::Exclusions => omissions::list(&node()?, json)?,
+        SnapshotAction::Purge(options) => omissions::purge(&node()?, options, json)?,
         SnapshotAction::Send(options) => send(&node()?, &options.name, options)?,
         SnapshotAction::Receive { dir, remove_first } => {
             ensure!(

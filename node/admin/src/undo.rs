@@ -61,6 +61,8 @@ struct Restored {
     replaced_in: Option<ListedSnapshot>,
     #[serde(default)]
     changes: Vec<Change>,
+    #[serde(default)]
+    excluded: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -90,7 +92,13 @@ impl Restored {
         if self.changes.is_empty() {
             text += " none.";
         }
-        text
+        text + &self.exclusions()
+    }
+
+    /// Returns one line for each excluded directory, each after a line feed.
+    fn exclusions(&self) -> String {
+        let line = |path: &String| format!("\nSkipped (excluded from snapshots): /{}", printable(path));
+        self.excluded.iter().map(line).collect()
     }
 }
 
@@ -269,7 +277,12 @@ pub fn restore(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result
         shown(&done.snapshot.time),
         done.snapshot.name
     );
-    say!("Restored: {}, {}.", entries(done.entries), size(done.bytes));
+    say!(
+        "Restored: {}, {}.{}",
+        entries(done.entries),
+        size(done.bytes),
+        done.exclusions()
+    );
     if done.removed > 0 {
         say!("Removed (not in that snapshot): {}.", entries(done.removed));
     }

@@ -14,6 +14,7 @@ mod logs;
 mod membership;
 mod metrics;
 mod mount;
+mod omissions;
 mod once;
 mod placement;
 mod recovery;

@@ -18,6 +18,7 @@ const INSTALLATION: &str = "node/docs/installation.md";
 const MEMBERSHIP: &str = "node/docs/membership.md";
 const MONITORING: &str = "node/docs/monitoring.md";
 const MOUNTING: &str = "node/docs/mounting.md";
+const OMISSIONS: &str = "node/docs/exclude-and-purge.md";
 const RECOVERY: &str = "node/docs/recovery.md";
 const SECURITY: &str = "node/docs/security.md";
 const SIMULATION: &str = "node/docs/simulation.md";
@@ -116,6 +117,9 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
         run("ls projects; diff -r . ../backup/files; ls .snapshots | grep -c backup-"),
         "drafts\nplan.odt\n1\n"
     );
+    run("mkdir projects/cache; echo secret >projects/credentials.env; mkdir .snapshots/leaked");
+    run(&block(OMISSIONS, "snapshot exclude projects"));
+    run(&block(OMISSIONS, "snapshot purge projects"));
 }
 
 #[test]

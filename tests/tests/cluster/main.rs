@@ -24,6 +24,7 @@ mod like_local;
 mod metrics;
 mod mount_program;
 mod mounting;
+mod omissions;
 mod openapi;
 mod p1_durability;
 mod p2_p3_content;

@@ -24,6 +24,7 @@ use super::error::{ApiError, ErrorBody};
 use super::limiter::RequestPermit;
 use super::list::{find_directory, no_directory};
 use super::locate::find_entry;
+use super::omitted::Omitted;
 use super::path::{FilePath, encode_path, query_value};
 use super::tar_head::push_head;
 use super::walk::{Depth, Step, Walk, WalkEntry};
@@ -86,6 +87,7 @@ pub(super) async fn archive(
             attributes: access.attributes(directory).await?,
         });
     }
+    let excluded = Omitted::in_source(&access, directory).await?.headers(directory);
     let permits = (
         service.permit(&service.archives, &progress).await?,
         service.permit(&service.downloads, &progress).await?,
@@ -99,7 +101,7 @@ pub(super) async fn archive(
             format!("attachment; filename*=UTF-8''{}.tar", encode_path(name)),
         ),
     ];
-    Ok((headers, monitored_body(stream, progress)).into_response())
+    Ok((headers, excluded, monitored_body(stream, progress)).into_response())
 }
 
 fn chosen(query: &str) -> Result<Vec<FilePath>, ApiError> {

@@ -45,6 +45,7 @@ pub mod json_body;
 mod limiter;
 pub mod list;
 mod locate;
+mod omitted;
 pub mod openapi;
 pub mod origin;
 pub mod path;

@@ -5,6 +5,7 @@
 mod catalog;
 mod layout;
 pub(super) mod manage;
+pub(super) mod omissions;
 mod origins;
 mod pairs;
 mod preview;
@@ -12,6 +13,7 @@ mod rebuild;
 pub(super) mod restore;
 mod restore_commands;
 pub(super) mod send;
+mod spared;
 mod survey;
 pub(super) mod versions;
 
@@ -29,6 +31,18 @@ pub(super) fn routes() -> Router<Arc<Service>> {
         .route("/snapshots/{name}", get(manage::show).delete(manage::delete))
         .route("/snapshots/{name}/stream", get(send::send))
         .route("/snapshot-schedule", put(manage::set_schedule))
+        .route("/snapshot-exclusions", get(omissions::exclusions))
+        .route(
+            "/snapshot-exclusions/",
+            put(omissions::exclude).delete(omissions::include),
+        )
+        .route(
+            "/snapshot-exclusions/{*path}",
+            put(omissions::exclude).delete(omissions::include),
+        )
+        .route("/snapshot-purge", get(omissions::purge_progress))
+        .route("/snapshot-purge/", post(omissions::purge))
+        .route("/snapshot-purge/{*path}", post(omissions::purge))
         .route("/versions/", get(versions::versions))
         .route("/versions/{*path}", get(versions::versions))
         .route("/restore/", post(restore::restore))

@@ -13,6 +13,7 @@ use super::super::access::{ATTEMPTS_MAX, changed_each_time, fs_result, is_outdat
 use super::super::error::ApiError;
 use super::super::guard::{Entry, Guard, needs_newer_nodes};
 use super::super::locate::display_names;
+use super::super::omitted::{Omitted, would_lose_excluded};
 use super::super::store::{DIRECTORY_MODE, UMASK};
 use super::resource::{Resource, destination};
 use super::{Call, bad_header};
@@ -128,6 +129,19 @@ impl Call {
         }
         let to = self.resource(to).await?;
         reject_overlap(&from.names, &to.names)?;
+        let omitted = Omitted::in_source(&self.access, source.inode).await?;
+        if let Some(replaced) = to
+            .found
+            .as_ref()
+            .filter(|_| may_replace && source.inode.is_past())
+            && (omitted.has_excluded(source.inode)
+                || Omitted::of(&self.access, None)
+                    .await?
+                    .has_excluded(replaced.inode))
+        {
+            return Err(would_lose_excluded(&to.names));
+        }
+        let excluded = omitted.headers(source.inode);
         let paths = SourceAndDestination {
             from,
             to,
@@ -138,7 +152,7 @@ impl Call {
             Transfer::Copy => Arc::new(self).copy(paths, depth).await?,
         };
         Ok(if is_new {
-            StatusCode::CREATED.into_response()
+            (StatusCode::CREATED, excluded).into_response()
         } else {
             StatusCode::NO_CONTENT.into_response()
         })
@@ -180,7 +194,7 @@ impl Call {
                 Ok(_) => return Ok(into.found.is_none()),
                 // Do not fall back to copy and delete, which could lose concurrent writes to the source.
                 Err(FsError::CrossesQuota) => {
-                    let message = "a directory cannot be moved across a quota boundary";
+                    let message = "a directory cannot be moved across a quota boundary, or out of a directory that is excluded from snapshots";
                     return Err(ApiError::conflict("crosses_quota", message)
                         .hint("copy the directory, then delete the original"));
                 }

@@ -88,19 +88,24 @@ impl Listing {
 }
 
 /// The entries of both versions, in cookie order. The caller may modify entries that have already been returned.
-pub(super) struct Pairs([Listing; 2]);
+pub(super) struct Pairs {
+    /// The directory in the version that is being restored or sent.
+    pub(super) wanted: InodeNumber,
+    listings: [Listing; 2],
+}
 
 impl Pairs {
     /// If `other` is `None`, `wanted` is compared with an empty directory.
     pub(super) fn of(wanted: InodeNumber, other: Option<InodeNumber>) -> Pairs {
-        Pairs([Some(wanted), other].map(|directory| Listing {
+        let listings = [Some(wanted), other].map(|directory| Listing {
             next: directory.map(|directory| (directory, 0)),
             entries: VecDeque::new(),
-        }))
+        });
+        Pairs { wanted, listings }
     }
 
     pub(super) async fn next(&mut self, access: &Access) -> Result<Option<Pair>, CallError> {
-        let [wanted, other] = &mut self.0;
+        let [wanted, other] = &mut self.listings;
         let (order, name) = match (wanted.first(access).await?, other.first(access).await?) {
             (None, None) => return Ok(None),
             (Some((_, name)), None) => (Ordering::Less, name.clone()),

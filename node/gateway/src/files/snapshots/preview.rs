@@ -7,6 +7,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::pairs::{Pair, Pairs, is_hard_linked};
+use super::spared::Spared;
 use crate::files::access::Access;
 use crate::files::error::CallError;
 use crate::files::locate::display_names;
@@ -52,13 +53,18 @@ pub(super) struct Preview {
 
 impl Preview {
     /// Compares the two states of `top`, which is at `path`, and everything below it.
-    pub(super) async fn of(access: &Access, path: &[Name], top: &Pair) -> Result<Preview, CallError> {
+    pub(super) async fn of(
+        access: &Access,
+        spared: &Spared,
+        path: &[Name],
+        top: &Pair,
+    ) -> Result<Preview, CallError> {
         let mut preview = Preview::default();
         preview.count(path, top, true);
         let mut left =
             Vec::from_iter(below(top).map(|pairs| (path.to_vec(), pairs, top.directories().is_some())));
         while let Some((mut path, mut pairs, is_listed)) = left.pop() {
-            while let Some(pair) = pairs.next(access).await? {
+            while let Some(pair) = spared.next(&mut pairs, access).await? {
                 if let Some(wanted) = pair.wanted.as_ref().filter(|_| pair.is_kept_hard_link()) {
                     preview.linked_bytes.insert(wanted.inode, 0);
                     continue;

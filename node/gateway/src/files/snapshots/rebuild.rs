@@ -22,6 +22,7 @@ use tokio::sync::Mutex;
 
 use super::pairs::{Pair, Pairs, is_hard_linked, is_unchanged};
 use super::restore_commands::RestoreCommands;
+use super::spared::Spared;
 use crate::files::copying::{
     COMMAND_BYTES_MAX, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr, kind_like, processed, share,
 };
@@ -64,6 +65,7 @@ struct Batch {
 pub(super) struct Rebuild {
     pub(super) commands: RestoreCommands,
     pub(super) listed: CopyProgress,
+    pub(super) spared: Spared,
     /// Whether to also restore setuid and setgid bits, file capabilities and `trusted.` attributes.
     pub(super) is_privileged: bool,
     /// Maps each hard-linked file in the snapshot to its live inode.
@@ -108,7 +110,7 @@ impl Rebuild {
     ) -> Result<(), CallError> {
         let (mut pairs, parent) = (Pairs::of(wanted.inode, Some(inode)), Target::Inode(inode));
         let mut operations = Vec::new();
-        while let Some(pair) = pairs.next(&self.commands.access).await? {
+        while let Some(pair) = self.spared.next(&mut pairs, &self.commands.access).await? {
             if let (None, Some(added)) = (&pair.wanted, &pair.other)
                 && self.is_saved(added, saved).await?
             {
@@ -153,7 +155,7 @@ impl Rebuild {
         if let Some(present) = present.filter(|_| has_changed) {
             self.set_xattrs(&wanted, inode, present.xattr_count).await?;
         }
-        while let Some(pair) = pairs.next(&self.commands.access).await? {
+        while let Some(pair) = self.spared.next(&mut pairs, &self.commands.access).await? {
             if pair.wanted.is_none() {
                 continue;
             }

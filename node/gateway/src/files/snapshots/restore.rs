@@ -19,6 +19,7 @@ use super::pairs::Pair;
 use super::preview::{Preview, RestoreChange};
 use super::rebuild::Rebuild;
 use super::restore_commands::RestoreCommands;
+use super::spared::Spared;
 use super::survey::Survey;
 use super::versions::{home_of, in_no_snapshot, is_same_version, path_in};
 use crate::files::access::fs_result;
@@ -67,6 +68,8 @@ pub(in crate::files) struct Restored {
     removed: u64,
     /// The snapshot that preserves the replaced version; null if nothing was replaced.
     replaced_in: Option<SnapshotView>,
+    /// The directories whose contents are not restored, because they are excluded from snapshots.
+    excluded: Vec<String>,
     /// Only with `dry_run`: the first 1000 changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     changes: Option<Vec<RestoreChange>>,
@@ -129,14 +132,16 @@ pub(in crate::files) async fn restore(
                 .hint("choose a destination that does not exist"),
         );
     }
+    let top = Pair {
+        // The checks and the preview ignore the name of the top-level entry.
+        name: version.snapshot.name.clone(),
+        wanted: version.found.clone(),
+        other: present.clone().filter(|_| to == path),
+    };
+    let spared = Spared::of(&access, version.snapshot.id).await?;
+    let excluded = spared.check(&to, &top)?;
     if request.dry_run {
-        let top = Pair {
-            // The preview ignores the name of the top-level entry.
-            name: version.snapshot.name.clone(),
-            wanted: version.found,
-            other: present.filter(|_| to == path),
-        };
-        let preview = Preview::of(&access, &to, &top).await?;
+        let preview = Preview::of(&access, &spared, &to, &top).await?;
         return Ok(Json(Restored {
             path: display_names(&to),
             snapshot: (&version.snapshot).into(),
@@ -144,6 +149,7 @@ pub(in crate::files) async fn restore(
             bytes: preview.bytes,
             removed: preview.removed,
             replaced_in: None,
+            excluded,
             changes: Some(preview.changes),
         }));
     }
@@ -155,6 +161,7 @@ pub(in crate::files) async fn restore(
     let rebuild = Rebuild {
         commands: commands.clone(),
         listed: service.copies.begin(&path_in(&version, &path), &to)?,
+        spared,
         is_privileged: unprivileged.is_none(),
         linked: Default::default(),
         removed: Default::default(),
@@ -162,7 +169,7 @@ pub(in crate::files) async fn restore(
     let replaces = to == path && present.is_some();
     let done = quorumfs_runtime::spawn(async move {
         tokio::select! {
-            done = run(rebuild, version, (&to, &home), replaces) => done,
+            done = run(rebuild, version, (&to, &home), replaces, excluded) => done,
             never = commands.keep_source() => match never {},
         }
     })
@@ -253,6 +260,7 @@ async fn run(
     version: Version,
     (to, home): (&[Name], &[Name]),
     replaces: bool,
+    excluded: Vec<String>,
 ) -> Result<Restored, ApiError> {
     let access = rebuild.commands.access.clone();
     let unlocked = Condition::Unlocked {
@@ -278,7 +286,9 @@ async fn run(
         wanted: version.found,
         other,
     };
-    let survey = Survey::of(&access, parent, &top).await.map_err(stopped)?;
+    let survey = Survey::of(&access, &rebuild.spared, parent, &top)
+        .await
+        .map_err(stopped)?;
     rebuild.commands.overdraws_quotas = survey.may_overdraw_quotas();
     rebuild.linked = survey.kept_links.into();
     if let Some(top) = rebuild.name(parent, top).await.map_err(stopped)? {
@@ -300,6 +310,7 @@ async fn run(
         bytes,
         removed: rebuild.removed.into_inner(),
         replaced_in: replaced_in.as_ref().map(SnapshotView::from),
+        excluded,
         changes: None,
     })
 }

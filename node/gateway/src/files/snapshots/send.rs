@@ -8,8 +8,11 @@
 //! An entry replaces whatever is at its path, except that an existing directory keeps its contents. Sockets are skipped. An error
 //! aborts the connection. Format 1 carries all data of each file except holes. In format 2, which the receiver must request, a file
 //! may be a delta against its earlier version ([`Base`]).
+//!
+//! The receiver may have more than its snapshot shows: paths that were purged later, and the last copy of an excluded directory. A
+//! directory is therefore preceded by an empty file of the same name if it must not keep such contents.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::sync::Arc;
 
@@ -36,15 +39,18 @@ use crate::files::access::Access;
 use crate::files::archive::{ZEROS, padding};
 use crate::files::content::Content;
 use crate::files::download::open_inode;
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::{ApiError, CallError, ErrorBody};
 use crate::files::limiter::RequestPermit;
-use crate::files::path::query_value;
+use crate::files::omitted::Omitted;
+use crate::files::path::{display, query_value};
 use crate::files::tar_head::{push_head, push_sparse_head};
 
 /// A list of removed paths is sent once it reaches this size.
 const REMOVED_BYTES_MAX: usize = 1 << 20;
 /// A file of at most this size is sent with its holes as zeros, which saves a query.
 const DENSE_BYTES_MAX: u64 = 256 << 10;
+/// Maximum number of excluded directories in `snapshot.json`, whose size receivers limit.
+const EXCLUDED_MAX: usize = 100;
 /// The `Accept` value with which a receiver requests deltas.
 const FORMAT_2: &str = "application/x-tar; format=2";
 /// The bytes to escape when an extended attribute's name is used as a pax key.
@@ -103,6 +109,7 @@ pub(in crate::files) async fn send(
         None => None,
     };
     let sender = Sender {
+        omitted: omitted_in(&access, &snapshot, since.as_ref()).await?,
         access,
         _walking: service.permit(&service.archives, &progress).await?,
         reading: Arc::new(service.permit(&service.downloads, &progress).await?),
@@ -124,7 +131,29 @@ pub(in crate::files) async fn send(
         .into_response())
 }
 
+async fn omitted_in(
+    access: &Access,
+    snapshot: &Snapshot,
+    since: Option<&Snapshot>,
+) -> Result<Omissions, CallError> {
+    Ok(Omissions {
+        sent: Omitted::of(access, Some(snapshot.id)).await?,
+        base: match since {
+            Some(since) => Omitted::of(access, Some(since.id)).await?,
+            None => Omitted::default(),
+        },
+    })
+}
+
+/// The omissions of the snapshot that is sent, and of the one that the receiver has.
+#[derive(PartialEq)]
+struct Omissions {
+    sent: Omitted,
+    base: Omitted,
+}
+
 struct Sender {
+    omitted: Omissions,
     access: Access,
     _walking: RequestPermit,
     reading: Arc<RequestPermit>,
@@ -181,7 +210,9 @@ impl Sender {
     ) -> impl Stream<Item = io::Result<Bytes>> {
         try_stream! {
             let format = if self.origins.is_some() { 2 } else { 1 };
-            let about = json!({"format": format, "snapshot": SnapshotView::from(&snapshot), "since": since.as_ref().map(SnapshotView::from)});
+            let excluded = Vec::from_iter(self.omitted.sent.excluded_below(InodeNumber::ROOT).take(EXCLUDED_MAX).map(|path| display(&path)));
+            let (sent, base) = (SnapshotView::from(&snapshot), since.as_ref().map(SnapshotView::from));
+            let about = json!({"format": format, "snapshot": sent, "since": base, "excluded": excluded});
             yield note("snapshot.json", about.to_string().as_bytes())?;
             let before = match &since {
                 Some(since) => Some(self.root_of(since).await?),
@@ -204,6 +235,9 @@ impl Sender {
                 for await bytes in self.member(path, attributes, base) {
                     yield bytes?;
                 }
+            }
+            if omitted_in(&self.access, &snapshot, since.as_ref()).await.map_err(io::Error::other)? != self.omitted {
+                Err(io::Error::other("a path was purged during the transfer"))?;
             }
             yield note("end", b"")?;
             yield Bytes::from_static(&ZEROS);
@@ -232,13 +266,21 @@ impl Sender {
             if is_sent {
                 yield self.header(&path, &wanted, &Body::Own).await?;
             }
+            // An interrupted transfer may have delivered a path that was then purged from the new snapshot.
+            let mut purged = BTreeSet::from_iter(self.omitted.sent.purged_in(wanted.inode).cloned());
+            if let Some(before) = &before {
+                purged.extend(self.omitted.base.purged_in(before.inode).cloned());
+            }
             while let Some(pair) = pairs.next(&self.access).await.map_err(io::Error::other)? {
                 let below = [&path[..], b"/", pair.name.as_bytes()].concat();
+                let has_leftovers = purged.remove(&pair.name) || pair.other.as_ref().is_some_and(|other| self.omitted.base.is_excluded(other.inode));
                 if let Some((wanted, before)) = pair.directories() {
-                    left.push((below, wanted.clone(), Some(before.clone())));
-                    continue;
-                }
-                if pair.is_unchanged() {
+                    let keeps_last_copy = self.omitted.sent.is_excluded(wanted.inode) && wanted.inode.in_present() == before.inode.in_present();
+                    if keeps_last_copy || !has_leftovers {
+                        left.push((below, wanted.clone(), (!keeps_last_copy).then(|| before.clone())));
+                        continue;
+                    }
+                } else if pair.is_unchanged() {
                     self.linked.extend(pair.wanted.filter(|wanted| wanted.links > 1).map(|wanted| (wanted.inode, below)));
                     continue;
                 }
@@ -249,7 +291,13 @@ impl Sender {
                 let base = self.base_in_place(&below, &pair);
                 match pair.wanted.filter(|wanted| wanted.kind != FileKind::Socket) {
                     None => removed.extend([&below[..], &[0]].concat()),
-                    Some(wanted) if wanted.kind == FileKind::Directory => left.push((below, wanted, None)),
+                    Some(wanted) if wanted.kind == FileKind::Directory => {
+                        if has_leftovers {
+                            let empty = Attributes { kind: FileKind::File, mode: 0o600, xattr_count: 0, ..wanted.clone() };
+                            yield self.header(&below, &empty, &Body::Own).await?;
+                        }
+                        left.push((below, wanted, None));
+                    }
                     Some(wanted) if wanted.links > 1 || (base.is_none() && self.may_have_moved(&wanted)) => self.last.push((below, wanted)),
                     Some(wanted) => {
                         for await bytes in self.member(below, wanted, base) {
@@ -260,6 +308,12 @@ impl Sender {
                 if removed.len() >= REMOVED_BYTES_MAX {
                     yield self.list(std::mem::take(&mut removed))?;
                 }
+            }
+            if !purged.is_empty() && !is_sent {
+                yield self.header(&path, &wanted, &Body::Own).await?;
+            }
+            for name in purged {
+                removed.extend([&path[..], b"/", name.as_bytes(), &[0]].concat());
             }
             if !removed.is_empty() {
                 yield self.list(removed)?;

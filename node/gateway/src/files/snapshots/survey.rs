@@ -10,6 +10,7 @@ use quorumfs_proto::quota::{Quota, QuotaUse};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Query};
 
 use super::pairs::{Pair, Pairs, is_hard_linked};
+use super::spared::Spared;
 use crate::files::access::Access;
 use crate::files::error::CallError;
 
@@ -49,7 +50,12 @@ impl Forecast {
 
 impl Survey {
     /// Compares the two states of `top`, which is an entry of `parent`, and everything below it.
-    pub(super) async fn of(access: &Access, parent: InodeNumber, top: &Pair) -> Result<Survey, CallError> {
+    pub(super) async fn of(
+        access: &Access,
+        spared: &Spared,
+        parent: InodeNumber,
+        top: &Pair,
+    ) -> Result<Survey, CallError> {
         let (mut survey, mut left) = (Survey::default(), Vec::new());
         match top.directories() {
             Some((wanted, present)) => left.push((wanted.clone(), present.inode)),
@@ -59,7 +65,7 @@ impl Survey {
         while let Some((directory, inode)) = left.pop() {
             let mut pairs = Pairs::of(directory.inode, Some(inode));
             let (mut quotas, mut has_added) = (None, false);
-            while let Some(pair) = pairs.next(access).await? {
+            while let Some(pair) = spared.next(&mut pairs, access).await? {
                 has_added |= pair.wanted.is_none();
                 if let Some((wanted, present)) = pair.directories() {
                     left.push((wanted.clone(), present.inode));

@@ -1,0 +1,116 @@
+//! The omissions of a snapshot, for requests that copy from it. An excluded directory looks empty there and a purged path looks
+//! deleted, so such a request must neither replace real data with them nor pass them on without saying so.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::http::{HeaderMap, HeaderValue};
+use quorumfs_proto::omission::{ExcludedDirectory, OmissionList};
+use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{InodeNumber, Name, Query};
+
+use super::access::Access;
+use super::error::{ApiError, CallError};
+use super::locate::display_names;
+use super::path::encode_path;
+
+/// The response header that lists the excluded directories in a copy.
+const EXCLUDED_HEADER: &str = "quorumfs-excluded";
+/// No more paths are added to the header once it has this size, because proxies limit headers.
+const HEADER_BYTES_MAX: usize = 2048;
+
+/// The omissions of one snapshot, or the exclusions of the live filesystem.
+#[derive(Default, PartialEq, Eq)]
+pub(super) struct Omitted {
+    excluded: BTreeMap<InodeNumber, ExcludedDirectory>,
+    /// The ancestors of all excluded directories.
+    above: BTreeSet<InodeNumber>,
+    purged: BTreeMap<InodeNumber, BTreeSet<Name>>,
+}
+
+impl Omitted {
+    pub(super) async fn of(access: &Access, snapshot: Option<SnapshotId>) -> Result<Omitted, CallError> {
+        let mut omitted = Omitted::default();
+        if !access.has_space_level {
+            return Ok(omitted);
+        }
+        let OmissionList { excluded, purged, .. } = access.query(Query::omissions(snapshot)).await?;
+        for directory in excluded {
+            omitted.above.extend(&directory.ancestors);
+            omitted.excluded.insert(directory.inode, directory);
+        }
+        for (directory, name) in purged {
+            omitted.purged.entry(directory).or_default().insert(name);
+        }
+        Ok(omitted)
+    }
+
+    /// Returns the omissions that affect a copy of `source`: none if it is live.
+    pub(super) async fn in_source(access: &Access, source: InodeNumber) -> Result<Omitted, CallError> {
+        match source.snapshot() {
+            None | Some(SnapshotId::LIST) => Ok(Omitted::default()),
+            snapshot => Omitted::of(access, snapshot).await,
+        }
+    }
+
+    pub(super) fn is_excluded(&self, directory: InodeNumber) -> bool {
+        self.excluded.contains_key(&directory.in_present())
+    }
+
+    /// Whether `directory` or a directory below it is excluded.
+    pub(super) fn has_excluded(&self, directory: InodeNumber) -> bool {
+        self.is_excluded(directory) || self.above.contains(&directory.in_present())
+    }
+
+    /// Whether `path` is an excluded directory or is below one.
+    pub(super) fn covers(&self, path: &[Name]) -> bool {
+        self.excluded.values().any(|directory| {
+            let mut names = path.iter().map(Name::as_bytes);
+            directory
+                .path
+                .split(|byte| *byte == b'/')
+                .all(|name| names.next() == Some(name))
+        })
+    }
+
+    pub(super) fn purged_in(&self, directory: InodeNumber) -> impl Iterator<Item = &Name> {
+        self.purged.get(&directory.in_present()).into_iter().flatten()
+    }
+
+    /// Returns the paths of the excluded directories below `top`, relative to it.
+    pub(super) fn excluded_below(&self, top: InodeNumber) -> impl Iterator<Item = Vec<u8>> {
+        self.excluded.values().filter_map(move |directory| {
+            let depth = 1 + directory
+                .ancestors
+                .iter()
+                .position(|above| *above == top.in_present())?;
+            let names = Vec::from_iter(directory.path.split(|byte| *byte == b'/'));
+            Some(names[names.len().saturating_sub(depth)..].join(&b'/'))
+        })
+    }
+
+    /// Returns the header that tells the client which directories are empty in a copy of `top`.
+    pub(super) fn headers(&self, top: InodeNumber) -> HeaderMap {
+        let own = self.is_excluded(top).then(|| b".".to_vec());
+        let mut text = String::new();
+        for path in own.into_iter().chain(self.excluded_below(top)) {
+            if text.len() < HEADER_BYTES_MAX {
+                text += &format!("{} ", encode_path(&path));
+            }
+        }
+        let mut headers = HeaderMap::new();
+        if let Ok(value) = HeaderValue::from_str(text.trim_end())
+            && !value.is_empty()
+        {
+            headers.insert(EXCLUDED_HEADER, value);
+        }
+        headers
+    }
+}
+
+/// Returns the error for replacing `path` from a snapshot, if that would destroy data that no snapshot has.
+pub(super) fn would_lose_excluded(path: &[Name]) -> ApiError {
+    let path = display_names(path);
+    let message = format!("replacing '/{path}' would destroy data that is excluded from snapshots");
+    ApiError::conflict("excluded", message)
+        .hint("choose a destination that does not exist, or delete the current version first")
+}

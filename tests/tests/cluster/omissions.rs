@@ -1,0 +1,67 @@
+//! Excluded directories and purged paths, together with the restores, copies and backups that read from snapshots.
+
+use quorumfs_tests::{Cluster, Sandbox, shell};
+
+#[test]
+fn restores_and_backups_respect_exclusions_and_purges() {
+    let sandbox = Sandbox::light("omissions");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    let back_up = |name: &str| {
+        run(&format!(
+            "mkdir .snapshots/{name}; quorumfs snapshot send {name} --to ../backup 2>&1"
+        ))
+    };
+    run(
+        "mkdir -p p/cache/sub p/big; for file in cache/old cache/sub/x big/a big/b secret plan; do echo one >p/$file; done",
+    );
+    back_up("one");
+
+    run("quorumfs snapshot exclude p/cache; rm p/cache/old; echo two | tee p/cache/new p/plan; mv p/cache/sub p/out
+        fails 'not a directory' quorumfs snapshot exclude p/plan; fails root quorumfs snapshot exclude /
+        fails 'no exclusion' quorumfs snapshot include p; quorumfs snapshot exclusions | grep /p/cache");
+    assert!(back_up("two").contains("/p/cache is excluded"));
+    assert_eq!(
+        run("ls .snapshots/two/p/cache; cat .snapshots/two/p/out/x ../backup/files/p/cache/old"),
+        "one\none\n"
+    );
+    assert!(run("quorumfs get .snapshots/two/p ../copy 2>&1").contains("cache"));
+    let copy = |to| {
+        cluster
+            .http(1)
+            .ask_with("COPY", "/dav/.snapshots/two/p", &[("Destination", to)], "")
+    };
+    copy("/dav/p").expect(&[409]);
+    assert_eq!(
+        copy("/dav/q").expect(&[201]).header("quorumfs-excluded"),
+        Some("cache")
+    );
+
+    run("mkdir -p p/added/scratch; quorumfs snapshot exclude p/added/scratch; echo three >p/added/scratch/x");
+    assert!(run("quorumfs restore p --at one").contains("/p/cache"));
+    assert_eq!(run("cat p/plan p/cache/* p/added/scratch/x"), "one\ntwo\nthree\n");
+    run("fails 'would destroy' quorumfs restore p/cache --at one; quorumfs restore p/cache --at one --to then; test -e then/old
+        rm -r p/added; quorumfs snapshot include p/cache; quorumfs restore p --at two; test -e p/cache/new");
+    back_up("three");
+    run("diff -r . ../backup/files");
+
+    run(
+        "cat .snapshots/*/p/secret; ln p/secret link; rm p/secret p/big/a; fails undone quorumfs snapshot purge p/secret </dev/null",
+    );
+    assert!(
+        run("quorumfs snapshot purge p/secret --dry-run; test -e .snapshots/one/p/secret")
+            .contains("  /link")
+    );
+    assert!(
+        run("quorumfs snapshot purge p/secret --yes; quorumfs snapshot purge p/big --yes")
+            .contains("still exists")
+    );
+    run(
+        "fails 'No such file' cat .snapshots/one/p/secret; fails 'no snapshot' quorumfs snapshot purge p/secret --yes",
+    );
+    assert_eq!(run("ls .snapshots/one/p"), "cache\nplan\n");
+    run("quorumfs restore p --at three; test -e p/big/b");
+    back_up("four");
+    run("diff -r . ../backup/files");
+}
