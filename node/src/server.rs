@@ -418,7 +418,7 @@ async fn run_parts(
         peers.clone(),
         placement.clone(),
         (space.clone(), leases.clone()),
-        stamps,
+        stamps.clone(),
         node.metrics().clone(),
     );
     let read_path = Arc::new(ReadPath {
@@ -445,7 +445,13 @@ async fn run_parts(
         (consensus.clone(), metadata.clone()),
         (write_path.clone(), space.clone()),
     );
-    let snapshots = SnapshotKeeper::start(tasks, state, writing, config.usual_schedule);
+    let snapshots = SnapshotKeeper::start(
+        tasks,
+        state,
+        writing,
+        (sweeper.clone(), stamps),
+        config.usual_schedule,
+    );
     tasks.supervise("rewriting", rewriter.clone(), Rewriter::run);
     let omissions = OmissionWorker {
         consensus: consensus.clone(),

@@ -126,7 +126,7 @@ pub struct Snapshot {
     pub next_inode: u64,
 }
 
-/// The retention of automatic snapshots. If all three counts are 0, none are created and none expire.
+/// The retention of automatic snapshots. If all three counts are 0, none are created, and existing ones expire as before.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     /// The number of recent minutes for which the state at the start of the minute is kept.

@@ -20,6 +20,14 @@ pub struct SteadyTime {
 }
 
 impl SteadyTime {
+    /// A clock that is further ahead of its source than this may be set back, because waiting would take too long.
+    pub const LEAD_MAX: Duration = Duration::from_mins(10);
+
+    /// Starts again if the clock is more than [`SteadyTime::LEAD_MAX`] ahead of `source`. This is the only way for it to go back.
+    pub fn forget_lead_over(&mut self, source: Timestamp) {
+        self.last.take_if(|(last, _)| *last > source.plus(Self::LEAD_MAX));
+    }
+
     /// Returns the time for the monotonic `moment`, at which the source reads `source`. Later calls never return an earlier time.
     pub fn advance(&mut self, moment: Duration, source: Timestamp) -> Timestamp {
         let now = self.at(moment, source);

@@ -4,6 +4,7 @@
 //! decode replies, so that a long listing does not delay the task that reads the stream; that task only decodes refusals.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -51,6 +52,13 @@ impl Protocol for Calls {
         client.calls(with_notices(requests)).await
     }
 
+    fn take_report(report: &CallResponse, cluster: &Cluster) {
+        if report.frees_space {
+            cluster.space_progress.advance();
+            cluster.put_progress.advance();
+        }
+    }
+
     /// Adds this client's lease state to `request` and, once per stream, its session credentials.
     fn prepare(request: &mut CallRequest, cluster: &Cluster, announced: &mut u64) {
         let lease = cluster.lease();
@@ -69,6 +77,9 @@ impl Protocol for Calls {
     fn take_notice(response: &CallResponse, link: &LeaderLink<Calls>) -> bool {
         if let Some(view) = &response.cluster {
             link.cluster().nodes(|nodes| nodes.learn_view(view));
+            link.cluster()
+                .checks_allocations
+                .store(view.checks_allocations, Ordering::Relaxed);
             return true;
         }
         if response.keep_alive_now {
@@ -105,6 +116,7 @@ impl Protocol for Calls {
     /// the leader until this client has committed its deferred changes and returned the leases.
     fn ended(cluster: &Arc<Cluster>) {
         cluster.nodes(NodeAddresses::forbid_stand_ins);
+        cluster.checks_allocations.store(false, Ordering::Relaxed);
         let lease = cluster.lease();
         let Some(holder) = lease.holder() else {
             return;

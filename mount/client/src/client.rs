@@ -140,7 +140,7 @@ struct Inner {
     keep_alive: Arc<KeepAlive>,
     queries: Semaphore,
     call_timeout: Option<Duration>,
-    /// Never advances: the timeout of a call that transfers no chunk is a fixed time.
+    /// Never advances: the timeout of a query is a fixed time.
     no_progress: Activity,
     closing: CancellationToken,
     tasks: Arc<Tasks>,
@@ -329,7 +329,7 @@ impl Client {
     /// Stores `chunk` in the cluster; returns when f + 1 voters have it on disk.
     ///
     /// # Errors
-    /// [`FsError::NoSpace`] immediately if they have no space, [`FsError::ChunkDead`] if the session of the chunk has ended,
+    /// [`FsError::NoSpace`] if they have no space and can free none, [`FsError::ChunkDead`] if the session of the chunk has ended,
     /// [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
     pub async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         if chunk.id().session != self.session() {
@@ -433,9 +433,11 @@ impl crate::interface::Cluster for Client {
         command: Command,
         stored: &[FreshChunk],
     ) -> Covered<Result<Outcome, FsError>> {
-        let decided = Box::pin(self.bounded_by_silence(&self.inner.no_progress, async {
-            Ok(self.inner.mutator.mutate(command, stored).await)
-        }));
+        let decided = Box::pin(
+            self.bounded_by_silence(&self.inner.cluster.space_progress, async {
+                Ok(self.inner.mutator.mutate(command, stored).await)
+            }),
+        );
         covered(decided.await)
     }
 
@@ -469,6 +471,17 @@ impl crate::interface::Cluster for Client {
 
     async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         Box::pin(Client::put_chunk(self, chunk)).await
+    }
+
+    fn space_progress(&self) -> Activity {
+        self.inner.cluster.space_progress.clone()
+    }
+
+    fn checks_allocations(&self) -> bool {
+        self.inner
+            .cluster
+            .checks_allocations
+            .load(std::sync::atomic::Ordering::Relaxed)
     }
 
     fn put_progress(&self) -> Activity {

@@ -5,8 +5,8 @@
 //! of the first response; a later response moves it to the nearest value within the bounds of that response.
 //!
 //! Invariants: after a response has arrived, the time is not before the time that the response carried, and thus not before the
-//! timestamp of any acknowledged change; the time never decreases ([`SteadyTime`]); the wall clock of this machine is not used
-//! after the leader has sent its time.
+//! timestamp of any acknowledged change; the time never decreases ([`SteadyTime`]), unless the cluster returns from a wrong date;
+//! the wall clock of this machine is not used after the leader has sent its time.
 
 use std::time::SystemTime;
 
@@ -37,7 +37,9 @@ impl State {
 
     fn now(&mut self, at: BootTime) -> Option<Timestamp> {
         let clock_ns = at.uptime_ns().saturating_add(self.ahead_ns?);
-        Some(self.time.advance(at.uptime(), Timestamp::from_unix_ns(clock_ns)))
+        let leader = Timestamp::from_unix_ns(clock_ns);
+        self.time.forget_lead_over(leader);
+        Some(self.time.advance(at.uptime(), leader))
     }
 }
 

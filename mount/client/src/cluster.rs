@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -68,6 +69,10 @@ pub(crate) struct Cluster {
     /// When puts and reads last made progress, however slowly.
     pub(crate) put_progress: Activity,
     pub(crate) read_progress: Activity,
+    /// When the leader last reported that it is freeing space for waiting writes.
+    pub(crate) space_progress: Activity,
+    /// Whether the leader has announced that it checks the space for allocations.
+    pub(crate) checks_allocations: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -125,6 +130,8 @@ impl Cluster {
             downloads: LinkMeter::default(),
             put_progress: Activity::default(),
             read_progress: Activity::default(),
+            space_progress: Activity::default(),
+            checks_allocations: AtomicBool::new(false),
         })
     }
 

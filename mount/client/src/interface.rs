@@ -157,6 +157,16 @@ pub trait Cluster: Send + Sync + 'static {
     /// [`FsError::ChunkDead`] if the session of the chunk has ended: create it again.
     fn put_chunk(&self, chunk: &Self::Chunk) -> impl Future<Output = Result<(), FsError>> + Send;
 
+    /// Returns the record of when the leader was last freeing space for waiting writes.
+    fn space_progress(&self) -> Activity {
+        Activity::default()
+    }
+
+    /// Whether the leader checks that an allocation fits on the disks, and waits for space that is being freed.
+    fn checks_allocations(&self) -> bool {
+        false
+    }
+
     /// Returns the record of when puts last made progress.
     fn put_progress(&self) -> Activity {
         Activity::default()

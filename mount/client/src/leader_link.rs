@@ -82,6 +82,9 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     /// refused nothing since its last decision.
     fn progressed(_cluster: &Cluster) {}
 
+    /// Called for each progress report.
+    fn take_report(_report: &Self::Response, _cluster: &Cluster) {}
+
     /// Called when a stream has ended, before the next one is opened.
     fn ended(_cluster: &Arc<Cluster>) {}
 
@@ -344,6 +347,7 @@ impl<P: Protocol> Stream<'_, P> {
         let (cluster, calls) = (&self.link.cluster, &self.link.calls);
         if let Some(pending_from) = answer.pending_from() {
             calls.note_progress(pending_from);
+            P::take_report(&answer, cluster);
             // A report counts only while calls are outstanding, because the pings of an idle connection occasionally trigger one
             // too.
             if !self.is_refusing && calls.silent_since().is_some() {

@@ -240,6 +240,7 @@ impl<C: Cluster> WriteBack<C> {
             if let Awaited::Only(groups) = &awaited {
                 progress = progress.min(groups.iter().filter_map(Uploads::last_active).max());
             }
+            progress = progress.max(self.cluster.space_progress().last());
             wait = progress.map_or(Duration::ZERO, |at| limit.saturating_sub(at.elapsed()));
         }
         Err(FsError::TimedOut)

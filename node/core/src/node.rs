@@ -185,7 +185,11 @@ impl Node {
             recovered_incidents: parts.recovered_incidents(),
             warnings: of_members.into_iter().chain(health.partitions).collect(),
             clock_problems: health.clock_problems,
-            notices: open.into_iter().chain(parts.snapshots.why_paused()).collect(),
+            notices: open
+                .into_iter()
+                .chain(parts.snapshots.why_paused())
+                .chain(parts.snapshots.why_over_cap())
+                .collect(),
         })
     }
 

@@ -151,10 +151,4 @@ impl View {
         })?;
         Ok(space)
     }
-
-    /// Returns the number of history entries, and the bytes of the chunks that only they reference.
-    pub fn kept_by_snapshots(&self) -> Result<(u64, u64), StorageFault> {
-        let total = self.snapshot_space()?.total();
-        Ok((total.rows, total.bytes))
-    }
 }

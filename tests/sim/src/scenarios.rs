@@ -20,6 +20,7 @@ mod placement;
 mod recovery;
 mod repair;
 mod rest;
+mod retention;
 mod sessions;
 mod stage;
 mod sweep;

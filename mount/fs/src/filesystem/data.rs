@@ -260,7 +260,7 @@ impl<C: Cluster> Filesystem<C> {
             return Err(FsError::NotPermitted);
         }
         let (node, end) = (&file.node, range.end()?);
-        if !how.clears {
+        if !how.clears && !self.cluster().checks_allocations() {
             self.require_space(node, range.length).await?;
         }
         let mut offset = range.offset;

@@ -15,12 +15,12 @@
 mod marks;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_proto::ChunkId;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tracing::{debug, info, warn};
 
 use self::marks::{ENDED, Marks, Progress, Stretch};
@@ -32,6 +32,8 @@ use quorumfs_runtime::Tasks;
 
 /// Time for which dead chunks are collected, so that their holes are punched in one batch.
 const GATHER_MS: u64 = 1_000;
+/// Time until the other nodes have freed the same chunks, and have reported their free space.
+const REPORTED_AFTER: Duration = Duration::from_millis(1_800);
 /// Maximum number of dead chunks in the queue; more are left for a pass.
 const QUEUE_CHUNKS_MAX: usize = 1 << 20;
 /// Chunks freed in one step: punching 1 MiB takes half a millisecond, and reads continue in between.
@@ -85,6 +87,13 @@ pub struct Sweeper {
     freed: Mutex<Freed>,
     /// Number of times that dead chunks were left for a full pass to find.
     missed: AtomicU64,
+    /// The marks below which this node's chunks have been examined at least once.
+    examined: Mutex<Marks>,
+    /// Whether an extra pass is requested or running.
+    is_hurried: watch::Sender<bool>,
+    is_discarding: AtomicBool,
+    rewrite_wanted: Notify,
+    discarded_at: Mutex<Option<Instant>>,
 }
 
 /// Recently freed chunks. Replicas that were in transit at the time may have arrived since.
@@ -129,6 +138,11 @@ impl Sweeper {
             added: Notify::new(),
             freed: Mutex::default(),
             missed: AtomicU64::new(0),
+            examined: Mutex::default(),
+            rewrite_wanted: Notify::new(),
+            is_hurried: watch::Sender::new(false),
+            is_discarding: AtomicBool::new(false),
+            discarded_at: Mutex::default(),
         })
     }
 
@@ -143,9 +157,63 @@ impl Sweeper {
         self.added.notify_one();
     }
 
+    /// Frees the chunks of failed writes, and compacts the segments of recently freed chunks, now instead of later.
+    pub async fn hurry(&self) {
+        if self
+            .discarded_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < Duration::from_millis(REWRITE_INTERVAL_MS))
+        {
+            self.rewrite_wanted.notify_one();
+        }
+        self.is_hurried.send_replace(true);
+        let _ = self
+            .is_hurried
+            .subscribe()
+            .wait_for(|is_hurried| !is_hurried)
+            .await;
+    }
+
+    /// Whether chunks are being freed, or were freed too recently for the reported free space to show it.
+    pub fn is_freeing(&self) -> bool {
+        !self.queue.lock().is_empty()
+            || self.is_discarding.load(Ordering::Relaxed)
+            || *self.is_hurried.borrow()
+            || self
+                .discarded_at
+                .lock()
+                .is_some_and(|at| at.elapsed() < REPORTED_AFTER)
+    }
+
+    async fn run_hurried(self: Arc<Self>) {
+        loop {
+            let _ = self
+                .is_hurried
+                .subscribe()
+                .wait_for(|is_hurried| *is_hurried)
+                .await;
+            if let Err(reason) = self.hurried_pass().await {
+                debug!(reason, "the sweep cannot run now");
+            }
+            self.is_hurried.send_replace(false);
+        }
+    }
+
+    /// Examines the chunks that sessions have moved past, without waiting for late replicas. The normal passes find those.
+    async fn hurried_pass(&self) -> Result<(), String> {
+        let (marks, _) = self.marks_and_misses().await?;
+        let stretches = marks::between(&self.examined.lock(), &marks);
+        for stretch in stretches {
+            self.sweep_range(stretch).await?;
+        }
+        *self.examined.lock() = marks;
+        Ok(())
+    }
+
     /// Starts the tasks that free dead data.
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
         tasks.supervise("sweep-passes", self.clone(), Self::run_passes);
+        tasks.supervise("sweep-hurried", self.clone(), Self::run_hurried);
         tasks.supervise("sweep-rewriting", self.clone(), Self::run_rewriting);
         tasks.supervise("sweep-discards", self.clone(), Self::run_discards);
     }
@@ -155,6 +223,7 @@ impl Sweeper {
         loop {
             self.added.notified().await;
             tokio::time::sleep(Duration::from_millis(GATHER_MS)).await;
+            self.is_discarding.store(true, Ordering::Relaxed);
             let dead = std::mem::take(&mut *self.queue.lock());
             {
                 let known = &mut self.freed.lock().since_last_pass;
@@ -162,6 +231,7 @@ impl Sweeper {
                 known.extend_from_slice(&dead[..dead.len().min(room)]);
             }
             self.discard(dead).await;
+            self.is_discarding.store(false, Ordering::Relaxed);
         }
     }
 
@@ -197,6 +267,7 @@ impl Sweeper {
             let (content, batch) = (self.content.clone(), batch.to_vec());
             match quorumfs_runtime::blocking(move || content.discard(&batch)).await {
                 Ok(Ok(bytes)) => {
+                    *self.discarded_at.lock() = Some(Instant::now());
                     debug!(bytes, "unreferenced data was freed");
                     continue;
                 }
@@ -252,7 +323,11 @@ impl Sweeper {
                     moved_bytes, freed_bytes, "sparse segments were rewritten"
                 );
             }
-            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            if moved.moved_bytes > 0 || moved.segments > 0 {
+                *self.discarded_at.lock() = Some(Instant::now());
+            }
+            let _ =
+                tokio::time::timeout(Duration::from_millis(pause_ms), self.rewrite_wanted.notified()).await;
         }
     }
 
@@ -314,6 +389,7 @@ impl Sweeper {
             }
             passes.progress.looked(marks);
         }
+        self.examined.lock().clone_from(&passes.progress.looked);
         Ok(freed)
     }
 

@@ -95,7 +95,7 @@ impl ReadPath {
 
     async fn answer_from(&self, view: View, query: &Query) -> Result<Result<Reply, FsError>, StorageFault> {
         if matches!(query, Query::Space) {
-            let (capacity_bytes, available_bytes) = self.space.cluster_bytes();
+            let (capacity_bytes, available_bytes) = self.space.usable_bytes();
             return Ok(Ok(Reply::Space(Space {
                 capacity_bytes,
                 available_bytes,

@@ -1,39 +1,110 @@
-//! Snapshot retention: which snapshots the schedule keeps, the order of deletion when space runs low, and the names of automatic
-//! snapshots. Does no I/O.
+//! Snapshot retention: which snapshots have expired, which are protected, the order of deletion when space runs low, and the names
+//! of automatic snapshots. Does no I/O.
 //!
 //! A snapshot is taken only after a change, so each one represents the period from its own minute until the next snapshot. It is kept
 //! while that period contains the start of a minute, hour or day that the schedule retains. The state before a change is thus kept
 //! for the full length of the schedule, however old its snapshot is.
+//!
+//! The date says where hours and days begin, but ages are observed time ([`quorumfs_metadata::ObservedClock`]).
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
+use quorumfs_metadata::{ClockReading, RetentionRecord};
 use quorumfs_proto::Name;
-use quorumfs_proto::snapshot::{Schedule, Snapshot, SnapshotKind};
+use quorumfs_proto::snapshot::{Schedule, Snapshot, SnapshotId, SnapshotKind};
+use serde::Serialize;
 
 const MINUTE_S: i64 = 60;
 const HOUR_S: i64 = 3600;
-const DAY_S: i64 = 86_400;
+pub(super) const DAY_S: i64 = 86_400;
 /// Maximum age and number of the snapshots taken before restores.
 const BEFORE_RESTORE_S: i64 = 7 * DAY_S;
 const BEFORE_RESTORE_MAX: usize = 1024;
+const PROTECTED_AGES: [(i64, Protection); 3] = [
+    (10 * MINUTE_S, Protection::TenMinutes),
+    (HOUR_S, Protection::Hour),
+    (DAY_S, Protection::Day),
+];
+/// Snapshots are not deleted early to gain less than this.
+pub(super) const WORTH_FREEING_BYTES: u64 = 4 << 20;
+/// The space that is given up to spare snapshots that would add almost nothing.
+const NEGLIGIBLE_BYTES: u64 = 2 << 20;
+
+/// Why a snapshot is never deleted to free space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Protection {
+    /// A user created it.
+    Manual,
+    /// It is locked.
+    Locked,
+    /// It can undo a restore of the last day.
+    BeforeRestore,
+    /// It is the newest automatic snapshot that is older than ten minutes.
+    TenMinutes,
+    /// It is the newest automatic snapshot that is older than an hour.
+    Hour,
+    /// It is the newest automatic snapshot that is older than a day or, if there is none, the oldest.
+    Day,
+}
+
+impl fmt::Display for Protection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Protection::Manual => "manual",
+            Protection::Locked => "locked",
+            Protection::BeforeRestore => "undoes a recent restore",
+            Protection::TenMinutes => "the state of ten minutes ago",
+            Protection::Hour => "the state of an hour ago",
+            Protection::Day => "the state of a day ago",
+        })
+    }
+}
 
 /// The reason to keep a snapshot, from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reason {
+enum Reason {
     /// The snapshot has expired.
     None,
     Minute,
     Hour,
     Day,
-    /// The snapshot is needed to undo whatever is filling the disks, or to undo a restore from the last day.
-    LastResort,
 }
 
-/// A schedule at one moment.
+/// The measure of ages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ages {
+    /// Only time that the cluster has seen pass.
+    Observed,
+    /// Also outages, and jumps of the date into the future.
+    ByDate,
+}
+
+impl Ages {
+    fn between(self, then: ClockReading, now: ClockReading) -> i64 {
+        let observed_s = now.observed_s - then.observed_s;
+        match self {
+            Ages::Observed => observed_s,
+            Ages::ByDate => observed_s.max(now.date_s - then.date_s),
+        }
+    }
+}
+
+/// The snapshots and their schedule at one moment.
 pub(super) struct Retention {
     pub(super) schedule: Schedule,
     pub(super) zone: TimeZone,
-    pub(super) now_s: i64,
+    pub(super) now: ClockReading,
+    pub(super) record: RetentionRecord,
+    /// All snapshots, oldest first.
+    pub(super) all: Vec<Snapshot>,
+    pub(super) locked: BTreeSet<SnapshotId>,
 }
 
 impl Retention {
@@ -43,67 +114,149 @@ impl Retention {
             .to_zoned_datetime(self.zone.clone())
     }
 
-    /// Returns two candidate names for this minute's automatic snapshot. The second includes the UTC offset, for the hour that
-    /// repeats when daylight saving time ends.
-    pub(super) fn names(&self) -> [Name; 2] {
-        let name = |form: &str| Name::new(self.local(self.now_s).strftime(form).to_string());
-        ["%Y-%m-%dT%H%M", "%Y-%m-%dT%H%M%z"].map(|form| name(form).expect("digits and signs are a name"))
+    fn midnight_before(&self, unix_s: i64) -> i64 {
+        self.local(unix_s)
+            .start_of_day()
+            .map_or(0, |day| day.timestamp().as_second())
     }
 
-    /// Whether this minute has no automatic snapshot yet.
-    pub(super) fn is_due(&self, all: &[Snapshot]) -> bool {
-        let last = all
-            .iter()
-            .rfind(|snapshot| snapshot.kind == SnapshotKind::Automatic);
-        self.schedule.count() > 0
-            && last.is_none_or(|last| minute_of(last.time.seconds) < minute_of(self.now_s))
+    pub(super) fn of_kind(&self, kind: SnapshotKind) -> impl DoubleEndedIterator<Item = &Snapshot> {
+        self.all.iter().filter(move |snapshot| snapshot.kind == kind)
     }
 
-    /// Returns the snapshots that may be deleted automatically, in order of deletion. `all` must be sorted oldest first.
-    pub(super) fn ranked<'a>(&self, all: &'a [Snapshot]) -> Vec<(Reason, &'a Snapshot)> {
-        let of_kind = |kind| all.iter().filter(move |snapshot| snapshot.kind == kind);
-        let automatic: Vec<&Snapshot> = of_kind(SnapshotKind::Automatic).collect();
-        let reason = |(at, snapshot): (usize, &&'a Snapshot)| {
-            (self.reason(snapshot, automatic.get(at + 1).copied()), *snapshot)
-        };
-        let mut ranked: Vec<_> = automatic.iter().enumerate().map(reason).collect();
-        // The last resort is the newest daily snapshot older than a day or, in a younger cluster, the oldest unexpired one.
-        let is_old_daily = |(reason, snapshot): &(Reason, &Snapshot)| {
-            *reason == Reason::Day && snapshot.time.seconds <= self.now_s - DAY_S
-        };
-        let oldest = ranked.iter().position(|(reason, _)| *reason != Reason::None);
-        if let Some(at) = ranked.iter().rposition(is_old_daily).or(oldest) {
-            ranked[at].0 = Reason::LastResort;
+    fn taken(&self, snapshot: &Snapshot) -> ClockReading {
+        ClockReading {
+            date_s: snapshot.time.seconds,
+            observed_s: snapshot.time.seconds - self.record.skew_of(snapshot.id),
         }
-        for (newer, snapshot) in of_kind(SnapshotKind::BeforeRestore).rev().enumerate() {
-            let reason = match self.now_s - snapshot.time.seconds {
-                _ if newer >= BEFORE_RESTORE_MAX => Reason::None,
-                ..DAY_S => Reason::LastResort,
-                DAY_S..BEFORE_RESTORE_S => Reason::Hour,
-                _ => Reason::None,
-            };
-            ranked.push((reason, snapshot));
+    }
+
+    /// Returns the name for this minute's automatic snapshot, unless it has one or the schedule is off. The name includes the UTC
+    /// offset in the hour that repeats when daylight saving time ends.
+    pub(super) fn due_name(&self) -> Option<Name> {
+        let last = self.of_kind(SnapshotKind::Automatic).next_back();
+        if self.schedule.count() == 0
+            || last.is_some_and(|last| minute_of(last.time.seconds) == minute_of(self.now.date_s))
+        {
+            return None;
         }
-        ranked.sort_by_key(|(reason, snapshot)| (*reason, snapshot.id));
+        ["%Y-%m-%dT%H%M", "%Y-%m-%dT%H%M%z"]
+            .into_iter()
+            .filter_map(|form| Name::new(self.local(self.now.date_s).strftime(form).to_string()).ok())
+            .find(|name| self.all.iter().all(|other| other.name != *name))
+    }
+
+    /// Returns the automatic snapshot that has the state at the start of this day, and the date of that moment.
+    pub(super) fn daily(&self) -> Option<(&Snapshot, i64)> {
+        let midnight_s = self.midnight_before(self.now.date_s);
+        let stalled_since = self.record.state.stalled_since;
+        if self.schedule.count() == 0 || stalled_since.is_some_and(|since| since.date_s < midnight_s) {
+            return None;
+        }
+        let mut automatic = self.of_kind(SnapshotKind::Automatic);
+        Some((
+            automatic.rfind(|snapshot| minute_of(snapshot.time.seconds) <= midnight_s)?,
+            midnight_s,
+        ))
+    }
+
+    /// Returns the expired snapshots that are not locked, oldest first.
+    pub(super) fn expired(&self, ages: Ages) -> Vec<SnapshotId> {
+        let ranked = self.ranked(ages).into_iter();
+        let expired = ranked.filter(|(reason, id)| *reason == Reason::None && !self.locked.contains(id));
+        expired.map(|(_, id)| id).collect()
+    }
+
+    /// Returns the snapshots that may be deleted to free space, least valuable first.
+    pub(super) fn unprotected(&self, ages: Ages) -> Vec<SnapshotId> {
+        let protections = self.protections(ages);
+        let ranked = self.ranked(ages).into_iter().map(|(_, id)| id);
+        ranked.filter(|id| !protections.contains_key(id)).collect()
+    }
+
+    /// Returns the protected snapshots. One that has expired according to `ages` is not among them.
+    pub(super) fn protections(&self, ages: Ages) -> BTreeMap<SnapshotId, Protection> {
+        let expired = BTreeSet::from_iter(self.expired(ages));
+        let unexpired = |kind| {
+            self.of_kind(kind)
+                .filter(|snapshot| !expired.contains(&snapshot.id))
+        };
+        // If ages grew on a full disk, the protection would move on to the snapshots of the damage before anyone has noticed it.
+        let reference = self.record.state.short_since.unwrap_or(self.now);
+        let mut found = BTreeMap::new();
+        for (age_s, protection) in PROTECTED_AGES {
+            // After a jump of the date, either measure may be the right one.
+            for measure in [Ages::Observed, Ages::ByDate] {
+                let is_old = |snapshot: &&Snapshot| measure.between(self.taken(snapshot), reference) >= age_s;
+                let newest = unexpired(SnapshotKind::Automatic).rfind(is_old);
+                let chosen = newest.or_else(|| unexpired(SnapshotKind::Automatic).next());
+                found.extend(chosen.map(|snapshot| (snapshot.id, protection)));
+            }
+        }
+        let recent = unexpired(SnapshotKind::BeforeRestore)
+            .filter(|snapshot| Ages::Observed.between(self.taken(snapshot), self.now) < DAY_S);
+        found.extend(recent.map(|snapshot| (snapshot.id, Protection::BeforeRestore)));
+        found.extend(
+            self.of_kind(SnapshotKind::Manual)
+                .map(|snapshot| (snapshot.id, Protection::Manual)),
+        );
+        found.extend(self.locked.iter().map(|id| (*id, Protection::Locked)));
+        found
+    }
+
+    /// Returns all snapshots but the manual ones, in order of deletion.
+    fn ranked(&self, ages: Ages) -> Vec<(Reason, SnapshotId)> {
+        let mut ranked = Vec::new();
+        let mut automatic = self.of_kind(SnapshotKind::Automatic).peekable();
+        while let Some(snapshot) = automatic.next() {
+            let next = automatic.peek().map(|next| self.taken(next));
+            ranked.push((self.reason(self.taken(snapshot), next, ages), snapshot.id));
+        }
+        // A flood of restores must not displace the snapshot that undoes them all.
+        let mut before_restores = self.of_kind(SnapshotKind::BeforeRestore);
+        let first_of_day =
+            before_restores.find(|snapshot| ages.between(self.taken(snapshot), self.now) < DAY_S);
+        for (newer, snapshot) in self.of_kind(SnapshotKind::BeforeRestore).rev().enumerate() {
+            let is_kept = (newer < BEFORE_RESTORE_MAX || Some(snapshot) == first_of_day)
+                && ages.between(self.taken(snapshot), self.now) < BEFORE_RESTORE_S;
+            ranked.push((if is_kept { Reason::Hour } else { Reason::None }, snapshot.id));
+        }
+        ranked.sort_unstable();
         ranked
     }
 
-    fn reason(&self, snapshot: &Snapshot, next: Option<&Snapshot>) -> Reason {
-        let first_minute = minute_of(snapshot.time.seconds);
-        let last_minute = minute_of(next.map_or(self.now_s, |next| next.time.seconds - MINUTE_S));
-        let local = self.local(last_minute);
-        let last_hour = last_minute - i64::from(local.minute()) * MINUTE_S;
-        let last_day = local.start_of_day().map_or(0, |day| day.timestamp().as_second());
-        let schedule = &self.schedule;
-        let is_off = schedule.count() == 0;
-        let shows = |moment: i64, count: u16, length_s: i64| {
-            moment >= first_minute && (is_off || moment > self.now_s - i64::from(count) * length_s)
+    fn reason(&self, taken: ClockReading, next: Option<ClockReading>, ages: Ages) -> Reason {
+        let state = &self.record.state;
+        let stalled_since = state.stalled_since.unwrap_or(self.now);
+        let schedule = Some(&self.schedule)
+            .filter(|schedule| schedule.count() > 0)
+            .or(state.last_schedule.as_ref());
+        let usual = Schedule::USUAL;
+        let Schedule {
+            minutes, hours, days, ..
+        } = *schedule.unwrap_or(&usual);
+        let [minutes_s, hours_s, days_s] = [(minutes, MINUTE_S), (hours, HOUR_S), (days, DAY_S)]
+            .map(|(count, length_s)| i64::from(count) * length_s);
+
+        let end = next.unwrap_or(stalled_since);
+        let first_minute = minute_of(taken.date_s);
+        // The date may have been set back during the period.
+        let last_minute = minute_of(next.map_or(end.date_s, |next| next.date_s - MINUTE_S)).max(first_minute);
+        let last_hour = last_minute - i64::from(self.local(last_minute).minute()) * MINUTE_S;
+        let shows = |date_s: i64, kept_s: i64| {
+            // It is unknown when in the period the date has jumped, so take the latest time that is possible.
+            let observed_s = (date_s - taken.skew_s().min(end.skew_s())).min(end.observed_s);
+            date_s >= first_minute && ages.between(ClockReading { date_s, observed_s }, self.now) < kept_s
         };
-        if shows(last_day, schedule.days, DAY_S) {
+        // The last snapshot stays for the full length of the schedule. So do all snapshots of a schedule that an older version turned
+        // off, because that version would have kept them forever.
+        let stays = (next.is_none() || schedule.is_none())
+            && ages.between(stalled_since, self.now) < minutes_s.max(hours_s).max(days_s);
+        if shows(self.midnight_before(last_minute), days_s) {
             Reason::Day
-        } else if shows(last_hour, schedule.hours, HOUR_S) {
+        } else if shows(last_hour, hours_s) {
             Reason::Hour
-        } else if shows(last_minute, schedule.minutes, MINUTE_S) || next.is_none() {
+        } else if shows(last_minute, minutes_s) || stays {
             Reason::Minute
         } else {
             Reason::None
@@ -115,105 +268,26 @@ fn minute_of(unix_s: i64) -> i64 {
     unix_s - unix_s.rem_euclid(MINUTE_S)
 }
 
-#[cfg(test)]
-mod tests {
-    use quorumfs_proto::snapshot::SnapshotId;
-
-    use super::*;
-
-    /// 2026-10-01T00:00 in the zone below, which leaves summer time on the 25th.
-    const BEGIN_S: i64 = 1_790_805_600;
-
-    fn at(minute: i64) -> Retention {
-        Retention {
-            schedule: Schedule::USUAL,
-            zone: TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap(),
-            now_s: BEGIN_S + minute * MINUTE_S + 1,
+/// Selects the snapshots to delete in order to free `wanted_bytes`, or as much of that as possible. `candidates` lists the least
+/// valuable first. Every selected snapshot is needed for the gain.
+pub(super) fn select_useful(
+    candidates: &[SnapshotId],
+    wanted_bytes: u64,
+    freed_by: impl Fn(&BTreeSet<SnapshotId>) -> u64,
+) -> BTreeSet<SnapshotId> {
+    let mut selected = BTreeSet::from_iter(candidates.iter().copied());
+    let possible_bytes = freed_by(&selected);
+    if wanted_bytes == 0 || possible_bytes < WORTH_FREEING_BYTES {
+        return BTreeSet::new();
+    }
+    let target_bytes = wanted_bytes
+        .max(WORTH_FREEING_BYTES)
+        .min(possible_bytes - NEGLIGIBLE_BYTES);
+    for id in candidates.iter().rev() {
+        selected.remove(id);
+        if freed_by(&selected) < target_bytes {
+            selected.insert(*id);
         }
     }
-
-    /// Returns the snapshots that remain if the filesystem changes before each of these minutes.
-    fn after(minutes: impl IntoIterator<Item = i64>) -> Vec<Snapshot> {
-        let mut all: Vec<Snapshot> = Vec::new();
-        for minute in minutes {
-            let retention = at(minute);
-            assert!(retention.is_due(&all));
-            let is_free = |name: &Name| all.iter().all(|other| other.name != *name);
-            all.push(Snapshot {
-                id: SnapshotId(minute as u32),
-                name: retention.names().into_iter().find(is_free).unwrap(),
-                kind: SnapshotKind::Automatic,
-                time: quorumfs_proto::Timestamp::from_unix_ns(retention.now_s * 1_000_000_000),
-                index: 0,
-                next_inode: 0,
-            });
-            assert!(!retention.is_due(&all));
-            let expired = named(&retention, &all, Reason::None);
-            all.retain(|snapshot| !expired.contains(&snapshot.name.to_string()));
-        }
-        all
-    }
-
-    fn named(retention: &Retention, all: &[Snapshot], wanted: Reason) -> Vec<String> {
-        let ranked = retention
-            .ranked(all)
-            .into_iter()
-            .filter(|(reason, _)| *reason == wanted);
-        ranked.map(|(_, snapshot)| snapshot.name.to_string()).collect()
-    }
-
-    #[test]
-    fn a_busy_cluster_keeps_minutes_hours_and_local_days() {
-        let end = 40 * 1440 + 750;
-        let all = after((0..end - 90).step_by(30).chain(end - 90..=end));
-        let [minutes, hours, days, last] = [Reason::Minute, Reason::Hour, Reason::Day, Reason::LastResort]
-            .map(|reason| named(&at(end), &all, reason));
-        assert_eq!((minutes.len(), hours.len(), days.len()), (59, 23, 29));
-        assert_eq!(
-            [&minutes[0], &hours[0], &days[0]],
-            ["2026-11-10T1031", "2026-11-09T1200", "2026-10-12T0000"]
-        );
-        assert!(days.iter().all(|name| name.ends_with("T0000")), "{days:?}");
-        assert_eq!(last, ["2026-11-09T0000"]);
-    }
-
-    #[test]
-    fn the_state_of_quiet_months_stays_for_a_month_after_it_has_changed() {
-        let change = 100 * 1440 + 600;
-        let all = after([77].into_iter().chain(change..change + 200));
-        assert_eq!(
-            named(&at(change + 200), &all, Reason::LastResort),
-            ["2026-10-01T0117"]
-        );
-        let has_expired =
-            |retention: Retention| named(&retention, &all, Reason::None).contains(&all[0].name.to_string());
-        assert!(!has_expired(at(change + 29 * 1440)));
-        assert!(has_expired(at(change + 31 * 1440)));
-        let schedule = Schedule::default();
-        assert!(
-            !has_expired(Retention {
-                schedule,
-                ..at(change + 31 * 1440)
-            }),
-            "the schedule is off"
-        );
-    }
-
-    #[test]
-    fn those_made_by_hand_never_go() {
-        let mut all = after([1, 2, 3]);
-        all[0].kind = SnapshotKind::Manual;
-        all[1].kind = SnapshotKind::BeforeRestore;
-        let reasons = |minute| {
-            Vec::from_iter(
-                at(minute)
-                    .ranked(&all)
-                    .into_iter()
-                    .map(|(reason, snapshot)| (reason, snapshot.id.0)),
-            )
-        };
-        assert_eq!(reasons(4), [(Reason::LastResort, 2), (Reason::LastResort, 3)]);
-        assert_eq!(reasons(2 * 1440), [(Reason::Hour, 2), (Reason::LastResort, 3)]);
-        assert_eq!(reasons(8 * 1440), [(Reason::None, 2), (Reason::LastResort, 3)]);
-    }
+    selected
 }

@@ -1,43 +1,50 @@
-//! Automatic snapshot management. The leader takes scheduled snapshots, deletes them when they expire or space runs low, and frees
-//! the data of deleted snapshots. Every node counts the space that snapshots use.
+//! Automatic snapshot management. The leader runs the `schedule`, and the `freeing` of space. Every node counts the observed time and
+//! the space that snapshots use.
 //!
-//! `retention` decides which snapshots to delete. A new leader finds everything it needs in the metadata, except which snapshots are
-//! being read.
+//! `retention` decides which snapshots may be deleted. A new leader finds everything it needs in the metadata, except which snapshots
+//! are being read or restored.
 
-use std::collections::HashMap;
+mod freeing;
+mod schedule;
+mod stopwatch;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use bytes::Bytes;
+use bytesize::ByteSize;
 use jiff::tz::TimeZone;
+use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
 use quorumfs_consensus::Consensus;
-use quorumfs_metadata::{ApplyResult, LogBody, MetadataStore, level};
-use quorumfs_proto::Query;
-use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotAction, SnapshotId, SnapshotKind};
+use quorumfs_metadata::{ApplyResult, ClockReading, LogBody, MetadataStore, SnapshotSpace, View};
+use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, SnapshotAction, SnapshotId, SnapshotKind};
+use quorumfs_proto::{Name, Query};
 use quorumfs_runtime::{Tasks, blocking};
 use serde::Serialize;
-use tracing::{debug, warn};
 
-use super::retention::{Reason, Retention};
+use self::stopwatch::Stopwatch;
+use super::retention::{Ages, Retention, WORTH_FREEING_BYTES};
 use super::write::WritePath;
+use crate::integrity::sweep::Sweeper;
+use crate::observe::clock::CommandClock;
 use crate::replication::space::SpaceMonitor;
 
+pub use super::retention::Protection;
+
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A snapshot that was read within this time is not deleted automatically.
-const IN_USE_FOR: Duration = Duration::from_hours(1);
-/// Only this many recently read snapshots are protected. Otherwise a scan of all snapshots would protect them all.
+/// Only this many recently read snapshots outlive their expiry. Otherwise a scan of all snapshots would keep them all.
 const IN_USE_MAX: usize = 64;
-/// A new leader deletes no snapshots for this long, while it learns which are being read and how much space its peers have.
-const LEARNING_TIME: Duration = Duration::from_secs(30);
+/// A snapshot is not deleted automatically for this long after a restore has used it.
+const RESTORING_FOR: Duration = Duration::from_mins(2);
+/// A new leader deletes no snapshots for this long, while it learns which are being restored and how much space its peers have.
+const LEARNING_TIME: Duration = Duration::from_secs(6);
+/// Time for which the date must not have jumped before it is believed at all.
+const DATE_STEADY_AFTER: Duration = Duration::from_millis(4_500);
 /// Space is low when less than one twentieth (5 %) of the capacity is free, or when no quorum has unreserved space.
 const FREE_PART_MIN: u64 = 20;
-/// Snapshots are not deleted early if they use less than this in total. `ROW_BYTES` is the approximate size of a metadata row.
-const WORTH_FREEING_BYTES: u64 = 16 << 20;
-const ROW_BYTES: u64 = 128;
-/// Time that the nodes need to start freeing dead chunks and to report the new free space.
-const FREEING_TIME: Duration = Duration::from_secs(3);
 /// Pause after a scan of the whole history, as a multiple of the scan's duration. Pruning counts only the time spent on rows that
 /// are still needed, and skips the pause while space is low.
 const PAUSE_PER_SCAN: u32 = 30;
@@ -62,9 +69,33 @@ pub struct SnapshotKeeper {
     space: Arc<SpaceMonitor>,
     /// Whether a cluster without a schedule gets the default one.
     begins_schedule: bool,
-    read_at: Mutex<HashMap<SnapshotId, Instant>>,
-    leads_since: Mutex<Instant>,
-    counted: Mutex<SnapshotUse>,
+    sweeper: Arc<Sweeper>,
+    stamps: Arc<CommandClock>,
+    /// The uptime at which snapshots were last read, and last used by a restore.
+    read_at: Mutex<HashMap<SnapshotId, Duration>>,
+    restored_at: Mutex<HashMap<SnapshotId, Duration>>,
+    /// The term in which this node last led, and since when.
+    leads_since: Mutex<Option<(u64, Duration)>>,
+    stopwatch: Mutex<Stopwatch>,
+    /// The skew of the date, and when it last jumped.
+    skew: Mutex<(i64, Instant)>,
+    /// Whether space is short, and no snapshot can give way.
+    is_exhausted: AtomicBool,
+    figures: Mutex<Arc<SnapshotSpace>>,
+    /// Locked during a scan.
+    last_scan: tokio::sync::Mutex<Option<Scan>>,
+}
+
+/// A scan of the history.
+struct Scan {
+    snapshots_deleted: usize,
+    ended: Instant,
+    took: Duration,
+}
+
+/// Returns the time since boot, which includes suspension and cannot be set.
+fn uptime() -> Duration {
+    Duration::from(clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux has this clock since 2.6.39"))
 }
 
 impl SnapshotKeeper {
@@ -73,6 +104,7 @@ impl SnapshotKeeper {
         tasks: &Arc<Tasks>,
         (consensus, metadata): (Consensus, Arc<MetadataStore>),
         (write_path, space): (Arc<WritePath>, Arc<SpaceMonitor>),
+        (sweeper, stamps): (Arc<Sweeper>, Arc<CommandClock>),
         begins_schedule: bool,
     ) -> Arc<SnapshotKeeper> {
         let keeper = Arc::new(SnapshotKeeper {
@@ -81,14 +113,37 @@ impl SnapshotKeeper {
             write_path,
             space,
             begins_schedule,
+            sweeper,
+            stamps,
             read_at: Mutex::default(),
-            leads_since: Mutex::new(Instant::now()),
-            counted: Mutex::default(),
+            restored_at: Mutex::default(),
+            leads_since: Mutex::default(),
+            stopwatch: Mutex::default(),
+            skew: Mutex::new((0, Instant::now())),
+            is_exhausted: AtomicBool::new(false),
+            figures: Mutex::default(),
+            last_scan: tokio::sync::Mutex::default(),
         });
         tasks.supervise("snapshots-schedule", keeper.clone(), SnapshotKeeper::run_schedule);
         tasks.supervise("snapshots-freeing", keeper.clone(), SnapshotKeeper::run_freeing);
         tasks.supervise("snapshots-counting", keeper.clone(), SnapshotKeeper::run_counting);
         keeper
+    }
+
+    /// Keeps the source of a running restore from being deleted automatically.
+    pub fn note_restore(&self, id: SnapshotId) {
+        let (mut restored_at, now) = (self.restored_at.lock(), uptime());
+        restored_at.retain(|_, at| now < *at + RESTORING_FOR);
+        if restored_at.len() < SNAPSHOTS_MAX {
+            restored_at.insert(id, now);
+        }
+    }
+
+    fn is_being_restored(&self, id: SnapshotId) -> bool {
+        self.restored_at
+            .lock()
+            .get(&id)
+            .is_some_and(|at| uptime() < *at + RESTORING_FOR)
     }
 
     /// Marks the snapshot that `query` reads, if any, as in use. Attribute queries do not count, because `ls -l .snapshots` sends one
@@ -98,7 +153,7 @@ impl SnapshotKeeper {
             && let Some(id) = inode.snapshot()
         {
             let mut read_at = self.read_at.lock();
-            read_at.insert(id, Instant::now());
+            read_at.insert(id, uptime());
             if read_at.len() > IN_USE_MAX
                 && let Some((&oldest, _)) = read_at.iter().min_by_key(|(_, at)| **at)
             {
@@ -109,10 +164,50 @@ impl SnapshotKeeper {
 
     /// Returns the number of snapshots, and their space use at the last count.
     pub fn in_use(&self) -> SnapshotUse {
+        let total = self.figures().total();
         SnapshotUse {
             count: self.metadata.view().map_or(0, |view| view.snapshots().count()),
-            ..*self.counted.lock()
+            kept_bytes: total.data_bytes(),
+            kept_rows: total.rows,
         }
+    }
+
+    /// Returns the space that each snapshot retained at the last count.
+    pub fn figures(&self) -> Arc<SnapshotSpace> {
+        self.figures.lock().clone()
+    }
+
+    /// Returns the snapshots that are never deleted to free space, with the reasons.
+    pub fn protections(&self) -> BTreeMap<SnapshotId, Protection> {
+        self.retention()
+            .map(|retention| retention.protections(Ages::Observed))
+            .unwrap_or_default()
+    }
+
+    /// Returns a notice if automatic snapshots retain more than their cap allows.
+    pub fn why_over_cap(&self) -> Option<String> {
+        let excess = ByteSize(
+            self.excess_bytes(&self.figures())
+                .filter(|bytes| *bytes >= WORTH_FREEING_BYTES)?,
+        );
+        Some(format!(
+            "automatic snapshots exceed their cap by {excess}; protected ones are kept regardless, and `quorumfs snapshot list` shows them"
+        ))
+    }
+
+    /// Returns by how much automatic snapshots exceed their cap, if they do.
+    fn excess_bytes(&self, figures: &SnapshotSpace) -> Option<u64> {
+        let view = self.metadata.view().ok()?;
+        let cap_bytes =
+            u64::from(view.snapshot_settings().cap_percent?) * (self.space.quorum_bytes().0 / 100);
+        let automatic = view
+            .snapshots()
+            .filter(|snapshot| snapshot.kind == SnapshotKind::Automatic);
+        let automatic = BTreeSet::from_iter(automatic.map(|snapshot| snapshot.id));
+        figures
+            .freed_by(|id| automatic.contains(&id))
+            .data_bytes()
+            .checked_sub(cap_bytes)
     }
 
     /// Returns the reason if scheduled snapshots are paused.
@@ -136,43 +231,60 @@ impl SnapshotKeeper {
         free_bytes < capacity_bytes / FREE_PART_MIN || !self.space.quorum_has_space()
     }
 
-    /// Returns the time, in seconds since 1970, if this node leads a cluster that supports snapshots.
-    fn time_as_leader(&self) -> Option<i64> {
-        let is_due =
-            self.consensus.is_leader() && self.metadata.view().ok()?.feature_level() >= level::SNAPSHOTS;
-        Some(is_due.then(|| self.write_path.time())??.seconds)
+    /// Returns for how long this node has led, if it does.
+    fn led_for(&self) -> Option<Duration> {
+        let term = self.consensus.is_leader().then(|| self.consensus.term())?;
+        let (mut since, now) = (self.leads_since.lock(), uptime());
+        since.take_if(|(known, _)| *known != term);
+        Some(now.saturating_sub(since.get_or_insert((term, now)).1))
     }
 
-    fn retention(&self, now_s: i64) -> anyhow::Result<(Retention, Vec<Snapshot>)> {
+    fn knows_space(&self) -> bool {
+        self.led_for() >= Some(LEARNING_TIME)
+    }
+
+    fn now(&self, view: &View) -> ClockReading {
+        let mut stopwatch = self.stopwatch.lock();
+        let now = stopwatch.read(
+            view.retention().clock,
+            self.stamps.now(),
+            uptime().as_secs().cast_signed(),
+        );
+        let mut skew = self.skew.lock();
+        if (now.skew_s() - skew.0).abs() > 60 {
+            *skew = (now.skew_s(), Instant::now());
+        }
+        now
+    }
+
+    /// Whether the last date that [`SnapshotKeeper::now`] has returned is more than a brief error.
+    fn is_date_steady(&self) -> bool {
+        self.skew.lock().1.elapsed() >= DATE_STEADY_AFTER && !self.stamps.is_far_ahead_of_wall_clock()
+    }
+
+    fn retention(&self) -> anyhow::Result<Retention> {
         let view = self.metadata.view()?;
         let schedule = view.schedule()?.unwrap_or_default();
         let zone = schedule
             .time_zone
             .as_ref()
             .and_then(|name| TimeZone::get(name).ok());
-        let zone = zone.unwrap_or_else(TimeZone::system);
-        Ok((
-            Retention {
-                schedule,
-                zone,
-                now_s,
-            },
-            view.snapshots().cloned().collect(),
-        ))
+        let ids = view.snapshots().map(|snapshot| snapshot.id);
+        Ok(Retention {
+            schedule,
+            zone: zone.unwrap_or_else(TimeZone::system),
+            now: self.now(&view),
+            record: view.retention().clone(),
+            all: view.snapshots().cloned().collect(),
+            locked: ids.filter(|id| view.locked_until(*id).is_some()).collect(),
+        })
     }
 
-    /// Returns, in order of deletion, the snapshots that are not in use and whose retention reason is weaker than `bound`.
-    fn dispensable(&self, now_s: i64, bound: Reason) -> anyhow::Result<Vec<Snapshot>> {
-        if self.leads_since.lock().elapsed() < LEARNING_TIME {
-            return Ok(Vec::new());
-        }
-        let (retention, all) = self.retention(now_s)?;
-        let ranked = retention.ranked(&all).into_iter();
-        let mut read_at = self.read_at.lock();
-        read_at.retain(|_, at| at.elapsed() < IN_USE_FOR);
-        let may_go =
-            ranked.filter(|(reason, snapshot)| *reason < bound && !read_at.contains_key(&snapshot.id));
-        Ok(may_go.map(|(_, snapshot)| snapshot.clone()).collect())
+    /// Returns the snapshots that may be deleted to free space, least valuable first.
+    fn deletable(&self, retention: &Retention, ages: Ages) -> Vec<SnapshotId> {
+        let mut ids = retention.unprotected(ages);
+        ids.retain(|id| !self.is_being_restored(*id));
+        ids
     }
 
     async fn change(&self, action: SnapshotAction) -> anyhow::Result<()> {
@@ -182,141 +294,69 @@ impl SnapshotKeeper {
         }
     }
 
-    async fn run_schedule(self: Arc<Self>) {
-        let mut done_minute = None;
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let Some(now_s) = self.time_as_leader() else {
-                *self.leads_since.lock() = Instant::now();
-                continue;
-            };
-            if done_minute != Some(now_s / 60) {
-                match self.follow_schedule(now_s).await {
-                    Ok(()) => done_minute = Some(now_s / 60),
-                    Err(error) => {
-                        debug!(%error, "cannot run the snapshot schedule now; will retry")
-                    }
-                }
-            }
-        }
+    /// Deletes a snapshot and returns its name, unless it is gone or being restored.
+    async fn delete(&self, id: SnapshotId) -> anyhow::Result<Option<Name>> {
+        let found = self
+            .metadata
+            .view()?
+            .snapshots()
+            .find(|snapshot| snapshot.id == id)
+            .cloned();
+        let Some(snapshot) = found.filter(|_| !self.is_being_restored(id)) else {
+            return Ok(None);
+        };
+        self.change(SnapshotAction::Delete(snapshot.name.clone())).await?;
+        Ok(Some(snapshot.name))
     }
 
-    async fn follow_schedule(&self, now_s: i64) -> anyhow::Result<()> {
-        if self.begins_schedule && self.metadata.view()?.schedule()?.is_none() {
-            self.change(SnapshotAction::BeginSchedule(Schedule::USUAL))
-                .await?;
+    /// Returns figures that account for every deleted snapshot, and are at most `pause_per_scan` times as old as their scan was long.
+    async fn count(&self, pause_per_scan: u32) -> anyhow::Result<Arc<SnapshotSpace>> {
+        let mut last = self.last_scan.lock().await;
+        let (view, began) = (self.metadata.view()?, Instant::now());
+        let snapshots_deleted = view.snapshots_deleted();
+        let is_recent = |scan: &Scan| {
+            scan.snapshots_deleted == snapshots_deleted && scan.ended.elapsed() < scan.took * pause_per_scan
+        };
+        if view.index() != self.figures().index() && !last.as_ref().is_some_and(is_recent) {
+            let figures = blocking(move || view.snapshot_space()).await??;
+            *self.figures.lock() = Arc::new(figures);
+            *last = Some(Scan {
+                snapshots_deleted,
+                ended: Instant::now(),
+                took: began.elapsed(),
+            });
         }
-        let (retention, all) = self.retention(now_s)?;
-        let is_due = retention.is_due(&all)
-            && self.metadata.view()?.has_changed_since_snapshot()?
-            && self.why_paused().is_none();
-        let name = retention
-            .names()
-            .into_iter()
-            .find(|name| all.iter().all(|other| other.name != *name));
-        if let Some(name) = name.filter(|_| is_due) {
-            self.change(SnapshotAction::Create(name, SnapshotKind::Automatic))
-                .await?;
-        }
-        for expired in self.dispensable(now_s, Reason::Minute)? {
-            self.change(SnapshotAction::Delete(expired.name)).await?;
-        }
-        Ok(())
-    }
-
-    async fn run_freeing(self: Arc<Self>) {
-        // `pruned_for` is the number of snapshots that had been deleted when the last complete scan began.
-        let (mut pruned_for, mut rests_until) = (0, Instant::now());
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if let Err(error) = self.free(&mut pruned_for, &mut rests_until).await {
-                debug!(%error, "cannot free the data of deleted snapshots now; will retry");
-            }
-        }
-    }
-
-    /// Frees the data of deleted snapshots, and deletes more snapshots one by one while space is low.
-    async fn free(&self, pruned_for: &mut usize, rests_until: &mut Instant) -> anyhow::Result<()> {
-        while let Some(now_s) = self.time_as_leader() {
-            let (deleted, is_short) = (
-                self.metadata.view()?.snapshots_deleted(),
-                self.is_short_of_space(),
-            );
-            if deleted != *pruned_for && (is_short || Instant::now() >= *rests_until) {
-                let named_before = self.metadata.view()?.named_change();
-                let searched_for = self.prune().await?;
-                (*pruned_for, *rests_until) = (deleted, Instant::now() + searched_for * PAUSE_PER_SCAN);
-                if is_short && self.metadata.view()?.named_change() != named_before {
-                    self.wait_while_space_returns().await;
-                }
-                continue;
-            }
-            let kept = *self.counted.lock();
-            let next = (is_short && kept.kept_bytes + kept.kept_rows * ROW_BYTES >= WORTH_FREEING_BYTES)
-                .then(|| self.dispensable(now_s, Reason::LastResort))
-                .transpose()?;
-            let Some(Snapshot { name, .. }) = next.into_iter().flatten().next() else {
-                break;
-            };
-            self.change(SnapshotAction::Delete(name.clone())).await?;
-            warn!(snapshot = %name, "a snapshot was deleted early because space is low");
-        }
-        Ok(())
-    }
-
-    async fn wait_while_space_returns(&self) {
-        loop {
-            let (_, free_before) = self.space.quorum_bytes();
-            tokio::time::sleep(FREEING_TIME).await;
-            if self.space.quorum_bytes().1 <= free_before || !self.is_short_of_space() {
-                return;
-            }
-        }
-    }
-
-    /// Removes all garbage from the history, one command at a time. Returns the time spent scanning rows that are still needed.
-    pub(super) async fn prune(&self) -> anyhow::Result<Duration> {
-        let (mut next, mut in_vain) = (Some(Bytes::new()), Duration::ZERO);
-        while let Some(from) = next {
-            let (view, began) = (self.metadata.view()?, Instant::now());
-            let garbage = blocking(move || view.garbage(&from)).await??;
-            in_vain += began.elapsed().mul_f64(garbage.needed_part);
-            if !garbage.rows.is_empty() {
-                self.write_path
-                    .housekeep(LogBody::PruneHistory { rows: garbage.rows })
-                    .await?;
-            }
-            next = garbage.goes_on_at;
-        }
-        Ok(in_vain)
+        Ok(self.figures())
     }
 
     async fn run_counting(self: Arc<Self>) {
-        let (mut counted_at, mut rest) = (0, Duration::ZERO);
+        let (mut rests_until, mut published) = (Instant::now(), None);
         loop {
-            tokio::time::sleep(POLL_INTERVAL + std::mem::take(&mut rest)).await;
-            let Some(view) = self
-                .metadata
-                .view()
-                .ok()
-                .filter(|view| view.index() != counted_at)
-            else {
-                continue;
-            };
-            counted_at = view.index();
-            if view.snapshots().next().is_none() && view.snapshots_deleted() == 0 {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let has_history = |view: View| view.snapshots().next().is_some() || view.snapshots_deleted() > 0;
+            if !self.metadata.view().is_ok_and(has_history) {
                 continue;
             }
             let began = Instant::now();
-            // Errors are ignored here, because corruption is reported where it is detected.
-            if let Ok(Ok((kept_rows, kept_bytes))) = blocking(move || view.kept_by_snapshots()).await {
-                *self.counted.lock() = SnapshotUse {
-                    count: 0,
-                    kept_bytes,
-                    kept_rows,
-                };
+            if began >= rests_until {
+                // Errors are ignored here, because corruption is reported where it is detected.
+                let _ = self.count(PAUSE_PER_SCAN).await;
+                rests_until = Instant::now() + began.elapsed() * PAUSE_PER_SCAN;
             }
-            rest = began.elapsed() * PAUSE_PER_SCAN;
+            let figures = self.figures();
+            let state = (
+                self.metadata.position().index,
+                figures.index(),
+                self.stamps.now().seconds / 60,
+            );
+            if published.replace(state) != Some(state)
+                && let Ok(retention) = self.retention()
+            {
+                let deletable = BTreeSet::from_iter(self.deletable(&retention, Ages::Observed));
+                let bytes = figures.freed_by(|id| deletable.contains(&id)).data_bytes();
+                self.space
+                    .set_reclaimable(if bytes < WORTH_FREEING_BYTES { 0 } else { bytes });
+            }
         }
     }
 }

@@ -10,6 +10,7 @@
 //! Every result comes from the log, including ENOSPC: when space is short, the leader proposes a rejection in place of the command.
 //! The retry of a command that was already applied thus gets its original result (P4).
 
+mod admission;
 mod chain;
 mod holders;
 
@@ -21,10 +22,11 @@ use std::time::{Duration, Instant};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
+use quorumfs_flow::Activity;
 use quorumfs_measure::Ending;
 use quorumfs_proto::call::{Mutation, SessionState};
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::limits::{QUEUE_BYTES_MAX, SESSION_DESCRIPTION_BYTES_MAX};
+use quorumfs_proto::limits::SESSION_DESCRIPTION_BYTES_MAX;
 use quorumfs_proto::{
     Chunk, ChunkBody, ChunkId, ClientResponse, FsError, Member, NodeId, Refusal, SessionId, Timestamp,
 };
@@ -50,9 +52,13 @@ const HELD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time, on a fast link, for a holder to confirm a chunk that a stand-in replicated. After that, the client sends the chunk
 /// to the leader.
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Maximum number of times that a put is admitted, and then finds that other puts have taken the space.
+const PUT_ATTEMPTS_MAX: u32 = 16;
 
 /// The write path of a node.
 pub struct WritePath {
+    /// Advances while writes wait for space, and counts as progress of pushes too.
+    pub waiting: Activity,
     consensus: Consensus,
     content: Arc<ContentStore>,
     replicator: Arc<Replicator>,
@@ -91,6 +97,7 @@ impl WritePath {
         metrics: Arc<Metrics>,
     ) -> Arc<WritePath> {
         Arc::new(WritePath {
+            waiting: peers.push_progress().part(),
             replicator: Replicator::new(
                 consensus.clone(),
                 recovery,
@@ -114,13 +121,22 @@ impl WritePath {
     /// voters when this returns, and the remaining replicas are completed in the background.
     pub async fn put_chunk(&self, chunk: Chunk, place: Option<FilePlace>) -> Result<(), PutError> {
         let id = chunk.id();
-        self.admit(id, chunk.length(), place).await?;
         let mut work = self.leases.begin_work(id.session);
-        let term = self.consensus.term();
-        // The chunk may already be stored, if the client is retrying after a lost response.
-        if !self.not_on_quorum(&[id]).is_empty() {
-            let holders = self.replicate(chunk, Head::Leader).await?;
-            self.holders.lock().remember(id, term, holders);
+        for attempt in 1.. {
+            self.admit(id, chunk.length(), place).await?;
+            let term = self.consensus.term();
+            // The chunk may already be stored, if the client is retrying after a lost response.
+            if self.not_on_quorum(&[id]).is_empty() {
+                break;
+            }
+            match self.replicate(chunk.clone(), Head::Leader).await {
+                // The disks have filled since their last report, so wait for space.
+                Err(PutError::NoSpace) if attempt < PUT_ATTEMPTS_MAX => {}
+                holders => {
+                    self.holders.lock().remember(id, term, holders?);
+                    break;
+                }
+            }
         }
         work.has_succeeded = true;
         Ok(())
@@ -181,16 +197,16 @@ impl WritePath {
 
     /// Checks that this node leads and that the cluster has space for a new chunk.
     async fn admit(&self, id: ChunkId, length: u32, place: Option<FilePlace>) -> Result<(), PutError> {
-        if !self.consensus.is_leader() {
-            return Err(PutError::NotLeader(self.consensus.leader()));
-        }
         // Checking the first byte is enough here. The command that references the chunk is checked for the full range.
         let written = place.map(|place| (place.inode, place.offset..place.offset.saturating_add(1)));
         if !self
-            .has_space(id.session, || self.space.has_reserved(written.as_slice()))
+            .gets_space(id.session, 0, || self.space.has_reserved(written.as_slice()))
             .await
         {
             return Err(PutError::NoSpace);
+        }
+        if !self.consensus.is_leader() {
+            return Err(PutError::NotLeader(self.consensus.leader()));
         }
         self.space.accept(u64::from(length));
         Ok(())
@@ -199,19 +215,6 @@ impl WritePath {
     async fn replicate(&self, chunk: Chunk, head: Head) -> Result<BTreeSet<NodeId>, PutError> {
         let replicated = self.replicator.replicate(chunk, head).await;
         replicated.map_err(|refusals| self.put_error(&refusals))
-    }
-
-    /// Whether there is space for more data from `session`. Only holders of write leases may use the space reserved for write-back.
-    async fn has_space(&self, session: SessionId, has_reserved: impl FnOnce() -> bool) -> bool {
-        let writers = self.leases.writers();
-        if writers.contains(&session) {
-            return self.space.quorum_keeps_free(0);
-        }
-        let reserved_bytes = writers.len() as u64 * QUEUE_BYTES_MAX;
-        let keeps_reserve = writers.is_empty() || self.space.quorum_keeps_free(reserved_bytes);
-        (keeps_reserve && self.space.quorum_has_space())
-            || has_reserved()
-            || (keeps_reserve && self.space.quorum_gets_space().await)
     }
 
     /// Applies a mutation exactly once, however often it is retried.
@@ -246,9 +249,10 @@ impl WritePath {
             let written = mutation.command.written_ranges();
             written.is_some_and(|written| self.space.has_reserved(&written))
         };
+        let reserved_bytes = self.space.newly_reserved_bytes(&mutation.command);
         let has_space = mutation.command.frees_space()
             || (mutation.command.restore_source().is_some() && self.space.quorum_has_metadata_reserve())
-            || self.has_space(session, has_reserved).await;
+            || self.gets_space(session, reserved_bytes, has_reserved).await;
         let result = if has_space {
             let unconfirmed = self.unconfirmed(&stored).await;
             if !unconfirmed.is_empty() {
@@ -264,6 +268,11 @@ impl WritePath {
                     "the disk of the leader is full and others have space: leadership is being transferred",
                 )
                 .into(),
+                Err(ProposeError::NoSpace)
+                    if !self.space.quorum_keeps_free(0) && self.gets_space(session, 0, || false).await =>
+                {
+                    ClientResponse::Refused(Refusal::PutAgain { chunks: Vec::new() })
+                }
                 Err(ProposeError::NoSpace) => self.propose(refusal).await,
                 decided => reply_to(decided),
             }

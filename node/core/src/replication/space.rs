@@ -10,6 +10,7 @@
 //! applies only while a quorum is reachable; without one, calls wait instead (P6). During a leader's first seconds, voters that have
 //! not reported yet count as having space.
 
+mod demand;
 mod quorum;
 
 use std::collections::{BTreeMap, HashMap};
@@ -20,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_proto::limits::QUEUE_BYTES_MAX;
-use quorumfs_proto::{InodeNumber, Member, NodeId};
+use quorumfs_proto::{Command, InodeNumber, Member, NodeId, Operation, SessionId};
 use quorumfs_wire as wire;
 use tracing::{info, warn};
 
@@ -29,8 +30,10 @@ use super::placement::Placement;
 use super::recovery::Recovery;
 use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentStore;
-use quorumfs_metadata::{Freeing, MetadataStore};
+use quorumfs_metadata::MetadataStore;
 use quorumfs_transport::{Peer, Purpose, Transport};
+
+pub use self::demand::{Demand, Outlook, Waiter};
 
 /// Interval at which the local disk is checked and peers are polled.
 const CHECK_INTERVAL_MS: u64 = 500;
@@ -40,12 +43,6 @@ const IDLE_AVAILABLE_BYTES_MIN: u64 = 1 << 30;
 const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(2_500);
 /// Time for which a report is valid, and for which a new leader waits for reports.
 const REPLY_AGE_MS_MAX: u64 = 5_000;
-/// Maximum time that a write waits for deleted files to release their space. A partitioned mount can delay the release.
-const FREEING_TIME_MAX: Duration = Duration::from_secs(5);
-/// The corresponding limit for deleted files that are still open. The kernel notifies a mount only after the last `close` has
-/// returned.
-const CLOSING_TIME_MAX: Duration = Duration::from_secs(2);
-const FREEING_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Free space for data, above the reserve for deletes, below which a node is full.
 const SPACE_BYTES_MIN: u64 = 4 << 20;
 /// Headroom beyond the reserved space, for growth of the log and the metadata.
@@ -93,6 +90,10 @@ struct LeaderReport {
 
 /// Tracks the free space of this node and the cluster.
 pub struct SpaceMonitor {
+    /// The writes that wait for space.
+    pub demand: Demand,
+    /// Bytes that only unprotected snapshots retain.
+    reclaimable_bytes: AtomicU64,
     consensus: Consensus,
     content: Arc<ContentStore>,
     placement: Arc<Placement>,
@@ -129,6 +130,8 @@ impl SpaceMonitor {
             has_metadata_reserve: true,
         });
         let monitor = SpaceMonitor {
+            demand: Demand::default(),
+            reclaimable_bytes: AtomicU64::new(0),
             consensus,
             content,
             placement,
@@ -245,40 +248,28 @@ impl SpaceMonitor {
         self.quorum_space_by(has_space) != QuorumSpace::Full
     }
 
-    /// Like [`SpaceMonitor::quorum_has_space`], but waits for deleted files to release their reservations. Applications expect to
-    /// reuse the space immediately, but the leader must first query the sessions to learn whether the files are open.
-    pub async fn quorum_gets_space(&self) -> bool {
-        let start = Instant::now();
-        let (mut removed_through, mut closing_since) = (None, None);
-        loop {
-            if self.quorum_has_space() {
-                return true;
-            }
-            // The disks are physically full. That space is freed later, so do not wait for it.
-            if self.quorum_space_now(0) == QuorumSpace::Full {
-                return false;
-            }
-            let Ok(view) = self.metadata.view() else {
-                return false;
-            };
-            let through = *removed_through.get_or_insert(view.index());
-            let is_late = match view.freeing(through) {
-                Ok(Freeing::InFlight) => start.elapsed() > FREEING_TIME_MAX,
-                Ok(Freeing::WhenClosed) => {
-                    closing_since.get_or_insert_with(Instant::now).elapsed() > CLOSING_TIME_MAX
-                }
-                // Check once more, to include the space that was freed last.
-                Ok(Freeing::Complete) | Err(_) => return self.quorum_has_space(),
-            };
-            if is_late {
-                return false;
-            }
-            if matches!(view.is_removing_tree(), Ok(true)) {
-                removed_through = None;
-            }
-            drop(view);
-            tokio::time::sleep(FREEING_CHECK_INTERVAL).await;
-        }
+    /// Whether `session` belongs to the leader's background work.
+    pub fn is_background(&self, session: SessionId) -> bool {
+        self.metadata
+            .view()
+            .is_ok_and(|view| view.only_makes_content(session))
+    }
+
+    /// Returns the bytes that `command` reserves at least, assuming that all space of its files lies within the reserved ranges.
+    pub fn newly_reserved_bytes(&self, command: &Command) -> u64 {
+        let occupied = |inode| Some(self.metadata.view().ok()?.attributes(inode).ok()?.allocated_bytes);
+        let reserved = command.operations.iter().map(|operation| match operation {
+            Operation::Allocate {
+                inode,
+                range,
+                clears: false,
+                ..
+            } => range
+                .length
+                .saturating_sub(inode.number().and_then(occupied).unwrap_or(0)),
+            _ => 0,
+        });
+        reserved.fold(0, u64::saturating_add)
     }
 
     /// Whether all `written` file ranges were reserved with `fallocate`, and the disks are not physically full.
@@ -363,6 +354,29 @@ impl SpaceMonitor {
     /// Like [`SpaceMonitor::cluster_bytes`], but for the majority with the most free space, which is all that writes need.
     pub fn quorum_bytes(&self) -> (u64, u64) {
         self.bytes_of_emptiest(self.nodes_and_replicas().0 as usize / 2 + 1)
+    }
+
+    /// Like [`SpaceMonitor::cluster_bytes`], but counts the space of unprotected snapshots as free, because writes can have it.
+    pub fn usable_bytes(&self) -> (u64, u64) {
+        let (capacity_bytes, free_bytes) = self.cluster_bytes();
+        (
+            capacity_bytes,
+            capacity_bytes.min(free_bytes + self.reclaimable_bytes.load(Ordering::Relaxed)),
+        )
+    }
+
+    /// Records how many bytes only unprotected snapshots retain.
+    pub fn set_reclaimable(&self, bytes: u64) {
+        self.reclaimable_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns a number that grows by the space that is freed, even if writes take that space immediately.
+    pub fn supplied_bytes(&self) -> u64 {
+        let reserved_bytes = self.metadata.view().map_or(0, |view| view.reserved_bytes());
+        self.quorum_bytes()
+            .1
+            .saturating_add(reserved_bytes)
+            .saturating_add(self.own().accepted_before)
     }
 
     /// Returns the available bytes of each node that reports to the leader, in ascending order. Without a leader, the list has at

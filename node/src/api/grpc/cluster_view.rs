@@ -40,6 +40,7 @@ fn view_of(parts: &Components, allows_stand_ins: bool) -> ClusterView {
         members: parts.consensus.members().into_iter().map(Into::into).collect(),
         voters: voters.map(|voter| (*voter).into()).collect(),
         replicas: parts.placement.replicas().into(),
+        checks_allocations: true,
         allows_stand_ins: allows_stand_ins && is_spread && parts.space.is_plentiful(),
     }
 }

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
 use futures::stream::{self, PollNext};
-use quorumfs_flow::Activity;
+use futures::{StreamExt as _, TryStreamExt as _};
 use quorumfs_measure::Ending;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
@@ -86,7 +85,8 @@ impl FileSystem for FileSystemService {
         let extensions = request.extensions();
         let role = role_of_client(extensions);
         let (stream, notices) = CallStream::new(connection_of(extensions));
-        let reports = reports_for(&request, Activity::default());
+        let waiting = node.parts().map(|parts| parts.write_path.waiting.clone());
+        let reports = reports_for(&request, waiting.unwrap_or_default());
         if wants_notices(&request) {
             quorumfs_runtime::spawn(cluster_view::publish(
                 node.clone(),
@@ -105,6 +105,12 @@ impl FileSystem for FileSystemService {
             async move { calls::answer(&node, &stream, role, request).await }
         };
         let answers = answer_calls(request.into_inner(), CALLS_PER_STREAM_MAX, (), reports, answer);
+        let node = self.node.clone();
+        let answers = answers.map_ok(move |mut response: wire::CallResponse| {
+            response.frees_space = response.pending_from != 0
+                && node.parts().is_some_and(|parts| parts.space.demand.has_waiters());
+            response
+        });
         let nudges = ReceiverStream::new(notices.nudges).map(|()| wire::CallResponse {
             keep_alive_now: true,
             ..wire::CallResponse::default()

@@ -55,10 +55,20 @@ impl Stretch {
     }
 }
 
+/// Returns the ranges by which the marks have moved from `before` to `now`.
+pub fn between(before: &Marks, now: &Marks) -> Vec<Stretch> {
+    let moved = now.iter().filter_map(|(session, to)| {
+        let from = before.get(session).copied().unwrap_or(0);
+        (from < *to).then(|| Stretch::of(*session, from, *to))
+    });
+    moved.collect()
+}
+
 /// The progress of the sweep.
 #[derive(Debug, Default)]
 pub struct Progress {
-    looked: Marks,
+    /// The marks below which all chunks have been examined.
+    pub looked: Marks,
     /// The marks found by the last pass.
     found: Marks,
 }

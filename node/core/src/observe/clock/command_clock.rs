@@ -1,21 +1,23 @@
 //! The clock that a leader uses for command timestamps and sends to mounts. It follows the node's wall clock, unless that is far
 //! ahead of the peers' clocks.
 //!
-//! This clock never runs backwards. If the wall clock is behind the last applied timestamp, because it was set back or the previous
+//! This clock normally never runs backwards. If the wall clock is behind the last applied timestamp, because it was set back or the previous
 //! leader was ahead, time advances slowly until the wall clock catches up ([`SteadyTime`]).
 //!
 //! The state machine also keeps timestamps monotonic, so one command from a clock that is a year ahead would freeze time for a year.
 //! Forward jumps of the wall clock are therefore ignored until the peers confirm them. Each probe round compares the wall clock with
 //! the median of the peers' clocks. If it is more than [`LEAP_MAX`] ahead, timestamps continue from the median, using the monotonic
-//! clock.
+//! clock. If a majority had the wrong date, the leader sets the time back after the correction
+//! ([`CommandClock::return_to_wall_clock`]).
 //!
 //! A clock may be wrong from the start, and a node may become leader before its first probe round. Its first timestamps therefore
 //! wait briefly for a comparison with a majority ([`CommandClock::stamp`]).
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use quorumfs_proto::{SteadyTime, Timestamp};
 use tokio::sync::watch;
 
@@ -35,6 +37,8 @@ pub struct CommandClock {
     began: Instant,
     // Locked only while the time is read or advanced.
     steady: Mutex<SteadyTime>,
+    /// Whether the time of the log is being set back.
+    is_returning: AtomicBool,
 }
 
 /// Returns the last timestamp that was applied on this node.
@@ -52,6 +56,8 @@ struct Anchor {
     at: Instant,
     /// How far the wall clock was ahead of the peers' clocks, if that exceeded [`LEAP_MAX`].
     ahead: Option<Duration>,
+    /// Whether the clocks of a majority were not much later than `wall`.
+    is_shared: bool,
 }
 
 impl Anchor {
@@ -78,10 +84,12 @@ impl CommandClock {
             applied: AppliedTime(Box::new(applied)),
             began: Instant::now(),
             steady: Mutex::default(),
+            is_returning: AtomicBool::new(false),
             anchor: Mutex::new(Anchor {
                 wall: SystemTime::now(),
                 at: Instant::now(),
                 ahead: None,
+                is_shared: false,
             }),
             compared: watch::Sender::new(false),
         }
@@ -115,18 +123,54 @@ impl CommandClock {
 
     /// Returns the current time. A later call may return an earlier time, so the result must not be used as a command timestamp.
     pub fn now(&self) -> Timestamp {
-        let (moment, wall) = self.wall();
-        let mut steady = self.steady.lock();
-        steady.advance(moment, (self.applied.0)());
+        let (steady, moment, wall) = self.steady();
         steady.at(moment, wall)
     }
 
     /// Returns the current time, and ensures that no later call returns an earlier time.
     fn advance(&self) -> Timestamp {
+        let (mut steady, moment, wall) = self.steady();
+        steady.advance(moment, wall)
+    }
+
+    /// Returns the steady time, brought up to date with the log, and the result of [`CommandClock::wall`].
+    fn steady(&self) -> (MutexGuard<'_, SteadyTime>, Duration, Timestamp) {
         let (moment, wall) = self.wall();
         let mut steady = self.steady.lock();
-        steady.advance(moment, (self.applied.0)());
-        steady.advance(moment, wall)
+        let floor = if self.is_returning.load(Ordering::Relaxed) {
+            wall
+        } else {
+            (self.applied.0)()
+        };
+        steady.forget_lead_over(floor.max(wall));
+        steady.advance(moment, floor);
+        (steady, moment, wall)
+    }
+
+    /// Whether the log has a timestamp that the wall clock will not reach soon.
+    pub fn is_far_ahead_of_wall_clock(&self) -> bool {
+        (self.applied.0)() > self.wall().1.plus(SteadyTime::LEAD_MAX)
+    }
+
+    /// Checks whether a date in the future was corrected: a majority's clocks are far behind the log, and nearer than the log to the
+    /// time that the cluster has observed. If so, timestamps ignore the log until the returned guard is dropped. The caller must set
+    /// the log's time back meanwhile.
+    pub fn return_to_wall_clock(&self, observed_s: i64) -> Option<impl Drop + Send + use<'_>> {
+        struct Returning<'a>(&'a AtomicBool);
+        impl Drop for Returning<'_> {
+            fn drop(&mut self) {
+                self.0.store(false, Ordering::Relaxed);
+            }
+        }
+        let (_, wall) = self.wall();
+        let anchor = *self.anchor.lock();
+        let is_confirmed =
+            anchor.is_shared && Timestamp::from(anchor.expected(Instant::now())) <= wall.plus(LEAP_MAX);
+        let is_nearer = wall.seconds.abs_diff(observed_s) < (self.applied.0)().seconds.abs_diff(observed_s);
+        (is_confirmed && is_nearer && self.is_far_ahead_of_wall_clock()).then(|| {
+            self.is_returning.store(true, Ordering::Relaxed);
+            Returning(&self.is_returning)
+        })
     }
 
     /// Returns the monotonic time, and the wall time without unconfirmed forward jumps.
@@ -147,16 +191,22 @@ impl CommandClock {
     pub fn compare(&self, wall: SystemTime, now: Instant, others: Vec<SystemTime>) -> bool {
         let mut anchor = self.anchor.lock();
         let before = anchor.ahead.is_some();
+        let later = others
+            .iter()
+            .filter(|other| **other > wall + SteadyTime::LEAD_MAX / 2);
+        let is_shared = later.count() * 2 <= others.len();
         *anchor = match ahead_of_median(wall, others) {
             Some((ahead, median)) if ahead > LEAP_MAX => Anchor {
                 wall: median,
                 at: now,
                 ahead: Some(ahead),
+                is_shared,
             },
             _ => Anchor {
                 wall,
                 at: now,
                 ahead: None,
+                is_shared,
             },
         };
         before != anchor.ahead.is_some()

@@ -1,0 +1,266 @@
+//! Frees space on the leader: prunes the history, and deletes unprotected snapshots when space is short or they exceed their cap.
+//!
+//! Snapshots are deleted only if that frees space, and only after the space that is already on its way has arrived. Each round ends
+//! with an [`Outlook`] for the waiting writes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorumfs_metadata::{Freeing, LogBody, SnapshotSpace};
+use quorumfs_proto::snapshot::{SnapshotId, SnapshotKind};
+use quorumfs_runtime::blocking;
+use tracing::{debug, warn};
+
+use super::{FREE_PART_MIN, PAUSE_PER_SCAN, POLL_INTERVAL, SnapshotKeeper, uptime};
+use crate::leader::retention::{Ages, select_useful};
+use crate::replication::space::Outlook;
+
+/// The interval between rounds while writes wait.
+const URGENT_INTERVAL: Duration = Duration::from_millis(100);
+/// The least that is freed for a waiting write. A full node needs this much to accept data again.
+const STEP_BYTES_MIN: u64 = 16 << 20;
+/// Maximum time by which readers delay a deletion.
+const READER_GRACE: Duration = Duration::from_secs(3);
+/// Maximum time by which the deletion of files delays that of snapshots. In a busy cluster, some file is always being deleted.
+const DELAY_MAX: Duration = Duration::from_secs(6);
+/// Maximum time to wait for the space of deleted snapshots while none of it arrives. It may need compaction first.
+const RETURN_SILENCE_MAX: Duration = Duration::from_secs(15);
+/// Maximum time to wait for deleted files while none is released. A partitioned mount can delay the release.
+const RELEASE_SILENCE_MAX: Duration = Duration::from_secs(5);
+/// The corresponding limit for deleted files that are still open. The kernel notifies a mount only after the last `close` has
+/// returned.
+const CLOSING_TIME_MAX: Duration = Duration::from_secs(2);
+/// While writes wait, the history is scanned again after this multiple of the last scan's duration.
+const URGENT_PAUSE_PER_SCAN: u32 = 4;
+
+/// The state that a leader keeps from round to round.
+#[derive(Default)]
+struct Rounds {
+    /// The number of snapshots that had been deleted when the last complete pruning began.
+    pruned_for: usize,
+    rests_until: Option<Instant>,
+    /// Since when a deletion has been put off.
+    delayed_since: Option<Instant>,
+    expected: Option<Expected>,
+    /// The state of deleted files and the number of inodes, and when either last changed.
+    releasing: Option<((Freeing, u64), Instant)>,
+}
+
+/// Space that deleted snapshots have yet to return, in terms of [`crate::replication::space::SpaceMonitor::supplied_bytes`].
+struct Expected {
+    target_bytes: u64,
+    seen_bytes: u64,
+    seen_at: Instant,
+}
+
+impl Expected {
+    fn is_over(&mut self, supplied_bytes: u64) -> bool {
+        if supplied_bytes > self.seen_bytes + (1 << 20) {
+            (self.seen_bytes, self.seen_at) = (supplied_bytes, Instant::now());
+        }
+        supplied_bytes >= self.target_bytes || self.seen_at.elapsed() > RETURN_SILENCE_MAX
+    }
+}
+
+impl SnapshotKeeper {
+    pub(super) async fn run_freeing(self: Arc<Self>) {
+        let (mut rounds, demand) = (Rounds::default(), &self.space.demand);
+        loop {
+            let interval = if demand.has_waiters() {
+                URGENT_INTERVAL
+            } else {
+                POLL_INTERVAL
+            };
+            let _ = tokio::time::timeout(interval, demand.arrival()).await;
+            let began = Instant::now();
+            let is_pressed = demand.has_waiters() || self.is_short_of_space();
+            if is_pressed {
+                let _ = tokio::time::timeout(URGENT_INTERVAL, self.sweeper.hurry()).await;
+            }
+            if self.led_for().is_none() {
+                continue;
+            }
+            let outlook = self.free(&mut rounds, is_pressed).await.unwrap_or_else(|error| {
+                debug!(%error, "cannot free the space of snapshots now; will retry");
+                Outlook::Uncertain
+            });
+            demand.publish(began, outlook);
+        }
+    }
+
+    async fn free(&self, rounds: &mut Rounds, is_pressed: bool) -> anyhow::Result<Outlook> {
+        if self.prune_if_due(rounds, is_pressed).await? {
+            return Ok(Outlook::Freeing);
+        }
+        rounds
+            .expected
+            .take_if(|expected| expected.is_over(self.space.supplied_bytes()));
+        if is_pressed && rounds.expected.is_some() {
+            return Ok(Outlook::Freeing);
+        }
+        let is_returning = is_pressed && self.is_space_returning(rounds)?;
+        let (mut selected, mut cause, mut is_certain) = (BTreeSet::new(), "space is low", true);
+        if is_pressed {
+            selected = self.select_for_space(Ages::Observed).await?;
+        }
+        self.is_exhausted
+            .store(is_pressed && selected.is_empty(), Ordering::Relaxed);
+        if selected.is_empty() && self.space.demand.has_waiters() {
+            // The last resort of a failing write is to believe the date.
+            selected = self.select_for_space(Ages::ByDate).await?;
+            is_certain = selected.is_empty() || self.is_date_steady();
+        }
+        if selected.is_empty() {
+            (selected, cause) = (
+                self.select_for_cap().await?,
+                "automatic snapshots exceed their cap",
+            );
+        }
+        if selected.is_empty() {
+            rounds.delayed_since = None;
+            return Ok(if is_returning || !is_pressed {
+                Outlook::Uncertain
+            } else {
+                Outlook::Exhausted
+            });
+        }
+        if !is_certain {
+            return Ok(Outlook::Uncertain);
+        }
+        let delay = rounds.delayed_since.get_or_insert_with(Instant::now).elapsed();
+        let is_read = |id| {
+            self.read_at
+                .lock()
+                .get(id)
+                .is_some_and(|at| uptime() < *at + READER_GRACE)
+        };
+        if !self.knows_space()
+            || (is_returning && delay < DELAY_MAX)
+            || (delay < READER_GRACE && selected.iter().any(is_read))
+        {
+            return Ok(Outlook::Freeing);
+        }
+        let freed_bytes = self.figures().freed_by(|id| selected.contains(&id)).data_bytes();
+        let seen_bytes = self.space.supplied_bytes();
+        for id in selected {
+            if let Some(name) = self.delete(id).await? {
+                warn!(snapshot = %name, "a snapshot was deleted early because {cause}");
+            }
+        }
+        self.prune_if_due(rounds, is_pressed).await?;
+        rounds.delayed_since = None;
+        // The figure is an upper bound. Once half has arrived, the sweeper tells whether more follows.
+        rounds.expected = Some(Expected {
+            target_bytes: seen_bytes + freed_bytes / 2,
+            seen_bytes,
+            seen_at: Instant::now(),
+        });
+        Ok(Outlook::Freeing)
+    }
+
+    /// Whether deleted files or failed writes may be about to return space.
+    fn is_space_returning(&self, rounds: &mut Rounds) -> anyhow::Result<bool> {
+        let view = self.metadata.view()?;
+        let state = (view.freeing(view.index())?, view.inode_count());
+        rounds.releasing.take_if(|(known, _)| *known != state);
+        let (_, changed_at) = rounds.releasing.get_or_insert((state, Instant::now()));
+        let patience = match state.0 {
+            Freeing::InFlight => RELEASE_SILENCE_MAX,
+            Freeing::WhenClosed => CLOSING_TIME_MAX,
+            // The chunks that died last may not have reached the sweeper yet.
+            Freeing::Complete => URGENT_INTERVAL,
+        };
+        Ok(changed_at.elapsed() < patience || view.has_reclaimable()? || self.sweeper.is_freeing())
+    }
+
+    async fn select_for_space(&self, ages: Ages) -> anyhow::Result<BTreeSet<SnapshotId>> {
+        if self.deletable(&self.retention()?, ages).is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        let demand = &self.space.demand;
+        let figures = self
+            .count(if demand.has_waiters() {
+                URGENT_PAUSE_PER_SCAN
+            } else {
+                PAUSE_PER_SCAN
+            })
+            .await?;
+        // A scan can be long, so list the candidates again.
+        let candidates = self.deletable(&self.retention()?, ages);
+        let (capacity_bytes, free_bytes) = self.space.quorum_bytes();
+        let all = BTreeSet::from_iter(&candidates);
+        let attainable_bytes =
+            self.space.cluster_bytes().1 + figures.freed_by(|id| all.contains(&id)).data_bytes();
+        let margin_bytes = capacity_bytes / FREE_PART_MIN;
+        let goal_bytes = match demand.largest_within(attainable_bytes) {
+            // A second margin lets the writer continue while the next snapshots go.
+            Some(reserved_bytes) => reserved_bytes + 2 * margin_bytes,
+            None if ages == Ages::Observed && self.is_short_of_space() => margin_bytes,
+            None => return Ok(BTreeSet::new()),
+        };
+        select(
+            figures,
+            candidates,
+            goal_bytes.saturating_sub(free_bytes).max(STEP_BYTES_MIN),
+        )
+        .await
+    }
+
+    async fn select_for_cap(&self) -> anyhow::Result<BTreeSet<SnapshotId>> {
+        if self.excess_bytes(&self.figures()).is_none() {
+            return Ok(BTreeSet::new());
+        }
+        let figures = self.count(PAUSE_PER_SCAN).await?;
+        let retention = self.retention()?;
+        let mut candidates = self.deletable(&retention, Ages::Observed);
+        let automatic = BTreeSet::from_iter(
+            retention
+                .of_kind(SnapshotKind::Automatic)
+                .map(|snapshot| snapshot.id),
+        );
+        candidates.retain(|id| automatic.contains(id));
+        let excess_bytes = self.excess_bytes(&figures).unwrap_or(0);
+        select(figures, candidates, excess_bytes).await
+    }
+
+    /// Prunes the history if snapshots were deleted. Returns whether it did.
+    async fn prune_if_due(&self, rounds: &mut Rounds, is_pressed: bool) -> anyhow::Result<bool> {
+        let deleted = self.metadata.view()?.snapshots_deleted();
+        if deleted == rounds.pruned_for || (!is_pressed && Some(Instant::now()) < rounds.rests_until) {
+            return Ok(false);
+        }
+        let in_vain = self.prune().await?;
+        rounds.pruned_for = deleted;
+        rounds.rests_until = Some(Instant::now() + in_vain * PAUSE_PER_SCAN);
+        Ok(true)
+    }
+
+    /// Removes all garbage from the history, one command at a time. Returns the time spent scanning rows that are still needed.
+    pub(in crate::leader) async fn prune(&self) -> anyhow::Result<Duration> {
+        let (mut next, mut in_vain) = (Some(Bytes::new()), Duration::ZERO);
+        while let Some(from) = next {
+            let (view, began) = (self.metadata.view()?, Instant::now());
+            let garbage = blocking(move || view.garbage(&from)).await??;
+            in_vain += began.elapsed().mul_f64(garbage.needed_part);
+            if !garbage.rows.is_empty() {
+                self.write_path
+                    .housekeep(LogBody::PruneHistory { rows: garbage.rows })
+                    .await?;
+            }
+            next = garbage.goes_on_at;
+        }
+        Ok(in_vain)
+    }
+}
+
+async fn select(
+    figures: Arc<SnapshotSpace>,
+    candidates: Vec<SnapshotId>,
+    wanted_bytes: u64,
+) -> anyhow::Result<BTreeSet<SnapshotId>> {
+    let freed_by = move |set: &BTreeSet<SnapshotId>| figures.freed_by(|id| set.contains(&id)).total_bytes();
+    Ok(blocking(move || select_useful(&candidates, wanted_bytes, freed_by)).await?)
+}

@@ -1,0 +1,57 @@
+//! Decides whether the cluster has space for a write. A write that does not fit waits for as long as space is being freed.
+//!
+//! A waiting write counts as progress, so its client neither suspects the leader nor times out. It ends as soon as the node loses
+//! its leadership or its quorum.
+
+use std::time::Duration;
+
+use quorumfs_proto::SessionId;
+use quorumfs_proto::limits::QUEUE_BYTES_MAX;
+
+use super::WritePath;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+impl WritePath {
+    /// Returns `false` if a write of `session` that reserves `reserved_bytes` must fail with ENOSPC. `has_reserved` tells whether it
+    /// fills an earlier reservation. A node that no longer leads returns `true`, and leaves the decision to its successor.
+    pub(super) async fn gets_space(
+        &self,
+        session: SessionId,
+        reserved_bytes: u64,
+        has_reserved: impl Fn() -> bool,
+    ) -> bool {
+        let free_bytes = || self.space.quorum_bytes().1;
+        let fits = || {
+            self.has_space(session, &has_reserved)
+                && (reserved_bytes == 0 || reserved_bytes <= self.space.cluster_bytes().1)
+        };
+        if fits() {
+            return true;
+        }
+        // Background work must not cost snapshots, and space may return only after that work has ended.
+        if self.space.is_background(session) {
+            return false;
+        }
+        let mut waiter = self.space.demand.enter(reserved_bytes, free_bytes());
+        while self.consensus.is_leader() && !fits() {
+            if waiter.is_hopeless(free_bytes()) {
+                return false;
+            }
+            self.waiting.advance();
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+        true
+    }
+
+    /// Whether there is space for more data from `session`. Only holders of write leases may use the space reserved for write-back.
+    fn has_space(&self, session: SessionId, has_reserved: impl Fn() -> bool) -> bool {
+        let writers = self.leases.writers();
+        if writers.contains(&session) {
+            return self.space.quorum_keeps_free(0);
+        }
+        let reserved_bytes = writers.len() as u64 * QUEUE_BYTES_MAX;
+        let keeps_reserve = writers.is_empty() || self.space.quorum_keeps_free(reserved_bytes);
+        (keeps_reserve && self.space.quorum_has_space()) || has_reserved()
+    }
+}

@@ -1,0 +1,138 @@
+//! Snapshot retention in a cluster: wrong dates, daily locks, the cap, and writes that wait for space.
+
+use std::thread::sleep;
+use std::time::{Duration, UNIX_EPOCH};
+
+use quorumfs_proto::snapshot::{Schedule, SettingsChange, SnapshotAction, SnapshotKind};
+use quorumfs_proto::{FsError, Name};
+use quorumfs_tests::Cluster;
+use quorumfs_tests::environment::{HANG, wait_for};
+
+use super::mount::Mount;
+use super::stage::{machine_of, stage};
+use crate::files::{self, Outcome};
+
+fn administer(mount: &Mount, action: SnapshotAction) -> Outcome {
+    mount.at("", async |files, _| {
+        files.fs.snapshots().administer(action).await.map(drop)
+    })
+}
+
+fn name(text: &str) -> Name {
+    Name::new(text.to_string()).expect("a name")
+}
+
+/// Creates automatic snapshots, each of which alone retains a file of so many MiB. The first is protected, because it is the oldest.
+fn make_history(mount: &Mount, snapshots: &[(&str, usize)]) {
+    for (snapshot, mib) in snapshots {
+        mount.write("scratch", vec![7; (mib << 20) + 1]).expect("write");
+        administer(
+            mount,
+            SnapshotAction::Create(name(snapshot), SnapshotKind::Automatic),
+        )
+        .expect("create");
+        mount.at("scratch", files::Mount::remove).expect("remove");
+    }
+}
+
+fn snapshots(mount: &Mount) -> Vec<String> {
+    let mut names = mount.list(".snapshots");
+    names.sort();
+    names
+}
+
+#[test]
+fn a_date_that_is_a_year_ahead_on_all_nodes_leaves_no_damage() {
+    let sandbox = stage("retention-date");
+    let cluster = Cluster::builder(&sandbox).start();
+    let mount = Mount::new(&cluster);
+    make_history(&mount, &[("a", 0), ("b", 0), ("c", 0)]);
+    administer(&mount, SnapshotAction::SetSchedule(Schedule::USUAL)).expect("schedule");
+    let lock = SettingsChange {
+        lock_days: Some(2),
+        ..SettingsChange::default()
+    };
+    administer(&mount, SnapshotAction::ChangeSettings(lock)).expect("settings");
+    // A new leader lets nothing expire for 30 s.
+    sleep(Duration::from_secs(35));
+    let before = snapshots(&mount);
+    for error_s in [365 * 86_400, 0] {
+        let count = snapshots(&mount).len();
+        mount.mkdir(format!("before-{error_s}")).expect("mkdir");
+        cluster
+            .slots()
+            .for_each(|slot| machine_of(&cluster, slot).set_clock_error(error_s));
+        wait_for("the schedule goes on", 3 * HANG, || {
+            snapshots(&mount).len() > count
+        });
+        sleep(Duration::from_secs(8));
+        mount.write(error_s, "x").expect("write");
+        let ahead_s = mount.stat(error_s).expect("stat").mtime.seconds
+            - UNIX_EPOCH.elapsed().expect("after 1970").as_secs() as i64;
+        assert!((ahead_s - error_s).abs() < 5, "{ahead_s} s ahead");
+    }
+    let after = snapshots(&mount);
+    assert!(
+        before.iter().all(|name| after.contains(name)),
+        "{before:?} {after:?}"
+    );
+    // The jump has crossed a midnight.
+    let deleted = after
+        .iter()
+        .map(|each| administer(&mount, SnapshotAction::Delete(name(each))));
+    assert_eq!(
+        Vec::from_iter(deleted.filter_map(Result::err)),
+        [FsError::NotPermitted]
+    );
+}
+
+#[test]
+fn a_write_waits_for_useful_deletions_under_a_new_leader() {
+    let sandbox = stage("retention-wait");
+    let cluster = Cluster::builder(&sandbox).start();
+    let mount = Mount::new(&cluster);
+    make_history(&mount, &[("a", 5), ("b", 0), ("c", 30)]);
+    let leader = machine_of(&cluster, cluster.leader());
+    leader.kill();
+    // The nodes share one disk. Leave them only their reserve.
+    let fill = || {
+        let survivor = cluster
+            .slots()
+            .find(|slot| machine_of(&cluster, *slot).has_process())
+            .expect("two nodes");
+        for mib in (0..400).rev().step_by(20) {
+            leader.fill_disk(Some(mib << 20));
+            sleep(Duration::from_millis(600));
+            if quorumfs_tests::healing::ask(&cluster, survivor, "/status")
+                .to_string()
+                .contains(r#""has_space":false"#)
+            {
+                return;
+            }
+        }
+        panic!("the disk does not fill");
+    };
+    fill();
+    mount.write("new", vec![1; 2 << 20]).expect("the write waits");
+    assert_eq!(snapshots(&mount), ["a", "b"]);
+    fill();
+    assert_eq!(mount.write("hopeless", "x"), Err(FsError::NoSpace));
+    assert_eq!(snapshots(&mount), ["a", "b"]);
+}
+
+#[test]
+fn the_cap_spares_protected_snapshots_and_those_that_free_nothing() {
+    let sandbox = stage("retention-cap");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = Mount::new(&cluster);
+    make_history(&mount, &[("a", 5), ("b", 0), ("c", 12), ("d", 3)]);
+    machine_of(&cluster, 1).fill_disk(Some(1200 << 20));
+    let cap = SettingsChange {
+        cap_percent: Some(Some(1)),
+        ..SettingsChange::default()
+    };
+    administer(&mount, SnapshotAction::ChangeSettings(cap)).expect("settings");
+    wait_for("a snapshot goes", HANG, || snapshots(&mount).len() < 4);
+    sleep(Duration::from_secs(5));
+    assert_eq!(snapshots(&mount), ["a", "b", "d"]);
+}
