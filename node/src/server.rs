@@ -40,6 +40,7 @@ use quorumfs_node_core::integrity::audit::Auditor;
 use quorumfs_node_core::integrity::repair::{Repair, RepairComponents, RepairOptions};
 use quorumfs_node_core::integrity::sweep::Sweeper;
 use quorumfs_node_core::leader::calls::LeaderCalls;
+use quorumfs_node_core::leader::compaction::Compactor;
 use quorumfs_node_core::leader::eviction::Evictor;
 use quorumfs_node_core::leader::leadership::Leadership;
 use quorumfs_node_core::leader::leases::Leases;
@@ -452,8 +453,15 @@ async fn run_parts(
         (sweeper.clone(), stamps),
         config.usual_schedule,
     );
-    tasks.supervise("rewriting", rewriter.clone(), Rewriter::run);
+    let compactor = Arc::new(Compactor {
+        rewriter: rewriter.clone(),
+        read_path: read_path.clone(),
+        write_path: write_path.clone(),
+        metrics: node.metrics().clone(),
+    });
+    tasks.supervise("rewriting", compactor.clone(), Compactor::run);
     let omissions = OmissionWorker {
+        compactor,
         consensus: consensus.clone(),
         metadata: metadata.clone(),
         write_path: write_path.clone(),

@@ -576,6 +576,7 @@ fn takes_space(command: &LogCommand) -> bool {
         | LogBody::ObserveTime { .. }
         | LogBody::SetTimeBack
         | LogBody::Settle { .. }
+        | LogBody::Relocate { .. }
         | LogBody::OpenSessionWithKey { .. }
         | LogBody::OpenContentSession { .. }
         | LogBody::UnlinkedReplies { .. }

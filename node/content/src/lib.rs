@@ -39,3 +39,4 @@ pub use reclaim::Quarantined;
 pub use rewrite::{Activity, Rewritten};
 pub use space::Space;
 pub use store::{ContentStore, FlushCounts, OpenReport};
+pub use writer::COMPACTION_COUNTER_MIN;

@@ -53,10 +53,15 @@ const QUIET_PREALLOCATION_PART: u64 = 64;
 /// … but at least this much, which exceeds the largest footer.
 const QUIET_PREALLOCATION_BYTES_MIN: u64 = 8 << 20;
 
+/// Chunks with at least this counter are written by compaction. They replace larger ones, and so may use the reserve of a full disk.
+pub const COMPACTION_COUNTER_MIN: u64 = 1 << 63;
+
 /// Where a record comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
     New,
+    /// From the compaction of chunks. It may use less of the reserve than moved records, which may be needed to free its sources.
+    Compacted,
     /// From a sparse segment. It may use half of the reserve, because moving it frees space.
     Moved,
 }
@@ -201,7 +206,11 @@ impl SegmentWriter {
                 return Ok(Appended::Quietly);
             }
             let full_before = tail.full.len();
-            let (segment, entry) = self.write(tail, chunk, Origin::New)?;
+            let origin = match chunk.id().counter {
+                COMPACTION_COUNTER_MIN.. => Origin::Compacted,
+                _ => Origin::New,
+            };
+            let (segment, entry) = self.write(tail, chunk, origin)?;
             self.index.insert(&segment, &entry);
             Ok(if tail.full.len() > full_before {
                 Appended::SegmentFull
@@ -365,6 +374,7 @@ impl SegmentWriter {
         let (disk, reserve) = self.disk_and_reserve()?;
         Ok(disk.available_bytes.saturating_sub(match origin {
             Origin::New => reserve,
+            Origin::Compacted => reserve / 8 * 5,
             Origin::Moved => reserve / 2,
         }))
     }

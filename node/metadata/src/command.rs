@@ -14,6 +14,7 @@ use quorumfs_proto::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::relocation::Relocation;
 use super::retention::{ClockReading, ScheduleState};
 use super::tokens::{Token, TokenId};
 
@@ -186,6 +187,14 @@ pub enum LogBody {
         /// The [`super::View::purged_chunks`] that have been compacted.
         chunks: Vec<ChunkId>,
     },
+    /// Redirects extents, live and in snapshots, to a new chunk with the same bytes. Clients see no change. Fails with
+    /// [`FsError::Stale`] if no extent is left to redirect, or if one may have been cloned since the survey.
+    Relocate {
+        /// The bytes and their extents.
+        relocation: Relocation,
+        /// The new chunk, on the disks of f + 1 voters. Its session must be alive.
+        chunk: NewChunk,
+    },
 }
 
 /// A change of the recorded write leases of a session. The order of the variants is part of the encoding.
@@ -310,6 +319,7 @@ impl fmt::Display for LogCommand {
             LogBody::RaiseFeatureLevel { level } => write!(f, "raise the feature level to {level}"),
             LogBody::Audit => f.write_str("compare the state"),
             LogBody::Rewrite { inode, .. } => write!(f, "rewrite extents of inode {inode}"),
+            LogBody::Relocate { chunk, .. } => write!(f, "move data to chunk {}", chunk.id),
             LogBody::Settle { inode, .. } => write!(f, "inode {inode} is not fragmented"),
             LogBody::UnlinkedReplies { answers } => {
                 write!(f, "{} replies about unlinked inodes", answers.len())

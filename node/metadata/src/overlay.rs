@@ -131,6 +131,7 @@ impl Base {
 }
 
 /// A range of keys for a scan.
+#[derive(Clone)]
 pub(super) struct KeyRange {
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,

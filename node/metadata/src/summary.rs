@@ -59,6 +59,8 @@ pub(super) struct Summary {
     /// The sessions that were silent at the leader's last check, with the duration in milliseconds.
     pub(super) silences: OrdMap<SessionId, u64>,
     pub(super) named_change: NamedChange,
+    /// See [`crate::View::partial_releases`]. Not persisted.
+    pub(super) partial_releases: u64,
     /// The total bytes reserved by fallocate.
     pub(super) reserved_bytes: u64,
     /// The quotas, by directory.
@@ -106,6 +108,7 @@ impl Summary {
             marks,
             silences,
             named_change: NamedChange::default(),
+            partial_releases: 0,
             reserved_bytes: layers.get::<ReservedBytes>(&())?.unwrap_or(0),
             quotas,
             retention: Arc::new(layers.get::<Retention>(&())?.unwrap_or_default()),

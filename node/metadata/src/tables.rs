@@ -16,11 +16,13 @@ use quorumfs_proto::{ChunkId, InodeNumber, Lane, Name, SessionId, SymlinkTarget,
 use super::command::SessionKey;
 use super::tokens::{Token, TokenId};
 
+mod copy_sources;
 mod omissions;
 mod past;
 mod records;
 mod versions;
 
+pub(super) use copy_sources::CopySources;
 pub(super) use omissions::{Omissions, PurgedChunks, WalkKind, Walks};
 pub(super) use past::{History, HistoryKey, SnapshotLocks, Snapshots};
 pub use records::{ChunkRecord, Replicas, SessionRecord};

@@ -12,7 +12,7 @@ use quorumfs_fs::{
     Durability, Filesystem, FsOptions, Handle, NewFile, Order, Reader, WantedLock, WritePosition,
 };
 use quorumfs_machines::elapsed;
-use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, Privileges, RenameMode};
+use quorumfs_proto::command::{AttributeChanges, FileRange, NewInode, NewKind, Privileges, RenameMode};
 use quorumfs_proto::lease::RecalledInode;
 use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
 use quorumfs_proto::{Attributes, FsError, InodeNumber};
@@ -316,6 +316,29 @@ impl Mount {
         .await
     }
 
+    /// Creates `to` as a clone of `from`.
+    pub async fn copy(&self, from: &str, to: &str) -> Outcome {
+        let size = self.stat(from, |file| file.size).await?;
+        self.with_file(from, libc::O_RDONLY, async |source| {
+            self.with_file(to, libc::O_WRONLY | libc::O_EXCL, async |copy| {
+                let mut offset = 0;
+                while offset < size {
+                    let range = FileRange {
+                        offset,
+                        length: size - offset,
+                    };
+                    let copying =
+                        self.fs
+                            .copy_range((source.handle, range), (copy.handle, offset), Privileges::Keep);
+                    offset += copy.call("copy to", copying).await?;
+                }
+                Ok(())
+            })
+            .await
+        })
+        .await
+    }
+
     pub async fn read(&self, path: &str) -> Outcome<Vec<u32>> {
         self.with_file(path, libc::O_RDONLY, async |file| file.read().await)
             .await
@@ -361,6 +384,11 @@ impl File<'_> {
         Ok(())
     }
 
+    pub async fn write_at(&self, offset: usize, bytes: Bytes) -> Outcome {
+        self.send(&format!("at {offset}"), WritePosition::At(offset as u64), bytes)
+            .await
+    }
+
     pub async fn append(&self, value: u32, length: usize) -> Outcome {
         let offset = self.fs.known_attributes(self.handle)?.size;
         self.send(
@@ -390,14 +418,22 @@ impl File<'_> {
         .await
     }
 
+    pub async fn read_at(&self, offset: usize, length: usize) -> Outcome<Bytes> {
+        self.fs
+            .read(
+                self.handle,
+                offset as u64,
+                length as u32,
+                Order::default(),
+                Reader::default(),
+            )
+            .await
+    }
+
     pub async fn bytes(&self) -> Outcome<Vec<u8>> {
         let mut bytes = Vec::new();
         loop {
-            let (at, length) = (bytes.len() as u64, REQUEST_BYTES as u32);
-            let part = self
-                .fs
-                .read(self.handle, at, length, Order::default(), Reader::default())
-                .await?;
+            let part = self.read_at(bytes.len(), REQUEST_BYTES).await?;
             bytes.extend_from_slice(&part);
             if part.len() < REQUEST_BYTES {
                 return Ok(bytes);

@@ -5,6 +5,7 @@ mod appends;
 mod counter;
 mod diaries;
 mod flood;
+mod images;
 mod links;
 mod moves;
 mod quota;
@@ -58,6 +59,7 @@ pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
         Box::new(counter::Counter::default()),
         Box::new(diaries::Diaries::new(count == 1 && !has_flood)),
         Box::new(moves::Moves::default()),
+        Box::new(images::Images::new()),
         Box::new(links::Links::default()),
         Box::new(quota::Quota::new()),
     ];

@@ -3,6 +3,7 @@
 
 mod audit;
 mod chains;
+mod compaction;
 mod damage;
 mod failover;
 mod health;

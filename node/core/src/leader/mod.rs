@@ -1,9 +1,10 @@
 //! The tasks of the leader: accepting data and commands, serving queries behind a barrier, maintaining sessions and their leases,
-//! compacting small extents, managing snapshots, and transferring leadership to a better node.
+//! compacting chunks, managing snapshots, and transferring leadership to a better node.
 //!
 //! Followers use this module to read chunks and to report the leader's address.
 
 pub mod calls;
+pub mod compaction;
 pub mod eviction;
 mod footprint;
 pub mod leadership;

@@ -10,6 +10,7 @@ use quorumfs_consensus::Consensus;
 use quorumfs_metadata::{LogBody, MetadataStore};
 use tracing::{debug, info};
 
+use super::compaction::Compactor;
 use super::snapshots::SnapshotKeeper;
 use super::write::WritePath;
 
@@ -17,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of rows that one step reads or writes: a few milliseconds in `apply`.
 const WALK_WORK_MAX: u32 = 1024;
 /// Maximum number of chunks that are compacted between two records of progress.
-const CHUNKS_MAX: usize = 16 << 10;
+const CHUNKS_MAX: usize = 2 << 10;
 
 /// Completes exclusions and purges.
 pub struct OmissionWorker {
@@ -27,6 +28,8 @@ pub struct OmissionWorker {
     pub metadata: Arc<MetadataStore>,
     /// Commits the steps.
     pub write_path: Arc<WritePath>,
+    /// Removes purged bytes from chunks that other files still use.
+    pub compactor: Arc<Compactor>,
     /// Prunes the history.
     pub snapshots: Arc<SnapshotKeeper>,
 }
@@ -63,6 +66,9 @@ impl OmissionWorker {
         self.snapshots.prune().await?;
         while self.metadata.view()?.purge_to_finish()? == Some(index) {
             let chunks = self.metadata.view()?.purged_chunks(CHUNKS_MAX)?;
+            self.compactor
+                .compact_chunks(chunks.iter().copied().collect())
+                .await?;
             self.write_path
                 .housekeep(LogBody::FinishPurge { index, chunks })
                 .await?;

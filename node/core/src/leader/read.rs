@@ -128,6 +128,16 @@ impl ReadPath {
     /// [`ContentError`] if no node can deliver it.
     pub async fn chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<ChunkRange, ContentError> {
         self.peers.note_foreground_work(length as usize);
+        self.chunk_in_background(id, offset, length).await
+    }
+
+    /// Like [`ReadPath::chunk`], but other work does not yield to it.
+    pub(super) async fn chunk_in_background(
+        &self,
+        id: ChunkId,
+        offset: u32,
+        length: u32,
+    ) -> Result<ChunkRange, ContentError> {
         let content = self.content.clone();
         // A page-cache miss waits for the disk, so this must not run on a runtime thread.
         let own = self

@@ -120,6 +120,12 @@ impl WritePath {
     /// Stores a chunk whose checksums have been verified. `place` is its position in a file, if known. The chunk is durable on f + 1
     /// voters when this returns, and the remaining replicas are completed in the background.
     pub async fn put_chunk(&self, chunk: Chunk, place: Option<FilePlace>) -> Result<(), PutError> {
+        self.admit(chunk.id(), chunk.length(), place).await?;
+        self.put_admitted(chunk).await
+    }
+
+    /// Like [`WritePath::put_chunk`], but leaves it to the disks to decide whether there is space.
+    pub(super) async fn put_admitted(&self, chunk: Chunk) -> Result<(), PutError> {
         let id = chunk.id();
         let mut work = self.leases.begin_work(id.session);
         for attempt in 1.. {

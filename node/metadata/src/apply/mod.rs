@@ -17,6 +17,7 @@ mod path_locks;
 mod purge;
 mod quotas;
 mod ranges;
+mod relocation;
 mod retention;
 mod rewrite;
 mod rows;
@@ -161,7 +162,12 @@ impl RowWriter {
                     extents: *extents,
                     digest: *digest,
                 };
-                Transaction::rewrite_step(self, index, now, replaced, chunk)
+                Transaction::step_with_chunk(self, now, chunk, |step| {
+                    step.rewrite(&replaced, chunk).map(|()| Vec::new())
+                })
+            }
+            LogBody::Relocate { relocation, chunk } => {
+                Transaction::step_with_chunk(self, now, chunk, |step| step.relocate(relocation, chunk))
             }
             LogBody::Settle {
                 inode,

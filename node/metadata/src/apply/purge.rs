@@ -16,8 +16,8 @@ use crate::command::Effects;
 use crate::fault::{Failure, StorageFault};
 use crate::overlay::KeyRange;
 use crate::tables::{
-    DirentKey, Dirents, History, HistoryKey, InodeRecord, Inodes, OmissionKey, OmissionRecord, PendingPurge,
-    PurgedChunks, Record as _, Rows, SnapshotSet, WalkKind, WalkRecord, Walks, decode,
+    CopySources, DirentKey, Dirents, History, HistoryKey, InodeRecord, Inodes, OmissionKey, OmissionRecord,
+    PendingPurge, PurgedChunks, Record as _, Rows, SnapshotSet, WalkKind, WalkRecord, Walks, decode,
 };
 
 /// The result of removing one name of an inode from snapshots.
@@ -165,6 +165,9 @@ impl RowWriter {
             for chunk in released {
                 if !dead.contains(chunk) {
                     self.put::<PurgedChunks>(chunk, &());
+                    // An earlier plan of compaction might carry the purged bytes into a chunk that is not listed.
+                    let index = self.index;
+                    self.put::<CopySources>(&CopySources::ALL, &index);
                 } else if self.layers.contains::<PurgedChunks>(chunk)? {
                     self.remove::<PurgedChunks>(chunk);
                 }

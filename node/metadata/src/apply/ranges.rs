@@ -121,6 +121,7 @@ impl Transaction<'_> {
             };
             self.add_extent(copy, to_offset + (part.file_offset - range.offset), &extent)?;
         }
+        self.note_copy_source(source);
         self.note_fragments(copy, &parts, version);
         Ok(OperationResult::Processed { bytes: length })
     }

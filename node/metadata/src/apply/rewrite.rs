@@ -4,6 +4,7 @@
 //! proposer read, or nothing.
 
 use quorumfs_proto::chunk::{Extent, NewChunk};
+use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Sha256, Timestamp};
 
 use super::super::command::{Applied, ApplyResult, Effects};
@@ -28,13 +29,12 @@ pub(super) struct Replaced {
 }
 
 impl Transaction<'_> {
-    /// Applies [`super::LogBody::Rewrite`].
-    pub(super) fn rewrite_step(
+    /// Runs a maintenance step that introduces `chunk`. `run` returns the inodes to recall besides those whose records it changed.
+    pub(super) fn step_with_chunk(
         writer: &mut RowWriter,
-        index: u64,
         now: Timestamp,
-        replaced: Replaced,
         chunk: &NewChunk,
+        run: impl FnOnce(&mut Transaction<'_>) -> Result<Vec<ChangedInode>, Failure>,
     ) -> Result<Applied, StorageFault> {
         let refused = |error| Ok(without_effects(ApplyResult::Outcome(Err(error))));
         if writer.summary.feature_level < level::BOUNDED_WORK {
@@ -43,14 +43,17 @@ impl Transaction<'_> {
         let Some(&low_water) = writer.summary.living.get(&chunk.id.session) else {
             return Ok(without_effects(ApplyResult::UnknownSession));
         };
-        let mark = writer.mark();
+        let (mark, index) = (writer.mark(), writer.index);
         let mut step = Transaction::new(writer, now, 0);
         if let Err(error) = Failure::split(step.register_chunk(chunk, low_water))? {
             return refused(error);
         }
-        let done = step.rewrite(&replaced, chunk).and_then(|()| step.finish(index));
+        let done = run(&mut step).and_then(|changed| Ok((changed, step.finish(index)?.1)));
         let (result, effects) = match Failure::split(done)? {
-            Ok((_, effects)) => (ApplyResult::Done, effects),
+            Ok((changed, mut effects)) => {
+                effects.changed.extend(changed);
+                (ApplyResult::Done, effects)
+            }
             Err(error) => {
                 writer.roll_back(mark);
                 // The proposer never refers to the chunk again.
@@ -65,7 +68,8 @@ impl Transaction<'_> {
         Ok(Applied { result, effects })
     }
 
-    fn rewrite(&mut self, replaced: &Replaced, chunk: &NewChunk) -> Result<(), Failure> {
+    /// Applies [`super::LogBody::Rewrite`].
+    pub(super) fn rewrite(&mut self, replaced: &Replaced, chunk: &NewChunk) -> Result<(), Failure> {
         chunk.validate()?;
         let inode = replaced.inode;
         let record = self.inode(inode)?;

@@ -248,9 +248,12 @@ impl<'w> Transaction<'w> {
         }
         for (chunk, change) in std::mem::take(&mut self.references) {
             // Skip chunks whose reference count is unchanged, for example because an extent only moved to the history.
-            if change != 0 || self.fresh.contains_key(&chunk) {
+            let is_fresh = self.fresh.contains_key(&chunk);
+            if change != 0 || is_fresh {
                 self.count(chunk, change, &mut effects)?;
             }
+            self.writer.summary.partial_releases +=
+                u64::from(!is_fresh && effects.dead.last() != Some(&chunk));
         }
         let outcome = Outcome {
             results: self.results,

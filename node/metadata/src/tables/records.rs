@@ -66,6 +66,13 @@ pub(crate) struct Cut {
     pub(crate) version: u64,
 }
 
+impl Cut {
+    /// Whether the truncation removed the extent at `offset`.
+    pub(crate) fn hides(&self, offset: u64, extent: &ExtentRecord) -> bool {
+        offset >= self.from && extent.version < self.version
+    }
+}
+
 impl InodeRecord {
     /// Creates the record of an inode that is outside all quotas and has nothing to free.
     pub(crate) fn new(attributes: Attributes) -> InodeRecord {
@@ -81,9 +88,7 @@ impl InodeRecord {
 
     /// Whether the extent at `offset` was truncated and is only waiting to be freed.
     pub(crate) fn is_cut_off(&self, offset: u64, extent: &ExtentRecord) -> bool {
-        self.cuts
-            .iter()
-            .any(|cut| offset >= cut.from && extent.version < cut.version)
+        self.cuts.iter().any(|cut| cut.hides(offset, extent))
     }
 
     /// Returns the attributes as replies carry them. The `parent` of a non-directory is set to its quota directory, because mounts of

@@ -209,9 +209,9 @@ fn step(history: &mut History, batch: &mut Batch<'_>, store: &MetadataStore, eve
                 history.apply(batch, LogBody::ReclaimUnlinked { inode, extents_max });
             }
         }
-        Event::Rewrite(file, any) => {
+        Event::Rewrite(file) => {
             let file = history.inode(file);
-            history.rewrite(batch, store, file, any);
+            history.rewrite(batch, store, file);
         }
         Event::Publish | Event::Freeze | Event::Flush | Event::Reopen | Event::Install => {}
     }

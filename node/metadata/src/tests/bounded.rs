@@ -70,7 +70,7 @@ fn a_write_over_many_extents_is_not_done_and_not_remembered_until_there_is_room(
     // Merge extents as the leader would, and then retry the same mutation.
     let mut rewrites = 0;
     while extents(&node, file) > 12 {
-        let found = node.view().runs(file, 5, 35, RunTerms::Any).unwrap();
+        let found = node.view().runs(file, 5, 35).unwrap();
         for run in found.runs {
             rewrites += 1;
             assert_eq!(
@@ -136,12 +136,7 @@ fn a_file_that_is_cut_again_and_again_waits_for_its_steps() {
     }
     let place = too_fragmented.expect("cuts without bound");
     assert_eq!((place.inode, place.from), (file, place.to));
-    assert!(
-        node.view()
-            .runs(file, 0, u64::MAX, RunTerms::Any)
-            .unwrap()
-            .has_cuts
-    );
+    assert!(node.view().runs(file, 0, u64::MAX).unwrap().has_cuts);
     reclaim_steps(&mut node, file);
     node.operate(truncate(file, 1)).unwrap();
     assert_eq!(extents(&node, file), 1);

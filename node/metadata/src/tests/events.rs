@@ -41,7 +41,7 @@ pub enum Event {
     Forget(u8),
     Reclaim(u32),
     /// Runs of a file are combined as an earlier view showed them.
-    Rewrite(u8, bool),
+    Rewrite(u8),
     /// The session replies about this number of unlinked inodes, and holds those whose bit is set.
     Reply(u8, usize, u32),
     Publish,
@@ -86,7 +86,7 @@ pub fn event() -> impl Strategy<Value = Event> {
         1 => s().prop_map(Event::End),
         1 => s().prop_map(Event::Forget),
         5 => (1u32..4).prop_map(Event::Reclaim),
-        6 => (0u8..40, any::<bool>()).prop_map(|(i, any)| Event::Rewrite(i, any)),
+        6 => (0u8..40).prop_map(Event::Rewrite),
         12 => (s(), 1usize..6, any::<u32>()).prop_map(|(s, n, h)| Event::Reply(s, n, h)),
         10 => Just(Event::Publish),
         3 => Just(Event::Freeze),

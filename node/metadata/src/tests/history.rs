@@ -315,10 +315,9 @@ impl History {
     }
 
     /// Combines runs of the file as the leader does, from a view that may be outdated.
-    pub fn rewrite(&mut self, batch: &mut Batch<'_>, store: &MetadataStore, file: InodeNumber, any: bool) {
-        let terms = if any { RunTerms::Any } else { RunTerms::Worthwhile };
+    pub fn rewrite(&mut self, batch: &mut Batch<'_>, store: &MetadataStore, file: InodeNumber) {
         let view = store.view().unwrap();
-        let Ok(found) = view.runs(file, 0, u64::MAX, terms) else {
+        let Ok(found) = view.runs(file, 0, u64::MAX) else {
             return;
         };
         let session = self.session(0);

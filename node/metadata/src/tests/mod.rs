@@ -4,6 +4,7 @@
 mod against_model;
 mod bounded;
 mod changes;
+mod compaction;
 mod conditions;
 mod damage;
 mod deferred;

@@ -31,7 +31,7 @@ fn append(node: &mut Node, file: InodeNumber, counter: u64, count: u64, length: 
 }
 
 fn runs(node: &Node, file: InodeNumber) -> Vec<Run> {
-    let found = node.view().runs(file, 0, u64::MAX, RunTerms::Worthwhile).unwrap();
+    let found = node.view().runs(file, 0, u64::MAX).unwrap();
     assert_eq!(found.goes_on_at, None);
     found.runs
 }
@@ -42,7 +42,7 @@ fn a_file_of_small_appends_is_noted_rewritten_and_left_alone() {
     let file = node.entry(create(ROOT, "log", NewKind::File));
     assert_eq!(node.view().fragmented(None, 10).unwrap(), []);
     append(&mut node, file, 1, 30, 10);
-    assert_eq!(node.view().fragmented(None, 10).unwrap(), [file]);
+    assert_eq!(node.view().fragmented(None, 10).unwrap(), [(file, 30)]);
     let before = node.attributes(file);
     let mut dead = Vec::new();
     for (number, run) in (1000..).zip(runs(&node, file)) {
@@ -79,7 +79,7 @@ fn a_file_of_small_appends_is_noted_rewritten_and_left_alone() {
     node.apply(settle(3));
     assert_eq!(
         node.view().fragmented(None, 10).unwrap(),
-        [file],
+        [(file, 30)],
         "it was noted again since"
     );
     node.apply(settle(before.content_version));
@@ -147,7 +147,7 @@ fn a_file_that_grows_meanwhile_is_rewritten_all_the_same() {
 }
 
 #[test]
-fn holes_of_less_than_a_block_are_filled_and_larger_ones_stay() {
+fn holes_within_a_run_are_filled() {
     let mut node = Node::at_newest_level(1);
     let file = node.entry(create(ROOT, "sparse", NewKind::File));
     let offsets = [0, 100, 200, 1 << 20, (1 << 20) + 10, (1 << 20) + 20];
@@ -162,17 +162,6 @@ fn holes_of_less_than_a_block_are_filled_and_larger_ones_stay() {
     }
     check_invariants(&node.view());
     assert_eq!(node.attributes(file).allocated_bytes, 240);
-}
-
-#[test]
-fn what_is_much_larger_than_its_neighbours_is_not_written_again() {
-    let mut node = Node::at_newest_level(1);
-    let file = node.entry(create(ROOT, "log", NewKind::File));
-    append(&mut node, file, 1, 1, 1000);
-    append(&mut node, file, 100, 2, 10);
-    let found = runs(&node, file);
-    assert_eq!(found.len(), 1);
-    assert_eq!((found[0].from(), found[0].to()), (1000, 1020));
 }
 
 #[test]

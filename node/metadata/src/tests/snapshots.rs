@@ -366,28 +366,6 @@ fn versions_follow_a_renamed_directory_and_stay_inside_the_permitted_one() {
 }
 
 #[test]
-fn small_extents_in_a_snapshot_are_combined_after_an_hour_and_newer_ones_at_once() {
-    let mut node = Node::at_newest_level(1);
-    let file = node.entry(create(ROOT, "log", NewKind::File));
-    node.write(file, &[0, 1], 1);
-    node.snapshot("then");
-    node.write(file, &[10_000, 10_001], 1);
-    let runs = |node: &Node| {
-        let found = node.view().runs(file, 0, u64::MAX, RunTerms::Worthwhile).unwrap();
-        (Vec::from_iter(found.runs.iter().map(Run::from)), found.has_recent)
-    };
-    assert_eq!(runs(&node), (vec![10_000], true));
-    node.apply_at(
-        Timestamp {
-            seconds: 3601,
-            nanoseconds: 0,
-        },
-        LogBody::Audit,
-    );
-    assert_eq!(runs(&node), (vec![0, 10_000], false));
-}
-
-#[test]
 fn a_chunk_that_only_snapshots_have_leads_to_its_file_in_the_last() {
     let mut node = Node::at_newest_level(1);
     let directory = node.entry(create(ROOT, "gone", NewKind::Directory));

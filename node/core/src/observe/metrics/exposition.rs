@@ -10,6 +10,7 @@ use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use quorumfs_measure::HistogramSnapshot;
 
+use super::compaction::CompactionReport;
 use super::links::LinkRow;
 use super::report::{ClusterIndicators, HttpRow, MetricsReport, OperationRow, ReplicationReport};
 use crate::observe::cluster_health::ClusterState;
@@ -60,6 +61,7 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     operations(&mut families, &report.operations);
     http(&mut families, &report.http);
     replication(&mut families, &report.replication);
+    compaction(&mut families, &report.compaction);
     links(&mut families, &report.links);
     node(&mut families, report);
     report.indicators.add_to(&mut families);
@@ -246,6 +248,19 @@ fn http(families: &mut Families, rows: &[HttpRow]) {
     }
     table! { families.add_histogram:
         "quorumfs_http_request_duration_seconds" "Time from the head of a request to the end of its response." durations,
+    }
+}
+
+fn compaction(families: &mut Families, report: &CompactionReport) {
+    table! { families.add_count:
+        "quorumfs_compaction_moved_bytes_total" "Bytes that compaction copied to new chunks." report.moved_bytes,
+        "quorumfs_compaction_surveys_total" "Completed searches for data to compact." report.surveys,
+        "quorumfs_compaction_failures_total" "Steps of compaction that failed." report.failures,
+    }
+    table! { families.add_gauge:
+        "quorumfs_compaction_active" "1 if compaction is running or has changes left to examine." f64::from(report.active),
+        "quorumfs_compaction_dead_bytes" "Dead bytes in chunks that are worth compacting." report.dead_bytes as f64,
+        "quorumfs_compaction_pending_bytes" "Bytes that the current plan of compaction has yet to copy." report.pending_bytes as f64,
     }
 }
 

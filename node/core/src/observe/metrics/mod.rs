@@ -8,6 +8,7 @@
 //!
 //! Each node counts only the requests that reach it, so commands and queries appear on the leader.
 
+pub mod compaction;
 pub mod exposition;
 pub mod kinds;
 pub mod links;
@@ -49,6 +50,8 @@ pub struct Metrics {
     pub commits: CallCounter,
     /// Counters of the replication of chunks.
     pub replication: Arc<Replication>,
+    /// The progress of compaction.
+    pub compaction: Mutex<compaction::CompactionReport>,
     /// The reports of mounts.
     pub mounts: Mounts,
     origins: RwLock<HashMap<SessionId, Origin>>,
@@ -85,6 +88,7 @@ impl Metrics {
             http: Endpoint::ALL.iter().map(|_| HttpCounter::default()).collect(),
             commits: CallCounter::default(),
             replication: Arc::default(),
+            compaction: Mutex::default(),
             mounts: Mounts::default(),
             origins: RwLock::default(),
             window: Mutex::default(),

@@ -7,6 +7,7 @@ use quorumfs_measure::{HistogramSnapshot, Latency};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::compaction::CompactionReport;
 use super::kinds::{Endpoint, OperationKind, Origin, RefusalKind};
 use super::links::{self, LinkRow};
 use super::memory::MemoryReport;
@@ -42,6 +43,8 @@ pub struct MetricsReport {
     pub http: Vec<HttpRow>,
     /// The replication of chunks.
     pub replication: ReplicationReport,
+    /// The compaction of chunks.
+    pub compaction: CompactionReport,
     /// The links over which this node pushes chunks.
     pub links: Vec<LinkRow>,
     /// Raft and its log.
@@ -367,6 +370,7 @@ impl MetricsReport {
                 .collect(),
             http,
             links: links::rows(sources.peers),
+            compaction: *metrics.compaction.lock(),
             replication: replication(metrics, sources.consensus, sources.placement.copies()),
             raft: raft(metrics, sources.consensus),
             content: content(sources.content),

@@ -183,7 +183,9 @@ impl Recovery {
     /// Stores a replica of a new chunk from the head of its chain, which may be this node.
     pub async fn store_replica(self: &Arc<Self>, chunk: Chunk) -> Result<(), ContentError> {
         let id = chunk.id();
-        self.peers.note_foreground_work(chunk.payload().len());
+        if id.counter < quorumfs_content::COMPACTION_COUNTER_MIN {
+            self.peers.note_foreground_work(chunk.payload().len());
+        }
         self.content.put(chunk).await?;
         self.note_if_excess(id).await;
         Ok(())

@@ -1,0 +1,89 @@
+//! Applies one step of compaction: writes the rows that [`crate::relocation`] computes.
+//!
+//! Invariant: no inode changes, and no old value is saved for snapshots, because their own extents move in the same step.
+
+use bytes::Bytes;
+use quorumfs_proto::lease::ChangedInode;
+use quorumfs_proto::{FsError, InodeNumber, NewChunk};
+
+use super::saving::KeptFor;
+use super::transaction::Transaction;
+use crate::fault::Failure;
+use crate::limits::level;
+use crate::relocation::{Edit, LIVE, Relocation};
+use crate::tables::{CopySources, ExtentRecord, Extents, History, HistoryKey, Record as _, Rows as _, Table};
+use crate::view::View;
+
+impl Transaction<'_> {
+    /// Applies [`crate::LogBody::Relocate`]. Returns the live files whose extents have changed.
+    pub(super) fn relocate(
+        &mut self,
+        relocation: &Relocation,
+        chunk: &NewChunk,
+    ) -> Result<Vec<ChangedInode>, Failure> {
+        if self.writer.summary.feature_level < level::SPACE {
+            return Err(FsError::NotSupported.into());
+        }
+        chunk.validate()?;
+        relocation.validate(chunk.length)?;
+        let view = View {
+            layers: self.writer.layers.clone(),
+            summary: self.writer.summary.clone(),
+        };
+        let edits = view.redirection(relocation, chunk.id)?.edits;
+        drop(view);
+        if edits.is_empty() {
+            return Err(FsError::Stale.into());
+        }
+        self.writer.saving.kept_for = KeptFor::None;
+        edits.iter().for_each(|edit| self.edit(edit));
+        let live = edits
+            .iter()
+            .filter(|edit| edit.before.get(&LIVE) != edit.after.get(&LIVE));
+        let mut files = Vec::from_iter(live.map(|edit| edit.key.0));
+        files.dedup();
+        Ok(files.into_iter().map(ChangedInode::without_names).collect())
+    }
+
+    fn edit(&mut self, Edit { key, before, after }: &Edit) {
+        let entry = |until| HistoryKey {
+            table: Table::Extents,
+            row: Extents::key(key),
+            until,
+        };
+        let has_data = |extent: &&ExtentRecord| !extent.is_reserved();
+        for (&until, old) in before.iter().filter(|(until, old)| after.get(until) != Some(old)) {
+            old.iter()
+                .filter(has_data)
+                .for_each(|extent| self.drop_reference(extent));
+            match until {
+                _ if after.contains_key(&until) => {}
+                LIVE => self.writer.remove::<Extents>(key),
+                _ => self.writer.remove::<History>(&entry(until)),
+            }
+        }
+        for (&until, new) in after.iter().filter(|(until, new)| before.get(until) != Some(new)) {
+            new.iter()
+                .filter(has_data)
+                .for_each(|extent| self.add_reference(extent));
+            if let (LIVE, Some(extent)) = (until, new) {
+                self.writer.put::<Extents>(key, extent);
+            } else {
+                let level = self.writer.summary.feature_level;
+                let value = new
+                    .as_ref()
+                    .map(|extent| Bytes::copy_from_slice(&extent.encode(level)));
+                self.writer.put::<History>(&entry(until), &value);
+            }
+        }
+    }
+
+    /// Records that extents of `source` were cloned, which outdates the relocations that have been planned for it.
+    pub(super) fn note_copy_source(&mut self, source: InodeNumber) {
+        if self.writer.summary.feature_level >= level::SPACE {
+            let index = self.writer.index;
+            self.writer
+                .put::<CopySources>(&CopySources::bucket(source), &index);
+        }
+    }
+}

@@ -1,0 +1,187 @@
+#!/usr/bin/env python3
+"""Overwrites an image at random, waits for compaction, and reports its size on disk and its cold sequential read rate.
+
+It starts its own cluster on loopback and needs root. It fails if the image or a snapshot of it has wrong contents."""
+
+import argparse
+import contextlib
+import hashlib
+import json
+import os
+import random
+import statistics
+import subprocess
+import tempfile
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+MIB = 1 << 20
+HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def wait_until(what: str, condition: Callable[[], bool], limit_s: float) -> None:
+    end = time.monotonic() + limit_s
+    while not condition():
+        if time.monotonic() > end:
+            raise SystemExit(f"{what}: not within {limit_s} s")
+        time.sleep(0.2)
+
+
+class Cluster:
+    """Nodes that run until `stack` is closed."""
+
+    def __init__(self, stack: contextlib.ExitStack, programs: Path, nodes: int, port: int) -> None:
+        self.programs = programs
+        self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorumfs-bench.")))
+        self.members = ",".join(f"127.0.0.1:{port + at}" for at in range(nodes))
+        self.http = [f"127.0.0.1:{port + nodes + at}" for at in range(nodes)]
+        self.data = [self.directory / f"node-{at + 1}" for at in range(nodes)]
+        for at in range(nodes):
+            flags = ["--slot", str(at + 1), "--members", self.members, "--http", self.http[at], "--open", "--ntp", "none"]
+            stack.enter_context(self.running("quorumfs-node", *flags, "--data", str(self.data[at])))
+        wait_until("a writable cluster", self.is_writable, 60)
+
+    @contextlib.contextmanager
+    def running(self, program: str, *arguments: str) -> Iterator[None]:
+        command = [str(self.programs / program), *arguments]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+            try:
+                yield
+            finally:
+                process.kill()
+
+    @contextlib.contextmanager
+    def mounted(self) -> Iterator[Path]:
+        at = self.directory / "mount"
+        at.mkdir(exist_ok=True)
+        with self.running("quorumfs-mount", self.members, str(at), "--foreground"):
+            wait_until("the mount", at.is_mount, 60)
+            try:
+                yield at
+            finally:
+                subprocess.run(["umount", at], check=True)
+
+    def get(self, path: str) -> list[dict[str, Any]]:
+        replies = []
+        for address in self.http:
+            with HTTP.open(f"http://{address}{path}", timeout=60) as reply:
+                replies.append(json.load(reply))
+        return replies
+
+    def is_writable(self) -> bool:
+        with contextlib.suppress(OSError):
+            return all(status.get("writable") for status in self.get("/status"))
+        return False
+
+    def snapshot(self, *arguments: str) -> None:
+        command = [str(self.programs / "quorumfs"), "--node", self.http[0], "snapshot", *arguments]
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+
+    def disk_bytes(self) -> int:
+        """Returns the size of the largest data directory, including its log and metadata."""
+        return max(map(disk_bytes, self.data))
+
+
+def disk_bytes(path: Path) -> int:
+    return int(subprocess.run(["du", "-sB1", path], capture_output=True, check=False).stdout.split()[0])
+
+
+def write_image(path: Path, size: int, piece: int, passes: int) -> bytes:
+    """Writes a file in order and then overwrites it `passes` times at random. Returns its expected digest."""
+    generator, count = random.Random(1), size // piece
+    pool = generator.randbytes(16 * MIB + piece)
+    sources = [0] * count
+    with path.open("wb", buffering=0) as file:
+        for number in range(count * (passes + 1)):
+            at = number if number < count else generator.randrange(count)
+            sources[at] = generator.randrange(16 * MIB)
+            os.pwrite(file.fileno(), pool[sources[at] : sources[at] + piece], at * piece)
+            if (number + 1) * piece % (4 * MIB) < piece:
+                os.fsync(file)
+        os.fsync(file)
+    digest = hashlib.sha256()
+    for source in sources:
+        digest.update(pool[source : source + piece])
+    return digest.digest()
+
+
+def digest_of(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
+
+
+def settle(cluster: Cluster, quiet_s: float, limit_s: float) -> float:
+    """Waits until compaction has ended and the disks have not shrunk for `quiet_s`. Returns the time until the last change."""
+    began = changed = time.monotonic()
+    size = cluster.disk_bytes()
+    while time.monotonic() - changed < quiet_s:
+        time.sleep(1)
+        before, size = size, cluster.disk_bytes()
+        if size < before - MIB or any(node["compaction"]["active"] for node in cluster.get("/metrics")):
+            changed = time.monotonic()
+        if changed - began > limit_s:
+            raise SystemExit(f"not settled within {limit_s} s: {size // MIB} MiB on disk")
+    return changed - began
+
+
+def cold_read_s(cluster: Cluster, name: str) -> float:
+    """Times a read through a new mount, with none of the nodes' chunks in the page cache."""
+    for segment in cluster.directory.glob("node-*/content/**/*"):
+        with contextlib.suppress(OSError), segment.open("rb") as stored:
+            os.posix_fadvise(stored.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    with cluster.mounted() as mount, (mount / name).open("rb", buffering=0) as file:
+        began, buffer = time.monotonic(), bytearray(MIB)
+        while file.readinto(buffer):
+            pass
+        return time.monotonic() - began
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser.add_argument("programs", type=Path, help="the directory of the binaries")
+    parser.add_argument("--size-mib", type=int, default=1024, help="size of the image")
+    parser.add_argument("--piece-kib", type=int, default=64, help="size of each write")
+    parser.add_argument("--passes", type=int, default=10, help="bytes overwritten, as a multiple of the size")
+    parser.add_argument("--nodes", type=int, default=1, help="number of nodes")
+    parser.add_argument("--schedule", choices=["on", "off"], default="off", help="automatic snapshots")
+    parser.add_argument("--port", type=int, default=21300, help="the first of two ports per node")
+    parser.add_argument("--quiet-s", type=float, default=35, help="time without changes that counts as settled")
+    parser.add_argument("--limit-s", type=float, default=1800, help="maximum time to settle")
+    options = parser.parse_args()
+    size, piece = options.size_mib * MIB, options.piece_kib << 10
+    if min(size, piece, options.nodes) < 1 or options.passes < 0 or size % piece:
+        parser.error("the numbers must be positive, and the size must be a multiple of the piece size")
+    with contextlib.ExitStack() as stack:
+        cluster = Cluster(stack, options.programs.resolve(), options.nodes, options.port)
+        if options.schedule == "off":
+            cluster.snapshot("schedule", "--off")
+        with cluster.mounted() as mount:
+            began = time.monotonic()
+            expected = {"image": write_image(mount / "image", size, piece, options.passes)}
+            print(f"written in {time.monotonic() - began:.0f} s: {cluster.disk_bytes() // MIB} MiB on disk", flush=True)
+            if options.schedule == "on":
+                cluster.snapshot("create", "written")
+                expected[".snapshots/written/image"] = expected["image"]
+            settled_s = settle(cluster, options.quiet_s, options.limit_s)
+            on_disk, metrics = cluster.disk_bytes(), cluster.get("/metrics")
+            print(f"settled in {settled_s:.0f} s: {on_disk // MIB} MiB on disk, {on_disk / size:.2f} of the image")
+            print("  MiB:", {part.name: used for part in cluster.data[0].iterdir() if (used := disk_bytes(part) // MIB)})
+            stored, moved = metrics[0]["content"]["bytes"], sum(node["compaction"]["moved_bytes"] for node in metrics)
+            snapshots = len(list(mount.glob(".snapshots/*")))
+            print(f"  {stored // MIB} MiB of chunks, {moved // MIB} MiB moved, {snapshots} snapshots", flush=True)
+            write_image(mount / "fresh", size, MIB, 0)
+        times = [(cold_read_s(cluster, "fresh"), cold_read_s(cluster, "image")) for _ in range(3)]
+        fresh, image = (options.size_mib / statistics.median(column) for column in zip(*times, strict=True))
+        print(f"cold read: {image:.0f} MiB/s, fresh file {fresh:.0f} MiB/s, ratio {image / fresh:.2f}")
+        with cluster.mounted() as mount:
+            for name, digest in expected.items():
+                if digest_of(mount / name) != digest:
+                    raise SystemExit(f"{name} has wrong contents")
+        print("contents verified")
+
+
+if __name__ == "__main__":
+    main()
