@@ -12,7 +12,7 @@ use crate::name::{Name, SymlinkTarget, XattrName};
 use crate::omission::{OmissionList, PurgePreview};
 use crate::path_lock::LockedPath;
 use crate::quota::Quota;
-use crate::snapshot::{DeletedEntries, SnapshotId, SnapshotList, Version};
+use crate::snapshot::{DeletedEntries, SnapshotDetails, SnapshotId, SnapshotList, Version};
 
 /// A query. The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +120,8 @@ pub enum PastQuery {
     Omissions(Option<SnapshotId>),
     /// Previews the purge of a path: [`Reply::Purge`].
     Purge(Vec<Name>),
+    /// Requests locks, settings and space, from [`crate::level::SPACE`] on: [`Reply::SnapshotDetails`].
+    Details,
 }
 
 /// The detail of the entries of a listing.
@@ -170,6 +172,8 @@ pub enum Reply {
     Omissions(OmissionList),
     /// The effect that a purge would have.
     Purge(PurgePreview),
+    /// The locks, settings and space of snapshots.
+    SnapshotDetails(SnapshotDetails),
 }
 
 impl Reply {
@@ -274,6 +278,11 @@ impl Query {
     /// Requests all snapshots.
     pub fn snapshots() -> TypedQuery<SnapshotList> {
         typed!(Snapshots, Query::Past(PastQuery::List))
+    }
+
+    /// Requests the locks, settings and space of snapshots.
+    pub fn snapshot_details() -> TypedQuery<SnapshotDetails> {
+        typed!(SnapshotDetails, Query::Past(PastQuery::Details))
     }
 
     /// Looks up `path` in every snapshot; see [`PastQuery::Versions`].

@@ -3,6 +3,8 @@
 //! An inode in a snapshot has its own inode number, so queries and caches need nothing else to distinguish it from the live inode.
 //! These snapshots are unrelated to Raft snapshots, which transfer a node's state to another node.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::attributes::{Attributes, Timestamp};
@@ -182,8 +184,8 @@ impl SnapshotSettings {
         mounts_may_delete: true,
         ..SnapshotSettings::NEW
     };
-    /// The maximum of `lock_days`. Locked daily snapshots must leave room for those of the schedule and of restores.
-    pub const LOCK_DAYS_MAX: u16 = 732;
+    /// The maximum of `lock_days`. It is low because the schedule repeats a mistyped number every day.
+    pub const LOCK_DAYS_MAX: u16 = 366;
 
     /// Returns the settings after `change`.
     ///
@@ -225,14 +227,12 @@ pub enum SnapshotAction {
     /// Sets the schedule, unless one was set before.
     BeginSchedule(Schedule),
     /// Locks a snapshot, or extends its lock. Fails with [`FsError::NotPermitted`] if it is locked until a later date, and with
-    /// [`FsError::Range`] if the duration exceeds [`LOCK_DAYS_MAX`].
+    /// [`FsError::Range`] if the date has passed or is more than [`LOCK_DAYS_MAX`] days away.
     Lock {
         /// The name of the snapshot.
         name: Name,
-        /// The date before which nobody can delete it.
+        /// The date before which nobody can delete it, in whole seconds.
         until: Timestamp,
-        /// The time from now to `until` by the sender's clock. The cluster must also observe this much time passing.
-        duration_s: u64,
     },
     /// Changes the settings. Fails with [`FsError::Range`] if a value is out of range.
     ChangeSettings(SettingsChange),
@@ -259,6 +259,30 @@ pub struct SnapshotList {
     pub snapshots: Vec<Snapshot>,
     /// The schedule of automatic snapshots.
     pub schedule: Schedule,
+}
+
+/// The facts about snapshots that [`SnapshotList`] cannot carry, because older mounts rely on its encoding.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotDetails {
+    /// The cluster's current time.
+    pub now: Timestamp,
+    /// The settings.
+    pub settings: SnapshotSettings,
+    /// The state of each snapshot.
+    pub states: BTreeMap<SnapshotId, SnapshotStatus>,
+}
+
+/// The lock, protection and space of one snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotStatus {
+    /// The end of its lock, if it is locked.
+    pub locked_until: Option<Timestamp>,
+    /// The reason why it is never deleted to free space, as a phrase for users.
+    pub protection: Option<String>,
+    /// The bytes that it retains alone, once they have been counted.
+    pub unique_bytes: Option<u64>,
+    /// The bytes that it retains together with other snapshots, once they have been counted.
+    pub shared_bytes: Option<u64>,
 }
 
 /// The result of looking up a path in one snapshot.

@@ -1,5 +1,9 @@
 //! The command-line arguments. Clap turns the doc comments in this file into `--help` and the man pages.
 
+mod snapshot_protection;
+
+pub use snapshot_protection::{LockArgs, SettingsChanges};
+
 use std::path::PathBuf;
 
 use bytesize::ByteSize;
@@ -276,12 +280,28 @@ pub enum SnapshotAction {
         name: Option<String>,
     },
     /// List all snapshots, oldest first.
-    List,
+    ///
+    /// UNIQUE is the space that deleting the snapshot frees. SHARED is deleted or overwritten data that other snapshots contain too.
+    /// A protected snapshot is never deleted early to free space.
+    List {
+        /// Show space, locks and protection even if the output is not a terminal.
+        #[arg(short, long)]
+        long: bool,
+    },
     /// Show the details of a snapshot.
     Show {
         /// Snapshot name.
         name: String,
     },
+    /// Show the directories whose deleted or overwritten data a snapshot retains.
+    Space {
+        /// Snapshot name.
+        name: String,
+    },
+    /// Lock a snapshot, or extend its lock. Nobody can delete it before the lock ends, or shorten the lock.
+    Lock(LockArgs),
+    /// Show or change the daily locks, the cap on space, and whether mounts may delete automatic snapshots.
+    Settings(SettingsChanges),
     /// Delete snapshots. Their space is reclaimed in the background.
     Delete {
         /// Snapshot names.
@@ -350,7 +370,7 @@ pub struct ScheduleChanges {
     /// Time zone for snapshot names and day boundaries, such as Europe/Berlin. An empty value selects the leader's system time zone.
     #[arg(long, value_name = "ZONE")]
     pub time_zone: Option<String>,
-    /// Disable automatic snapshots. Existing snapshots are kept.
+    /// Disable automatic snapshots. Existing ones still expire.
     #[arg(long, conflicts_with_all = ["minutes", "hours", "days"])]
     pub off: bool,
 }

@@ -1,25 +1,22 @@
-//! `quorumfs snapshot`: manages snapshots and their schedule, and sends and receives backups.
+//! `quorumfs snapshot`: manages snapshots and their schedule, locks and settings, and sends and receives backups.
+
+mod report;
 
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use reqwest::Method;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::arguments::{ScheduleChanges, SendArgs, SnapshotAction};
+use crate::arguments::{ScheduleChanges, SendArgs, SettingsChanges, SnapshotAction};
 use crate::node::{Node, encoded, has_error_code};
 use crate::output::{complain, say};
-use crate::{backup, local_time, omissions, progress};
+use crate::{backup, omissions, progress};
 
-/// A snapshot, as in `GET /snapshots`.
-#[derive(Deserialize)]
-pub struct ListedSnapshot {
-    pub name: String,
-    pub time: String,
-    kind: String,
-}
+pub use report::ListedSnapshot;
 
 #[derive(Clone, PartialEq, Eq, Deserialize, Serialize)]
 struct Schedule {
@@ -46,7 +43,7 @@ pub fn run(
     action: Option<&SnapshotAction>,
     json: bool,
 ) -> anyhow::Result<()> {
-    match action.unwrap_or(&SnapshotAction::List) {
+    match action.unwrap_or(&SnapshotAction::List { long: false }) {
         SnapshotAction::Create { name } => {
             let made: Value = node()?
                 .send_json(&Method::POST, "/snapshots", Some(&json!({"name": name})))?
@@ -57,28 +54,26 @@ pub fn run(
                 say!("{}", ListedSnapshot::deserialize(made)?.name);
             }
         }
-        SnapshotAction::List if json => say!("{}", node()?.get::<Value>("/snapshots")?),
-        SnapshotAction::List => {
-            let all: All = node()?.get("/snapshots")?;
-            say!("{:<19}  {:<14}  NAME", "CREATED", "KIND");
-            for ListedSnapshot { name, time, kind } in all.snapshots {
-                say!("{}  {kind:<14}  {name}", local_time::shown(&time));
+        SnapshotAction::List { long } => print(node()?.get("/snapshots")?, json, |all: &All| {
+            if *long || io::stdout().is_terminal() {
+                report::list(&all.snapshots);
+            } else {
+                report::short_list(&all.snapshots);
             }
+        })?,
+        SnapshotAction::Show { name } => print(node()?.get(&url_of(name))?, json, ListedSnapshot::print)?,
+        SnapshotAction::Space { name } => {
+            let space = node()?.send(&Method::GET, &format!("{}/space", url_of(name)))?;
+            print(space.json()?, json, report::Space::print)?;
         }
-        SnapshotAction::Show { name } if json => say!("{}", node()?.get::<Value>(&url_of(name))?),
-        SnapshotAction::Show { name } => {
-            let ListedSnapshot { name, time, kind } = node()?.get(&url_of(name))?;
-            let stays = match kind.as_str() {
-                "manual" => "until it is deleted",
-                "automatic" => "according to the schedule, or until its space is needed",
-                _ => "for a week, or until its space is needed",
-            };
-            say!(
-                "name:    {name}\ncreated: {} ({kind})\nkept:    {stays}",
-                local_time::shown(&time)
-            );
-            say!("files:   .snapshots/{name}/ in every directory");
+        SnapshotAction::Lock(lock) => {
+            let until = lock.until.map(|time| time.to_string());
+            let body = json!({"until": until, "days": lock.days, "allow_long": lock.allow_long});
+            let url = format!("{}/lock", url_of(&lock.name));
+            let locked = node()?.send_json(&Method::PUT, &url, Some(&body))?;
+            print(locked.json()?, json, ListedSnapshot::print_state)?;
         }
+        SnapshotAction::Settings(changes) => settings(&node()?, changes, json)?,
         SnapshotAction::Delete { names } => {
             let node = node()?;
             names
@@ -100,6 +95,33 @@ pub fn run(
         }
     }
     Ok(())
+}
+
+/// Prints a response as it is, or with `as_text`.
+fn print<T: DeserializeOwned>(response: Value, json: bool, as_text: impl Fn(&T)) -> anyhow::Result<()> {
+    if json {
+        say!("{response}");
+    } else {
+        as_text(&T::deserialize(response)?);
+    }
+    Ok(())
+}
+
+fn settings(node: &Node, changes: &SettingsChanges, json: bool) -> anyhow::Result<()> {
+    let mut body = json!({});
+    if let Some(days) = changes.lock_days {
+        body["lock_days"] = days.into();
+    }
+    if changes.cap.is_some() || changes.no_cap {
+        body["cap_percent"] = changes.cap.into();
+    }
+    if let Some(may_delete) = changes.mounts_may_delete {
+        body["mounts_may_delete"] = may_delete.into();
+    }
+    if body != json!({}) {
+        node.send_json(&Method::PUT, "/snapshot-settings", Some(&body))?;
+    }
+    print(node.get("/snapshot-settings")?, json, report::Settings::print)
 }
 
 fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Result<()> {

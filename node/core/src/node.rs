@@ -187,9 +187,22 @@ impl Node {
             clock_problems: health.clock_problems,
             notices: open
                 .into_iter()
+                .chain(self.snapshot_recommendation())
                 .chain(parts.snapshots.why_paused())
                 .chain(parts.snapshots.why_over_cap())
                 .collect(),
+        })
+    }
+
+    /// Recommends protecting snapshots from mounts, once all nodes support that.
+    fn snapshot_recommendation(&self) -> Option<String> {
+        let view = self.parts()?.metadata.view().ok()?;
+        let is_due = view.feature_level() >= quorumfs_proto::level::SPACE
+            && view.snapshot_settings().mounts_may_delete;
+        is_due.then(|| {
+            "root on any mount can delete automatic snapshots; to protect them from ransomware, run \
+             `quorumfs snapshot settings --mounts-may-delete no`"
+                .to_string()
         })
     }
 

@@ -95,6 +95,25 @@ impl SnapshotSpace {
         group.copied().unwrap_or_default()
     }
 
+    /// Returns the bytes of data that each snapshot retains, alone or together with others.
+    pub fn data_bytes_of_each(&self) -> impl Iterator<Item = (SnapshotId, u64)> {
+        // The bytes of the runs of holders that start, and that end, at each position.
+        let mut edges = vec![(0, 0); self.ids.len() + 1];
+        for (holders, retained) in &self.groups {
+            for run in holders.iter() {
+                edges[run.start as usize].0 += retained.data_bytes();
+                edges[run.end as usize].1 += retained.data_bytes();
+            }
+        }
+        self.ids
+            .iter()
+            .zip(edges)
+            .scan(0, |bytes, (id, (started, ended))| {
+                *bytes = *bytes + started - ended;
+                Some((*id, *bytes))
+            })
+    }
+
     /// Returns what deleting a set of snapshots would free in addition to [`Self::unpruned`].
     pub fn freed_by(&self, is_deleted: impl Fn(SnapshotId) -> bool) -> Retained {
         let mut kept_before = vec![0];

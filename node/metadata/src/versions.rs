@@ -29,6 +29,7 @@ impl View {
             }),
             PastQuery::Omissions(snapshot) => Reply::Omissions(self.omissions(*snapshot)?),
             PastQuery::Purge(path) => Reply::Purge(self.preview_purge(path)?),
+            PastQuery::Details => Reply::SnapshotDetails(self.snapshot_details()),
             PastQuery::Versions { path, depth_min } => {
                 Reply::Versions(self.versions(path, usize::from(*depth_min))?)
             }

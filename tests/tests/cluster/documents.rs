@@ -108,6 +108,8 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
     run("mkdir -p projects/drafts; echo plan >projects/plan.odt");
     run(&block(SNAPSHOTS, "snapshot create before-upgrade"));
     run("rm -r projects/*; touch projects/added");
+    run(&block(SNAPSHOTS, "snapshot lock"));
+    run(&block(SNAPSHOTS, "snapshot space"));
     let nightly = block(BACKUP, "snapshot send");
     run(&block(SNAPSHOTS, "ls .snapshots"));
     run(&nightly.replace("+%FT", "+0%FT"));

@@ -48,6 +48,7 @@ mod requests;
 mod rest;
 mod scattered;
 mod sessions;
+mod snapshot_management;
 mod snapshots;
 mod sync_options;
 mod tls;

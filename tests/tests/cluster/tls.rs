@@ -3,17 +3,24 @@
 
 use std::path::{Path, PathBuf};
 
+use quorumfs_proto::call::Mutation;
+use quorumfs_proto::snapshot::{SettingsChange, SnapshotAction};
+use quorumfs_proto::{
+    ClientRequest, ClientResponse, Command, FsError, Lane, Operation, RequestId, SessionId, codec,
+};
 use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::healing::ask;
 use quorumfs_tests::mount::{MountOptions, is_mounted};
 use quorumfs_tests::shell::shell_fails;
 use quorumfs_tests::{Cluster, Sandbox, shell};
-use quorumfs_wire::RaftMessage;
+use quorumfs_wire::file_system_client::FileSystemClient;
 use quorumfs_wire::peer_client::PeerClient;
+use quorumfs_wire::{CallRequest, RaftMessage};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose, SanType,
 };
+use tokio_stream::StreamExt as _;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 /// Signs certificates.
@@ -64,14 +71,60 @@ impl Authority {
 }
 
 impl Papers {
-    /// Returns a node's response to a vote request that is made with these credentials.
-    fn ask_for_a_vote(&self, address: &str) -> tonic::Code {
+    fn endpoint(&self, address: &str) -> Endpoint {
         let read = |path: &Path| std::fs::read(path).expect("read a PEM file");
         let tls = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(read(&self.authority)))
             .identity(Identity::from_pem(read(&self.certificate), read(&self.key)));
         let endpoint = Endpoint::from_shared(format!("https://{address}")).expect("an address");
-        let endpoint = endpoint.tls_config(tls).expect("sound papers");
+        endpoint.tls_config(tls).expect("sound papers")
+    }
+
+    /// Returns the leader's response to a change of the snapshot settings that is made with these credentials.
+    fn change_settings(&self, leader: &str) -> Result<(), FsError> {
+        let (session, description) = (SessionId(rand::random()), String::new());
+        let action = SnapshotAction::ChangeSettings(SettingsChange::default());
+        let change = ClientRequest::Mutate(Mutation {
+            request: RequestId {
+                session,
+                lane: Lane(0),
+                sequence: 1,
+            },
+            chunk_low_water: 0,
+            command: Command::single(Operation::AdministerSnapshots(action)),
+        });
+        let send = async |call: ClientRequest| {
+            let request = CallRequest {
+                call_id: 1,
+                call: codec::encode(&call),
+                ..CallRequest::default()
+            };
+            let channel = self.endpoint(leader).connect().await.expect("connect");
+            let requests = tokio_stream::once(request).chain(tokio_stream::pending());
+            let responses = FileSystemClient::new(channel)
+                .calls(requests)
+                .await
+                .expect("call")
+                .into_inner();
+            let mut replies =
+                responses.filter_map(|response| codec::decode::<ClientResponse>(&response.ok()?.reply).ok());
+            replies.next().await
+        };
+        let runtime = tokio::runtime::Runtime::new().expect("start a runtime");
+        let calls = [
+            ClientRequest::OpenSession { session, description },
+            change,
+            ClientRequest::CloseSession { session },
+        ];
+        match calls.map(|call| runtime.block_on(send(call))) {
+            [_, Some(ClientResponse::Outcome(outcome)), _] => outcome.map(drop),
+            other => panic!("no outcome: {other:?}"),
+        }
+    }
+
+    /// Returns a node's response to a vote request that is made with these credentials.
+    fn ask_for_a_vote(&self, address: &str) -> tonic::Code {
+        let endpoint = self.endpoint(address);
         let runtime = tokio::runtime::Runtime::new().expect("start a runtime");
         runtime.block_on(async {
             let channel = endpoint.connect().await.expect("connect");
@@ -119,6 +172,11 @@ fn everything_works_over_tls_and_strangers_get_nowhere() {
     cluster.start_node(old);
     cluster.wait_ready();
     cluster.wait_at_rest();
+
+    // A mount's certificate does not allow administering snapshots.
+    let leader = cluster.grpc_address(cluster.leader());
+    assert_eq!(of_mount.change_settings(leader), Err(FsError::NotPermitted));
+    assert_eq!(papers.change_settings(leader), Ok(()));
 
     // Only nodes may call the peer service.
     let address = cluster.grpc_address(old);

@@ -268,6 +268,9 @@ fn audits_agree_at_every_step_of_an_upgrade_to_a_new_row_layout() {
             &new,
             &format!("echo new >q/{name}/new; touch -d @5 q/{name}/*; mkdir .snapshots/{name}"),
         );
+        for slot in cluster.slots() {
+            cluster.http(slot).get("/snapshots").expect(&[200]);
+        }
         created.push((name.to_string(), began - 1..=now() + 1));
         cluster.wait_at_rest();
         assert_same_metadata(&cluster);
@@ -295,6 +298,7 @@ fn audits_agree_at_every_step_of_an_upgrade_to_a_new_row_layout() {
     let upgraded = stop_leader(&cluster);
     cluster.start_node(upgraded);
     step("old-leader");
+    cluster.http(upgraded).get("/snapshot-settings").expect(&[501]);
 
     for slot in cluster.slots().filter(|slot| *slot != upgraded) {
         assert!(cluster.terminate(slot).success());
@@ -304,6 +308,12 @@ fn audits_agree_at_every_step_of_an_upgrade_to_a_new_row_layout() {
     let raised = format!("level={}", quorumfs_proto::level::NEWEST);
     wait_for("the feature level rises", HANG, || cluster.any_log_says(&raised));
     step("all-new");
+    assert!(run(&old, "quorumfs status || true").contains("--mounts-may-delete no"));
+    run(
+        &old,
+        "quorumfs snapshot settings --mounts-may-delete no; quorumfs restore q/log --at all-old
+        fails 'not permitted' rmdir .snapshots/*-before-restore; quorumfs restore q/log --at all-new",
+    );
     let refusal = shell_fails(&format!(
         "dd if=/dev/zero of='{}' bs=2M count=1 conv=fsync,notrunc",
         old.path("q/all-old/old").display()

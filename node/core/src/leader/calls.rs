@@ -288,6 +288,9 @@ impl LeaderCalls {
                 self.read_path.barrier().await?;
             }
             let (mut answer, as_of, mut shown) = self.read_path.query(query).await?;
+            if let Ok(Reply::SnapshotDetails(details)) = &mut answer {
+                self.snapshots.complete(details);
+            }
             if let Ok(Reply::Entries(page)) = &mut answer
                 && request.accepts_partial_listings
                 && self.leases.omit_written(session, page)

@@ -4,6 +4,7 @@
 //! `retention` decides which snapshots may be deleted. A new leader finds everything it needs in the metadata, except which snapshots
 //! are being read or restored.
 
+mod details;
 mod freeing;
 mod schedule;
 mod stopwatch;

@@ -87,7 +87,7 @@ use error::{ApiError, ErrorBody};
 use idempotency::IdempotencyCache;
 use limiter::{RequestLimiter, RequestPermit};
 use path::FilePath;
-pub use snapshots::Unprivileged;
+pub use snapshots::{Unprivileged, no_snapshot, snapshot_named_in};
 use store::Stored;
 
 use super::connections::{ClientProgress, ClientTimeouts};

@@ -4,6 +4,7 @@
 
 mod catalog;
 mod layout;
+pub(super) mod lock;
 pub(super) mod manage;
 pub(super) mod omissions;
 mod origins;
@@ -13,6 +14,7 @@ mod rebuild;
 pub(super) mod restore;
 mod restore_commands;
 pub(super) mod send;
+pub(super) mod settings;
 mod spared;
 mod survey;
 pub(super) mod versions;
@@ -22,6 +24,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::routing::{get, post, put};
 
+pub use self::catalog::{named_in as snapshot_named_in, no_snapshot};
 pub use self::restore::Unprivileged;
 use super::Service;
 
@@ -29,7 +32,9 @@ pub(super) fn routes() -> Router<Arc<Service>> {
     Router::new()
         .route("/snapshots", get(manage::list).post(manage::create))
         .route("/snapshots/{name}", get(manage::show).delete(manage::delete))
+        .route("/snapshots/{name}/lock", put(lock::lock))
         .route("/snapshots/{name}/stream", get(send::send))
+        .route("/snapshot-settings", get(settings::show).put(settings::set))
         .route("/snapshot-schedule", put(manage::set_schedule))
         .route("/snapshot-exclusions", get(omissions::exclusions))
         .route(

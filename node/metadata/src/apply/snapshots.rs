@@ -51,12 +51,8 @@ impl RowWriter {
         let snapshot = match action {
             SnapshotAction::Create(name, kind) => self.create_snapshot(now, name, *kind)?,
             SnapshotAction::Delete(name) => self.delete_snapshot(name)?,
-            SnapshotAction::Lock {
-                name,
-                until,
-                duration_s,
-            } => {
-                self.lock_snapshot(name, *until, *duration_s)?;
+            SnapshotAction::Lock { name, until } => {
+                self.lock_snapshot(now, name, *until)?;
                 return Ok(OperationResult::Done);
             }
             SnapshotAction::ChangeSettings(change) => {
@@ -141,19 +137,21 @@ impl RowWriter {
         Ok(snapshot)
     }
 
-    fn lock_snapshot(&mut self, name: &Name, until: Timestamp, duration_s: u64) -> Result<(), FsError> {
+    fn lock_snapshot(&mut self, now: Timestamp, name: &Name, until: Timestamp) -> Result<(), FsError> {
         let id = self.summary.snapshot_named(name).ok_or(FsError::NotFound)?.id;
-        if duration_s > u64::from(LOCK_DAYS_MAX) * 86_400 {
+        let duration_s = until.seconds.saturating_sub(now.seconds);
+        if !(1..=i64::from(LOCK_DAYS_MAX) * 86_400).contains(&duration_s) {
             return Err(FsError::Range);
         }
-        let mut observed_s = self.summary.observed_s().saturating_add(duration_s);
-        match self.summary.active_lock(id) {
-            Some(lock) if until < lock.until => return Err(FsError::NotPermitted),
-            Some(lock) if until == lock.until => return Ok(()),
-            Some(lock) => observed_s = observed_s.max(lock.observed_s),
-            None => {}
+        if self
+            .summary
+            .locked_until(id)
+            .is_some_and(|current| until < current)
+        {
+            return Err(FsError::NotPermitted);
         }
-        let lock = SnapshotLock { until, observed_s };
+        let ends_s = self.summary.retention.clock.at(now).saturating_add(duration_s);
+        let lock = SnapshotLock { ends_s };
         self.put::<SnapshotLocks>(&id, &lock);
         self.summary.snapshot_locks.insert(id, lock);
         Ok(())

@@ -261,10 +261,8 @@ pub(crate) struct QuotaRecord {
 /// The lock on a snapshot. [`crate::snapshot_locks`] decides when it expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotLock {
-    /// The date that was requested.
-    pub(crate) until: Timestamp,
-    /// The observed time at which the requested duration has passed.
-    pub(crate) observed_s: u64,
+    /// The observed time at which the lock ends.
+    pub(crate) ends_s: i64,
 }
 
 /// State shared by all snapshots.

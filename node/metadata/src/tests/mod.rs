@@ -27,6 +27,7 @@ mod retained;
 mod rewriting;
 mod scripts;
 mod signatures;
+mod snapshot_locks;
 mod snapshots;
 mod stories;
 pub(crate) mod support;

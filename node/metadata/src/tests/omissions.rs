@@ -333,7 +333,6 @@ fn a_purge_reports_other_names_and_spares_locked_snapshots() {
     let lock = SnapshotAction::Lock {
         name: name("locked"),
         until,
-        duration_s: 1000,
     };
     node.operate(Operation::AdministerSnapshots(lock)).unwrap();
     let preview = node.view().preview_purge(&names("/secret")).unwrap();

@@ -165,23 +165,15 @@ impl SnapshotKeeper {
             nanoseconds: 0,
         };
         let known = self.metadata.view()?.locked_until(snapshot.id);
-        // The cluster derives the end from the duration, so it may differ from the requested one by seconds.
+        // The end is stored in observed time, so its date moves with small corrections of the clock.
         if until.seconds
             > known
                 .map_or(retention.now.date_s, |known| known.seconds)
                 .max(retention.now.date_s)
                 + 60
         {
-            let (name, duration_s) = (
-                snapshot.name.clone(),
-                until.seconds.abs_diff(retention.now.date_s),
-            );
-            self.change(SnapshotAction::Lock {
-                name,
-                until,
-                duration_s,
-            })
-            .await?;
+            let name = snapshot.name.clone();
+            self.change(SnapshotAction::Lock { name, until }).await?;
         }
         Ok(())
     }

@@ -9,7 +9,8 @@ use quorumfs_client::{Client, without_time_limit};
 use quorumfs_fs::Filesystem;
 use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::snapshot::{
-    SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotAction, SnapshotId, SnapshotKind,
+    SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotAction, SnapshotDetails, SnapshotId,
+    SnapshotKind,
 };
 use quorumfs_proto::{FsError, InodeNumber, Name, Query};
 use serde::Serialize;
@@ -42,6 +43,35 @@ impl From<&Snapshot> for SnapshotView {
                 SnapshotKind::Automatic => "automatic",
                 SnapshotKind::BeforeRestore => "before_restore",
             },
+        }
+    }
+}
+
+/// A snapshot with its lock and space. These are null until all nodes support them.
+#[derive(Debug, Serialize, ToSchema)]
+pub(in crate::files) struct DetailedSnapshot {
+    #[serde(flatten)]
+    snapshot: SnapshotView,
+    /// The time before which nobody can delete it (RFC 3339); null if it is not locked.
+    locked_until: Option<String>,
+    /// The reason why it is never deleted early to free space, as text; null if it may be.
+    protection: Option<String>,
+    /// The bytes that deleting only this snapshot would free, not counting replicas; null until they have been counted.
+    unique_bytes: Option<u64>,
+    /// The bytes of deleted or overwritten data that it shares with other snapshots; null until they have been counted.
+    shared_bytes: Option<u64>,
+}
+
+impl DetailedSnapshot {
+    pub(super) fn new(snapshot: &Snapshot, details: Option<&SnapshotDetails>) -> DetailedSnapshot {
+        let status = details.and_then(|details| details.states.get(&snapshot.id));
+        let status = status.cloned().unwrap_or_default();
+        DetailedSnapshot {
+            snapshot: snapshot.into(),
+            locked_until: status.locked_until.map(rfc3339),
+            protection: status.protection,
+            unique_bytes: status.unique_bytes,
+            shared_bytes: status.shared_bytes,
         }
     }
 }
@@ -99,6 +129,36 @@ impl Access {
         let mut all = self.query(Query::snapshots()).await?.snapshots.into_iter();
         all.find(|snapshot| snapshot.name == *name)
             .ok_or_else(|| no_snapshot(name))
+    }
+
+    /// Returns the locks, settings and space, or `None` while the leader may be too old to decode the query.
+    pub(super) async fn snapshot_details(&self) -> Result<Option<SnapshotDetails>, CallError> {
+        if !self.has_space_level {
+            return Ok(None);
+        }
+        self.query(Query::snapshot_details()).await.map(Some)
+    }
+
+    pub(super) async fn detailed_snapshot(&self, name: &Name) -> Result<DetailedSnapshot, ApiError> {
+        let snapshot = self.snapshot(name).await?;
+        Ok(DetailedSnapshot::new(
+            &snapshot,
+            self.snapshot_details().await?.as_ref(),
+        ))
+    }
+
+    /// Returns the error for a change that the snapshot's lock has prevented.
+    pub(super) async fn locked_error(&self, name: &Name) -> ApiError {
+        let until = self
+            .detailed_snapshot(name)
+            .await
+            .ok()
+            .and_then(|found| found.locked_until);
+        let until = until.map_or_else(String::new, |time| {
+            format!(" until {}", time.replace(".000000000", ""))
+        });
+        ApiError::conflict("snapshot_locked", format!("snapshot '{name}' is locked{until}"))
+            .hint("nobody can delete a locked snapshot or shorten its lock; wait until the lock ends")
     }
 
     pub(super) async fn create_snapshot(&self, name: Name, kind: SnapshotKind) -> Result<Snapshot, ApiError> {
@@ -167,11 +227,15 @@ pub(super) fn snapshot_name(text: &[u8]) -> Result<Name, ApiError> {
 }
 
 /// Returns the name after `/snapshots/`.
-pub(super) fn named_in(uri: &Uri) -> Result<Name, ApiError> {
+///
+/// # Errors
+/// 400 if it is not a valid snapshot name.
+pub fn named_in(uri: &Uri) -> Result<Name, ApiError> {
     snapshot_name(names_of(uri)?.first().map_or(b"", Name::as_bytes))
 }
 
-pub(super) fn no_snapshot(name: &Name) -> ApiError {
+/// Returns the 404 for a snapshot that does not exist.
+pub fn no_snapshot(name: &Name) -> ApiError {
     ApiError::not_found("no_snapshot", format!("there is no snapshot '{name}'"))
         .hint("`quorumfs snapshot list` shows the existing snapshots")
 }

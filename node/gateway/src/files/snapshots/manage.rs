@@ -13,13 +13,14 @@ use quorumfs_proto::{FsError, Query};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::catalog::{SnapshotView, named_in, no_snapshot, snapshot_name};
+use super::catalog::{DetailedSnapshot, SnapshotView, named_in, no_snapshot, snapshot_name};
+use super::settings::SnapshotSettingsView;
 use crate::files::Service;
 use crate::files::access::fs_result;
 use crate::files::error::{ApiError, ErrorBody};
 use crate::files::json_body::{json_body, json_body_or_none};
 
-/// The retention schedule of automatic snapshots. If all three counts are 0, no automatic snapshots are created or expired.
+/// The retention schedule of automatic snapshots. If all three counts are 0, no automatic snapshots are created.
 #[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::files) struct ScheduleView {
@@ -37,9 +38,11 @@ pub(in crate::files) struct ScheduleView {
 #[derive(Debug, Serialize, ToSchema)]
 pub(in crate::files) struct SnapshotsView {
     /// The snapshots, oldest first.
-    snapshots: Vec<SnapshotView>,
+    snapshots: Vec<DetailedSnapshot>,
     /// The schedule of automatic snapshots.
     schedule: ScheduleView,
+    /// The settings; null until all nodes support them.
+    settings: Option<SnapshotSettingsView>,
 }
 
 /// A request to create a snapshot.
@@ -50,7 +53,7 @@ pub(in crate::files) struct NewSnapshot {
     name: Option<String>,
 }
 
-/// Lists the snapshots, and their schedule.
+/// Lists the snapshots, with their schedule and settings.
 #[utoipa::path(
     get,
     path = "/snapshots",
@@ -66,8 +69,11 @@ pub(in crate::files) async fn list(
 ) -> Result<Json<SnapshotsView>, ApiError> {
     let access = service.access_to_snapshots().await?;
     let all = access.query(Query::snapshots()).await?;
+    let details = access.snapshot_details().await?;
+    let detailed = |snapshot| DetailedSnapshot::new(snapshot, details.as_ref());
     Ok(Json(SnapshotsView {
-        snapshots: all.snapshots.iter().map(SnapshotView::from).collect(),
+        snapshots: all.snapshots.iter().map(detailed).collect(),
+        settings: details.map(|details| details.settings.into()),
         schedule: ScheduleView {
             minutes: all.schedule.minutes,
             hours: all.schedule.hours,
@@ -116,7 +122,7 @@ pub(in crate::files) async fn create(
     tag = "snapshots",
     params(("name" = String, Path, description = "The name of the snapshot")),
     responses(
-        (status = 200, description = "The snapshot", body = SnapshotView),
+        (status = 200, description = "The snapshot", body = DetailedSnapshot),
         (status = 400, description = "The request is invalid", body = ErrorBody),
         (status = 404, description = "There is no such snapshot", body = ErrorBody),
         (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
@@ -126,10 +132,9 @@ pub(in crate::files) async fn create(
 pub(in crate::files) async fn show(
     State(service): State<Arc<Service>>,
     uri: Uri,
-) -> Result<Json<SnapshotView>, ApiError> {
+) -> Result<Json<DetailedSnapshot>, ApiError> {
     let access = service.access_to_snapshots().await?;
-    let found = access.snapshot(&named_in(&uri)?).await?;
-    Ok(Json((&found).into()))
+    Ok(Json(access.detailed_snapshot(&named_in(&uri)?).await?))
 }
 
 /// Deletes a snapshot. Data that nothing else references is freed in the background.
@@ -140,6 +145,7 @@ pub(in crate::files) async fn show(
     params(("name" = String, Path, description = "The name of the snapshot")),
     responses(
         (status = 204, description = "The snapshot was deleted"),
+        (status = 409, description = "The snapshot is locked", body = ErrorBody),
         (status = 400, description = "The request is invalid", body = ErrorBody),
         (status = 404, description = "There is no such snapshot", body = ErrorBody),
         (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
@@ -154,6 +160,7 @@ pub(in crate::files) async fn delete(
     let action = SnapshotAction::Delete(name.clone());
     match fs_result(access.change_snapshots(action).await)? {
         Err(FsError::NotFound) => Err(no_snapshot(&name)),
+        Err(FsError::NotPermitted) => Err(access.locked_error(&name).await),
         deleted => Ok(deleted.map(|_| StatusCode::NO_CONTENT)?),
     }
 }

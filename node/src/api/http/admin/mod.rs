@@ -13,6 +13,7 @@ mod nodes;
 mod openapi;
 mod recovery;
 mod repair;
+mod snapshot_space;
 mod tokens;
 mod usage;
 
@@ -46,6 +47,7 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
         .merge(internal::routes(secret))
         .merge(recovery::routes())
         .merge(repair::routes())
+        .merge(snapshot_space::routes())
         .merge(tokens::routes())
         .merge(usage::routes())
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
@@ -61,15 +63,19 @@ fn parts(node: &Node) -> Result<&Components, ApiError> {
         .ok_or_else(|| ApiError::unavailable(node.not_ready()))
 }
 
-/// Returns a metadata view that includes all acknowledged changes, and the directory at `path` in it. Fails with 404 if it does not
-/// exist.
-async fn existing_directory(parts: &Components, path: &[Name]) -> Result<(View, InodeNumber), ApiError> {
+/// Returns a metadata view that includes all acknowledged changes.
+async fn current_view(parts: &Components) -> Result<View, ApiError> {
     parts
         .repair
         .come_up_to_date()
         .await
         .map_err(ApiError::unavailable)?;
-    let view = parts.metadata.view().map_err(|fault| refusal(fault.into()))?;
+    parts.metadata.view().map_err(|fault| refusal(fault.into()))
+}
+
+/// Returns the current view, and the directory at `path` in it. Fails with 404 if it does not exist.
+async fn existing_directory(parts: &Components, path: &[Name]) -> Result<(View, InodeNumber), ApiError> {
+    let view = current_view(parts).await?;
     match view.resolve(InodeNumber::ROOT, path) {
         Ok(found) if found.kind == FileKind::Directory => Ok((view, found.inode)),
         Ok(_) | Err(Failure::Rejected(_)) => Err(no_directory(path)),

@@ -46,6 +46,7 @@ use quorumfs_node_gateway::files::openapi::FilesDocument;
         super::repair::verify,
         super::metrics::metrics,
         super::metrics::tradeoffs,
+        super::snapshot_space::space,
         super::tokens::create,
         super::tokens::list,
         super::tokens::revoke,

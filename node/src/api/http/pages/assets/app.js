@@ -2,6 +2,7 @@
 
 import { html, render, useEffect, useState } from './preact.js';
 import { Dashboard } from './dashboard.js';
+import { Snapshots } from './snapshots.js';
 import { Browser } from './browser.js';
 import { currentView } from './listing.js';
 import { UploadList, uploads } from './uploads.js';
@@ -36,18 +37,20 @@ function App() {
     addEventListener('beforeunload', event => { if (uploads.areRunning()) event.preventDefault(); });
     return () => removeEventListener('popstate', moved);
   }, []);
-  const browses = location.pathname.startsWith('/browse');
+  // The path /snapshots belongs to the REST API.
+  const page = location.pathname.startsWith('/browse') ? Browser : new URLSearchParams(location.search).has('snapshots') ? Snapshots : Dashboard;
+  const tab = (target, href, label) => html`<${Link} href=${href} aria-current=${page === target ? 'page' : null}>${label}</${Link}>`;
   const logOut = async () => {
     await call('DELETE', '/login');
     location.reload();
   };
   return html`
     <header><h1>QuorumFS</h1>
-      <nav>${!permitted.home && html`<${Link} href="/" aria-current=${browses ? null : 'page'}>Cluster</${Link}>`}
-        <${Link} href=${`/browse/${permitted.home}`} aria-current=${browses ? 'page' : null}>Files</${Link}></nav>
+      <nav>${!permitted.home && tab(Dashboard, '/', 'Cluster')}${tab(Browser, `/browse/${permitted.home}`, 'Files')}
+        ${!permitted.home && tab(Snapshots, '/?snapshots', 'Snapshots')}</nav>
       ${permitted.hasToken && html`<button class="plain" onClick=${logOut}>Log out</button>`}
     </header>
-    ${browses ? html`<${Browser} />` : html`<${Dashboard} />`}
+    <${page} />
     <${UploadList} />
     ${needsLogin && html`<${Login} onClose=${() => setNeedsLogin(false)} />`}`;
 }

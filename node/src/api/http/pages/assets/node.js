@@ -64,9 +64,9 @@ export function time(moment) {
 }
 
 /** The permissions of this browser's token. `home` is the folder it is restricted to (percent-encoded, ending in a slash), or empty. */
-export const permitted = { home: '', mayWrite: true, hasToken: false };
+export const permitted = { home: '', mayWrite: true, mayAdminister: true, hasToken: false };
 export async function learnWhatIsPermitted() {
   // Without a token this request fails, but a login may not be needed: the node may be open or accept a client certificate.
   const token = await fetch('/login', { cache: 'no-store' }).then(response => response.ok && response.json(), () => null);
-  if (token) Object.assign(permitted, { home: token.directory && `${encoded(token.directory)}/`, mayWrite: token.scope !== 'read', hasToken: true });
+  if (token) Object.assign(permitted, { home: token.directory && `${encoded(token.directory)}/`, mayWrite: token.scope !== 'read', mayAdminister: token.scope === 'admin', hasToken: true });
 }

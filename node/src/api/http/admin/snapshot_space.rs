@@ -1,0 +1,103 @@
+//! `/snapshots/{name}/space`: the directories whose data a snapshot retains.
+//!
+//! The scan can take long, so it reads this node's metadata instead of querying the leader, and only one runs at a time.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::Uri;
+use axum::routing::get;
+use axum::{Extension, Json, Router};
+use serde::Serialize;
+use tokio::sync::Mutex;
+
+use super::{current_view, parts, refusal};
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::path::display;
+use quorumfs_node_gateway::files::{no_snapshot, snapshot_named_in};
+
+/// The maximum number of directories in a response.
+const DIRECTORIES_MAX: usize = 50;
+
+type ScanLock = Arc<Mutex<()>>;
+
+/// The deleted or overwritten data of the files directly in one directory.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(super) struct RetainedInDirectory {
+    /// The directory's path in the snapshot; empty for the root. Null stands for all other directories, and files without a name.
+    path: Option<String>,
+    /// The bytes that only this snapshot retains.
+    unique_bytes: u64,
+    /// The bytes that it retains together with other snapshots.
+    shared_bytes: u64,
+}
+
+/// The response of `GET /snapshots/{name}/space`. Replicas are not counted.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(super) struct SnapshotSpaceReport {
+    /// The bytes that deleting only this snapshot would free.
+    unique_bytes: u64,
+    /// The bytes that it retains together with other snapshots.
+    shared_bytes: u64,
+    /// The 50 largest directories, followed by the remainder.
+    directories: Vec<RetainedInDirectory>,
+}
+
+pub(super) fn routes() -> Router<Arc<Node>> {
+    Router::new()
+        .route("/snapshots/{name}/space", get(space))
+        .layer(Extension(ScanLock::default()))
+}
+
+/// Returns the space that a snapshot retains, by directory.
+#[utoipa::path(
+    get,
+    path = "/snapshots/{name}/space",
+    tag = "snapshots",
+    params(("name" = String, Path, description = "The name of the snapshot")),
+    responses(
+        (status = 200, description = "The retained bytes", body = SnapshotSpaceReport),
+        (status = 400, description = "The name is invalid", body = ErrorBody),
+        (status = 404, description = "There is no such snapshot", body = ErrorBody),
+        (status = 503, description = "There is no leader", body = ErrorBody),
+    )
+)]
+pub(super) async fn space(
+    State(node): State<Arc<Node>>,
+    Extension(scan_lock): Extension<ScanLock>,
+    uri: Uri,
+) -> Result<Json<SnapshotSpaceReport>, ApiError> {
+    let name = snapshot_named_in(&uri)?;
+    // Lock first, so that waiting requests do not hold a metadata view open.
+    let scanning = scan_lock.lock_owned().await;
+    let view = current_view(parts(&node)?).await?;
+    let id = view
+        .snapshots()
+        .find(|snapshot| snapshot.name == name)
+        .ok_or_else(|| no_snapshot(&name))?
+        .id;
+    let scan = quorumfs_runtime::blocking(move || {
+        // The scan continues if the client disconnects, and so must the lock.
+        let _scanning = scanning;
+        view.retaining_directories(id, DIRECTORIES_MAX)
+    });
+    let found = scan
+        .await
+        .map_err(|failed| ApiError::internal(failed.to_string()))?
+        .map_err(refusal)?;
+    let directories = Vec::from_iter(found.into_iter().map(|directory| {
+        RetainedInDirectory {
+            path: directory
+                .path
+                .map(|path| display(path.strip_prefix(b"/").unwrap_or(&path))),
+            unique_bytes: directory.bytes,
+            shared_bytes: directory.shared_bytes,
+        }
+    }));
+    Ok(Json(SnapshotSpaceReport {
+        unique_bytes: directories.iter().map(|directory| directory.unique_bytes).sum(),
+        shared_bytes: directories.iter().map(|directory| directory.shared_bytes).sum(),
+        directories,
+    }))
+}
