@@ -120,31 +120,28 @@ impl WritePath {
     /// Stores a chunk whose checksums have been verified. `place` is its position in a file, if known. The chunk is durable on f + 1
     /// voters when this returns, and the remaining replicas are completed in the background.
     pub async fn put_chunk(&self, chunk: Chunk, place: Option<FilePlace>) -> Result<(), PutError> {
-        self.admit(chunk.id(), chunk.length(), place).await?;
-        self.put_admitted(chunk).await
+        // A session must not be evicted while it waits for space.
+        let mut work = self.leases.begin_work(chunk.id().session);
+        for _ in 0..PUT_ATTEMPTS_MAX {
+            self.admit(chunk.id(), chunk.length(), place).await?;
+            let put = self.put_admitted(chunk.clone()).await;
+            // If the disks have filled since their last report, wait for space.
+            if !matches!(put, Err(PutError::NoSpace)) {
+                work.has_succeeded = put.is_ok();
+                return put;
+            }
+        }
+        Err(PutError::NoSpace)
     }
 
     /// Like [`WritePath::put_chunk`], but leaves it to the disks to decide whether there is space.
     pub(super) async fn put_admitted(&self, chunk: Chunk) -> Result<(), PutError> {
-        let id = chunk.id();
-        let mut work = self.leases.begin_work(id.session);
-        for attempt in 1.. {
-            self.admit(id, chunk.length(), place).await?;
-            let term = self.consensus.term();
-            // The chunk may already be stored, if the client is retrying after a lost response.
-            if self.not_on_quorum(&[id]).is_empty() {
-                break;
-            }
-            match self.replicate(chunk.clone(), Head::Leader).await {
-                // The disks have filled since their last report, so wait for space.
-                Err(PutError::NoSpace) if attempt < PUT_ATTEMPTS_MAX => {}
-                holders => {
-                    self.holders.lock().remember(id, term, holders?);
-                    break;
-                }
-            }
+        let (id, term) = (chunk.id(), self.consensus.term());
+        // The chunk may already be stored, if the client is retrying after a lost response.
+        if !self.not_on_quorum(&[id]).is_empty() {
+            let holders = self.replicate(chunk, Head::Leader).await?;
+            self.holders.lock().remember(id, term, holders);
         }
-        work.has_succeeded = true;
         Ok(())
     }
 

@@ -33,6 +33,8 @@ const RELEASE_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The corresponding limit for deleted files that are still open. The kernel notifies a mount only after the last `close` has
 /// returned.
 const CLOSING_TIME_MAX: Duration = Duration::from_secs(2);
+/// The time that compaction needs to begin freeing the dead parts of chunks.
+const COMPACTION_DELAY: Duration = Duration::from_secs(7);
 /// While writes wait, the history is scanned again after this multiple of the last scan's duration.
 const URGENT_PAUSE_PER_SCAN: u32 = 4;
 
@@ -45,6 +47,8 @@ struct Rounds {
     /// Since when a deletion has been put off.
     delayed_since: Option<Instant>,
     expected: Option<Expected>,
+    /// How often parts of chunks have died, and when that number last changed.
+    partial_releases: (u64, Option<Instant>),
     /// The state of deleted files and the number of inodes, and when either last changed.
     releasing: Option<((Freeing, u64), Instant)>,
 }
@@ -92,6 +96,10 @@ impl SnapshotKeeper {
     }
 
     async fn free(&self, rounds: &mut Rounds, is_pressed: bool) -> anyhow::Result<Outlook> {
+        let partial_releases = self.metadata.view()?.partial_releases();
+        if partial_releases != rounds.partial_releases.0 {
+            rounds.partial_releases = (partial_releases, Some(Instant::now()));
+        }
         if self.prune_if_due(rounds, is_pressed).await? {
             return Ok(Outlook::Freeing);
         }
@@ -161,7 +169,7 @@ impl SnapshotKeeper {
         Ok(Outlook::Freeing)
     }
 
-    /// Whether deleted files or failed writes may be about to return space.
+    /// Whether deleted data or failed writes may be about to return space.
     fn is_space_returning(&self, rounds: &mut Rounds) -> anyhow::Result<bool> {
         let view = self.metadata.view()?;
         let state = (view.freeing(view.index())?, view.inode_count());
@@ -173,7 +181,14 @@ impl SnapshotKeeper {
             // The chunks that died last may not have reached the sweeper yet.
             Freeing::Complete => URGENT_INTERVAL,
         };
-        Ok(changed_at.elapsed() < patience || view.has_reclaimable()? || self.sweeper.is_freeing())
+        let may_compact = rounds
+            .partial_releases
+            .1
+            .is_some_and(|at| at.elapsed() < COMPACTION_DELAY);
+        Ok(may_compact
+            || changed_at.elapsed() < patience
+            || view.has_reclaimable()?
+            || self.sweeper.is_freeing())
     }
 
     async fn select_for_space(&self, ages: Ages) -> anyhow::Result<BTreeSet<SnapshotId>> {
