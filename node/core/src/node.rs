@@ -18,6 +18,7 @@ use crate::leader::leases::Leases;
 use crate::leader::read::ReadPath;
 use crate::leader::sessions::SessionTracker;
 use crate::leader::snapshots::SnapshotKeeper;
+use crate::leader::space_advice::space_advice;
 use crate::leader::write::WritePath;
 use crate::membership::bootstrap::{Invitation, WaitReason};
 use crate::membership::changes::MembershipChanges;
@@ -188,6 +189,7 @@ impl Node {
             notices: open
                 .into_iter()
                 .chain(self.snapshot_recommendation())
+                .chain(self.space_advice())
                 .chain(parts.snapshots.why_paused())
                 .chain(parts.snapshots.why_over_cap())
                 .collect(),
@@ -204,6 +206,12 @@ impl Node {
              `quorumfs snapshot settings --mounts-may-delete no`"
                 .to_string()
         })
+    }
+
+    /// Returns how much space snapshots hold and how to free it, if space is low.
+    pub fn space_advice(&self) -> Option<String> {
+        let parts = self.parts().filter(|parts| parts.snapshots.is_short_of_space())?;
+        space_advice(&parts.snapshots, &parts.metadata)
     }
 
     fn obstacle(&self) -> Option<Obstacle> {

@@ -41,6 +41,7 @@ mod pages;
 mod posix_shell;
 mod programs;
 mod quotas;
+mod ransomware;
 mod recovery;
 mod released;
 mod removed_in_use;

@@ -16,7 +16,8 @@ use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
 use quorumfs_proto::query::DirectoryPage;
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
-    Attributes, ClientResponse, Command, InodeNumber, Name, Operation, Query, Refusal, Reply, SessionId,
+    Attributes, ClientResponse, Command, FsError, InodeNumber, Name, Operation, Query, Refusal, Reply,
+    SessionId,
 };
 use quorumfs_wire::{CallRequest, LeaseGrant};
 use tracing::{debug, instrument};
@@ -28,6 +29,7 @@ use super::read::ReadPath;
 use super::removals::{self, Removers};
 use super::rewrite::Rewriter;
 use super::snapshots::SnapshotKeeper;
+use super::space_advice::space_advice;
 use super::write::WritePath;
 
 /// Executes commands and queries on the leader.
@@ -103,6 +105,9 @@ impl LeaderCalls {
             && matches!(action, SnapshotAction::Create(..))
         {
             leases.have_all_commit().await;
+        }
+        if let Some(source) = command.restore_source() {
+            self.snapshots.note_restore(source);
         }
         let names = names_of(command);
         leases.note_use(session, names.iter().map(|(directory, _)| *directory));
@@ -279,6 +284,13 @@ impl LeaderCalls {
         mut call: Option<LeaseCall>,
         request: &CallRequest,
     ) -> Result<Granted, Refusal> {
+        if matches!(query, Query::SpaceAdvice) {
+            let advice = space_advice(&self.snapshots, &self.read_path.metadata);
+            return Ok((
+                ClientResponse::Reply(advice.map(Reply::SpaceAdvice).ok_or(FsError::Io)),
+                None,
+            ));
+        }
         self.snapshots.note_read(query);
         let mut _needed = None;
         let mut is_leased = call.as_mut().is_some_and(|call| call.skip_confirmation(request));

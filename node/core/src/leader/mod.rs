@@ -17,5 +17,6 @@ mod retention;
 pub mod rewrite;
 pub mod sessions;
 pub mod snapshots;
+pub mod space_advice;
 mod support;
 pub mod write;

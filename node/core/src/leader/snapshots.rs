@@ -221,13 +221,13 @@ impl SnapshotKeeper {
             _ => return None,
         };
         Some(format!(
-            "automatic snapshots are paused: {reason}; `quorumfs snapshot list` shows what can be deleted"
+            "automatic snapshots are paused: {reason}; `quorumfs snapshot list` shows the existing ones"
         ))
     }
 
     /// Whether space is low. Considers only the majority with the most space, so that a runaway log file on one node cannot cause
     /// snapshots to be deleted.
-    fn is_short_of_space(&self) -> bool {
+    pub fn is_short_of_space(&self) -> bool {
         let (capacity_bytes, free_bytes) = self.space.quorum_bytes();
         free_bytes < capacity_bytes / FREE_PART_MIN || !self.space.quorum_has_space()
     }

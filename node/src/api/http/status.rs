@@ -145,6 +145,8 @@ pub struct StatusReport {
     cluster_space: Option<StatusClusterSpace>,
     /// The number of snapshots, and the space that only they use.
     snapshots: Option<SnapshotUse>,
+    /// How much space snapshots hold and how to free it; null unless space is low.
+    space_advice: Option<String>,
     /// Number of live sessions: mounts, and nodes that serve HTTP.
     sessions: Option<usize>,
     /// The clock of this node.
@@ -196,6 +198,7 @@ pub fn status(node: &Node) -> StatusReport {
         space: None,
         cluster_space: None,
         snapshots: None,
+        space_advice: node.space_advice(),
         sessions: None,
         clock: None,
         client: None,
