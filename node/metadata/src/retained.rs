@@ -1,11 +1,11 @@
 //! Measures the space that snapshots retain, and predicts what deleting some of them would free.
 //!
-//! The *holders* of a history entry are the snapshots that need it, and the holders of a chunk are those of all entries that
+//! The *holders* of a history entry are the snapshots that need it, and the holders of a byte are those of all entries that
 //! reference it. Either is freed when its last holder is deleted. A scan of the history therefore adds up the space for each distinct
 //! set of holders, and every other figure follows from these sums.
 //!
-//! Invariant: deleting snapshots and pruning the history frees exactly the [`Retained::bytes`] that were predicted for the same view.
-//! Only a history that exceeds the memory limits here and in `scan` gets an estimate.
+//! Invariant: deleting snapshots and pruning the history frees at least the predicted [`Retained::bytes`] and at most the
+//! [`Retained::data_bytes`]. Only a history that exceeds the memory limits here and in `scan` gets an estimate.
 
 use std::collections::BTreeMap;
 use std::ops::{AddAssign, Range};
@@ -18,10 +18,11 @@ use super::view::View;
 mod directories;
 mod ranges;
 mod scan;
+mod tally;
 
 pub use directories::RetainingDirectory;
 use ranges::Ranges;
-use scan::{Held, Scan};
+use scan::Scan;
 
 /// The approximate size of a metadata row.
 const ROW_BYTES: u64 = 128;
@@ -32,15 +33,21 @@ const GROUPS_MAX: usize = 1 << 16;
 /// An amount of space that only snapshots use, not counting replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retained {
-    /// The bytes of whole chunks, which are freed when the history is pruned.
+    /// Bytes whose chunks are freed when the history is pruned.
     pub bytes: u64,
-    /// Bytes in chunks that a live file still uses in part. Only compaction frees them.
+    /// Bytes in chunks whose other parts a live file or another snapshot uses. Compaction frees them if the chunk remains.
     pub compactable_bytes: u64,
     /// The number of history entries. A prediction is approximate, because pruning one entry can change the need for the next.
     pub rows: u64,
 }
 
 impl Retained {
+    const ONE_ROW: Retained = Retained {
+        bytes: 0,
+        compactable_bytes: 0,
+        rows: 1,
+    };
+
     /// Returns the size of the file data.
     pub fn data_bytes(&self) -> u64 {
         self.bytes + self.compactable_bytes
@@ -138,15 +145,16 @@ impl SnapshotSpace {
         })
     }
 
-    fn add(&mut self, mut holders: Ranges, retained: Retained) {
+    fn add(&mut self, holders: &Ranges, retained: Retained) {
         self.total += retained;
-        match holders.size() {
-            0 => return self.unpruned += retained,
-            2.. if self.groups.len() >= GROUPS_MAX && !self.groups.contains_key(&holders) => {
-                holders = Ranges::from(0..self.ids.len() as u32);
-            }
-            _ => {}
+        if let Some(group) = self.groups.get_mut(holders) {
+            return *group += retained;
         }
+        let holders = match holders.size() {
+            0 => return self.unpruned += retained,
+            2.. if self.groups.len() >= GROUPS_MAX => Ranges::from(0..self.ids.len() as u32),
+            _ => holders.clone(),
+        };
         *self.groups.entry(holders).or_default() += retained;
     }
 }
@@ -159,15 +167,7 @@ impl View {
             ids: self.snapshots().map(|snapshot| snapshot.id).collect(),
             ..SnapshotSpace::default()
         };
-        Scan::new(self).everything(|holders, held| {
-            let mut retained = Retained::default();
-            match held {
-                Held::Entry => retained.rows = 1,
-                Held::Data(data) if data.is_whole_chunk => retained.bytes = data.bytes,
-                Held::Data(data) => retained.compactable_bytes = data.bytes,
-            }
-            space.add(holders, retained);
-        })?;
+        Scan::new(self).everything(|holders, retained| space.add(holders, retained))?;
         Ok(space)
     }
 }

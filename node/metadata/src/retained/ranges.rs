@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-/// A set of snapshot positions, or of offsets in a chunk.
+/// A set of positions in the list of snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ranges(Vec<(u32, u32)>);
 
@@ -36,7 +36,11 @@ impl Ranges {
         self.0.iter().map(|(start, end)| end - start).sum()
     }
 
-    pub(super) fn heap_bytes(&self) -> usize {
-        self.0.capacity() * size_of::<(u32, u32)>()
+    pub(super) fn contains(&self, number: u32) -> bool {
+        self.iter().any(|range| range.contains(&number))
+    }
+
+    pub(super) fn add(&mut self, other: &Ranges) {
+        other.iter().for_each(|range| self.insert(range));
     }
 }

@@ -1,4 +1,4 @@
-//! Scans the history and reports the holders of each entry and of each chunk, once.
+//! Scans the history and reports the holders of each entry and of each retained byte, once.
 //!
 //! There is no index from a chunk to its extents, so a chunk is tracked until the scan has met as many references as its row counts.
 //! The scan looks for live references only in files that have a history. A chunk whose other references it does not find belongs to a
@@ -9,13 +9,14 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::ops::Range;
 
 use bytes::Bytes;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{ChunkId, InodeNumber};
 
+use super::Retained;
 use super::ranges::Ranges;
+use super::tally::Tally;
 use crate::fault::StorageFault;
 use crate::overlay::{Direction, KeyRange, parse_key};
 use crate::past::{Moment, RowHistory};
@@ -23,46 +24,11 @@ use crate::pruning::kept_extent;
 use crate::tables::{Chunks, ExtentRecord, Extents, Table};
 use crate::view::View;
 
-/// Maximum memory for tracked chunks, which is enough for about 150,000 of them.
+/// Maximum memory for tracked chunks, which is enough for about 240,000 of them.
 const TRACKED_BYTES_MAX: usize = if cfg!(test) { 96 << 10 } else { 48 << 20 };
 
-/// Something that only snapshots need.
-pub(super) enum Held {
-    Entry,
-    Data(HeldData),
-}
-
-/// A chunk, or the part of it that only the history references.
-pub(super) struct HeldData {
-    pub(super) bytes: u64,
-    pub(super) is_whole_chunk: bool,
-    /// A file that references the chunk in the snapshot given to [`Scan::data_of`].
-    file: Option<InodeNumber>,
-}
-
-/// What is known about a tracked chunk.
-#[derive(Default)]
-struct Tally {
-    length: u32,
-    /// The number of chunks that this one stands for.
-    weight: u64,
-    missing_references: u32,
-    holders: Ranges,
-    referenced: Ranges,
-    live: Ranges,
-    file: Option<InodeNumber>,
-}
-
-impl Tally {
-    /// Assumes that the nodes of the map are half full.
-    fn memory_bytes(&self) -> usize {
-        let sets = [&self.holders, &self.referenced, &self.live];
-        2 * size_of::<(ChunkId, Tally)>() + sets.map(Ranges::heap_bytes).iter().sum::<usize>()
-    }
-}
-
-/// Receives what the scan finds, with the positions of its holders among the snapshots.
-type Report<'a> = &'a mut dyn FnMut(Ranges, Held);
+/// Receives the positions of some holders, space that they retain, and a file that has this data in the watched snapshot.
+type Report<'a> = &'a mut dyn FnMut(&Ranges, Retained, Option<InodeNumber>);
 
 pub(super) struct Scan<'a> {
     view: &'a View,
@@ -89,8 +55,10 @@ impl Scan<'_> {
     }
 
     /// Reports all entries and all data.
-    pub(super) fn everything(self, mut report: impl FnMut(Ranges, Held)) -> Result<(), StorageFault> {
-        self.run(KeyRange::prefix(&[]), &mut report)
+    pub(super) fn everything(self, mut report: impl FnMut(&Ranges, Retained)) -> Result<(), StorageFault> {
+        self.run(KeyRange::prefix(&[]), &mut |holders, retained, _| {
+            report(holders, retained)
+        })
     }
 
     /// Reports the data that one snapshot holds: its file, its size, and its number of holders.
@@ -99,13 +67,12 @@ impl Scan<'_> {
         id: SnapshotId,
         mut report: impl FnMut(InodeNumber, u64, u32),
     ) -> Result<(), StorageFault> {
-        self.watched = Some(self.moments.partition_point(|moment| moment.id < id) as u32);
+        let watched = self.moments.partition_point(|moment| moment.id < id) as u32;
+        self.watched = Some(watched);
         let extents = KeyRange::prefix(&[]).in_history(Table::Extents);
-        self.run(extents, &mut |holders, held| {
-            if let Held::Data(data) = held
-                && let Some(file) = data.file
-            {
-                report(file, data.bytes, holders.size());
+        self.run(extents, &mut |holders, retained, file| {
+            if let Some(file) = file.filter(|_| holders.contains(watched)) {
+                report(file, retained.data_bytes(), holders.size());
             }
         })
     }
@@ -116,7 +83,7 @@ impl Scan<'_> {
             let history = history?;
             for (at, (_, value)) in history.entries.iter().enumerate() {
                 let holders = self.holders(&history, at)?;
-                report(holders.clone().into(), Held::Entry);
+                report(&holders, Retained::ONE_ROW, None);
                 let Some(extent) = kept_extent(history.table, value.as_deref())? else {
                     continue;
                 };
@@ -124,7 +91,7 @@ impl Scan<'_> {
                 if let Some(done) = open_file.take_if(|open| *open != file) {
                     self.count_live_extents(done, report)?;
                 }
-                self.count_saved_extent(file, &extent, holders, report)?;
+                self.count_saved_extent(file, &extent, &holders, report)?;
                 if self.tracked.contains_key(&extent.chunk) {
                     open_file = Some(file);
                 }
@@ -134,7 +101,7 @@ impl Scan<'_> {
     }
 
     /// Returns the snapshots that need an entry, because they show it or because it hides a later value from them.
-    fn holders(&self, history: &RowHistory, at: usize) -> Result<Range<u32>, StorageFault> {
+    fn holders(&self, history: &RowHistory, at: usize) -> Result<Ranges, StorageFault> {
         let (table, row, entries) = (history.table, &history.row, &history.entries);
         let up_to = |at: usize| self.moments.partition_point(|moment| moment.id <= entries[at].0);
         let readers = at.checked_sub(1).map_or(0, up_to)..up_to(at);
@@ -159,14 +126,14 @@ impl Scan<'_> {
                 first = readers.start;
             }
         }
-        Ok(first as u32..readers.end as u32)
+        Ok(Ranges::from(first as u32..readers.end as u32))
     }
 
     fn count_saved_extent(
         &mut self,
         file: InodeNumber,
         extent: &ExtentRecord,
-        holders: Range<u32>,
+        holders: &Ranges,
         report: Report<'_>,
     ) -> Result<(), StorageFault> {
         let id = extent.chunk;
@@ -174,20 +141,14 @@ impl Scan<'_> {
             Some(tally) => tally,
             None => {
                 let missing = || StorageFault::inconsistent(format!("chunk {id} has a history but no row"));
-                let chunk = self.view.layers.get::<Chunks>(&id)?.ok_or_else(missing)?;
-                Tally {
-                    length: chunk.length,
-                    weight: 1,
-                    missing_references: chunk.references,
-                    ..Tally::default()
-                }
+                Tally::new(&self.view.layers.get::<Chunks>(&id)?.ok_or_else(missing)?)
             }
         };
-        if self.watched.is_some_and(|watched| holders.contains(&watched)) {
+        if self.watched.is_some_and(|watched| holders.contains(watched)) {
             tally.file.get_or_insert(file);
         }
-        tally.holders.insert(holders);
-        self.count(tally, extent, report);
+        tally.add_saved(extent, holders);
+        self.report_or_track(id, tally, report);
         Ok(())
     }
 
@@ -199,8 +160,8 @@ impl Scan<'_> {
             }
             let (_, extent) = row?;
             if let Some(mut tally) = self.take(extent.chunk) {
-                tally.live.insert(part_of_chunk(&extent));
-                self.count(tally, &extent, report);
+                tally.add_live(&extent);
+                self.report_or_track(extent.chunk, tally, report);
             }
         }
         Ok(())
@@ -212,28 +173,10 @@ impl Scan<'_> {
         Some(tally)
     }
 
-    /// Counts one reference. Reports the chunk if that was the last one, and tracks it otherwise.
-    fn count(&mut self, mut tally: Tally, extent: &ExtentRecord, report: Report<'_>) {
-        tally.referenced.insert(part_of_chunk(extent));
-        tally.missing_references = tally.missing_references.saturating_sub(1);
-        if tally.missing_references > 0 {
-            return self.track(extent.chunk, tally);
+    fn report_or_track(&mut self, id: ChunkId, tally: Tally, report: Report<'_>) {
+        if tally.is_complete() {
+            return tally.report(|holders, retained| report(holders, retained, tally.file));
         }
-        let (bytes, is_whole_chunk) = match tally.live.size() {
-            0 => (tally.length, true),
-            live => (tally.referenced.size() - live, false),
-        };
-        if bytes > 0 {
-            let data = HeldData {
-                bytes: u64::from(bytes) * tally.weight,
-                is_whole_chunk,
-                file: tally.file,
-            };
-            report(tally.holders, Held::Data(data));
-        }
-    }
-
-    fn track(&mut self, id: ChunkId, tally: Tally) {
         self.tracked_bytes += tally.memory_bytes();
         self.tracked.insert(id, tally);
         if self.tracked_bytes > TRACKED_BYTES_MAX {
@@ -256,8 +199,4 @@ impl Scan<'_> {
             self.sampling *= 2;
         }
     }
-}
-
-fn part_of_chunk(extent: &ExtentRecord) -> Range<u32> {
-    extent.chunk_offset..extent.chunk_offset + extent.length
 }

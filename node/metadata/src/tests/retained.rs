@@ -1,5 +1,7 @@
 //! Tests the space figures of snapshots against really deleting them.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorumfs_proto::command::*;
@@ -9,7 +11,8 @@ use quorumfs_proto::*;
 use super::super::*;
 use super::snapshots::{change, rename};
 use super::support::*;
-use crate::tables::{Chunks, History};
+use crate::pruning::kept_extent;
+use crate::tables::{Chunks, Extents, History};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -20,6 +23,24 @@ fn stored(node: &Node) -> (u64, u64) {
     let bytes = chunks.map(|row| u64::from(row.unwrap().1.length)).sum();
     let rows = view.layers.scan_all::<History>().unwrap().count();
     (bytes, rows as u64)
+}
+
+/// Returns the offsets in each chunk that any row references.
+fn referenced(view: &View) -> BTreeMap<ChunkId, BTreeSet<u32>> {
+    let live = view
+        .layers
+        .scan_all::<Extents>()
+        .unwrap()
+        .map(|row| row.unwrap().1);
+    let saved = view.layers.scan_all::<History>().unwrap().map(Result::unwrap);
+    let saved = saved.filter_map(|(key, value)| kept_extent(key.table, value.as_deref()).unwrap());
+    let mut all = BTreeMap::<_, BTreeSet<_>>::new();
+    for extent in live.filter(|extent| !extent.is_reserved()).chain(saved) {
+        all.entry(extent.chunk)
+            .or_default()
+            .extend(extent.chunk_offset..extent.chunk_offset + extent.length);
+    }
+    all
 }
 
 fn prune(node: &mut Node) {
@@ -57,7 +78,7 @@ fn directories(node: &Node, id: SnapshotId, count_max: usize) -> Vec<String> {
 }
 
 /// Deletes the snapshots that `is_deleted` selects, and compares the effect with the prediction.
-fn check_deletion(node: &mut Node, is_deleted: impl Fn(SnapshotId) -> bool) {
+fn check_deletion(node: &mut Node, has_clones: bool, is_deleted: impl Fn(SnapshotId) -> bool) {
     let (view, before) = (node.view(), stored(node));
     let space = view.snapshot_space().unwrap();
     assert_eq!(space.total().rows, before.1);
@@ -79,7 +100,19 @@ fn check_deletion(node: &mut Node, is_deleted: impl Fn(SnapshotId) -> bool) {
     predicted += space.unpruned();
     prune(node);
     let after = stored(node);
-    assert_eq!(before.0 - after.0, predicted.bytes);
+    let (freed, was) = (before.0 - after.0, referenced(&view));
+    let left = referenced(&node.view());
+    let dead: u64 = left
+        .iter()
+        .map(|(id, offsets)| (was[id].len() - offsets.len()) as u64)
+        .sum();
+    assert!(predicted.bytes <= freed);
+    // The scan skips chunks that a live clone uses in part.
+    let least = if has_clones { freed } else { freed + dead };
+    assert!(
+        (least..=freed + dead).contains(&predicted.data_bytes()),
+        "{freed} {dead} {predicted:?}"
+    );
     assert!(
         (before.1 - after.1).abs_diff(predicted.rows) <= 3 + before.1 / 8,
         "{before:?} {after:?} {predicted:?}"
@@ -93,7 +126,7 @@ fn check_deletion(node: &mut Node, is_deleted: impl Fn(SnapshotId) -> bool) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn deleting_snapshots_frees_what_was_predicted(steps in prop::collection::vec((0..28_u8, 0..999_usize, 0..999_usize), 50..200)) {
+    fn deleting_snapshots_frees_what_was_predicted(has_clones in any::<bool>(), steps in prop::collection::vec((0..28_u8, 0..999_usize, 0..999_usize), 50..200)) {
         let mut node = Node::at_newest_level(1);
         for (number, step) in steps.into_iter().enumerate() {
             let all: Vec<_> = node.view().snapshots().cloned().collect();
@@ -102,14 +135,15 @@ proptest! {
                 18..=22 => drop(node.snapshot(&number.to_string())),
                 23 if !all.is_empty() => node.delete_snapshot(&all[step.1 % all.len()].name.to_string()),
                 24 => node.free_all(),
-                25 => check_deletion(&mut node, |id| (step.1 >> (id.0 % 10)) & 1 == 1),
+                25 => check_deletion(&mut node, has_clones, |id| (step.1 >> (id.0 % 10)) & 1 == 1),
+                12 | 26 | 27 if !has_clones => {}
                 // Clones give a chunk holders that are not adjacent.
                 26 | 27 => change(&mut node, (12, step.1, step.2), &roots),
                 _ => change(&mut node, step, &roots),
             }
         }
-        check_deletion(&mut node, |id| id.0 % 3 > 0);
-        check_deletion(&mut node, |_| true);
+        check_deletion(&mut node, has_clones, |id| id.0 % 3 > 0);
+        check_deletion(&mut node, has_clones, |_| true);
     }
 }
 
