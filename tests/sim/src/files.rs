@@ -15,7 +15,9 @@ use quorumfs_machines::elapsed;
 use quorumfs_proto::command::{AttributeChanges, FileRange, NewInode, NewKind, Privileges, RenameMode};
 use quorumfs_proto::lease::RecalledInode;
 use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
-use quorumfs_proto::{Attributes, FsError, InodeNumber};
+use quorumfs_proto::query::PastQuery;
+use quorumfs_proto::snapshot::Snapshot;
+use quorumfs_proto::{Attributes, FsError, InodeNumber, Query, Reply};
 use quorumfs_runtime::Tasks;
 
 use crate::calls::{blocking_call, call, note_commit};
@@ -107,6 +109,14 @@ impl Mount {
         let flushed = call("umount".to_owned(), self.fs.flush_all().boxed_local()).await;
         self.client.close().await;
         flushed
+    }
+
+    /// Returns the snapshots, oldest first.
+    pub async fn snapshots(&self) -> Vec<Snapshot> {
+        match self.client.query(Query::Past(PastQuery::List)).await {
+            Ok(Reply::Snapshots(list)) => list.snapshots,
+            other => panic!("P6: listing the snapshots got {other:?}"),
+        }
     }
 
     async fn walk(&self, path: &str) -> Outcome<InodeNumber> {

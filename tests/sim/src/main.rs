@@ -2,7 +2,7 @@
 //!
 //! In a [`random_run`], the seed determines a [`plan`], the [`nodes`] and [`mounts`] start, and the workloads in [`programs`] run
 //! while [`faults`] are injected. The workloads and the [`checkers`] then verify the final state, and panic on a violation. Each
-//! run has its own process ([`seeds`]), whose output is its [`trace`].
+//! run has its own process ([`seeds`]), whose output is its [`trace`]. With `--days`, a run is a [`year`] of use instead.
 
 mod bursts;
 mod calls;
@@ -22,6 +22,7 @@ mod scenarios;
 mod seeds;
 mod time;
 mod trace;
+mod year;
 
 use std::num::NonZero;
 use std::process::ExitCode;
@@ -43,6 +44,9 @@ struct Arguments {
     /// Give every mount durability=close: a failure that remains is not caused by deferring
     #[arg(long)]
     no_deferring: bool,
+    /// Simulate N days of use with snapshots on small disks, instead of a minute of dense faults
+    #[arg(long, value_name = "N", conflicts_with_all = ["with", "no_deferring"])]
+    days: Option<u32>,
     /// Print the faults and every trace line that contains TEXT: a path, a chunk, `node-2`, or '' for all lines
     #[arg(long, value_name = "TEXT")]
     trace: Option<String>,
@@ -69,8 +73,9 @@ fn main() -> ExitCode {
         return seeds::run(&arguments);
     }
     trace::begin(arguments.log);
-    quorumfs_machines::simulate(arguments.seed, move || {
-        time::block_on(random_run::run(arguments.with, arguments.no_deferring))
+    quorumfs_machines::simulate(arguments.seed, move || match arguments.days {
+        Some(days) => time::block_on(year::run(days)),
+        None => time::block_on(random_run::run(arguments.with, arguments.no_deferring)),
     });
     ExitCode::SUCCESS
 }

@@ -8,14 +8,14 @@ use clap::Parser as _;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quorumfs_machines::Machine;
+use quorumfs_machines::{Hardware, Machine};
 use quorumfs_node::server::{StartAgain, serve};
 use quorumfs_node_core::config::{Config, Settings};
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
-use crate::plan::{Fault, Plan};
+use crate::plan::Fault;
 use crate::time::sleep_ms;
 use crate::trace::tell;
 
@@ -85,20 +85,19 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Starts the initial members.
-    pub fn start(plan: &Plan) -> Nodes {
-        let machines = Vec::from_iter(
-            (1..=SLOTS).map(|slot| Machine::new(&format!("node-{slot}"), plan.some_hardware())),
-        );
-        let founders = Vec::from_iter(machines[..plan.founders].iter().map(grpc_address)).join(",");
+    /// Starts `count` initial members. All nodes get `more_flags`.
+    pub fn start(count: usize, hardware: impl Fn() -> Hardware, more_flags: &str) -> Nodes {
+        let machines =
+            Vec::from_iter((1..=SLOTS).map(|slot| Machine::new(&format!("node-{slot}"), hardware())));
+        let founders = Vec::from_iter(machines[..count].iter().map(grpc_address)).join(",");
         let node = |(slot, machine): (usize, Machine)| {
-            let others = match slot <= plan.founders {
+            let others = match slot <= count {
                 true => format!("--members {founders}"),
                 false => format!("--join {founders} --grpc {}", grpc_address(&machine)),
             };
             let flags = format!(
                 "quorumfs-node --slot {slot} {others} --data {DATA_DIRECTORY} --http {}:8000 --open --insecure-plaintext --ntp none \
-                 --usual-schedule false --sweep-interval-s 2 --scrub-interval-s 10",
+                 --usual-schedule false {more_flags}",
                 machine.address()
             );
             Node {
@@ -120,7 +119,7 @@ impl Nodes {
             members: RefCell::default(),
             http,
         };
-        nodes.set_members(nodes.all[..plan.founders].iter().collect());
+        nodes.set_members(nodes.all[..count].iter().collect());
         nodes
     }
 
@@ -149,7 +148,7 @@ impl Nodes {
     }
 
     /// Restarts nodes that have exited, as the node itself or systemd would. Only a disk fault excuses an error exit.
-    pub async fn supervise(&self, plan: &Plan) {
+    pub async fn supervise(&self, has_fault: impl Fn(Fault) -> bool) {
         loop {
             sleep_ms(200).await;
             for node in self.all {
@@ -157,11 +156,11 @@ impl Nodes {
                     continue;
                 };
                 let told = format!("node-{} has ended: {failure:#}", node.slot);
-                let is_corrupt = plan.has(Fault::FlippedBits) || plan.has(Fault::RottenMajority);
+                let is_corrupt = has_fault(Fault::FlippedBits) || has_fault(Fault::RottenMajority);
                 let is_excused = match failure.downcast_ref() {
                     Some(StartAgain::AsItWas(_)) => true,
                     Some(_) => is_corrupt,
-                    None => is_corrupt || plan.has(Fault::FullDisks),
+                    None => is_corrupt || has_fault(Fault::FullDisks),
                 };
                 assert!(is_excused, "{told}");
                 tell(told);

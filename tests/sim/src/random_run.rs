@@ -38,10 +38,11 @@ pub async fn run(words: Vec<String>, no_deferring: bool) {
         return;
     }
     tell_fault(told);
-    let nodes = Nodes::start(plan);
+    let flags = "--sweep-interval-s 2 --scrub-interval-s 10";
+    let nodes = Nodes::start(plan.founders, || plan.some_hardware(), flags);
     tokio::select! {
         outcome = Box::pin(course(plan, programs, &nodes)) => outcome.expect("a call succeeds in a whole cluster"),
-        () = nodes.supervise(plan) => {}
+        () = nodes.supervise(|fault| plan.has(fault)) => {}
         () = sleep_ms(RUN_MS_MAX) => panic!("P6: a call waits forever"),
     }
     for node in nodes.all {

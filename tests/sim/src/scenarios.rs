@@ -26,3 +26,4 @@ mod sessions;
 mod stage;
 mod sweep;
 mod webdav;
+mod year;

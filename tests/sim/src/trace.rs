@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Display};
 use std::io::Write as _;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use quorumfs_machines::{Machine, elapsed};
 use tracing_subscriber::filter::Targets;
@@ -13,6 +14,8 @@ pub const FAULT: &str = " FAULT ";
 /// Marks the failure message at the end of a trace.
 pub const FAILURE: &str = " FAILURE ";
 
+static TELLS_ALL: AtomicBool = AtomicBool::new(true);
+
 /// Sends logs to the trace, and makes a panic in any thread end the run.
 pub fn begin(log: Targets) {
     let time: fn(&mut Writer<'_>) -> fmt::Result = |line| line.write_str(&when_and_where());
@@ -20,7 +23,7 @@ pub fn begin(log: Targets) {
     tracing_subscriber::registry().with(log).with(lines).init();
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
-        tell(format_args!(
+        write_line(format_args!(
             "{FAILURE}{} ({place})",
             panic.payload_as_str().unwrap_or("a panic")
         ));
@@ -29,13 +32,25 @@ pub fn begin(log: Targets) {
     }));
 }
 
+/// Keeps the output of a long test readable.
+#[cfg(test)]
+pub fn tell_only_faults() {
+    TELLS_ALL.store(false, Relaxed);
+}
+
 pub fn tell(what: impl Display) {
+    if TELLS_ALL.load(Relaxed) {
+        write_line(what);
+    }
+}
+
+fn write_line(what: impl Display) {
     // Standard output may be closed.
     let _ = writeln!(std::io::stdout(), "{} {what}", when_and_where());
 }
 
 pub fn tell_fault(what: impl Display) {
-    tell(format_args!("{FAULT}{what}"));
+    write_line(format_args!("{FAULT}{what}"));
 }
 
 fn when_and_where() -> String {

@@ -119,6 +119,7 @@ impl World {
             clock_rate: hardware.clock_rate,
             epoch: EPOCH,
             skipped: Duration::ZERO,
+            suspended: Duration::ZERO,
             uplink: Wire::default(),
             downlink: Wire::default(),
             lag: Duration::ZERO,
@@ -244,9 +245,14 @@ impl Machine {
         call().hosts[self.0].activity == Activity::Paused
     }
 
-    /// Advances its monotonic and wall clocks, as a long suspension does, without the cost of simulating that time.
+    /// Advances all its clocks, as a long pause does, without the cost of simulating that time.
     pub fn skip_time(self, time: Duration) {
         call().hosts[self.0].skipped += time;
+    }
+
+    /// Advances its wall clock and boot clock, as a suspension to RAM does. No timer expires.
+    pub fn suspend_for(self, time: Duration) {
+        call().hosts[self.0].suspended += time;
     }
 
     /// Delays some of the machine's thread wake-ups by up to `lag`, as on a busy CPU.
@@ -301,6 +307,11 @@ impl Machine {
         let disk = call.disk(self.0);
         disk.foreign_bytes = 0;
         disk.foreign_bytes = free_bytes.map_or(0, |left| disk.free_bytes().saturating_sub(left));
+    }
+
+    /// Returns the free space of its disk.
+    pub fn free_bytes(self) -> u64 {
+        call().disk(self.0).free_bytes()
     }
 
     /// Removes all files.

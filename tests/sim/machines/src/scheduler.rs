@@ -70,7 +70,8 @@ impl Call {
     pub fn clock(&mut self, clock: libc::clockid_t) -> Duration {
         let (now, host) = (self.now, self.host());
         let first = match clock {
-            libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => host.epoch,
+            libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => host.epoch + host.suspended,
+            libc::CLOCK_BOOTTIME => UPTIME_FIRST + host.suspended,
             _ => UPTIME_FIRST,
         };
         first + host.skipped + now.mul_f64(host.clock_rate)

@@ -75,8 +75,10 @@ pub struct Host {
     pub clock_rate: f64,
     /// The Unix time of its wall clock when the world started.
     pub epoch: Duration,
-    /// The time by which both of its clocks were advanced.
+    /// The time by which all of its clocks were advanced.
     pub skipped: Duration,
+    /// The time that its wall clock and boot clock have counted, but not its monotonic clock.
+    pub suspended: Duration,
     /// All outgoing connections share the uplink, and all incoming ones the downlink.
     pub uplink: Wire,
     pub downlink: Wire,
