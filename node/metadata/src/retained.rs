@@ -16,6 +16,7 @@ use super::fault::StorageFault;
 use super::view::View;
 
 mod directories;
+mod holders;
 mod ranges;
 mod scan;
 mod tally;

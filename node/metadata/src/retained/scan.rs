@@ -10,16 +10,15 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use bytes::Bytes;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{ChunkId, InodeNumber};
 
 use super::Retained;
+use super::holders::HolderSearch;
 use super::ranges::Ranges;
 use super::tally::Tally;
 use crate::fault::StorageFault;
 use crate::overlay::{Direction, KeyRange, parse_key};
-use crate::past::{Moment, RowHistory};
 use crate::pruning::kept_extent;
 use crate::tables::{Chunks, ExtentRecord, Extents, Table};
 use crate::view::View;
@@ -32,8 +31,6 @@ type Report<'a> = &'a mut dyn FnMut(&Ranges, Retained, Option<InodeNumber>);
 
 pub(super) struct Scan<'a> {
     view: &'a View,
-    /// The snapshots, oldest first.
-    moments: Vec<Moment>,
     /// The position of the snapshot whose files are wanted.
     watched: Option<u32>,
     tracked: BTreeMap<ChunkId, Tally>,
@@ -46,7 +43,7 @@ impl Scan<'_> {
     pub(super) fn new(view: &View) -> Scan<'_> {
         Scan {
             view,
-            moments: view.snapshots().map(Moment::of).collect(),
+
             watched: None,
             tracked: BTreeMap::new(),
             tracked_bytes: 0,
@@ -67,7 +64,7 @@ impl Scan<'_> {
         id: SnapshotId,
         mut report: impl FnMut(InodeNumber, u64, u32),
     ) -> Result<(), StorageFault> {
-        let watched = self.moments.partition_point(|moment| moment.id < id) as u32;
+        let watched = self.view.snapshots().take_while(|older| older.id < id).count() as u32;
         self.watched = Some(watched);
         let extents = KeyRange::prefix(&[]).in_history(Table::Extents);
         self.run(extents, &mut |holders, retained, file| {
@@ -79,10 +76,10 @@ impl Scan<'_> {
 
     fn run(mut self, range: KeyRange, report: Report<'_>) -> Result<(), StorageFault> {
         let (view, mut open_file) = (self.view, None);
+        let mut search = HolderSearch::new(view);
         for history in view.layers.histories(range)? {
             let history = history?;
-            for (at, (_, value)) in history.entries.iter().enumerate() {
-                let holders = self.holders(&history, at)?;
+            for ((_, value), holders) in history.entries.iter().zip(search.holders(&history)?) {
                 report(&holders, Retained::ONE_ROW, None);
                 let Some(extent) = kept_extent(history.table, value.as_deref())? else {
                     continue;
@@ -98,35 +95,6 @@ impl Scan<'_> {
             }
         }
         open_file.map_or(Ok(()), |done| self.count_live_extents(done, report))
-    }
-
-    /// Returns the snapshots that need an entry, because they show it or because it hides a later value from them.
-    fn holders(&self, history: &RowHistory, at: usize) -> Result<Ranges, StorageFault> {
-        let (table, row, entries) = (history.table, &history.row, &history.entries);
-        let up_to = |at: usize| self.moments.partition_point(|moment| moment.id <= entries[at].0);
-        let readers = at.checked_sub(1).map_or(0, up_to)..up_to(at);
-        let deciding: Option<Bytes> = match (&entries[at].1, entries.get(at + 1)) {
-            (Some(value), _) => Some(value.clone()),
-            (None, Some((_, later))) => later.clone(),
-            (None, None) => self.view.layers.encoded(table, row)?,
-        };
-        // An inode that is too new for one snapshot is too new for all older ones.
-        let (mut first, mut end) = (readers.start, readers.end);
-        while first < end {
-            let middle = first.midpoint(end);
-            match self.moments[middle].shows(table, row, deciding.as_deref())? {
-                true => end = middle,
-                false => first = middle + 1,
-            }
-        }
-        if first == readers.end && !readers.is_empty() {
-            // The entry may still hide a value further on, which is rare.
-            let garbage = history.garbage(&self.view.layers, &self.view.summary)?;
-            if garbage.iter().all(|(until, _)| *until != entries[at].0) {
-                first = readers.start;
-            }
-        }
-        Ok(Ranges::from(first as u32..readers.end as u32))
     }
 
     fn count_saved_extent(

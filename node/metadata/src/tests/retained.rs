@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorumfs_proto::command::*;
-use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::omission::OmitAction;
+use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId};
 use quorumfs_proto::*;
 
 use super::super::*;
@@ -54,6 +55,24 @@ fn prune(node: &mut Node) {
 
 fn take(node: &mut Node, text: &str) -> SnapshotId {
     node.snapshot(text).snapshot().unwrap()
+}
+
+/// Excludes, includes or purges a name in the root, which may be refused.
+fn omit(node: &mut Node, choice: usize) {
+    let top = name(["a", "ab", "b"][choice % 3]);
+    let inode = node.view().lookup(ROOT, &top).map_or(ROOT, |found| found.inode);
+    let action = match choice % 4 {
+        0 | 1 => OmitAction::Exclude(inode),
+        2 => OmitAction::Include(inode),
+        _ => OmitAction::Purge {
+            path: vec![top],
+            skips_locked: false,
+        },
+    };
+    let _ = node.operate(Operation::AdministerSnapshots(SnapshotAction::Omit(action)));
+    while node.view().has_walks().unwrap() {
+        node.apply(LogBody::WalkOmissions { work_max: 50 });
+    }
 }
 
 fn clone_file(node: &mut Node, from: InodeNumber, text: &str, length: u64) {
@@ -126,7 +145,7 @@ fn check_deletion(node: &mut Node, has_clones: bool, is_deleted: impl Fn(Snapsho
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn deleting_snapshots_frees_what_was_predicted(has_clones in any::<bool>(), steps in prop::collection::vec((0..28_u8, 0..999_usize, 0..999_usize), 50..200)) {
+    fn deleting_snapshots_frees_what_was_predicted(has_clones in any::<bool>(), steps in prop::collection::vec((0..30_u8, 0..999_usize, 0..999_usize), 50..200)) {
         let mut node = Node::at_newest_level(1);
         for (number, step) in steps.into_iter().enumerate() {
             let all: Vec<_> = node.view().snapshots().cloned().collect();
@@ -136,6 +155,7 @@ proptest! {
                 23 if !all.is_empty() => node.delete_snapshot(&all[step.1 % all.len()].name.to_string()),
                 24 => node.free_all(),
                 25 => check_deletion(&mut node, has_clones, |id| (step.1 >> (id.0 % 10)) & 1 == 1),
+                28 | 29 => omit(&mut node, step.1),
                 12 | 26 | 27 if !has_clones => {}
                 // Clones give a chunk holders that are not adjacent.
                 26 | 27 => change(&mut node, (12, step.1, step.2), &roots),
@@ -165,6 +185,20 @@ fn a_restored_file_is_not_held_by_the_snapshots_that_lack_it() {
     assert_eq!(Vec::from_iter(with_data.map(|(ids, _)| ids)), [[first, last]]);
     assert_eq!(space.freed_by(|id| id != between).bytes, 100);
     assert_eq!(space.freed_by(|id| id != last).bytes, 0);
+}
+
+#[test]
+fn a_file_is_not_held_by_a_snapshot_that_excludes_it() {
+    let mut node = Node::at_newest_level(1);
+    let directory = node.entry(create(ROOT, "a", NewKind::Directory));
+    let file = node.file(directory, "file");
+    omit(&mut node, 0);
+    take(&mut node, "excluded");
+    omit(&mut node, 6);
+    let id = take(&mut node, "included");
+    node.write(file, &[0], 100);
+    assert_eq!(node.view().snapshot_space().unwrap().alone(id).bytes, 100);
+    check_deletion(&mut node, false, |other| other == id);
 }
 
 #[test]
