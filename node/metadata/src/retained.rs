@@ -138,14 +138,6 @@ impl SnapshotSpace {
         freed
     }
 
-    /// Returns each set of snapshots, oldest first, with the space that is freed once all of them are deleted.
-    pub fn groups(&self) -> impl Iterator<Item = (Vec<SnapshotId>, Retained)> {
-        self.groups.iter().map(|(holders, retained)| {
-            let ids = holders.iter().flatten().map(|at| self.ids[at as usize]);
-            (ids.collect(), *retained)
-        })
-    }
-
     fn add(&mut self, holders: &Ranges, retained: Retained) {
         self.total += retained;
         if let Some(group) = self.groups.get_mut(holders) {

@@ -181,8 +181,6 @@ fn a_restored_file_is_not_held_by_the_snapshots_that_lack_it() {
     node.unlink_for_all("file");
     node.free_all();
     let space = node.view().snapshot_space().unwrap();
-    let with_data = space.groups().filter(|(_, retained)| retained.bytes > 0);
-    assert_eq!(Vec::from_iter(with_data.map(|(ids, _)| ids)), [[first, last]]);
     assert_eq!(space.freed_by(|id| id != between).bytes, 100);
     assert_eq!(space.freed_by(|id| id != last).bytes, 0);
 }
