@@ -355,13 +355,8 @@ fn a_filesystem_quota_is_like_a_full_disk() {
     let cluster = Cluster::builder(&sandbox)
         .nodes(1)
         .data_directory(1, sandbox.path("disk/data"))
+        .for_faults()
         .start();
-    assert!(
-        cluster
-            .quorumfs(&[1], &["snapshot", "schedule", "--off"])
-            .status
-            .success()
-    );
     let http = cluster.http(1);
     let fits = |name: &str| {
         http.post(&format!("/upload/{name}"), vec![7; 1 << 20])
@@ -378,8 +373,11 @@ fn a_filesystem_quota_is_like_a_full_disk() {
     assert!(stored >= 30, "{stored} MiB");
 
     cluster.kill(1);
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_node(1);
+    wait_for("the node starts again", HANG, || {
+        http.try_get("/download/first0")
+            .is_ok_and(|reply| reply.status == 200)
+    });
     fill("second");
     for number in 1..stored {
         http.delete(&format!("/upload/first{number}")).expect(&[204]);
