@@ -244,8 +244,10 @@ impl SnapshotKeeper {
         self.led_for() >= Some(LEARNING_TIME)
     }
 
-    fn now(&self, view: &View) -> ClockReading {
+    fn now(&self) -> anyhow::Result<ClockReading> {
         let mut stopwatch = self.stopwatch.lock();
+        // Take the view under the lock, because an outdated record would restart the count.
+        let view = self.metadata.view()?;
         let now = stopwatch.read(
             view.retention().clock,
             self.stamps.now(),
@@ -255,7 +257,7 @@ impl SnapshotKeeper {
         if (now.skew_s() - skew.0).abs() > 60 {
             *skew = (now.skew_s(), Instant::now());
         }
-        now
+        Ok(now)
     }
 
     /// Whether the last date that [`SnapshotKeeper::now`] has returned is more than a brief error.
@@ -274,7 +276,7 @@ impl SnapshotKeeper {
         Ok(Retention {
             schedule,
             zone: zone.unwrap_or_else(TimeZone::system),
-            now: self.now(&view),
+            now: self.now()?,
             record: view.retention().clone(),
             all: view.snapshots().cloned().collect(),
             locked: ids.filter(|id| view.locked_until(*id).is_some()).collect(),

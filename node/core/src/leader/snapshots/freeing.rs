@@ -83,6 +83,8 @@ impl SnapshotKeeper {
             let is_pressed = demand.has_waiters() || self.is_short_of_space();
             if is_pressed {
                 let _ = tokio::time::timeout(URGENT_INTERVAL, self.sweeper.hurry()).await;
+            } else {
+                rounds.releasing = None;
             }
             if self.led_for().is_none() {
                 continue;

@@ -42,7 +42,7 @@ impl SnapshotKeeper {
     }
 
     async fn follow_schedule(&self, done: &mut Done) -> anyhow::Result<()> {
-        let now = self.now(&self.metadata.view()?);
+        let now = self.now()?;
         let level = self.metadata.view()?.feature_level();
         let Some(led_for) = self
             .led_for()
@@ -97,7 +97,7 @@ impl SnapshotKeeper {
     /// Logs the time and the state of the schedule, unless the last record is still good.
     async fn record_time(&self) -> anyhow::Result<()> {
         let view = self.metadata.view()?;
-        let reading = self.now(&view);
+        let reading = self.now()?;
         let state = self.schedule_state(&view, reading)?;
         if let Some(last) = view.retention().clock.recorded {
             let jump_s = reading.skew_s() - last.skew_s();
