@@ -45,10 +45,12 @@ pub async fn run(days: u32) {
         disk_bytes: DISK_BYTES,
         ..Hardware::default()
     };
-    let nodes = Nodes::start(3, hardware, "");
+    // With frequent probes, a wrong date is confirmed by the peers before it is corrected.
+    let nodes = Nodes::start(3, hardware, "--probe-interval-ms 1000");
     tokio::select! {
         () = Box::pin(async { Year::begin(&nodes).await.live(days.into()).await }) => {}
         () = nodes.supervise(|_| false) => {}
+        () = sleep_ms(600_000 + u64::from(days) * 30_000) => panic!("P6: a call waits forever"),
     }
 }
 

@@ -17,7 +17,6 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use bytesize::ByteSize;
 use jiff::tz::TimeZone;
-use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
 use quorumfs_consensus::Consensus;
 use quorumfs_metadata::{ApplyResult, ClockReading, LogBody, MetadataStore, SnapshotSpace, View};
@@ -30,7 +29,7 @@ use self::stopwatch::Stopwatch;
 use super::retention::{Ages, Retention, WORTH_FREEING_BYTES};
 use super::write::WritePath;
 use crate::integrity::sweep::Sweeper;
-use crate::observe::clock::CommandClock;
+use crate::observe::clock::{CommandClock, uptime};
 use crate::replication::space::SpaceMonitor;
 
 pub use super::retention::Protection;
@@ -92,11 +91,6 @@ struct Scan {
     snapshots_deleted: usize,
     ended: Instant,
     took: Duration,
-}
-
-/// Returns the time since boot, which includes suspension and cannot be set.
-fn uptime() -> Duration {
-    Duration::from(clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux has this clock since 2.6.39"))
 }
 
 impl SnapshotKeeper {

@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use self::filter::ClockFilter;
 use self::ntp::NtpServers;
 
-pub use self::command_clock::CommandClock;
+pub use self::command_clock::{CommandClock, uptime};
 pub use self::filter::ClockState;
 
 use crate::wall_clock::unix_ms_ago;

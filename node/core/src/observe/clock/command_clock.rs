@@ -17,6 +17,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use nix::time::{ClockId, clock_gettime};
 use parking_lot::{Mutex, MutexGuard};
 use quorumfs_proto::{SteadyTime, Timestamp};
 use tokio::sync::watch;
@@ -25,6 +26,11 @@ use tokio::sync::watch;
 const LEAP_MAX: Duration = Duration::from_secs(2);
 /// Maximum wait for the first comparison. A majority has just voted for the leader, so it should respond quickly.
 const FIRST_COMPARISON_WAIT: Duration = Duration::from_secs(1);
+
+/// Returns the time since boot, which includes suspension and cannot be set.
+pub fn uptime() -> Duration {
+    Duration::from(clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux has this clock since 2.6.39"))
+}
 
 /// The source of command timestamps.
 #[derive(Debug)]
@@ -54,6 +60,8 @@ impl fmt::Debug for AppliedTime {
 struct Anchor {
     wall: SystemTime,
     at: Instant,
+    /// The same moment on the clock that also counts suspensions.
+    uptime: Duration,
     /// How far the wall clock was ahead of the peers' clocks, if that exceeded [`LEAP_MAX`].
     ahead: Option<Duration>,
     /// Whether the clocks of a majority were not much later than `wall`.
@@ -67,10 +75,16 @@ impl Anchor {
         self.wall.checked_add(elapsed).unwrap_or(self.wall)
     }
 
+    /// The monotonic clock stops while a machine is suspended, so the correct date looks like a jump afterwards.
+    fn is_explained_by_suspension(&self, wall: SystemTime) -> bool {
+        wall.duration_since(self.wall)
+            .is_ok_and(|passed| passed <= uptime().saturating_sub(self.uptime) + LEAP_MAX)
+    }
+
     fn stamp(&self, wall: SystemTime, now: Instant) -> SystemTime {
         let expected = self.expected(now);
         match wall.duration_since(expected) {
-            Ok(ahead) if ahead > LEAP_MAX => expected,
+            Ok(ahead) if ahead > LEAP_MAX && !self.is_explained_by_suspension(wall) => expected,
             _ => wall,
         }
     }
@@ -88,6 +102,7 @@ impl CommandClock {
             anchor: Mutex::new(Anchor {
                 wall: SystemTime::now(),
                 at: Instant::now(),
+                uptime: uptime(),
                 ahead: None,
                 is_shared: false,
             }),
@@ -199,12 +214,14 @@ impl CommandClock {
             Some((ahead, median)) if ahead > LEAP_MAX => Anchor {
                 wall: median,
                 at: now,
+                uptime: uptime(),
                 ahead: Some(ahead),
                 is_shared,
             },
             _ => Anchor {
                 wall,
                 at: now,
+                uptime: uptime(),
                 ahead: None,
                 is_shared,
             },
