@@ -252,7 +252,18 @@ impl Node {
                     .filter(|response| response.status() == StatusCode::CONFLICT)
                 {
                     Some(refused) => accepted(refused),
-                    None => bail!("cannot send to {address}: {}", innermost(&error)),
+                    None => {
+                        // A 507 can be lost in the same way.
+                        let status: serde_json::Value = self.get("/status").unwrap_or_default();
+                        let advice = status["space_advice"].as_str();
+                        let advice =
+                            advice.map(|advice| format!("\nThe disks are full or nearly full: {advice}"));
+                        bail!(
+                            "cannot send to {address}: {}{}",
+                            innermost(&error),
+                            advice.unwrap_or_default()
+                        )
+                    }
                 }
             }
         }
