@@ -37,7 +37,7 @@ fn files_are_restored_after_ransomware_has_filled_the_disks() {
     });
     let rejected = cluster
         .http(2)
-        .post("/upload/more", vec![1; 24 << 20])
+        .post("/upload/more", vec![1; 8 << 20])
         .expect(&[507])
         .json::<Value>();
     assert!(rejected["hint"].to_string().contains(restore_first), "{rejected}");
@@ -89,6 +89,14 @@ fn a_restore_that_does_not_fit_removes_nothing() {
         });
     };
     run("mkdir probe");
+    // Otherwise that space would return while the restore waits.
+    wait_for("the idle node shrinks its preallocation", HANG, || {
+        run("du -sm ../disk | cut -f1")
+            .trim()
+            .parse::<u64>()
+            .expect("a size")
+            < 38
+    });
     leave_free(8);
     run(
         "fails 'even for a restore' quorumfs restore q --at good; diff -r ../damaged q; quorumfs snapshot delete $(ls .snapshots | grep before)",
