@@ -35,14 +35,19 @@ pub fn is_scattered(extents: &[(Extent, u32)]) -> bool {
     extents.len() > 1 && wasted.sum::<u64>() > WASTED_BYTES_MAX
 }
 
-/// Returns the total size of the chunks of `extents`, unless much of the data between their used parts is unused.
-pub fn dense_chunk_bytes(extents: &[Extent]) -> Option<u64> {
+/// Returns the total size of the chunks of `extents`, unless much of the data between their used parts is unused. If the
+/// file has other extents, these may use the rest of each chunk.
+pub fn dense_chunk_bytes(extents: &[Extent], is_whole_file: bool) -> Option<u64> {
     let (mut used, mut spanned, mut total) = (0, 0, 0);
     for of_chunk in parts_of(extents).chunk_by(|a, b| a.chunk == b.chunk) {
         let (first, last) = (of_chunk.first()?, of_chunk.last()?);
         used += of_chunk.iter().map(|part| u64::from(part.length)).sum::<u64>();
         spanned += u64::from(last.offset + last.length - first.offset);
-        total += u64::from(last.offset + last.length);
+        total += if is_whole_file {
+            u64::from(last.offset + last.length)
+        } else {
+            CELL_BYTES
+        };
     }
     (3 * used >= 2 * spanned).then_some(total)
 }

@@ -208,17 +208,28 @@ impl ChunkCache {
         };
         let in_entry = (range.start - start) as usize..(range.end - start) as usize;
         self.lookups.fetch_add(1, Ordering::Relaxed);
+        let mut head = Bytes::new();
         for _ in 0..SHORT_ENTRIES_MAX {
             let fetched = async {
                 self.fetches.fetch_add(1, Ordering::Relaxed);
-                fetch(start, end - start).await.map(Entry::Chunk)
+                let from = start + head.len() as u32;
+                let tail = fetch(from, end - from).await?;
+                let bytes = if head.is_empty() {
+                    tail
+                } else {
+                    Bytes::from([&head[..], &tail[..]].concat())
+                };
+                Ok::<Entry, FsError>(Entry::Chunk(bytes))
             };
             let key = Key::Chunk(key.0, key.1);
             let entry = self.entries.get_or_insert_async(&key, fetched).await?;
             if let Some(bytes) = entry.range(in_entry.clone()) {
                 return Ok(bytes);
             }
-            // It was fetched for an extent that ends earlier in the same chunk. The next fetch is shared again.
+            // It was fetched for an extent that ends earlier in the same chunk. The fetch of the rest is shared again.
+            if let Entry::Chunk(bytes) = entry {
+                head = bytes;
+            }
             self.entries
                 .remove_if(&key, |held| held.range(in_entry.clone()).is_none());
         }
@@ -342,7 +353,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_entry_that_ends_too_early_is_fetched_again() {
+    async fn an_entry_that_ends_too_early_is_extended() {
         let cache = ChunkCache::new(64 << 20);
         let fetch = |offset, length| async move { Ok(content(offset, length)) };
         cache

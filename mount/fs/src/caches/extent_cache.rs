@@ -177,8 +177,9 @@ impl ExtentCache {
             self.forget(0..kept_from);
             self.forget(range.end..u64::MAX);
         }
-        if extents.len() >= SAMPLE_EXTENTS_MIN || range == (0..FILE_BYTES_MAX) {
-            self.dense_chunk_bytes = dense_chunk_bytes(&extents);
+        let is_whole_file = range == (0..FILE_BYTES_MAX);
+        if extents.len() >= SAMPLE_EXTENTS_MIN || is_whole_file {
+            self.dense_chunk_bytes = dense_chunk_bytes(&extents, is_whole_file);
         }
         self.cut(range.clone());
         for extent in extents {

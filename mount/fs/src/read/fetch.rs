@@ -51,7 +51,8 @@ impl<C: Cluster> Reads<C> {
                     && fits_query
                     && let Some(all) = Box::pin(self.cell_extents(node, &cell)).await?
                 {
-                    is_scattered(&all).then(|| clipped(&all, &cell))
+                    // The query may have shown that the chunks fit.
+                    (!self.chunks_fit(node) && is_scattered(&all)).then(|| clipped(&all, &cell))
                 } else {
                     (wanted.len() > CONCURRENT_FETCHES_MAX && is_scattered(&view.extents))
                         .then(|| wanted.clone())

@@ -32,23 +32,26 @@ async fn whole_chunks_are_fetched_only_if_they_fit_the_cache() {
     let cluster = MemoryCluster::new();
     let (_, content) = interleaved(&mount_with(&cluster, 1, without_commits_by_age())).await;
     assert!(contents(&mount(&cluster, 2), "image").await == content);
-    // The first reply does not show the ends of the chunks, so each is fetched twice.
+    // Each of the three pages of extents reveals more of each chunk.
     assert!(
-        cluster.gets.load(Relaxed) <= 2 * CHUNKS as u64,
+        cluster.gets.load(Relaxed) <= 3 * CHUNKS as u64,
         "{:?}",
         cluster.gets
     );
 
-    cluster.get_bytes.store(0, Relaxed);
+    assert_eq!(cluster.get_bytes.swap(0, Relaxed), content.len() as u64);
+    cluster.gets.store(0, Relaxed);
     let options = FsOptions {
-        cache_bytes: 8 * MIB,
+        // Enough for the readahead, but the chunks would take more than their share.
+        cache_bytes: 15 * MIB,
         ..FsOptions::default()
     };
     assert!(contents(&mount_with(&cluster, 3, options), "image").await == content);
-    assert!(
-        cluster.get_bytes.load(Relaxed) <= 2 * content.len() as u64,
-        "{:?}",
-        cluster.get_bytes
+    assert_eq!(cluster.get_bytes.load(Relaxed), content.len() as u64);
+    assert_eq!(
+        cluster.gets.load(Relaxed),
+        (CHUNKS * CHUNKS) as u64,
+        "one range per chunk and cell"
     );
 }
 
