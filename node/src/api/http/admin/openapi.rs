@@ -145,7 +145,7 @@ mod tests {
     use std::path::Path;
 
     /// Routes that the document omits: variants without a path, WebDAV (described by RFC 4918), and those that only the dashboard uses.
-    const BARE: [&str; 19] = [
+    const BARE: [&str; 21] = [
         "/assets/{name}",
         "/browse",
         "/browse/",
@@ -165,6 +165,8 @@ mod tests {
         "/copies/",
         "/versions/",
         "/restore/",
+        "/snapshot-exclusions/",
+        "/snapshot-purge/",
     ];
 
     /// The literal first arguments of `.route(` in the sources below `folder`, tests left out.
