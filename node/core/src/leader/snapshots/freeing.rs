@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorumfs_metadata::{Freeing, LogBody, SnapshotSpace};
+use quorumfs_proto::limits::KEEP_ALIVE_INTERVAL_MS;
 use quorumfs_proto::snapshot::{SnapshotId, SnapshotKind};
 use quorumfs_runtime::blocking;
 use tracing::{debug, warn};
@@ -30,9 +31,9 @@ const DELAY_MAX: Duration = Duration::from_secs(6);
 const RETURN_SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Maximum time to wait for deleted files while none is released. A partitioned mount can delay the release.
 const RELEASE_SILENCE_MAX: Duration = Duration::from_secs(5);
-/// The corresponding limit for deleted files that are still open. The kernel notifies a mount only after the last `close` has
-/// returned.
-const CLOSING_TIME_MAX: Duration = Duration::from_secs(2);
+/// The corresponding limit for deleted files that a mount holds. A mount that was busy when it was asked holds even closed files
+/// until its next keep-alive.
+const CLOSING_TIME_MAX: Duration = Duration::from_millis(KEEP_ALIVE_INTERVAL_MS + 1_000);
 /// The time that compaction needs to begin freeing the dead parts of chunks.
 const COMPACTION_DELAY: Duration = Duration::from_secs(7);
 /// While writes wait, the history is scanned again after this multiple of the last scan's duration.
