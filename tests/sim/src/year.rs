@@ -287,6 +287,12 @@ impl Year<'_> {
         for path in self.user.files_in("/documents") {
             self.user.write(&path, once(0..1)).await;
         }
+        // The next snapshot contains the damage, and retains this part of the flood after its deletion.
+        for _ in 0..random_range(0..25) {
+            self.user
+                .write(&format!("/flood/{}", content::unique()), requests(64))
+                .await;
+        }
         self.pass(MINUTE_S).await;
         for _ in 0..3 {
             let (nodes, user) = (self.nodes, &mut self.user);

@@ -18,7 +18,7 @@ use crate::trace::tell;
 
 pub const DISK_BYTES: u64 = 256 << 20;
 /// The data that must fit. The rest of a disk is for the log, the metadata, the reserves, and dead bytes that await compaction.
-pub const FITTING_BYTES: u64 = 128 << 20;
+pub const FITTING_BYTES: u64 = 192 << 20;
 pub const DIRECTORIES: [&str; 4] = ["/documents", "/images", "/scratch", "/flood"];
 /// Maximum time that a change may wait for space.
 const WAIT_MAX: Duration = Duration::from_secs(120);
