@@ -12,7 +12,7 @@ const HISTORY: &str = "head -c 2M /dev/urandom | quorumfs put - videos/raw; head
 #[test]
 fn locks_and_settings_bind_mounts_and_survive_a_crash() {
     let sandbox = Sandbox::light("snapshot-locks");
-    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let cluster = Cluster::builder(&sandbox).nodes(1).for_faults().start();
     let mount = cluster.mount();
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
     run(
