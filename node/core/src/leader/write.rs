@@ -253,7 +253,7 @@ impl WritePath {
             written.is_some_and(|written| self.space.has_reserved(&written))
         };
         let reserved_bytes = self.space.newly_reserved_bytes(&mutation.command);
-        let has_space = mutation.command.frees_space()
+        let has_space = (mutation.command.frees_space() && reserved_bytes == 0)
             || (mutation.command.restore_source().is_some() && self.space.quorum_has_metadata_reserve())
             || self.gets_space(session, reserved_bytes, has_reserved).await;
         let result = if has_space {

@@ -7,6 +7,7 @@ use quorumfs_proto::snapshot::{Schedule, SettingsChange, SnapshotAction, Snapsho
 use quorumfs_proto::{FsError, Name};
 use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::healing::{ask, number};
 
 use super::mount::Mount;
 use super::stage::{machine_of, stage};
@@ -93,24 +94,14 @@ fn a_write_waits_for_useful_deletions_under_a_new_leader() {
     let mount = Mount::new(&cluster);
     make_history(&mount, &[("a", 5), ("b", 0), ("c", 30)]);
     let leader = machine_of(&cluster, cluster.leader());
+    wait_for("only snapshots have the files", HANG, || {
+        number(&ask(&cluster, 1, "/status")["snapshots"], "kept_bytes") >= 35 << 20
+    });
     leader.kill();
-    // The nodes share one disk. Leave them only their reserve.
+    // The nodes share one disk, which they check twice a second.
     let fill = || {
-        let survivor = cluster
-            .slots()
-            .find(|slot| machine_of(&cluster, *slot).has_process())
-            .expect("two nodes");
-        for mib in (0..400).rev().step_by(20) {
-            leader.fill_disk(Some(mib << 20));
-            sleep(Duration::from_millis(600));
-            if quorumfs_tests::healing::ask(&cluster, survivor, "/status")
-                .to_string()
-                .contains(r#""has_space":false"#)
-            {
-                return;
-            }
-        }
-        panic!("the disk does not fill");
+        leader.fill_disk(Some(16 << 20));
+        sleep(Duration::from_secs(2));
     };
     fill();
     mount.write("new", vec![1; 2 << 20]).expect("the write waits");

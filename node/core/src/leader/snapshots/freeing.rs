@@ -26,7 +26,7 @@ const STEP_BYTES_MIN: u64 = 16 << 20;
 /// Maximum time by which readers delay a deletion.
 const READER_GRACE: Duration = Duration::from_secs(3);
 /// Maximum time by which the deletion of files delays that of snapshots. In a busy cluster, some file is always being deleted.
-const DELAY_MAX: Duration = Duration::from_secs(6);
+const DELAY_MAX: Duration = Duration::from_secs(4);
 /// Maximum time to wait for the space of deleted snapshots while none of it arrives. It may need compaction first.
 const RETURN_SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Maximum time to wait for deleted files while none is released. A partitioned mount can delay the release.

@@ -23,14 +23,17 @@ impl WritePath {
     ) -> bool {
         let free_bytes = || self.space.quorum_bytes().1;
         let fits = || {
-            self.has_space(session, &has_reserved)
-                && (reserved_bytes == 0 || reserved_bytes <= self.space.cluster_bytes().1)
+            if reserved_bytes == 0 {
+                self.has_space(session, &has_reserved)
+            } else {
+                reserved_bytes <= self.space.cluster_bytes().1
+            }
         };
         if fits() {
             return true;
         }
         // Background work must not cost snapshots, and space may return only after that work has ended.
-        if self.space.is_background(session) {
+        if self.space.is_background(session) || reserved_bytes > self.space.cluster_bytes().0 {
             return false;
         }
         let mut waiter = self.space.demand.enter(reserved_bytes, free_bytes());
