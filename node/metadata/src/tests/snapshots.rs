@@ -16,7 +16,12 @@ use super::support::*;
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
 fn take(text: &str, kind: SnapshotKind) -> Operation {
-    Operation::AdministerSnapshots(SnapshotAction::Create(name(text), kind))
+    let action = SnapshotAction::Create(name(text), kind);
+    if kind == SnapshotKind::Manual {
+        Operation::Snapshot(action)
+    } else {
+        Operation::AdministerSnapshots(action)
+    }
 }
 
 pub(super) fn rename(from: (InodeNumber, &str), to: (InodeNumber, &str)) -> Operation {

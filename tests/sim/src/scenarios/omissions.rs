@@ -25,9 +25,10 @@ fn an_exclusion_and_a_purge_outlast_their_leaders() {
     }
     let write_and_snapshot = |name: &str| {
         for directory in &directories {
-            mount
-                .write(format!("{directory}/file"), name.repeat(9000))
-                .expect("write");
+            cluster
+                .http(1)
+                .post(&format!("/upload/{directory}/file"), name.repeat(9000))
+                .expect(&[200, 201, 204]);
         }
         cluster
             .http(1)
