@@ -186,6 +186,10 @@ impl RecentLookups {
         }
     }
 
+    pub(crate) fn is_revoked(&self, inode: InodeNumber) -> bool {
+        self.state.lock().revoked.contains(inode, Instant::now())
+    }
+
     /// Undoes [`RecentLookups::revoke`].
     pub(crate) fn restore(&self, inodes: &[InodeNumber]) {
         let mut state = self.state.lock();

@@ -56,6 +56,11 @@ impl<C: Cluster> Reclaimer<C> {
     pub(crate) fn not_held(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         // This check comes first, so that the checks below see the outcomes of all completed calls.
         let mut unaffected = self.unlinked.unaffected(inodes);
+        // No call in flight can open a revoked inode. Such a call may be a creation that waits for the space of this very inode.
+        let known: HashSet<InodeNumber> = unaffected.iter().copied().collect();
+        let is_revoked =
+            |inode: &&InodeNumber| !known.contains(*inode) && self.recent_lookups.is_revoked(**inode);
+        unaffected.extend(inodes.iter().filter(is_revoked));
         unaffected.retain(|inode| !self.unlinked.holds(*inode));
         // If a deferred link or rename is rejected, the data must still exist so that it can be saved.
         unaffected.retain(|inode| !self.leases.lock().queue.changes(*inode));
