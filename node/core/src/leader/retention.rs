@@ -239,8 +239,8 @@ impl Retention {
             .map(|(count, length_s)| i64::from(count) * length_s);
 
         let end = next.unwrap_or(stalled_since);
-        let first_minute = minute_of(taken.date_s);
-        // The date may have been set back during the period.
+        // If the date was set back during the period, its beginning is moved back too. Otherwise the period would be empty.
+        let first_minute = minute_of(taken.date_s.min(taken.observed_s + end.skew_s()));
         let last_minute = minute_of(next.map_or(end.date_s, |next| next.date_s - MINUTE_S)).max(first_minute);
         let last_hour = last_minute - i64::from(self.local(last_minute).minute()) * MINUTE_S;
         let shows = |date_s: i64, kept_s: i64| {

@@ -138,6 +138,16 @@ fn a_wrong_date_neither_expires_snapshots_nor_keeps_them() {
 }
 
 #[test]
+fn a_snapshot_with_a_wrong_date_is_kept_for_the_midnight_that_it_shows() {
+    let mut retention = after([1]);
+    retention.now.date_s += 2 * DAY_S;
+    retention.run([500]);
+    retention.now.date_s -= 2 * DAY_S;
+    retention.run([DAY + 500]);
+    assert!(retention.at(20 * DAY).kept().contains(&500));
+}
+
+#[test]
 fn manual_and_locked_snapshots_never_go() {
     let mut retention = after([1, 2, 3, 4]);
     retention.all[0].kind = SnapshotKind::Manual;
