@@ -334,7 +334,10 @@ impl Disk {
 
     pub fn end_flush(&mut self, flush: Flush) {
         match flush {
-            Flush::Names { changes } => self.queue.retain(|change, _| *change > changes),
+            Flush::Names { changes } => {
+                self.queue.retain(|change, _| *change > changes);
+                self.forget_deleted_files();
+            }
             Flush::Content { inode, length, pages } => {
                 let inode = self.inode(inode);
                 inode.flushed_length = length;
@@ -344,6 +347,20 @@ impl Disk {
                         false => inode.flushed.insert(number, page),
                     };
                 }
+            }
+        }
+    }
+
+    /// Frees the memory of the files that not even a power failure can bring back.
+    fn forget_deleted_files(&mut self) {
+        if self.queue.is_empty() {
+            let deleted = self
+                .inodes
+                .iter_mut()
+                .filter(|inode| !inode.has_name && inode.descriptors == 0);
+            for inode in deleted {
+                inode.pages.clear();
+                inode.flushed.clear();
             }
         }
     }
