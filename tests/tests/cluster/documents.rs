@@ -19,6 +19,7 @@ const MEMBERSHIP: &str = "node/docs/membership.md";
 const MONITORING: &str = "node/docs/monitoring.md";
 const MOUNTING: &str = "node/docs/mounting.md";
 const OMISSIONS: &str = "node/docs/exclude-and-purge.md";
+const RANSOMWARE: &str = "node/docs/ransomware.md";
 const RECOVERY: &str = "node/docs/recovery.md";
 const SECURITY: &str = "node/docs/security.md";
 const SIMULATION: &str = "node/docs/simulation.md";
@@ -122,6 +123,32 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
     run("mkdir projects/cache; echo secret >projects/credentials.env; mkdir .snapshots/leaked");
     run(&block(OMISSIONS, "snapshot exclude projects"));
     run(&block(OMISSIONS, "snapshot purge projects"));
+}
+
+#[test]
+fn encrypted_files_are_recovered_as_the_manual_says() {
+    let sandbox = Sandbox::light("manual-ransomware");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |printed: &str| {
+        let here = printed
+            .replace("/mnt/shared", ".")
+            .replace("2026-12-24T1800", "good")
+            .replace(
+                "2026-12-24T193012-before-restore",
+                "$(ls .snapshots | grep before-restore)",
+            );
+        shell(&cluster.script_in(mount.directory(), &here))
+    };
+    run("mkdir docs; echo plan >docs/plan.odt; quorumfs snapshot create good");
+    run("echo noise >docs/plan.odt.locked; rm docs/plan.odt");
+    run(&block(RANSOMWARE, "quorumfs history docs"));
+    run(&block(RANSOMWARE, "quorumfs restore docs"));
+    run(&block(RANSOMWARE, "T193012-before-restore"));
+    assert_eq!(
+        run("cat docs/*; ls .snapshots | grep -v '^2.*[0-9]$'"),
+        "plan\ngood\n"
+    );
 }
 
 #[test]
