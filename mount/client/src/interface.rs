@@ -220,7 +220,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// Returns the id of the current session.
     fn session(&self) -> SessionId;
 
-    /// Returns the time of the cluster's clock. It never decreases, and is never before the timestamp of an acknowledged change.
+    /// Returns the time of the cluster's clock. It never decreases, and is never before the timestamp of an acknowledged change,
+    /// except after the cluster has corrected a date in the future.
     fn now(&self) -> Timestamp {
         Timestamp::from(SystemTime::now())
     }

@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //!
-//! - A snapshot ignores the extents, attributes and names of an absent inode. They are not saved for it, so their values there are
-//!   arbitrary.
+//! - A snapshot ignores the extents, extended attributes and names of an absent inode. They are not saved for it, so their values
+//!   there are arbitrary.
 //! - Marked directories are not absent, only hidden. Every file that a snapshot retains therefore has a path, by which it can be
 //!   purged.
 //! - Snapshots newer than the last omission skip these checks, so a cluster without omissions pays nothing.
@@ -244,8 +244,8 @@ impl Layers {
         Ok(found)
     }
 
-    /// Returns the directories in which snapshots have the last name of `path`. An ancestor may have been renamed, so the path is
-    /// resolved from the root and from each live directory along it, like the paths through their `.snapshots`.
+    /// Returns the directories that contain the last component of `path` in any snapshot. An ancestor may have been renamed, so the
+    /// path is resolved from the root and from each live directory along it, like the paths through their `.snapshots`.
     pub(super) fn places_of(&self, summary: &Summary, path: &[Name]) -> Result<Occurrences, StorageFault> {
         let (mut places, mut reached, mut live) =
             (Occurrences::new(), Occurrences::new(), Some(InodeNumber::ROOT));

@@ -1,8 +1,8 @@
 //! Computes the rows that change when compaction moves bytes to a new chunk.
 //!
-//! A [`Relocation`] states a fact about chunks, which never change: these bytes are also over there. It therefore stays true whatever
-//! happens to the files after it was planned, and only redirects the extents that still exist. The leader and `apply` use the same
-//! computation, the former to find out which bytes are still worth copying.
+//! A [`Relocation`] states a fact about chunks, which never change: certain bytes of old chunks are also in the new chunk. It
+//! therefore stays true whatever happens to the files after it was planned, and only redirects the extents that still exist. The
+//! leader and `apply` use the same computation, the former to find out which bytes are still worth copying.
 //!
 //! Invariant: the live file and each snapshot read the same bytes as before. Extents are split and merged for all of them together,
 //! so bytes that were shared stay shared.
@@ -74,7 +74,7 @@ pub(super) struct Edit {
     pub(super) after: Timeline,
 }
 
-/// An extent, and the positions in [`File::readers`] of those that see it.
+/// An extent, and the positions in [`File::readers`] of the readers that see it.
 type Span = (Range<usize>, ExtentRecord);
 
 /// The properties of a file that all of its places need.

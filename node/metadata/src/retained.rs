@@ -1,8 +1,8 @@
 //! Measures the space that snapshots retain, and predicts what deleting some of them would free.
 //!
 //! The *holders* of a history entry are the snapshots that need it, and the holders of a byte are those of all entries that
-//! reference it. Either is freed when its last holder is deleted. A scan of the history therefore adds up the space for each distinct
-//! set of holders, and every other figure follows from these sums.
+//! reference it. An entry or a byte is freed when its last holder is deleted. A scan of the history therefore adds up the space for
+//! each distinct set of holders, and every other figure follows from these sums.
 //!
 //! Invariant: deleting snapshots and pruning the history frees at least the predicted [`Retained::bytes`] and at most the
 //! [`Retained::data_bytes`]. Only a history that exceeds the memory limits here and in `scan` gets an estimate.
@@ -27,8 +27,8 @@ use scan::Scan;
 
 /// The approximate size of a metadata row.
 const ROW_BYTES: u64 = 128;
-/// Maximum number of sets of several holders, which is enough for every interval of 360 snapshots. The space of further sets is
-/// attributed to all snapshots together.
+/// Maximum number of sets with more than one holder. This is enough for every possible consecutive range among 360 snapshots. The
+/// space of further sets is attributed to all snapshots together.
 const GROUPS_MAX: usize = 1 << 16;
 
 /// An amount of space that only snapshots use, not counting replicas.

@@ -36,8 +36,8 @@ impl ObservedClock {
     /// The interval at which the leader records the time.
     pub const RECORD_INTERVAL_S: i64 = 1800;
 
-    /// Returns the observed time at the command time `now`. A date that is further from the last record than a running cluster
-    /// would let it get comes from a jump or an outage, and adds nothing.
+    /// Returns the observed time at the command time `now`. A date before the last record, or at least two recording intervals
+    /// after it, indicates a jump or an outage, and does not advance the observed time.
     pub fn at(self, now: Timestamp) -> i64 {
         let Some(recorded) = self.recorded else {
             return now.seconds;
@@ -74,7 +74,7 @@ pub struct RetentionRecord {
     pub clock: ObservedClock,
     /// The state of the schedule.
     pub state: ScheduleState,
-    /// The skew with which the snapshots from each ID on were taken, in ascending order of the IDs.
+    /// The skews at which snapshots were taken, sorted by ID. Each entry applies from its ID up to the next entry.
     skews: Vec<(SnapshotId, i64)>,
 }
 

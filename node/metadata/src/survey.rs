@@ -5,7 +5,8 @@
 //! are any, a second scan finds every extent that refers to their bytes.
 //!
 //! Invariants: bytes move only if all references to their chunk were seen. Bytes that several live extents share are laid out for
-//! the first of them, so that clones do not take turns. A new chunk has bytes of one file that are likely to die together.
+//! the first of them, so that the bytes are not rearranged for each clone in turn. A new chunk has bytes of one file that are
+//! likely to die together.
 
 mod census;
 mod moves;
@@ -32,7 +33,8 @@ use super::view::View;
 const STEP_ROWS: usize = if cfg!(test) { 5 } else { 8 << 10 };
 /// The number of places beyond which windows are given up, because they have too many clones: 12 MiB.
 const PLACES_MAX: usize = 512 << 10;
-/// While more windows wait for their turn, fuller chunks are left alone, because their bytes would soon move a second time.
+/// While windows are left for a later survey, chunks with a higher percentage of live bytes than this are not compacted, because
+/// their bytes would soon move a second time.
 const URGENT_LIVE_PERCENT_MAX: u32 = 12;
 
 /// Where a survey continues the previous one. The default is the beginning.
@@ -196,7 +198,7 @@ impl Survey {
         self.evacuated.push(id);
     }
 
-    /// Makes parts of the bytes of `extent` that are in none yet.
+    /// Creates a [`Part`] for each range of `extent` that no part covers yet.
     fn claim(&mut self, inode: InodeNumber, until: SnapshotId, extent: Extent) {
         let taken = overlapping(&mut self.parts, extent)
             .map(|part| (part.extent.chunk_offset, end_of(&part.extent).1));

@@ -41,7 +41,8 @@ pub struct View {
 }
 
 impl View {
-    /// Executes a query. [`Query::Space`] depends on the disks, so it fails here with [`FsError::NotSupported`].
+    /// Executes a query. [`Query::Space`] and [`Query::SpaceAdvice`] depend on the disks, so they fail here with
+    /// [`FsError::NotSupported`].
     pub fn answer(&self, query: &Query) -> Result<Reply, Failure> {
         match query {
             Query::Lookup { parent, name } => self.lookup(*parent, name).map(Reply::Attributes),

@@ -198,7 +198,7 @@ impl Year<'_> {
             .choose(&mut rand::rng())
     }
 
-    /// Lists every snapshot, which must not protect any of them.
+    /// Lists every snapshot. Being listed must not make a snapshot protected.
     async fn browse(&mut self) {
         for id in Vec::from_iter(self.user.oracle.snapshots.keys().copied()) {
             if self.user.oracle.snapshots.contains_key(&id) {

@@ -2,8 +2,8 @@
 //!
 //! A batch tries the same sources as a single read. Each node is asked for the ranges that the nodes before it did not deliver.
 //!
-//! Invariants: every block is verified (P3). A batch decides no errors: what it leaves undelivered for any reason, such as a node
-//! that is too old for batches, is read range by range with [`ChunkReader::get`].
+//! Invariants: every block is verified (P3). A batch never fails. Any range that it does not deliver, for example because a node is
+//! too old for batches, is read individually with [`ChunkReader::get`].
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -146,7 +146,7 @@ impl ChunkReader {
             length: part.length,
             accepts_place: accepts_places && is_worth_locating(part.offset, part.length),
         }));
-        // An older node reads this byte, and so does not count the request as failed.
+        // An older node ignores `parts`. Requesting one valid byte as well keeps it from counting the request as failed.
         let first_byte = quorumfs_wire::ChunkPart {
             length: 1,
             ..parts[0]

@@ -14,7 +14,7 @@ use quorumfs_proto::limits::BLOCK_BYTES;
 
 use crate::write_buffer::CELL_BYTES;
 
-/// A cell is scattered if its chunks have more than this many other bytes.
+/// A cell is scattered if its chunks contain more than this many bytes that its extents do not use.
 const WASTED_BYTES_MAX: u64 = CELL_BYTES / 4;
 
 /// Returns the cells that overlap `range`.
@@ -35,8 +35,8 @@ pub fn is_scattered(extents: &[(Extent, u32)]) -> bool {
     extents.len() > 1 && wasted.sum::<u64>() > WASTED_BYTES_MAX
 }
 
-/// Returns the total size of the chunks of `extents`, unless much of the data between their used parts is unused. If the
-/// file has other extents, these may use the rest of each chunk.
+/// Returns the total size of the chunks of `extents`, or `None` if gaps make up more than a third of the ranges that the extents
+/// span in them. Unless `is_whole_file`, each chunk counts as full size, because other extents may use the rest of it.
 pub fn dense_chunk_bytes(extents: &[Extent], is_whole_file: bool) -> Option<u64> {
     let (mut used, mut spanned, mut total) = (0, 0, 0);
     for of_chunk in parts_of(extents).chunk_by(|a, b| a.chunk == b.chunk) {

@@ -126,8 +126,8 @@ impl<C: Cluster> Reads<C> {
         Ok((part.file_offset, bytes))
     }
 
-    /// Fetches the data of `range` into the cache, in the background. The read that needs a chunk repeats and reports
-    /// a failed fetch.
+    /// Fetches the data of `range` into the cache, in the background. If a fetch fails, the read that needs the chunk retries it
+    /// and reports any error.
     pub(super) fn read_ahead(self: &Arc<Self>, node: &OpenInode<C>, range: Range<u64>) {
         let size = node.state.lock().committed_size();
         let range = range.start..range.end.min(size);

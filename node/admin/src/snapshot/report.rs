@@ -45,7 +45,7 @@ pub fn list(snapshots: &[ListedSnapshot]) {
     }
 }
 
-/// Prints the lines that scripts have always read, which end with the name.
+/// Prints the short format, in which each line ends with the name. Existing scripts depend on it.
 pub fn short_list(snapshots: &[ListedSnapshot]) {
     say!("{:<19}  {:<14}  NAME", "CREATED", "KIND");
     for ListedSnapshot { name, time, kind, .. } in snapshots {

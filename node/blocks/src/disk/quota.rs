@@ -1,8 +1,9 @@
 //! Learns about a quota that statvfs(3) does not show, such as a user quota or a btrfs qgroup.
 //!
-//! The first sign of such a quota is EDQUOT, when nothing may be left for the log and the metadata. So a node that grows holds a
-//! reserve, and releases it then. The reserve has no name, so it is also free for the next start, however the process ends.
-//! From then on the free space is measured, by preallocating another unnamed file until that fails.
+//! The first sign of such a quota is EDQUOT, when nothing may be left for the log and the metadata. So a node whose data is growing
+//! holds a reserve, and releases it on the first EDQUOT. The reserve is an unnamed file, so its space is also free at the next
+//! start, however the process ends. After the first EDQUOT, the free space is measured, by preallocating another unnamed file until
+//! that fails.
 //!
 //! Invariants:
 //! - Nothing is measured before the first EDQUOT, and a measurement takes at most half of the filesystem's free space.
@@ -23,7 +24,8 @@ use parking_lot::{Mutex, RwLock};
 pub const QUOTA_RESERVE_BYTES: u64 = 48 << 20;
 /// The reserve is released when the filesystem itself has less than this free, and taken only if it has twice as much.
 const RELEASE_BELOW_BYTES: u64 = 512 << 20;
-/// Growth since the start from which the reserve is held. A node that only starts and deletes must be able to use that space.
+/// The reserve is taken only after the stores have grown by this much since startup. A node that only starts and deletes must be
+/// able to use that space.
 const GROWTH_BYTES_MIN: u64 = 1 << 20;
 /// A quota that leaves this much free is forgotten until it is met again.
 const MEASURED_BYTES_MAX: u64 = 1 << 30;
@@ -139,7 +141,7 @@ impl Quota {
         }
     }
 
-    /// Calls `allocate`, which takes `bytes` or nothing.
+    /// Calls `allocate`, which must allocate either all `bytes` or none.
     pub fn allocating(&self, bytes: u64, allocate: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let shared = MEASURING.read();
         let result = allocate();

@@ -5,7 +5,8 @@
 //! all files finds the rest, including shared chunks and whatever earlier leaders or releases left behind.
 //!
 //! Invariants: no progress is recorded anywhere, so the work can stop at any point. One move is in flight at a time, and every step
-//! is followed by a pause in proportion to its duration. An idle cluster is not surveyed.
+//! is followed by a pause in proportion to its duration. Once a leader has found nothing to do, it does not survey an idle cluster
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,17 +26,18 @@ use crate::observe::metrics::Metrics;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time before the same files are surveyed again.
 const REST_MIN: Duration = Duration::from_secs(4);
-/// The rest after a survey, as a multiple of the time by which it exceeded the copying that it led to.
+/// The wait before the next survey is this factor times the difference between the time spent surveying and the time spent copying.
 const REST_PER_SURVEY: u32 = 20;
 /// The same while space is short.
 const SHORT_REST_PER_SURVEY: u32 = 4;
 /// Interval of surveys in a cluster that changes without releasing parts of chunks. They find fragmented files without a mark.
 const ROUTINE_INTERVAL: Duration = Duration::from_hours(1);
-/// The pause after a move, as a multiple of its duration, while clients are working or a link is slow. Otherwise the two are equal.
+/// The pause after a move, as a multiple of its duration, while clients are working or a link is slow. Otherwise the pause is as
+/// long as the move.
 const YIELDING_PAUSE: u32 = 7;
 /// Maximum pause. A step that took very long has usually waited for a stalled node, and has used no resources meanwhile.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
-/// A link below this rate is always spared, because the leader does not see the reads that followers serve over it.
+/// A link below this rate always causes the longer pause, because the leader does not see the reads that followers serve over it.
 const SLOW_LINK_BYTES_PER_S: u64 = 4 << 20;
 /// Attempts of one move, and the wait after a failure. Within that time, the chunks that earlier moves emptied are freed.
 const ATTEMPTS_MAX: u32 = 3;
@@ -64,7 +66,7 @@ pub struct Compactor {
 struct Progress {
     cursor: SurveyCursor,
     rests_until: Option<Instant>,
-    /// Whether anything was or remains to be done since the cursor was last at the beginning.
+    /// Whether any work, finished or not, has been found since the cursor was last at the beginning.
     has_found_work: bool,
 }
 
@@ -166,7 +168,8 @@ impl Compactor {
         Ok(())
     }
 
-    /// Makes one plan for a file or for all files, and carries it out. Returns whether they are known to need no more.
+    /// Makes one plan for a file or for all files, and carries it out. Returns whether the surveyed files are known to need no
+    /// further compaction.
     async fn compact(&self, file: Option<InodeNumber>, progress: &mut Progress) -> Result<bool, String> {
         let spare_bytes = self.spare_bytes();
         let survey = self.view()?.survey(file, progress.cursor, spare_bytes);
@@ -235,7 +238,8 @@ impl Compactor {
         Err(String::from("this node is not the leader"))
     }
 
-    /// Makes the moves of a plan for as long as it is appropriate. Returns whether another survey may find more to do.
+    /// Executes the moves of a plan, but stops if this node loses leadership, space runs short or the plan gets too old. Returns
+    /// whether another survey may find more to do.
     async fn carry_out(&self, mut moves: Vec<Move>, spare_bytes: u64) -> bool {
         let (began, mut has_found_work, mut attempts) = (Instant::now(), false, 0);
         let mut pending_bytes: u64 = moves.iter().map(Move::bytes).sum();

@@ -97,7 +97,7 @@ impl RowWriter {
     }
 
     /// Removes the records that ended before the oldest snapshot. Snapshots from before an omission still need its record, because
-    /// rows that they ignore were not saved for them meanwhile.
+    /// the rows of inodes that are absent from them were not saved while the record existed.
     pub(super) fn forget_omissions(&mut self) {
         let oldest = self.summary.snapshots.get_min().map_or(OPEN_END, |(id, _)| *id);
         let mut records = self.summary.omissions.records.clone();

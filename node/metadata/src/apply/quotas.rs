@@ -156,8 +156,8 @@ impl Transaction<'_> {
     /// Charges the mutation's changes to the quotas.
     ///
     /// # Errors
-    /// [`FsError::QuotaExceeded`] if usage grows and ends up above a limit, unless that growth was admitted under a write lease.
-    /// Steps without a session, such as a recount, are never rejected.
+    /// [`FsError::QuotaExceeded`] if usage grows and ends up above a limit, unless that growth was admitted under a write lease or
+    /// is the temporary excess of a restore. Steps without a session, such as a recount, are never rejected.
     pub(super) fn count_changes(&mut self) -> Result<(), Failure> {
         if self.writer.summary.quotas.is_empty() {
             return Ok(());

@@ -26,7 +26,8 @@ use crate::view::View;
 /// Maximum memory for tracked chunks, which is enough for about 240,000 of them.
 const TRACKED_BYTES_MAX: usize = if cfg!(test) { 96 << 10 } else { 48 << 20 };
 
-/// Receives the positions of some holders, space that they retain, and a file that has this data in the watched snapshot.
+/// A callback that receives a set of holders (as positions in the list of snapshots), the space that they retain, and a file that
+/// has this data in the watched snapshot.
 type Report<'a> = &'a mut dyn FnMut(&Ranges, Retained, Option<InodeNumber>);
 
 pub(super) struct Scan<'a> {

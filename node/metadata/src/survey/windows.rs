@@ -1,6 +1,6 @@
 //! Finds the parts of live files that are worth laying out in file order, from a stream of their extents.
 //!
-//! Files are judged in aligned windows of the size of a chunk. Invariant: extents that were just laid out are not worth it again.
+//! Files are judged in aligned windows of the size of a chunk. Invariant: extents that were just laid out are not chosen again.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::census::DEAD_PART;
 const WINDOW_BYTES: u64 = CHUNK_BYTES_MAX as u64;
 /// The number of fragments that is worth a new chunk and a command.
 const FRAGMENTS_MIN: usize = if cfg!(test) { 3 } else { 32 };
-/// The same for a large amount of data that was not written in file order, and so is scattered over the disk.
+/// The lower threshold for a large amount of data that was not written in file order, and so is scattered over the disk.
 const SCATTERED_FRAGMENTS_MIN: usize = 8;
 const SCATTERED_BYTES_MIN: u64 = WINDOW_BYTES / 4;
 /// Copying this many bytes is always a fair price for one fragment less.

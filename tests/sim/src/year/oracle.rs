@@ -12,7 +12,8 @@ pub const MINUTE_S: i64 = 60;
 pub const HOUR_S: i64 = 3600;
 pub const DAY_S: i64 = 86_400;
 pub const BLOCK_BYTES: usize = 64 << 10;
-/// The cluster judges ages once a minute, and a failover costs it some seconds. A verdict must hold this much earlier and later.
+/// The cluster judges ages once a minute, and a failover costs it some seconds. The oracle therefore relies on a result only if it
+/// also holds this many seconds earlier and later.
 const SLACK_S: i64 = 2 * MINUTE_S;
 
 /// The content of a file: a number for each block, which is unique to the write that produced it. A hole is 0.

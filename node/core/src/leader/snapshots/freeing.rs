@@ -25,7 +25,8 @@ const URGENT_INTERVAL: Duration = Duration::from_millis(100);
 const STEP_BYTES_MIN: u64 = 16 << 20;
 /// Maximum time by which readers delay a deletion.
 const READER_GRACE: Duration = Duration::from_secs(3);
-/// Maximum time by which the deletion of files delays that of snapshots. In a busy cluster, some file is always being deleted.
+/// Maximum time to wait for the space of deleted files before deleting snapshots. In a busy cluster, some file is always being
+/// deleted.
 const DELAY_MAX: Duration = Duration::from_secs(4);
 /// Maximum time to wait for the space of deleted snapshots while none of it arrives. It may need compaction first.
 const RETURN_SILENCE_MAX: Duration = Duration::from_secs(15);
@@ -120,7 +121,7 @@ impl SnapshotKeeper {
         self.is_exhausted
             .store(is_pressed && selected.is_empty(), Ordering::Relaxed);
         if selected.is_empty() && self.space.demand.has_waiters() {
-            // The last resort of a failing write is to believe the date.
+            // As a last resort before a write fails, measure the ages of snapshots by the date instead of the observed time.
             selected = self.select_for_space(Ages::ByDate).await?;
             is_certain = selected.is_empty() || self.is_date_steady();
         }

@@ -1,6 +1,6 @@
 //! The leader's periodic work on snapshots: it records the observed time, and takes, locks and expires automatic snapshots.
 //!
-//! The time is recorded before anything that depends on it. Expiry runs whether or not the schedule is on, and whatever the space.
+//! The time is recorded before anything that depends on it. Expiry runs whether or not the schedule is on, and even on full disks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -73,7 +73,7 @@ impl SnapshotKeeper {
             done.taken_minute = Some(minute);
             self.lock_daily(minute).await?;
         }
-        // With the schedule off, the user has asked for the snapshots to go, so a date that persists is good enough.
+        // With the schedule off, the user has asked for the snapshots to go, so they expire by the date once it is stable.
         let is_off = self.metadata.view()?.schedule()?.unwrap_or_default().count() == 0;
         if led_for < READERS_KNOWN_AFTER {
             return Ok(());
@@ -132,7 +132,7 @@ impl SnapshotKeeper {
         let has_automatic = view
             .snapshots()
             .any(|snapshot| snapshot.kind == SnapshotKind::Automatic);
-        // A new leader does not know yet whether its peers are full, so it ends neither state.
+        // A new leader does not know yet whether its peers are full, so it clears neither `stalled_since` nor `short_since`.
         let since = |known: Option<ClockReading>, applies: bool| {
             if applies && has_automatic {
                 known.or(Some(now))

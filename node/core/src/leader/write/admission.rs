@@ -32,7 +32,7 @@ impl WritePath {
         if fits() {
             return true;
         }
-        // Background work must not cost snapshots, and space may return only after that work has ended.
+        // Background work never waits: it must not cause snapshots to be deleted, and space may return only after it has ended.
         if self.space.is_background(session) || reserved_bytes > self.space.cluster_bytes().0 {
             return false;
         }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Maximum time for which a write waits for an [`Outlook::Uncertain`] while the free space does not grow.
+/// Maximum time for which a write waits while the outlook is [`Outlook::Uncertain`] and the free space does not grow.
 const UNCERTAIN_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Whether more space will become free.
@@ -53,7 +53,7 @@ impl Demand {
         }
     }
 
-    /// Returns when a write has begun to wait.
+    /// Resolves once a write has begun to wait.
     pub async fn arrival(&self) {
         self.arrived.notified().await;
     }
