@@ -450,7 +450,7 @@ async fn run_parts(
         tasks,
         state,
         writing,
-        (sweeper.clone(), stamps),
+        (sweeper.clone(), stamps, clock.clone()),
         config.usual_schedule,
     );
     let compactor = Arc::new(Compactor {

@@ -29,7 +29,7 @@ use self::stopwatch::Stopwatch;
 use super::retention::{Ages, Retention, WORTH_FREEING_BYTES};
 use super::write::WritePath;
 use crate::integrity::sweep::Sweeper;
-use crate::observe::clock::{CommandClock, uptime};
+use crate::observe::clock::{ClockMonitor, CommandClock, uptime};
 use crate::replication::space::SpaceMonitor;
 
 pub use super::retention::Protection;
@@ -71,6 +71,7 @@ pub struct SnapshotKeeper {
     begins_schedule: bool,
     sweeper: Arc<Sweeper>,
     stamps: Arc<CommandClock>,
+    clock: Arc<ClockMonitor>,
     /// The uptime at which snapshots were last read, and last used by a restore.
     read_at: Mutex<HashMap<SnapshotId, Duration>>,
     restored_at: Mutex<HashMap<SnapshotId, Duration>>,
@@ -99,7 +100,7 @@ impl SnapshotKeeper {
         tasks: &Arc<Tasks>,
         (consensus, metadata): (Consensus, Arc<MetadataStore>),
         (write_path, space): (Arc<WritePath>, Arc<SpaceMonitor>),
-        (sweeper, stamps): (Arc<Sweeper>, Arc<CommandClock>),
+        (sweeper, stamps, clock): (Arc<Sweeper>, Arc<CommandClock>, Arc<ClockMonitor>),
         begins_schedule: bool,
     ) -> Arc<SnapshotKeeper> {
         let keeper = Arc::new(SnapshotKeeper {
@@ -110,6 +111,7 @@ impl SnapshotKeeper {
             begins_schedule,
             sweeper,
             stamps,
+            clock,
             read_at: Mutex::default(),
             restored_at: Mutex::default(),
             leads_since: Mutex::default(),
@@ -256,7 +258,13 @@ impl SnapshotKeeper {
 
     /// Whether the last date that [`SnapshotKeeper::now`] has returned is more than a brief error.
     fn is_date_steady(&self) -> bool {
-        self.skew.lock().1.elapsed() >= DATE_STEADY_AFTER && !self.stamps.is_far_ahead_of_wall_clock()
+        self.is_date_confirmed() && self.skew.lock().1.elapsed() >= DATE_STEADY_AFTER
+    }
+
+    /// Whether NTP and the wall clock agree with that date.
+    fn is_date_confirmed(&self) -> bool {
+        let jumped_at = self.skew.lock().1;
+        self.clock.confirms_date(jumped_at) && !self.stamps.is_far_ahead_of_wall_clock()
     }
 
     fn retention(&self) -> anyhow::Result<Retention> {

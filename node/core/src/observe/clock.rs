@@ -127,6 +127,15 @@ impl ClockMonitor {
         }
     }
 
+    /// Whether an NTP server has confirmed the date after `since`. If none is configured, the host's clock is the only authority.
+    pub fn confirms_date(&self, since: Instant) -> bool {
+        const ERROR_US_MAX: u64 = 60_000_000;
+        self.servers.is_empty()
+            || self.filter.lock().estimate().is_some_and(|estimate| {
+                estimate.sample.at > since && estimate.sample.offset_us.unsigned_abs() <= ERROR_US_MAX
+            })
+    }
+
     /// Returns the information for the other nodes.
     pub fn belief(&self) -> ClockBelief {
         let now = Instant::now();
@@ -167,4 +176,30 @@ impl ClockMonitor {
 /// Returns a duration in whole milliseconds.
 pub fn whole_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::filter::{Estimate, Sample};
+    use super::*;
+
+    #[test]
+    fn only_a_later_response_that_agrees_confirms_the_date() {
+        let (second, server) = (Duration::from_secs(1), String::from("never queried"));
+        let (monitor, before) = (ClockMonitor::new(vec![server.clone()], second), Instant::now());
+        let (jump, after) = (before + second, before + 2 * second);
+        assert!(!monitor.confirms_date(jump));
+        for (at, offset_s, confirms) in [(before, 0, false), (after, -3600, false), (after, 2, true)] {
+            let sample = Sample {
+                offset_us: offset_s * 1_000_000,
+                delay_us: 0,
+                root_us: 0,
+                stratum: 1,
+                at,
+            };
+            let server = server.clone();
+            monitor.filter.lock().record(Ok(Estimate { server, sample }));
+            assert_eq!(monitor.confirms_date(jump), confirms);
+        }
+    }
 }

@@ -120,7 +120,7 @@ impl SnapshotKeeper {
         }
         self.is_exhausted
             .store(is_pressed && selected.is_empty(), Ordering::Relaxed);
-        if selected.is_empty() && self.space.demand.has_waiters() {
+        if selected.is_empty() && self.space.demand.has_waiters() && self.is_date_confirmed() {
             // As a last resort before a write fails, measure the ages of snapshots by the date instead of the observed time.
             selected = self.select_for_space(Ages::ByDate).await?;
             is_certain = selected.is_empty() || self.is_date_steady();

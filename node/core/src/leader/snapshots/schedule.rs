@@ -73,7 +73,7 @@ impl SnapshotKeeper {
             done.taken_minute = Some(minute);
             self.lock_daily(minute).await?;
         }
-        // With the schedule off, the user has asked for the snapshots to go, so they expire by the date once it is stable.
+        // With the schedule off, the user has asked for the snapshots to go, so they expire by the date once it is confirmed.
         let is_off = self.metadata.view()?.schedule()?.unwrap_or_default().count() == 0;
         if led_for < READERS_KNOWN_AFTER {
             return Ok(());
