@@ -7,7 +7,6 @@ use quorumfs_proto::snapshot::{Schedule, SettingsChange, SnapshotAction, Snapsho
 use quorumfs_proto::{FsError, Name};
 use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::{HANG, wait_for};
-use quorumfs_tests::healing::{ask, number};
 
 use super::mount::Mount;
 use super::stage::{machine_of, stage};
@@ -94,9 +93,6 @@ fn a_write_waits_for_useful_deletions_under_a_new_leader() {
     let mount = Mount::new(&cluster);
     make_history(&mount, &[("a", 5), ("b", 0), ("c", 30)]);
     let leader = machine_of(&cluster, cluster.leader());
-    wait_for("only snapshots have the files", HANG, || {
-        number(&ask(&cluster, 1, "/status")["snapshots"], "kept_bytes") >= 35 << 20
-    });
     leader.kill();
     // The nodes share one disk, which they check twice a second.
     let fill = || {

@@ -4,13 +4,14 @@
 //! with an [`Outlook`] for the waiting writes.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorumfs_metadata::{Freeing, LogBody, SnapshotSpace};
-use quorumfs_proto::limits::KEEP_ALIVE_INTERVAL_MS;
+use quorumfs_proto::limits::{KEEP_ALIVE_INTERVAL_MS, SESSION_TIMEOUT_MS};
 use quorumfs_proto::snapshot::{SnapshotId, SnapshotKind};
 use quorumfs_runtime::blocking;
 use tracing::{debug, warn};
@@ -30,11 +31,13 @@ const READER_GRACE: Duration = Duration::from_secs(3);
 const DELAY_MAX: Duration = Duration::from_secs(4);
 /// Maximum time to wait for the space of deleted snapshots while none of it arrives. It may need compaction first.
 const RETURN_SILENCE_MAX: Duration = Duration::from_secs(15);
-/// Maximum time to wait for deleted files while none is released. A partitioned mount can delay the release.
+/// Maximum time to wait for deleted files while none is released.
 const RELEASE_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The corresponding limit for deleted files that a mount holds. A mount that was busy when it was asked holds even closed files
 /// until its next keep-alive.
 const CLOSING_TIME_MAX: Duration = Duration::from_millis(KEEP_ALIVE_INTERVAL_MS + 1_000);
+/// Deleted files that have been unreleased for this long are waiting for a silent session, which will respond or expire.
+const OVERDUE: Range<Duration> = Duration::from_secs(2)..Duration::from_millis(SESSION_TIMEOUT_MS + 15_000);
 /// The time that compaction needs to begin freeing the dead parts of chunks.
 const COMPACTION_DELAY: Duration = Duration::from_secs(7);
 /// While writes wait, the history is scanned again after this multiple of the last scan's duration.
@@ -53,6 +56,8 @@ struct Rounds {
     partial_releases: (u64, Option<Instant>),
     /// The state of deleted files and the number of inodes, and when either last changed.
     releasing: Option<((Freeing, u64), Instant)>,
+    /// A log index up to which deleted files are still unreleased, and since when.
+    unreleased: Option<(u64, Instant)>,
 }
 
 /// Space that deleted snapshots have yet to return, in terms of [`crate::replication::space::SpaceMonitor::supplied_bytes`].
@@ -86,9 +91,10 @@ impl SnapshotKeeper {
             if is_pressed {
                 let _ = tokio::time::timeout(URGENT_INTERVAL, self.sweeper.hurry()).await;
             } else {
-                rounds.releasing = None;
+                (rounds.releasing, rounds.unreleased) = (None, None);
             }
             if self.led_for().is_none() {
+                (rounds.releasing, rounds.unreleased) = (None, None);
                 continue;
             }
             let outlook = self.free(&mut rounds, is_pressed).await.unwrap_or_else(|error| {
@@ -114,12 +120,16 @@ impl SnapshotKeeper {
             return Ok(Outlook::Freeing);
         }
         let is_returning = is_pressed && self.is_space_returning(rounds)?;
+        let is_overdue = is_pressed && self.is_release_overdue(rounds)?;
         let (mut selected, mut cause, mut is_certain) = (BTreeSet::new(), "space is low", true);
         if is_pressed {
             selected = self.select_for_space(Ages::Observed).await?;
         }
         self.is_exhausted
             .store(is_pressed && selected.is_empty(), Ordering::Relaxed);
+        if selected.is_empty() && is_overdue {
+            return Ok(Outlook::Freeing);
+        }
         if selected.is_empty() && self.space.demand.has_waiters() && self.is_date_confirmed() {
             // As a last resort before a write fails, measure the ages of snapshots by the date instead of the observed time.
             selected = self.select_for_space(Ages::ByDate).await?;
@@ -171,6 +181,15 @@ impl SnapshotKeeper {
             seen_at: Instant::now(),
         });
         Ok(Outlook::Freeing)
+    }
+
+    /// Whether deleted files are waiting for the session of a node or mount that has stopped responding.
+    fn is_release_overdue(&self, rounds: &mut Rounds) -> anyhow::Result<bool> {
+        let view = self.metadata.view()?;
+        let (through, since) = rounds.unreleased.unwrap_or((view.index(), Instant::now()));
+        let is_unreleased = view.freeing(through)? == Freeing::InFlight;
+        rounds.unreleased = is_unreleased.then_some((through, since));
+        Ok(is_unreleased && OVERDUE.contains(&since.elapsed()))
     }
 
     /// Whether deleted data or failed writes may be about to return space.
