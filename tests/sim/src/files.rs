@@ -451,6 +451,16 @@ impl File<'_> {
         }
     }
 
+    #[cfg(test)]
+    pub async fn reserve(&self, length: u64) -> Outcome {
+        let range = FileRange { offset: 0, length };
+        let how = quorumfs_fs::Allocation {
+            clears: false,
+            extends: true,
+        };
+        self.fs.allocate(self.handle, range, how, Privileges::Keep).await
+    }
+
     pub async fn fsync(&self) -> Outcome {
         let began = next_sequence();
         self.call("fsync", self.fs.fsync(self.handle))

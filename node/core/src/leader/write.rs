@@ -253,6 +253,13 @@ impl WritePath {
             written.is_some_and(|written| self.space.has_reserved(&written))
         };
         let reserved_bytes = self.space.newly_reserved_bytes(&mutation.command);
+        // Snapshots must not give way to a reservation that would then fail.
+        if reserved_bytes > 0
+            && reserved_bytes > self.space.cluster_bytes().1
+            && self.space.exceeds_quota(&mutation.command, reserved_bytes)
+        {
+            return Ok(self.propose(refuse(FsError::QuotaExceeded)).await);
+        }
         let has_space = (mutation.command.frees_space() && reserved_bytes == 0)
             || (mutation.command.restore_source().is_some() && self.space.quorum_has_metadata_reserve())
             || self.gets_space(session, reserved_bytes, has_reserved).await;

@@ -272,6 +272,22 @@ impl SpaceMonitor {
         reserved.fold(0, u64::saturating_add)
     }
 
+    /// Whether `command` is a reservation of `reserved_bytes` for which a quota has no room.
+    pub fn exceeds_quota(&self, command: &Command, reserved_bytes: u64) -> bool {
+        let Some(Operation::Allocate { inode, .. }) = command.operations.first() else {
+            return false;
+        };
+        let quotas = inode
+            .number()
+            .and_then(|inode| self.metadata.view().ok()?.quotas(inode).ok());
+        quotas.iter().flatten().any(|quota| {
+            quota
+                .limits
+                .bytes
+                .is_some_and(|limit| reserved_bytes > limit.saturating_sub(quota.used.bytes))
+        })
+    }
+
     /// Whether all `written` file ranges were reserved with `fallocate`, and the disks are not physically full.
     pub fn has_reserved(&self, written: &[(InodeNumber, Range<u64>)]) -> bool {
         let Ok(view) = self.metadata.view() else {

@@ -3,6 +3,7 @@
 use std::thread::sleep;
 use std::time::{Duration, UNIX_EPOCH};
 
+use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::snapshot::{Schedule, SettingsChange, SnapshotAction, SnapshotKind};
 use quorumfs_proto::{FsError, Name};
 use quorumfs_tests::Cluster;
@@ -122,4 +123,45 @@ fn the_cap_spares_protected_snapshots_and_those_that_free_nothing() {
     wait_for("a snapshot goes", HANG, || snapshots(&mount).len() < 4);
     sleep(Duration::from_secs(5));
     assert_eq!(snapshots(&mount), ["a", "b", "d"]);
+}
+
+#[test]
+fn a_reservation_beyond_its_quota_costs_no_snapshot() {
+    let sandbox = stage("retention-quota");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = Mount::new(&cluster);
+    mount.mkdir("user").expect("mkdir");
+    let limits = Some(QuotaLimits {
+        bytes: Some(1 << 20),
+        inodes: None,
+    });
+    mount
+        .at("user", async |files, path| {
+            files
+                .on("quota of", path, async |inode| {
+                    files.fs.set_quota(inode, limits).await
+                })
+                .await
+        })
+        .expect("quota");
+    make_history(&mount, &[("a", 0), ("b", 30)]);
+    let reserved = mount.at("user/file", async |files, path| {
+        files
+            .with_file(path, libc::O_WRONLY | libc::O_EXCL, async |file| {
+                file.fsync().await?;
+                machine_of(&cluster, 1).fill_disk(Some(1200 << 20));
+                tokio::time::sleep(Duration::from_secs(15)).await;
+                // This includes the space of the snapshot.
+                let available_bytes = files
+                    .fs
+                    .metadata()
+                    .ask(quorumfs_proto::Query::space())
+                    .await?
+                    .available_bytes;
+                file.reserve(available_bytes - (10 << 20)).await
+            })
+            .await
+    });
+    assert_eq!(reserved, Err(FsError::QuotaExceeded));
+    assert_eq!(snapshots(&mount), ["a", "b"]);
 }
