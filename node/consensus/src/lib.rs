@@ -389,14 +389,15 @@ impl Consensus {
     /// # Errors
     /// [`ProposeError`].
     pub async fn propose(&self, command: LogCommand) -> Result<ApplyResult, ProposeError> {
-        self.propose_if(command, || true).await
+        self.propose_if(command, false, || true).await
     }
 
     /// Proposes a command if `holds` returns true after admission: a condition of the command may have changed while it
-    /// waited.
+    /// waited. With `uses_reserve`, it may use as much of the metadata reserve as a restore.
     pub async fn propose_if(
         &self,
         command: LogCommand,
+        uses_reserve: bool,
         holds: impl FnOnce() -> bool + Send,
     ) -> Result<ApplyResult, ProposeError> {
         if !self.is_leader() {
@@ -406,7 +407,7 @@ impl Consensus {
         }
         self.recovered()
             .map_err(|reason| ProposeError::Unavailable { reason })?;
-        if !self.has_room() && !self.may_use_metadata_reserve(&command) {
+        if !self.has_room() && !self.may_use_metadata_reserve(&command, uses_reserve) {
             return Err(ProposeError::NoSpace);
         }
         let units =

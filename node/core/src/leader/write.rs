@@ -32,6 +32,7 @@ use quorumfs_proto::{
 };
 use tracing::{debug, warn};
 
+use self::admission::Grant;
 use self::chain::{Head, ReplicaError, Replicator};
 use self::holders::Holders;
 use super::leases::Leases;
@@ -260,15 +261,23 @@ impl WritePath {
         {
             return Ok(self.propose(refuse(FsError::QuotaExceeded)).await);
         }
-        let has_space = (mutation.command.frees_space() && reserved_bytes == 0)
+        let grant = if (mutation.command.frees_space() && reserved_bytes == 0)
             || (mutation.command.restore_source().is_some() && self.space.quorum_has_metadata_reserve())
-            || self.gets_space(session, reserved_bytes, has_reserved).await;
-        let result = if has_space {
+        {
+            Grant::FreeSpace
+        } else {
+            self.grant(&mutation, reserved_bytes, has_reserved).await
+        };
+        let result = if grant == Grant::Nothing {
+            self.propose(refusal).await
+        } else {
             let unconfirmed = self.unconfirmed(&stored).await;
             if !unconfirmed.is_empty() {
                 return Ok(ClientResponse::Refused(Refusal::PutAgain { chunks: unconfirmed }));
             }
-            match self.decide(LogBody::Call(mutation), &stored).await {
+            // Only the log knows whether a rename needs space.
+            let spare = (!self.consensus.has_room()).then(|| Box::new(mutation.clone()));
+            match self.decide_with(grant, LogBody::Call(mutation), &stored).await {
                 Ok(ApplyResult::TooFragmented(fragmented)) => return Err(fragmented),
                 // Usually a confirmation has only expired. Then no chunk is listed, and the client repeats just the command.
                 Err(ProposeError::Overtaken) => ClientResponse::Refused(Refusal::PutAgain {
@@ -278,21 +287,33 @@ impl WritePath {
                     "the disk of the leader is full and others have space: leadership is being transferred",
                 )
                 .into(),
-                Err(ProposeError::NoSpace)
-                    if !self.space.quorum_keeps_free(0) && self.gets_space(session, 0, || false).await =>
-                {
-                    ClientResponse::Refused(Refusal::PutAgain { chunks: Vec::new() })
+                Err(ProposeError::NoSpace) if !self.space.quorum_keeps_free(0) => {
+                    Box::pin(self.wait_for_log(spare, refusal)).await
                 }
                 Err(ProposeError::NoSpace) => self.propose(refusal).await,
                 decided => reply_to(decided),
             }
-        } else {
-            self.propose(refusal).await
         };
         if matches!(result, ClientResponse::Outcome(_)) {
             self.holders.lock().forget(&stored);
         }
         Ok(result)
+    }
+
+    /// Waits for space for a mutation that the log has rejected. Without a copy of the mutation, the client must repeat it first.
+    async fn wait_for_log(&self, mutation: Option<Box<Mutation>>, refusal: LogBody) -> ClientResponse {
+        let repeat = ClientResponse::Refused(Refusal::PutAgain { chunks: Vec::new() });
+        let Some(mutation) = mutation else { return repeat };
+        match self.grant(&mutation, 0, || false).await {
+            Grant::Nothing => self.propose(refusal).await,
+            Grant::FreeSpace => repeat,
+            grant @ Grant::MetadataReserve => {
+                match self.decide_with(grant, LogBody::Call(*mutation), &[]).await {
+                    Err(ProposeError::NoSpace) => repeat,
+                    decided => reply_to(decided),
+                }
+            }
+        }
     }
 
     /// Commits an internal command that references `chunk`, which was stored through this node.
@@ -371,8 +392,21 @@ impl WritePath {
         reply_to(self.decide(body, &[]).await)
     }
 
+    fn decide(
+        &self,
+        body: LogBody,
+        stored: &[ChunkId],
+    ) -> impl Future<Output = Result<ApplyResult, ProposeError>> {
+        self.decide_with(Grant::FreeSpace, body, stored)
+    }
+
     /// Timestamps and commits a command, provided that the `stored` chunks are still on a quorum when it is proposed.
-    async fn decide(&self, body: LogBody, stored: &[ChunkId]) -> Result<ApplyResult, ProposeError> {
+    async fn decide_with(
+        &self,
+        grant: Grant,
+        body: LogBody,
+        stored: &[ChunkId],
+    ) -> Result<ApplyResult, ProposeError> {
         let stamp = self.stamps.stamp().await;
         let inline_bytes = match &body {
             LogBody::Call(mutation) => mutation.command.inline_bytes() as u64,
@@ -382,7 +416,10 @@ impl WritePath {
         let command = LogCommand { stamp, body };
         // The holders may have been replaced while the command waited for admission.
         let still_held = || stored.is_empty() || self.not_on_quorum(stored).is_empty();
-        let decided = self.consensus.propose_if(command, still_held).await;
+        let decided = self
+            .consensus
+            .propose_if(command, grant == Grant::MetadataReserve, still_held)
+            .await;
         let ending = Ending::of(&decided);
         self.metrics.commits.record(ending, 0, began.elapsed());
         if inline_bytes > 0 && ending == Ending::Done {

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_proto::limits::QUEUE_BYTES_MAX;
+use quorumfs_proto::limits::{HELD_ASKED_MAX, QUEUE_BYTES_MAX};
 use quorumfs_proto::{Command, InodeNumber, Member, NodeId, Operation, SessionId};
 use quorumfs_wire as wire;
 use tracing::{info, warn};
@@ -253,6 +253,16 @@ impl SpaceMonitor {
         self.metadata
             .view()
             .is_ok_and(|view| view.only_makes_content(session))
+    }
+
+    /// Returns the first deleted files that are kept for `session`, in ascending order.
+    pub fn held_by(&self, session: SessionId) -> Vec<InodeNumber> {
+        let view = self.metadata.view().ok();
+        view.and_then(|view| {
+            view.unlinked_held_by(session, InodeNumber(0), HELD_ASKED_MAX)
+                .ok()
+        })
+        .unwrap_or_default()
     }
 
     /// Returns the bytes that `command` reserves at least, assuming that all space of its files lies within the reserved ranges.

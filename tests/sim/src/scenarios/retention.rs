@@ -165,3 +165,19 @@ fn a_reservation_beyond_its_quota_costs_no_snapshot() {
     assert_eq!(reserved, Err(FsError::QuotaExceeded));
     assert_eq!(snapshots(&mount), ["a", "b"]);
 }
+
+#[test]
+fn a_creation_gets_the_space_that_another_mount_has_just_freed() {
+    let sandbox = stage("retention-creation");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (one, other) = (Mount::new(&cluster), Mount::new(&cluster));
+    one.write("old", vec![7; 30 << 20]).expect("write");
+    let is_full = (0..64).rev().step_by(2).any(|mib| {
+        machine_of(&cluster, 1).fill_disk(Some(mib << 20));
+        sleep(Duration::from_secs(1));
+        other.mkdir(mib) == Err(FsError::NoSpace)
+    });
+    assert!(is_full);
+    one.at("old", files::Mount::remove).expect("remove");
+    other.write("new", vec![1; 2 << 20]).expect("the write waits");
+}

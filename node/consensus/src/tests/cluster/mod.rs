@@ -307,7 +307,7 @@ async fn a_command_is_not_proposed_when_what_it_relies_on_has_changed_while_it_w
     let refused = loop {
         let leader = cluster.leader().await;
         let consensus = cluster.node(leader).consensus();
-        match consensus.propose_if(command.clone(), || false).await {
+        match consensus.propose_if(command.clone(), false, || false).await {
             Err(ProposeError::NotLeader { .. } | ProposeError::Unavailable { .. }) => {}
             other => break other,
         }

@@ -6,13 +6,65 @@
 use std::time::Duration;
 
 use quorumfs_proto::SessionId;
+use quorumfs_proto::call::Mutation;
 use quorumfs_proto::limits::QUEUE_BYTES_MAX;
 
-use super::WritePath;
+use super::{WritePath, stored_chunks};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const HOLDS_INTERVAL: Duration = Duration::from_millis(200);
+/// The most data that a command may bring into the metadata reserve.
+const RESERVE_DATA_BYTES_MAX: usize = 64 << 10;
+
+/// The space that a command may use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Grant {
+    Nothing,
+    FreeSpace,
+    MetadataReserve,
+}
 
 impl WritePath {
+    /// Like [`WritePath::gets_space`], but breaks a deadlock. A mount holds all newly deleted files while a creation or a rename is
+    /// in flight, because the reply may refer to them. Such a command cannot wait for their space, so it uses the metadata reserve.
+    pub(super) async fn grant(
+        &self,
+        mutation: &Mutation,
+        reserved_bytes: u64,
+        has_reserved: impl Fn() -> bool,
+    ) -> Grant {
+        let (session, command) = (mutation.request.session, &mutation.command);
+        let is_in_the_way = async {
+            let only_writes = command
+                .written_ranges()
+                .is_some_and(|written| !written.is_empty());
+            if only_writes
+                || reserved_bytes > 0
+                || command.inline_bytes() > RESERVE_DATA_BYTES_MAX
+                || !stored_chunks(mutation).is_empty()
+            {
+                return false;
+            }
+            let before = self.space.held_by(session);
+            while self
+                .space
+                .held_by(session)
+                .iter()
+                .all(|inode| before.binary_search(inode).is_ok())
+            {
+                tokio::time::sleep(HOLDS_INTERVAL).await;
+            }
+            self.space.quorum_has_metadata_reserve()
+        };
+        tokio::select! {
+            biased;
+            fits = self.gets_space(session, reserved_bytes, has_reserved) => {
+                if fits { Grant::FreeSpace } else { Grant::Nothing }
+            }
+            true = is_in_the_way => Grant::MetadataReserve,
+        }
+    }
+
     /// Returns `false` if a write of `session` that reserves `reserved_bytes` must fail with ENOSPC. `has_reserved` tells whether it
     /// fills an earlier reservation. A node that no longer leads returns `true`, and leaves the decision to its successor.
     pub(super) async fn gets_space(
