@@ -18,6 +18,9 @@ use crate::omission::OmitAction;
 pub const SNAPSHOTS_DIRECTORY: &str = ".snapshots";
 /// Maximum number of snapshots at a time.
 pub const SNAPSHOTS_MAX: usize = 4096;
+/// The number of manual snapshots at which a mount can create no more, unless it may delete automatic ones anyway. This leaves room
+/// for the longest schedule and for the snapshots taken before restores.
+pub const MOUNT_SNAPSHOTS_MAX: usize = 1000;
 /// Maximum size of the name of a snapshot.
 pub const SNAPSHOT_NAME_BYTES_MAX: usize = 64;
 /// Maximum duration of a lock, about ten years. Nobody can undo a lock, so a mistyped year must not be accepted.

@@ -132,7 +132,7 @@ impl Retention {
     }
 
     /// Returns the name for this minute's automatic snapshot, unless it has one or the schedule is off. The name includes the UTC
-    /// offset in the hour that repeats when daylight saving time ends.
+    /// offset in the hour that repeats when daylight saving time ends, and a number if manual snapshots have taken both names.
     pub(super) fn due_name(&self) -> Option<Name> {
         let last = self.of_kind(SnapshotKind::Automatic).next_back();
         if self.schedule.count() == 0
@@ -140,9 +140,12 @@ impl Retention {
         {
             return None;
         }
-        ["%Y-%m-%dT%H%M", "%Y-%m-%dT%H%M%z"]
+        let [plain, with_offset] = ["%Y-%m-%dT%H%M", "%Y-%m-%dT%H%M%z"]
+            .map(|form| self.local(self.now.date_s).strftime(form).to_string());
+        [plain.clone(), with_offset]
             .into_iter()
-            .filter_map(|form| Name::new(self.local(self.now.date_s).strftime(form).to_string()).ok())
+            .chain((2..=self.all.len() + 1).map(|number| format!("{plain}-{number}")))
+            .filter_map(|text| Name::new(text).ok())
             .find(|name| self.all.iter().all(|other| other.name != *name))
     }
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use quorumfs_proto::omission::OmitAction;
 use quorumfs_proto::snapshot::{
-    LOCK_DAYS_MAX, SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotAction, SnapshotId, SnapshotKind,
-    SnapshotSettings,
+    LOCK_DAYS_MAX, MOUNT_SNAPSHOTS_MAX, SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotAction, SnapshotId,
+    SnapshotKind, SnapshotSettings,
 };
 use quorumfs_proto::{ChunkId, FsError, Name, OperationResult, Timestamp};
 
@@ -22,7 +22,7 @@ use crate::tables::{
 
 impl RowWriter {
     /// Rejects an action that a mount is not allowed to take. A mount that must not delete automatic snapshots must not make them
-    /// expire either, by changing the schedule or by displacing them with its own.
+    /// expire either, by changing the schedule or by displacing them with its own. Nor may it use up their slots or IDs.
     pub(super) fn require_allowed_for_mount(&self, action: &SnapshotAction) -> Result<(), FsError> {
         let is_manual = match action {
             SnapshotAction::Create(_, kind) => *kind == SnapshotKind::Manual,
@@ -32,11 +32,24 @@ impl RowWriter {
             SnapshotAction::SetSchedule(_) | SnapshotAction::BeginSchedule(_) => false,
             _ => return Err(FsError::NotPermitted),
         };
-        if is_manual || self.summary.snapshot_settings.mounts_may_delete {
-            Ok(())
-        } else {
-            Err(FsError::NotPermitted)
+        if self.summary.snapshot_settings.mounts_may_delete {
+            return Ok(());
         }
+        if !is_manual {
+            return Err(FsError::NotPermitted);
+        }
+        let manual = self
+            .summary
+            .snapshots
+            .values()
+            .filter(|snapshot| snapshot.kind == SnapshotKind::Manual);
+        if matches!(action, SnapshotAction::Create(..))
+            && (manual.count() >= MOUNT_SNAPSHOTS_MAX
+                || self.summary.snapshot_counter.last.0 >= SnapshotId::LIST.0 / 2)
+        {
+            return Err(FsError::TooManyLinks);
+        }
+        Ok(())
     }
 
     /// Applies a snapshot action. A rejected action changes nothing.

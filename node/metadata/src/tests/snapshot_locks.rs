@@ -4,7 +4,7 @@ use quorumfs_proto::snapshot::SnapshotAction::{
     self, BeginSchedule, ChangeSettings, Create, Delete, SetSchedule,
 };
 use quorumfs_proto::snapshot::SnapshotKind::{Automatic, BeforeRestore, Manual};
-use quorumfs_proto::snapshot::{Schedule, SettingsChange, SnapshotId, SnapshotSettings};
+use quorumfs_proto::snapshot::{MOUNT_SNAPSHOTS_MAX, Schedule, SettingsChange, SnapshotId, SnapshotSettings};
 use quorumfs_proto::{FsError, Operation, Timestamp};
 
 use super::support::{Node, name};
@@ -147,4 +147,18 @@ fn the_digest_covers_settings_and_locks() {
     assert_eq!(digest_after(lock(8 * DAY_S)), unchanged);
     assert_ne!(digest_after(allow_mounts(true)), unchanged);
     assert_ne!(digest_after(lock(9 * DAY_S)), unchanged);
+}
+
+#[test]
+fn a_mount_cannot_use_up_the_slots_for_snapshots() {
+    let mut node = Node::at_newest_level(1);
+    for number in 0..MOUNT_SNAPSHOTS_MAX {
+        as_mount(&mut node, Create(name(&number.to_string()), Manual)).unwrap();
+    }
+    assert_eq!(
+        as_mount(&mut node, Create(name("more"), Manual)),
+        Err(FsError::TooManyLinks)
+    );
+    as_admin(&mut node, Create(name("more"), Manual)).unwrap();
+    as_mount(&mut node, Delete(name("more"))).unwrap();
 }

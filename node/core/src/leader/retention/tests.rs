@@ -175,3 +175,13 @@ fn only_snapshots_that_add_to_the_gain_are_selected() {
     assert_eq!(select(&[1, 2, 3, 4, 5], 900), [2, 3, 4]);
     assert!(select(&[1, 2, 5], 900).is_empty());
 }
+
+#[test]
+fn manual_snapshots_cannot_take_all_names_of_a_minute() {
+    let mut retention = after([]);
+    for at in 0..3 {
+        retention.run([1]);
+        retention.all[at].kind = SnapshotKind::Manual;
+    }
+    assert_eq!(retention.due_name().unwrap().to_string(), "2026-10-01T0001-3");
+}
