@@ -65,3 +65,17 @@ fn restores_and_backups_respect_exclusions_and_purges() {
     back_up("four");
     run("diff -r . ../backup/files");
 }
+
+#[test]
+fn a_restore_keeps_a_live_file_that_is_purged_meanwhile() {
+    let sandbox = Sandbox::light("purge-during-restore");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let script =
+        "mkdir -p $(seq -f p/many/%g 300); echo data >p/image; mkdir .snapshots/good; rm -r p/many; touch p/added
+        quorumfs restore p --at good & restore=$!
+        until test -e p/many || ! kill -0 $restore; do sleep 0.01; done
+        quorumfs snapshot purge p/image --yes; wait $restore
+        test -s p/image; test ! -e p/added";
+    shell(&cluster.script_in(mount.directory(), script));
+}

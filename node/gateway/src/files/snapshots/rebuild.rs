@@ -27,6 +27,7 @@ use crate::files::copying::{
     COMMAND_BYTES_MAX, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr, kind_like, processed, share,
 };
 use crate::files::error::CallError;
+use crate::files::omitted::Omitted;
 
 /// The number of directories that are restored concurrently, so that small ones share log flushes.
 const DIRECTORIES_MAX: usize = 4;
@@ -109,23 +110,41 @@ impl Rebuild {
         saved: &Snapshot,
     ) -> Result<(), CallError> {
         let (mut pairs, parent) = (Pairs::of(wanted.inode, Some(inode)), Target::Inode(inode));
-        let mut operations = Vec::new();
+        let mut names = Vec::new();
         while let Some(pair) = self.spared.next(&mut pairs, &self.commands.access).await? {
             if let (None, Some(added)) = (&pair.wanted, &pair.other)
                 && self.is_saved(added, saved).await?
             {
-                operations.push(Operation::Remove {
-                    parent,
-                    name: pair.name,
-                });
-                self.removed.fetch_add(1, Ordering::Relaxed);
+                names.push(pair.name);
             }
-            if operations.len() >= OPERATIONS_MAX {
-                self.commands.apply(std::mem::take(&mut operations)).await?;
+            if names.len() >= OPERATIONS_MAX {
+                let operations = self.removals(wanted, parent, std::mem::take(&mut names)).await?;
+                self.commands.apply(operations).await?;
             }
         }
+        let mut operations = self.removals(wanted, parent, names).await?;
         operations.push(self.set_attributes(wanted, parent));
         self.commands.apply(operations).await.map(drop)
+    }
+
+    /// Returns the operations that remove `names`, except for those that `wanted` lacks only because of a concurrent purge. No
+    /// snapshot could bring those back.
+    async fn removals(
+        &self,
+        wanted: &Attributes,
+        parent: Target,
+        mut names: Vec<Name>,
+    ) -> Result<Vec<Operation>, CallError> {
+        let access = &self.commands.access;
+        // Only a purge changes the size of a directory in a snapshot, which is much cheaper to read than the omissions.
+        if access.attributes(wanted.inode).await?.size != wanted.size {
+            let omitted = Omitted::in_source(access, wanted.inode).await?;
+            names.retain(|name| omitted.purged_in(wanted.inode).all(|purged| purged != name));
+        }
+        self.removed.fetch_add(names.len() as u64, Ordering::Relaxed);
+        Ok(Vec::from_iter(
+            names.into_iter().map(|name| Operation::Remove { parent, name }),
+        ))
     }
 
     /// Returns `false` for an entry that was created or written after the restore began.

@@ -260,7 +260,7 @@ async fn run(
     version: Version,
     (to, home): (&[Name], &[Name]),
     replaces: bool,
-    excluded: Vec<String>,
+    mut excluded: Vec<String>,
 ) -> Result<Restored, ApiError> {
     let access = rebuild.commands.access.clone();
     let unlocked = Condition::Unlocked {
@@ -286,6 +286,14 @@ async fn run(
         wanted: version.found,
         other,
     };
+    if let Some(saved) = &replaced_in {
+        rebuild
+            .spared
+            .reload_exclusions(&access, saved.id)
+            .await
+            .map_err(stopped)?;
+        excluded = rebuild.spared.check(to, &top)?;
+    }
     let survey = Survey::of(&access, &rebuild.spared, parent, &top)
         .await
         .map_err(stopped)?;
@@ -295,6 +303,12 @@ async fn run(
         rebuild.tree(top).await.map_err(stopped)?;
     }
     if let Some(saved) = &replaced_in {
+        // `remove_added` detects only the purges that follow the survey.
+        rebuild
+            .spared
+            .reload_purges(&access, version.snapshot.id)
+            .await
+            .map_err(stopped)?;
         for (wanted, inode) in &survey.with_added {
             rebuild
                 .remove_added(wanted, *inode, saved)

@@ -27,6 +27,26 @@ impl Spared {
         })
     }
 
+    /// Uses the exclusions of `saved`, the snapshot taken before the restore. They may have changed while it was being taken.
+    pub(super) async fn reload_exclusions(
+        &mut self,
+        access: &Access,
+        saved: SnapshotId,
+    ) -> Result<(), CallError> {
+        self.live = Omitted::of(access, Some(saved)).await?;
+        Ok(())
+    }
+
+    /// Adds the paths that have been purged from `source` meanwhile.
+    pub(super) async fn reload_purges(
+        &mut self,
+        access: &Access,
+        source: SnapshotId,
+    ) -> Result<(), CallError> {
+        self.source = Omitted::of(access, Some(source)).await?;
+        Ok(())
+    }
+
     /// Checks that `top` can be restored to `path`. Returns the excluded directories below it, whose contents are not restored.
     pub(super) fn check(&self, path: &[Name], top: &Pair) -> Result<Vec<String>, ApiError> {
         if top
