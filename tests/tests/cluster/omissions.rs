@@ -33,6 +33,11 @@ fn restores_and_backups_respect_exclusions_and_purges() {
             .ask_with("COPY", "/dav/.snapshots/two/p", &[("Destination", to)], "")
     };
     copy("/dav/p").expect(&[409]);
+    let onto_excluded = [("Destination", "/dav/p/cache/new")];
+    cluster
+        .http(1)
+        .ask_with("COPY", "/dav/.snapshots/one/p/plan", &onto_excluded, "")
+        .expect(&[409]);
     assert_eq!(
         copy("/dav/q").expect(&[201]).header("quorumfs-excluded"),
         Some("cache")

@@ -134,12 +134,14 @@ impl Call {
             .found
             .as_ref()
             .filter(|_| may_replace && source.inode.is_past())
-            && (omitted.has_excluded(source.inode)
-                || Omitted::of(&self.access, None)
-                    .await?
-                    .has_excluded(replaced.inode))
         {
-            return Err(would_lose_excluded(&to.names));
+            let live = Omitted::of(&self.access, None).await?;
+            if omitted.has_excluded(source.inode)
+                || live.has_excluded(replaced.inode)
+                || live.covers(&to.names)
+            {
+                return Err(would_lose_excluded(&to.names));
+            }
         }
         let excluded = omitted.headers(source.inode);
         let paths = SourceAndDestination {
