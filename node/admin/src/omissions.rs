@@ -1,6 +1,7 @@
 //! `quorumfs snapshot exclude`, `include`, `exclusions` and `purge`.
 
 use std::io::{self, IsTerminal as _};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -74,22 +75,25 @@ pub fn include(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
     if json {
         return list(node, json);
     }
-    let (path, left) = (
-        path.trim_matches('/'),
-        node.get::<Exclusions>(EXCLUSIONS)?.exclusions,
-    );
-    match left
-        .iter()
-        .find(|above| path.starts_with(&format!("{}/", above.path)))
-    {
+    let path = path.trim_matches('/');
+    match exclusion_of(node, path)? {
         Some(above) => say!(
             "/{} is still excluded as part of /{}.",
             printable(path),
-            printable(&above.path)
+            printable(&above)
         ),
         None => say!("/{} is included in future snapshots.", printable(path)),
     }
     Ok(())
+}
+
+/// Returns the outermost excluded directory that is `path` or contains it.
+pub fn exclusion_of(node: &Node, path: &str) -> anyhow::Result<Option<String>> {
+    let path = Path::new(path.trim_matches('/'));
+    let all = node.get::<Exclusions>(EXCLUSIONS)?.exclusions.into_iter();
+    Ok(all
+        .map(|exclusion| exclusion.path)
+        .find(|above| path.starts_with(above)))
 }
 
 pub fn purge(node: &Node, options: &PurgeArgs, json: bool) -> anyhow::Result<()> {

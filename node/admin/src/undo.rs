@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::arguments::RestoreArgs;
 use crate::local_time::{parse, shown};
 use crate::node::{NoResponse, Node, encoded, has_error_code};
+use crate::omissions::exclusion_of;
 use crate::output::{complain, confirm, printable, say};
 use crate::snapshot::ListedSnapshot;
 use crate::status::size;
@@ -110,6 +111,13 @@ pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     let past = History::deserialize(past)?;
+    // Older nodes and restricted tokens cannot list the exclusions.
+    if let Ok(Some(directory)) = exclusion_of(node, path) {
+        complain!(
+            "/{} is excluded from snapshots, so no new versions are saved",
+            printable(&directory)
+        );
+    }
     if past.versions.is_empty() {
         say!("No snapshot contains this path yet.")
     } else {

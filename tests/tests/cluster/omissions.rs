@@ -21,6 +21,7 @@ fn restores_and_backups_respect_exclusions_and_purges() {
     run("quorumfs snapshot exclude p/cache; rm p/cache/old; echo two | tee p/cache/new p/plan; mv p/cache/sub p/out
         fails 'not a directory' quorumfs snapshot exclude p/plan; fails root quorumfs snapshot exclude /
         fails 'no exclusion' quorumfs snapshot include p; quorumfs snapshot exclusions | grep /p/cache");
+    assert!(run("quorumfs history p/cache/new 2>&1").contains("/p/cache is excluded"));
     assert!(back_up("two").contains("/p/cache is excluded"));
     assert_eq!(
         run("ls .snapshots/two/p/cache; cat .snapshots/two/p/out/x ../backup/files/p/cache/old"),
