@@ -46,6 +46,9 @@ impl std::fmt::Display for ErrorResponse {
                 Some("run `quorumfs token create` as root on a node to get a token that all nodes accept")
             }
             "https_required" => Some("pass the cluster's CA certificate with --tls-ca FILE"),
+            "no_such_endpoint" => Some(
+                "the node is probably older than this command; `quorumfs status` shows the versions to upgrade",
+            ),
             _ => self.hint.as_deref(),
         };
         f.write_str(&self.message)?;
