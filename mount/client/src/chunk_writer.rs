@@ -99,8 +99,11 @@ impl ChunkWriter {
         let room = self.window.admit(chunk.payload().len()).await;
         self.checksums.compute(chunk).await;
         let transfer = self.bulk.cluster().uploads.begin(chunk.payload().len());
-        if !Box::pin(self.put_through_stand_in(chunk)).await {
-            self.put_through_leader(chunk).await?;
+        if !Box::pin(self.put_through_stand_in(chunk)).await
+            && let Err(error) = self.put_through_leader(chunk).await
+        {
+            transfer.refuse();
+            return Err(error);
         }
         transfer.complete();
         room.complete();

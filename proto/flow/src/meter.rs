@@ -166,6 +166,14 @@ impl Transfer {
     pub fn complete(mut self) {
         self.is_complete = true;
     }
+
+    /// Records that the peer has refused the transfer. The time that it took to decide says nothing about the link.
+    pub fn refuse(self) {
+        if self.bytes >= BULK_BYTES_MIN {
+            let mut state = self.meter.0.lock();
+            state.serving_since = Some(Instant::now());
+        }
+    }
 }
 
 impl Drop for Transfer {
@@ -265,6 +273,17 @@ mod tests {
         assert!(!meter.has_slowed_down() && !meter.is_untried());
         tokio::time::sleep(2 * SECOND).await;
         assert!(meter.has_slowed_down() && !always_slow.has_slowed_down());
+    }
+
+    #[tokio::test(crate = "quorumfs_machines")]
+    async fn a_late_refusal_does_not_count_as_slowness() {
+        let meter = LinkMeter::default();
+        carry(&meter, 1, SECOND / 100).await;
+        let (before, transfer) = (meter.reading().bytes_per_s, meter.begin(1 << 20));
+        tokio::time::sleep(5 * SECOND).await;
+        transfer.refuse();
+        assert_eq!(meter.reading().bytes_per_s, before);
+        assert!(meter.is_idle());
     }
 
     #[tokio::test(crate = "quorumfs_machines")]
