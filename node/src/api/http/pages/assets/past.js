@@ -61,7 +61,8 @@ export function Restore({ entries: [entry], onChanged, onClose }) {
   const restore = async form => {
     const to = form.get('place') === 'beside' ? decoded(url.replace(/[^/]+$/, '')) + beside : null;
     const done = await post(`/restore/${url}`, { snapshot, depth, to });
-    onChanged(`${to ? beside : name} was restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.`);
+    const skipped = done.excluded.length ? ` Skipped (excluded from snapshots): /${done.excluded.join(', /')}.` : '';
+    onChanged(`${to ? beside : name} was restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.${skipped}`);
   };
   if (exists === undefined && !problem) return null;
   return html`<${FormDialog} title=${`Restore ${name}?`} verb="Restore" action=${restore} onClose=${onClose}>

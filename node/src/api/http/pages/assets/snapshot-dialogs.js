@@ -167,7 +167,7 @@ export function Purge({ onDone, onClose }) {
   return html`<${FormDialog} key="plan" title=${`Purge /${plan.path}?`} verb="Purge" danger action=${purge} onClose=${onClose}>
     <p>It will be removed from ${counted(plan.snapshots.length, 'snapshot')}. This cannot be undone.</p>
     ${plan.live && html`<p>The path still exists, so new snapshots will contain it again unless you delete or exclude it.</p>`}
-    ${plan.other_names.length > 0 && html`<p>The same files also have these names:</p>${list(plan.other_names)}`}
+    ${plan.other_names.length > 0 && html`<p>The same files have other names, which must be purged separately:</p>${list(plan.other_names)}`}
     ${!plan.other_names_complete && html`<p>The files may have other names that are not listed.</p>`}
     ${plan.locked.length > 0 && html`<p>These locked snapshots cannot be changed:</p>${list(plan.locked)}
       <${Checkbox} label="Leave it in the locked snapshots" name="skip_locked" required />`}</${FormDialog}>`;
