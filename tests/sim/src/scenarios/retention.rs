@@ -92,18 +92,24 @@ fn a_write_waits_for_useful_deletions_under_a_new_leader() {
     let sandbox = stage("retention-wait");
     let cluster = Cluster::builder(&sandbox).start();
     let mount = Mount::new(&cluster);
-    make_history(&mount, &[("a", 5), ("b", 0), ("c", 30)]);
+    make_history(&mount, &[("a", 5), ("b", 0)]);
+    mount.write("large", vec![7; 40 << 20]).expect("write");
+    administer(&mount, SnapshotAction::Create(name("c"), SnapshotKind::Automatic)).expect("create");
+    // Idle nodes return their preallocated space, which must not be what ends the wait.
+    sleep(Duration::from_secs(35));
     let leader = machine_of(&cluster, cluster.leader());
+    // The session of the dead node keeps this file until it expires.
+    mount.at("large", files::Mount::remove).expect("remove");
     leader.kill();
-    // The nodes share one disk, which they check twice a second.
-    let fill = || {
-        leader.fill_disk(Some(16 << 20));
+    // The nodes share one disk, which they check twice a second. They keep 256 MiB of it in reserve.
+    let fill = |free_mib: u64| {
+        leader.fill_disk(Some(free_mib << 20));
         sleep(Duration::from_secs(2));
     };
-    fill();
-    mount.write("new", vec![1; 2 << 20]).expect("the write waits");
+    fill(256);
+    mount.write("new", vec![1; 20 << 20]).expect("the write waits");
     assert_eq!(snapshots(&mount), ["a", "b"]);
-    fill();
+    fill(16);
     assert_eq!(mount.write("hopeless", "x"), Err(FsError::NoSpace));
     assert_eq!(snapshots(&mount), ["a", "b"]);
 }
@@ -172,7 +178,7 @@ fn a_creation_gets_the_space_that_another_mount_has_just_freed() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let (one, other) = (Mount::new(&cluster), Mount::new(&cluster));
     one.write("old", vec![7; 30 << 20]).expect("write");
-    let is_full = (0..64).rev().step_by(2).any(|mib| {
+    let is_full = (0..38).rev().step_by(2).any(|mib| {
         machine_of(&cluster, 1).fill_disk(Some(mib << 20));
         sleep(Duration::from_secs(1));
         other.mkdir(mib) == Err(FsError::NoSpace)
