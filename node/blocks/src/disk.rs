@@ -23,6 +23,8 @@ use self::quota::{Quota, is_exceeded};
 
 /// Size of the extents that are preallocated on btrfs, which frees an extent only when no part of it is referenced.
 const EXTENT_BYTES: u64 = 1 << 20;
+/// Their size in the part of a file that may be cut off.
+const TAIL_EXTENT_BYTES: u64 = 16 << 10;
 /// Pause between the attempts of a write that must not fail.
 const WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -137,13 +139,24 @@ impl Disk {
     /// # Errors
     /// [`ErrorKind::StorageFull`] if they do not fit, or any other I/O error. The file is empty again.
     pub fn allocate(&self, file: &File, bytes: u64) -> io::Result<()> {
-        let step = match self.punching {
-            Punching::FreesExtents => EXTENT_BYTES,
+        self.allocate_with_tail(file, bytes, 0)
+    }
+
+    /// Like [`Disk::allocate`], and ensures that cutting off up to `tail_bytes` later frees their space.
+    ///
+    /// # Errors
+    /// As [`Disk::allocate`].
+    pub fn allocate_with_tail(&self, file: &File, bytes: u64, tail_bytes: u64) -> io::Result<()> {
+        let tail = bytes.saturating_sub(tail_bytes);
+        let step_at = |at: u64| match self.punching {
+            Punching::FreesExtents if at < tail => EXTENT_BYTES.min(tail - at),
+            Punching::FreesExtents => TAIL_EXTENT_BYTES,
             _ => bytes,
         };
         let allocate = || {
             let mut at = 0;
             while at < bytes {
+                let step = step_at(at);
                 match fallocate(
                     file,
                     FallocateFlags::empty(),

@@ -20,6 +20,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::uio::pwritev;
 use parking_lot::Mutex;
 use quorumfs_blocks::disk::{Disk, within_quota};
+use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
 use super::error::ContentError;
 use super::record::{
@@ -33,6 +34,10 @@ pub const SEGMENT_RECORDS_MAX: usize = 1 << 16;
 
 /// Preallocations are multiples of this.
 pub const SEGMENT_STEP_BYTES: u64 = 64 << 10;
+
+/// A full segment has less than one record of unused space, which sealing cuts off. If that space stayed occupied, moving records
+/// to the small segments of a full disk could take more space than it frees.
+const UNUSED_TAIL_BYTES: u64 = CHUNK_BYTES_MAX as u64 + SEGMENT_STEP_BYTES;
 
 /// `flushed` of a sealed segment: the whole file.
 const ALL: u64 = u64::MAX;
@@ -367,7 +372,7 @@ fn preallocate(disk: &Disk, file: &File, wanted: u64, least: u64) -> io::Result<
     let least = align_up(least, SEGMENT_STEP_BYTES);
     let mut size = align_up(wanted, SEGMENT_STEP_BYTES).max(least);
     loop {
-        match disk.allocate(file, size) {
+        match disk.allocate_with_tail(file, size, UNUSED_TAIL_BYTES) {
             // After EDQUOT the caller chooses the size again, because only now does it know what it must leave free.
             Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && size > least => {
                 size = align_up(size / 2, SEGMENT_STEP_BYTES).max(least);

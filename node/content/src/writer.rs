@@ -48,6 +48,9 @@ const SEGMENT_PART_OF_SPACE: u64 = 4;
 /// The reserve is at most the disk's capacity divided by this number, so that a small disk has space for data too.
 const RESERVE_PART_OF_CAPACITY: u64 = 16;
 
+/// A segment in the reserve stays small, because new records go into it too.
+const RESERVE_SEGMENT_BYTES: u64 = 4 * CHUNK_BYTES_MAX as u64;
+
 /// In a quiet store, an open segment keeps 1/64 of the store's size preallocated, so that a large store keeps large segments …
 const QUIET_PREALLOCATION_PART: u64 = 64;
 /// … but at least this much, which exceeds the largest footer.
@@ -62,8 +65,19 @@ enum Origin {
     New,
     /// From the compaction of chunks. It may use less of the reserve than moved records, which may be needed to free its sources.
     Compacted,
-    /// From a sparse segment. It may use half of the reserve, because moving it frees space.
+    /// From a sparse segment. It may use the most, because moving it frees space.
     Moved,
+}
+
+impl Origin {
+    /// Returns the part of the reserve that such a record must leave free.
+    fn kept_bytes(self, reserve_bytes: u64) -> u64 {
+        match self {
+            Origin::New => reserve_bytes,
+            Origin::Compacted => reserve_bytes / 8 * 5,
+            Origin::Moved => reserve_bytes / 8 * 3,
+        }
+    }
 }
 
 /// A segment that takes, or has taken, records.
@@ -210,6 +224,9 @@ impl SegmentWriter {
                 COMPACTION_COUNTER_MIN.. => Origin::Compacted,
                 _ => Origin::New,
             };
+            if origin == Origin::Compacted && self.is_active_for_moves(tail)? {
+                return Err(ContentError::NoSpace);
+            }
             let (segment, entry) = self.write(tail, chunk, origin)?;
             self.index.insert(&segment, &entry);
             Ok(if tail.full.len() > full_before {
@@ -372,11 +389,20 @@ impl SegmentWriter {
 
     fn space_for_segments(&self, origin: Origin) -> Result<u64, ContentError> {
         let (disk, reserve) = self.disk_and_reserve()?;
-        Ok(disk.available_bytes.saturating_sub(match origin {
-            Origin::New => reserve,
-            Origin::Compacted => reserve / 8 * 5,
-            Origin::Moved => reserve / 2,
-        }))
+        Ok(disk.available_bytes.saturating_sub(origin.kept_bytes(reserve)))
+    }
+
+    /// Whether the active segment lies in the part of the reserve that only moved records may use.
+    fn is_active_for_moves(&self, tail: &Tail) -> Result<bool, ContentError> {
+        let Some(active) = tail
+            .active
+            .as_ref()
+            .filter(|active| active.capacity <= RESERVE_SEGMENT_BYTES)
+        else {
+            return Ok(false);
+        };
+        let (disk, reserve) = self.disk_and_reserve()?;
+        Ok(disk.available_bytes + (active.capacity - active.end) < Origin::Compacted.kept_bytes(reserve))
     }
 
     /// Returns the space on the disk, and the bytes of it that the store leaves free.
@@ -464,9 +490,8 @@ impl SegmentWriter {
         if room < least {
             return Err(ContentError::NoSpace);
         }
-        // A segment in the reserve stays small, because new records go into it too.
         let wanted = (self.space_for_segments(Origin::New)? / SEGMENT_PART_OF_SPACE)
-            .max(u64::from(4 * CHUNK_BYTES_MAX).min(room))
+            .max(RESERVE_SEGMENT_BYTES.min(room))
             .min(self.options.segment_bytes)
             .max(least);
         let sequence = tail.next_sequence;

@@ -126,6 +126,28 @@ fn space_comes_back_on_a_full_btrfs() {
 }
 
 #[test]
+fn large_chunks_can_be_compacted_on_a_full_btrfs() {
+    let volume = Volume::new("btrfs", "300M");
+    let store = volume.open();
+    let [large, small] = [1 << 20, 700 << 10].map(|length| chunk(0, length));
+    let append = |counter, like: &Chunk| {
+        let payload = Bytes::copy_from_slice(like.payload());
+        store.append(&Chunk::with_sha256(id(counter), like.sha256(), payload).unwrap())
+    };
+    let count = (0..300)
+        .take_while(|counter| append(*counter, &large).is_ok())
+        .count() as u64;
+    // A record lies in two extents, so discarding it frees nothing while its neighbours stay.
+    for counter in (0..count / 2).step_by(3) {
+        while append(crate::COMPACTION_COUNTER_MIN + counter, &small).is_err() {
+            let step = store.rewrite_sparse(8 * MIB, Activity::Busy).unwrap();
+            assert!(step.moved_bytes > 0, "stuck at {counter}: {:?}", store.space());
+        }
+        store.discard(&[id(counter)]).unwrap();
+    }
+}
+
+#[test]
 fn a_quota_is_like_a_full_disk_until_it_is_raised() {
     let volume = Volume::new("btrfs", "3G");
     volume.run("btrfs quota enable disk; btrfs quota rescan -w disk; btrfs qgroup limit 100M disk");
