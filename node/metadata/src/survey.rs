@@ -92,7 +92,7 @@ impl View {
             scan: (Table::Extents, scope.clone()),
             scope,
             spare_bytes,
-            census: Census::starting_at(from.chunk),
+            census: Census::starting_at(from.chunk, spare_bytes == 0),
             windows: Windows::new(from.window, spare_bytes / 2),
             sources: BTreeMap::new(),
             parts: BTreeMap::new(),

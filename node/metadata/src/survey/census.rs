@@ -23,12 +23,16 @@ const OPEN_CHUNKS_MAX: usize = if cfg!(test) { 3 } else { 256 << 10 };
 const CHOSEN_REFERENCES_MAX: u32 = 64 << 10;
 /// The number of equal units into which a chunk is divided to record which parts of it are in use.
 const UNITS: u32 = 256;
+/// While space is short, chunks are ranked in steps of this many percent, and then in the order of writing. That frees neighbours
+/// on the disk together; on btrfs, a single chunk between live ones frees nothing.
+const SHORT_RANK_PERCENT: u32 = 50;
 
-/// A chunk that is worth compacting. The emptiest sorts first.
+/// A chunk that is worth compacting. The most urgent sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Sparse {
-    pub(super) live_percent: u32,
+    rank: u32,
     pub(super) id: ChunkId,
+    pub(super) live_percent: u32,
     references: u32,
 }
 
@@ -46,6 +50,7 @@ struct Tally {
 #[derive(Default)]
 pub(super) struct Census {
     from: Option<ChunkId>,
+    is_short_of_space: bool,
     open: BTreeMap<ChunkId, Tally>,
     chosen_references: u32,
     /// The first chunk that is left to the next census.
@@ -57,9 +62,10 @@ pub(super) struct Census {
 }
 
 impl Census {
-    pub(super) fn starting_at(from: Option<ChunkId>) -> Census {
+    pub(super) fn starting_at(from: Option<ChunkId>, is_short_of_space: bool) -> Census {
         Census {
             from,
+            is_short_of_space,
             ..Census::default()
         }
     }
@@ -115,9 +121,16 @@ impl Census {
         }
         self.dead_bytes += u64::from(dead_bytes);
         self.chosen_references += tally.references;
+        let live_percent = live_bytes * 100 / tally.length;
+        let step = if self.is_short_of_space {
+            SHORT_RANK_PERCENT
+        } else {
+            1
+        };
         self.chosen.insert(Sparse {
-            live_percent: live_bytes * 100 / tally.length,
+            rank: live_percent / step,
             id,
+            live_percent,
             references: tally.references,
         });
         while self.chosen_references > CHOSEN_REFERENCES_MAX

@@ -282,6 +282,20 @@ fn a_few_small_writes_do_not_make_a_large_chunk_move() {
 }
 
 #[test]
+fn a_full_disk_frees_similar_chunks_in_the_order_of_writing() {
+    let mut bench = Bench::new();
+    for (file, size) in [(0, 800_000), (1, 600_000)] {
+        bench.write(file, &[0], 1 << 20);
+        bench.run(truncate(bench.files[file], size));
+    }
+    let plan = plan_of(bench.node.view().survey(None, SurveyCursor::default(), 0));
+    assert_eq!(
+        Vec::from_iter(plan.moves.iter().map(Move::bytes)),
+        [800_000, 600_000]
+    );
+}
+
+#[test]
 fn chosen_chunks_lose_even_one_dead_byte() {
     let mut bench = Bench::new();
     bench.write(0, &[0, 1000], 1000);
