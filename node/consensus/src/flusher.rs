@@ -1,7 +1,8 @@
 //! Writes applied changes to disk in the order that crash recovery needs: the log, then the chunk store, then redb. Only then may
 //! the log be purged.
 //!
-//! A flush starts when the overlay is half full, when a change has waited for a few seconds, or when a snapshot is needed.
+//! A flush starts when the overlay is half full, when a change has waited for a few seconds, or when a snapshot is needed. On a nearly
+//! full disk it starts earlier, and applying waits for it: an overlay that has outgrown the free space cannot be flushed at all.
 //!
 //! **On a full disk**, neither applying nor flushing waits for space for inline chunks, because the deletes that would free space
 //! come later in the log. A chunk that does not fit into the chunk store is recorded in [`Unstored`]. It remains durable in the
@@ -18,6 +19,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -37,6 +39,10 @@ const TICK_MS: u64 = 250;
 /// While the disk is full, the overlay may grow to this many times its bound: the deletes that free space must be
 /// applied.
 const FULL_DISK_OVERLAYS: u64 = 4;
+/// The free space must hold the pages of this many overlays: the frozen one, the active one, and the last batch of each.
+const OVERLAYS_IN_FREE_SPACE: u64 = 4;
+/// An overlay may always change pages of this total size, so that not every entry needs its own flush.
+const PAGE_BYTES_MIN: u64 = 1 << 20;
 /// Maximum number of chunks that are copied from the log to the chunk store between two flushes.
 const UNSTORED_BATCH: usize = 128;
 /// Name of the marker file which says that redb may reference chunks that exist only in the log.
@@ -79,6 +85,8 @@ pub struct Flusher {
     fatal: FatalSignal,
     age_max: Duration,
     overlay_bytes_max: u64,
+    /// The limit that the free space sets for [`MetadataStore::overlay_page_bytes`].
+    page_bytes_max: AtomicU64,
     unstored_mark: PathBuf,
     /// Serializes flushes and snapshot installations.
     serial: Mutex<()>,
@@ -118,6 +126,7 @@ impl Flusher {
             fatal,
             age_max,
             overlay_bytes_max,
+            page_bytes_max: AtomicU64::new(u64::MAX),
             unstored_mark,
             serial: Mutex::new(()),
             work: Mutex::new(work),
@@ -149,6 +158,18 @@ impl Flusher {
     /// Whether the last attempt found the disk full.
     pub fn disk_full(&self) -> bool {
         self.work.lock().full
+    }
+
+    /// Records the disk space that flushes may use.
+    pub fn set_free_bytes(&self, bytes: u64) {
+        self.page_bytes_max.store(
+            (bytes / OVERLAYS_IN_FREE_SPACE).max(PAGE_BYTES_MIN),
+            Ordering::Relaxed,
+        );
+    }
+
+    fn outgrows_free_space(&self) -> bool {
+        self.metadata.overlay_page_bytes() >= self.page_bytes_max.load(Ordering::Relaxed)
     }
 
     fn run(&self) {
@@ -341,9 +362,11 @@ impl Flusher {
         }
     }
 
-    /// Whether the overlay is less than half full and the log has its reserve, so that [`Flusher::wait_for_space`] cannot block.
+    /// Whether the overlay is small and the log has its reserve, so that [`Flusher::wait_for_space`] cannot block.
     pub fn has_room(&self) -> bool {
-        self.metadata.overlay_bytes() < self.overlay_bytes_max / 2 && !self.log.is_out_of_reserve()
+        self.metadata.overlay_bytes() < self.overlay_bytes_max / 2
+            && !self.outgrows_free_space()
+            && !self.log.is_out_of_reserve()
     }
 
     /// Waits until the overlay has space. If the log's reserve is used up, also waits until entry `last` is on disk: a change
@@ -366,9 +389,11 @@ impl Flusher {
                 return Err(fatal);
             }
             let overlay_bytes = self.metadata.overlay_bytes();
+            let must_flush = self.outgrows_free_space() && !self.log.is_out_of_reserve();
             let mut work = self.work.lock();
             let overlays = if work.full { FULL_DISK_OVERLAYS } else { 1 };
-            if overlay_bytes < overlays * self.overlay_bytes_max || work.stop {
+            let may_grow = overlay_bytes < overlays * self.overlay_bytes_max && (work.full || !must_flush);
+            if may_grow || work.stop {
                 if overlay_bytes >= self.overlay_bytes_max / 2 && !work.wanted {
                     work.wanted = true;
                     self.wake.notify_all();

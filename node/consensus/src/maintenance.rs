@@ -124,6 +124,9 @@ impl Consensus {
             Ok(Some(space)) => space.available_bytes,
             _ => u64::MAX,
         };
+        self.0
+            .flusher
+            .set_free_bytes(free_bytes.saturating_sub(file_bytes));
         let can_log = status.reserve_held && !status.disk_full;
         let room = can_log && free_bytes >= needed_bytes;
         let has_reserve = room

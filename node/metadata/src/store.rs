@@ -157,6 +157,11 @@ impl MetadataStore {
         self.state.lock().layers.active.bytes()
     }
 
+    /// Returns the most that a flush of the active overlay can copy in a large database: one page for each row.
+    pub fn overlay_page_bytes(&self) -> u64 {
+        self.state.lock().layers.active.row_count() * PAGE_BYTES
+    }
+
     /// Returns the bytes of the database's pages in memory.
     pub fn cached_bytes(&self) -> u64 {
         self.base().database().cached_bytes()

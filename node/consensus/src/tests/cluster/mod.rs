@@ -353,6 +353,19 @@ async fn content_inside_commands_reaches_every_content_store_and_outlives_a_kill
     cluster.shutdown().await;
 }
 
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
+async fn the_overlay_does_not_outgrow_the_free_space() {
+    let mut cluster = Cluster::start(1, |options| options.flush_age_ms = 600_000).await;
+    let leader = cluster.leader().await;
+    for session in 1..600 {
+        // Maintenance keeps replacing this with the real figure.
+        cluster.node(leader).consensus().0.flusher.set_free_bytes(4 << 20);
+        cluster.open_sessions(session..session + 1).await;
+        assert!(cluster.node(leader).metadata().overlay_page_bytes() < 2 << 20);
+    }
+    cluster.shutdown().await;
+}
+
 /// Maximum time to wait for a log to be purged.
 const PURGED_WITHIN: Duration = Duration::from_secs(60);
 
