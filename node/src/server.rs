@@ -454,6 +454,7 @@ async fn run_parts(
         config.usual_schedule,
     );
     let compactor = Arc::new(Compactor {
+        health: health.clone(),
         rewriter: rewriter.clone(),
         read_path: read_path.clone(),
         write_path: write_path.clone(),

@@ -20,6 +20,7 @@ use tracing::debug;
 use super::read::ReadPath;
 use super::rewrite::{Purpose, Rewriter, Rewritten};
 use super::write::WritePath;
+use crate::observe::health::HealthMonitor;
 use crate::observe::metrics::Metrics;
 
 /// Interval between checks for work.
@@ -39,6 +40,8 @@ const YIELDING_PAUSE: u32 = 7;
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 /// A link below this rate always causes the longer pause, because the leader does not see the reads that followers serve over it.
 const SLOW_LINK_BYTES_PER_S: u64 = 4 << 20;
+/// The link to a node that has been silent for this long is ignored. Failed transfers make it look slow, but it carries nothing.
+const DOWN_AFTER: Duration = Duration::from_secs(10);
 /// Attempts of one move, and the wait after a failure. Within that time, the chunks that earlier moves emptied are freed.
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -57,6 +60,8 @@ pub struct Compactor {
     pub read_path: Arc<ReadPath>,
     /// Commits commands.
     pub write_path: Arc<WritePath>,
+    /// Tells which nodes are down.
+    pub health: Arc<HealthMonitor>,
     /// Receives the progress.
     pub metrics: Arc<Metrics>,
 }
@@ -306,6 +311,7 @@ impl Compactor {
         let slowest = peers
             .links()
             .iter()
+            .filter(|(node, _)| self.health.silence_of(*node) < DOWN_AFTER)
             .filter_map(|(_, link)| link.bytes_per_s)
             .min();
         let slow_rate = slowest.filter(|rate| *rate < SLOW_LINK_BYTES_PER_S);

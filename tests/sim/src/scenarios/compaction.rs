@@ -162,3 +162,21 @@ fn compaction_leaves_most_of_a_slow_link_to_a_writer_and_still_advances() {
     eprintln!("measured: {time:.2} of the link's time, {moved} bytes compacted");
     assert!(time <= 1.3 && (1..=4 * MIB as u64).contains(&moved));
 }
+
+#[test]
+fn a_dead_node_does_not_slow_compaction_down() {
+    let sandbox = stage("compaction-dead-node");
+    let cluster = Cluster::start(&sandbox);
+    let lan = Lan::new(&cluster, 1);
+    // The leader's last measurement of the dead node's link is a slow one.
+    lan.shape(10, 0);
+    lan.write(0, "slow", 1, 4 * MIB).wait();
+    cluster.kill(cluster.followers()[0]);
+    lan.shape(1_000, 0);
+    lan.write(0, "fast", 1, 12 * MIB).wait();
+    sleep(Duration::from_secs(10));
+    lan.start(0, async |mount| worn_image(mount).await).wait();
+    let began = std::time::Instant::now();
+    wait_for_progress(&cluster, |now| number(now, "moved_bytes") >= 5 * MIB as u64);
+    assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
+}
