@@ -59,6 +59,7 @@ pub struct Plan {
 pub struct Survey {
     view: View,
     scope: KeyRange,
+    ignored: BTreeSet<ChunkId>,
     spare_bytes: u64,
     /// The table that is being scanned, and the rest of it.
     scan: (Table, KeyRange),
@@ -91,6 +92,7 @@ impl View {
             view: self,
             scan: (Table::Extents, scope.clone()),
             scope,
+            ignored: BTreeSet::new(),
             spare_bytes,
             census: Census::starting_at(from.chunk, spare_bytes == 0),
             windows: Windows::new(from.window, spare_bytes / 2),
@@ -116,6 +118,13 @@ impl View {
 }
 
 impl Survey {
+    /// Leaves the bytes of `chunks` where they are, and plans as if their extents were holes.
+    #[must_use]
+    pub fn ignoring(mut self, chunks: impl Iterator<Item = ChunkId>) -> Survey {
+        self.ignored.extend(chunks);
+        self
+    }
+
     /// Does a bounded amount of work. Returns the plan when the survey is complete.
     pub fn step(&mut self) -> Result<Option<Plan>, StorageFault> {
         let (layers, (table, range)) = (self.view.layers.clone(), self.scan.clone());
@@ -159,6 +168,9 @@ impl Survey {
         until: SnapshotId,
         record: &ExtentRecord,
     ) -> Result<(), StorageFault> {
+        if self.ignored.contains(&record.chunk) {
+            return Ok(());
+        }
         let extent = Extent {
             file_offset: offset,
             length: record.length,

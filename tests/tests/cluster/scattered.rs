@@ -5,7 +5,7 @@ use std::io::Read;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _, chown};
 
 use quorumfs_tests::environment::{HANG, binary, wait_for};
-use quorumfs_tests::healing::{content_directory, number};
+use quorumfs_tests::healing::{content_directory, damage, number, upload};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, shell};
 
@@ -143,4 +143,27 @@ fn paused_readers_continue_after_compaction_has_deleted_their_chunks() {
         }
         assert!(bytes == content, "reader {number}");
     }
+}
+
+#[test]
+fn a_lost_chunk_does_not_keep_its_neighbours_from_being_compacted() {
+    let sandbox = Sandbox::light("scattered-lost");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    run("quorumfs snapshot schedule --off");
+    let files = upload(
+        &cluster,
+        1,
+        "vm",
+        [4 * MIB as u64].into_iter(),
+        &mut Random::announced(),
+    );
+    damage(&cluster, 1, &files[0], 0);
+    run("for cell in 0 1 2 3; do fallocate -p -o $((cell * 1024 + 32))K -l 992K vm/file-0; done");
+    wait_for("the intact chunks are compacted", HANG, || {
+        cluster
+            .recovery_status(1)
+            .is_ok_and(|status| status.held_bytes < MIB as u64)
+    });
 }

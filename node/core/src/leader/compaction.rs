@@ -45,6 +45,8 @@ const DOWN_AFTER: Duration = Duration::from_secs(10);
 /// Attempts of one move, and the wait after a failure. Within that time, the chunks that earlier moves emptied are freed.
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The time for which surveys ignore a chunk that could not be read. It would hold up all chunks that share a move with it.
+const UNREADABLE_TIME: Duration = Duration::from_secs(600);
 /// Maximum temporary space of one plan.
 const SPARE_BYTES_MAX: u64 = 2 << 30;
 /// The time after which a plan is replaced, so that a slow one does not hold up more useful work.
@@ -98,6 +100,9 @@ impl Baseline {
     }
 }
 
+/// The chunks that could not be read, and when that last happened.
+type Unreadable = BTreeMap<ChunkId, Instant>;
+
 /// What the leader remembers within one term.
 #[derive(Default)]
 struct Schedule {
@@ -105,6 +110,7 @@ struct Schedule {
     files: BTreeMap<InodeNumber, Progress>,
     last_file: Option<InodeNumber>,
     all: Progress,
+    unreadable: Unreadable,
     baseline: Option<Baseline>,
     /// Whether there was nothing to do as of the baseline.
     is_settled: bool,
@@ -144,6 +150,9 @@ impl Compactor {
             has_spare_space: self.spare_bytes() > 0,
         })?;
         schedule.is_settled &= schedule.baseline.is_some_and(|then| !then.is_outdated_by(&now));
+        let ignored = schedule.unreadable.len();
+        schedule.unreadable.retain(|_, at| at.elapsed() < UNREADABLE_TIME);
+        schedule.is_settled &= schedule.unreadable.len() == ignored;
         let after = schedule.last_file;
         let marked = self
             .rewriter
@@ -155,14 +164,20 @@ impl Compactor {
             if schedule.all.cursor == SurveyCursor::default() {
                 schedule.baseline = Some(now);
             }
-            schedule.is_settled = self.compact(None, &mut schedule.all).await?;
+            schedule.is_settled = self
+                .compact(None, &mut schedule.all, &mut schedule.unreadable)
+                .await?;
         }
         schedule
             .files
             .retain(|_, file| file.is_resting() || file.cursor != SurveyCursor::default());
         for (inode, through_version) in marked {
             let progress = schedule.files.entry(inode).or_default();
-            if !progress.is_resting() && self.compact(Some(inode), progress).await? {
+            if !progress.is_resting()
+                && self
+                    .compact(Some(inode), progress, &mut schedule.unreadable)
+                    .await?
+            {
                 let settled = self.write_path.housekeep(LogBody::Settle {
                     inode,
                     through_version,
@@ -175,9 +190,15 @@ impl Compactor {
 
     /// Makes one plan for a file or for all files, and carries it out. Returns whether the surveyed files are known to need no
     /// further compaction.
-    async fn compact(&self, file: Option<InodeNumber>, progress: &mut Progress) -> Result<bool, String> {
+    async fn compact(
+        &self,
+        file: Option<InodeNumber>,
+        progress: &mut Progress,
+        unreadable: &mut Unreadable,
+    ) -> Result<bool, String> {
         let spare_bytes = self.spare_bytes();
         let survey = self.view()?.survey(file, progress.cursor, spare_bytes);
+        let survey = survey.ignoring(unreadable.keys().copied());
         let (plan, surveying) = self.complete(survey).await?;
         {
             let mut report = self.metrics.compaction.lock();
@@ -187,7 +208,7 @@ impl Compactor {
             }
         }
         let began = Instant::now();
-        progress.has_found_work |= self.carry_out(plan.moves, spare_bytes).await;
+        progress.has_found_work |= self.carry_out(plan.moves, spare_bytes, unreadable).await;
         let factor = if spare_bytes == 0 {
             SHORT_REST_PER_SURVEY
         } else {
@@ -218,7 +239,7 @@ impl Compactor {
             if plan.moves.is_empty() {
                 return Ok(());
             }
-            self.carry_out(plan.moves, 0).await;
+            self.carry_out(plan.moves, 0, &mut Unreadable::new()).await;
         }
         anyhow::bail!("up to {} chunks could not be compacted yet", chunks.len())
     }
@@ -245,7 +266,7 @@ impl Compactor {
 
     /// Executes the moves of a plan, but stops if this node loses leadership, space runs short or the plan gets too old. Returns
     /// whether another survey may find more to do.
-    async fn carry_out(&self, mut moves: Vec<Move>, spare_bytes: u64) -> bool {
+    async fn carry_out(&self, mut moves: Vec<Move>, spare_bytes: u64, unreadable: &mut Unreadable) -> bool {
         let (began, mut has_found_work, mut attempts) = (Instant::now(), false, 0);
         let mut pending_bytes: u64 = moves.iter().map(Move::bytes).sum();
         moves.reverse();
@@ -257,7 +278,7 @@ impl Compactor {
                 break;
             }
             self.metrics.compaction.lock().pending_bytes = pending_bytes;
-            match self.make(next.clone()).await {
+            match self.make(next.clone(), unreadable).await {
                 Ok(Prepared::Halves([first, second])) => {
                     moves.extend([second, first]);
                     continue;
@@ -269,7 +290,7 @@ impl Compactor {
                     self.metrics.compaction.lock().failures += 1;
                     sleep(RETRY_AFTER).await;
                     (has_found_work, attempts) = (true, attempts + 1);
-                    // One unreadable chunk must not hold up the others.
+                    // One failing move must not hold up the others.
                     if attempts < ATTEMPTS_MAX {
                         moves.push(next);
                         continue;
@@ -283,11 +304,18 @@ impl Compactor {
     }
 
     /// Makes one move if it is ready, and pauses.
-    async fn make(&self, planned: Move) -> Result<Prepared, String> {
+    async fn make(&self, planned: Move, unreadable: &mut Unreadable) -> Result<Prepared, String> {
         let (began, mut bytes) = (Instant::now(), 0);
         let prepare = move |view: &View| planned.prepare(view).map_err(Failure::from);
         let prepared = self.rewriter.read_metadata(prepare).await?;
         if let Prepared::Ready(relocation) = &prepared {
+            if relocation
+                .pieces
+                .iter()
+                .any(|piece| unreadable.contains_key(&piece.chunk))
+            {
+                return Ok(Prepared::Outdated);
+            }
             bytes = relocation.length();
             let body = |chunk| LogBody::Relocate {
                 relocation: relocation.clone(),
@@ -296,8 +324,13 @@ impl Compactor {
             let copied = self
                 .rewriter
                 .copy(&relocation.pieces, 0..bytes, Purpose::Compaction, body);
-            if copied.await? == Rewritten::Done {
-                self.metrics.compaction.lock().moved_bytes += bytes;
+            match copied.await? {
+                Rewritten::Done => self.metrics.compaction.lock().moved_bytes += bytes,
+                Rewritten::Overtaken => {}
+                Rewritten::Unreadable(chunk) => {
+                    unreadable.insert(chunk, Instant::now());
+                    return Err(format!("cannot read chunk {chunk}"));
+                }
             }
         }
         self.pause(began.elapsed(), bytes).await;

@@ -78,6 +78,8 @@ pub(super) enum Rewritten {
     Done,
     /// The file has changed in that range.
     Overtaken,
+    /// No reachable node can deliver this chunk, although it is in use.
+    Unreadable(ChunkId),
 }
 
 impl Rewriter {
@@ -162,7 +164,9 @@ impl Rewriter {
             }
             extents += found.extents;
             for run in &found.runs {
-                self.rewrite(inode, run).await?;
+                if let Rewritten::Unreadable(chunk) = self.rewrite(inode, run).await? {
+                    return Err(format!("cannot read chunk {chunk}"));
+                }
             }
             match found.goes_on_at {
                 Some(next) => at = next,
@@ -194,8 +198,13 @@ impl Rewriter {
         purpose: Purpose,
         body: impl FnOnce(NewChunk) -> LogBody,
     ) -> Result<Rewritten, String> {
-        let Some(payload) = self.read(extents, range).await? else {
-            return Ok(Rewritten::Overtaken);
+        let payload = match self.read(extents, range).await {
+            Ok(payload) => payload,
+            Err((chunk, reason)) => {
+                debug!(%chunk, reason, "cannot read a chunk in order to copy it");
+                let record = self.read_metadata(move |view| view.chunk(chunk)).await?;
+                return Ok(record.map_or(Rewritten::Overtaken, |_| Rewritten::Unreadable(chunk)));
+            }
         };
         self.end_session_after(SESSION_LIFE).await;
         let first_counter = match purpose {
@@ -236,8 +245,8 @@ impl Rewriter {
         }
     }
 
-    /// Reads a range of a file, with zeros for holes; `None` if a chunk is gone because the file has changed.
-    async fn read(&self, extents: &[Extent], range: Range<u64>) -> Result<Option<bytes::Bytes>, String> {
+    /// Reads a range of a file, with zeros for holes. An error names the chunk that could not be read, and the reason.
+    async fn read(&self, extents: &[Extent], range: Range<u64>) -> Result<bytes::Bytes, (ChunkId, String)> {
         let mut extents = extents.to_vec();
         extents.sort_by_key(|extent| (extent.chunk, extent.chunk_offset));
         let read = |wanted: ReadRange| async move {
@@ -256,23 +265,13 @@ impl Rewriter {
             .map(read)
             .buffered(READS_CONCURRENT_MAX)
             .try_collect::<Vec<_>>()
-            .await;
-        let parts = match parts {
-            Ok(parts) => parts,
-            Err((chunk, reason)) => {
-                let named = self.read_metadata(move |view| view.chunk(chunk)).await?;
-                return match named {
-                    None => Ok(None),
-                    Some(_) => Err(format!("cannot read chunk {chunk}: {reason}")),
-                };
-            }
-        };
+            .await?;
         let mut bytes = BytesMut::zeroed((range.end - range.start) as usize);
         for (extent, part) in parts.into_iter().flatten() {
             let at = (extent.file_offset - range.start) as usize;
             bytes[at..at + part.len()].copy_from_slice(&part);
         }
-        Ok(Some(bytes.freeze()))
+        Ok(bytes.freeze())
     }
 
     async fn runs(&self, inode: InodeNumber, from: u64, to: u64) -> Result<Option<Runs>, String> {
