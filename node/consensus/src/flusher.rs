@@ -39,7 +39,7 @@ const TICK_MS: u64 = 250;
 /// While the disk is full, the overlay may grow to this many times its bound: the deletes that free space must be
 /// applied.
 const FULL_DISK_OVERLAYS: u64 = 4;
-/// The free space must hold the pages of this many overlays: the frozen one, the active one, and the last batch of each.
+/// The free space must hold the pages of this many overlays: the frozen one, the active one, and the last entry of each.
 const OVERLAYS_IN_FREE_SPACE: u64 = 4;
 /// An overlay may always change pages of this total size, so that not every entry needs its own flush.
 const PAGE_BYTES_MIN: u64 = 1 << 20;
@@ -168,8 +168,13 @@ impl Flusher {
         );
     }
 
+    /// Returns the size of changed pages at which applying must wait for a flush.
+    pub fn page_bytes_max(&self) -> u64 {
+        self.page_bytes_max.load(Ordering::Relaxed)
+    }
+
     fn outgrows_free_space(&self) -> bool {
-        self.metadata.overlay_page_bytes() >= self.page_bytes_max.load(Ordering::Relaxed)
+        self.metadata.overlay_page_bytes() >= self.page_bytes_max()
     }
 
     fn run(&self) {

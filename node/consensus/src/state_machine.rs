@@ -6,6 +6,7 @@
 //! Applying is synchronous. A batch that is large, or may have to wait for the disk, first moves the runtime's other tasks off
 //! its thread.
 
+use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -139,24 +140,33 @@ impl StateMachine {
             let flushed = entries.partition_point(|(entry, _)| self.log.is_flushed(entry.log_id.index));
             if flushed > 0 && flushed < entries.len() {
                 let rest = entries.split_off(flushed);
-                self.apply_batch(entries)?;
+                self.apply_batches(entries)?;
                 entries = rest;
             }
         }
-        self.apply_batch(entries)
+        self.apply_batches(entries)
     }
 
-    fn apply_batch(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> Result<(), FatalError> {
+    fn apply_batches(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> Result<(), FatalError> {
+        let mut entries = VecDeque::from(entries);
+        while !entries.is_empty() {
+            self.apply_batch(&mut entries)?;
+        }
+        Ok(())
+    }
+
+    /// Applies and removes the first of `entries`: all of them, unless the disk is too full to flush their changes at once.
+    fn apply_batch(&mut self, entries: &mut VecDeque<EntryResponder<TypeConfig>>) -> Result<(), FatalError> {
         let began = Instant::now();
         let entries_count = entries.len() as u64;
-        let last_index = entries.last().map_or(0, |(entry, _)| entry.log_id.index);
+        let last_index = entries.back().map_or(0, |(entry, _)| entry.log_id.index);
         self.flusher.wait_for_space(last_index)?;
         let mut consequences = Consequences::default();
         let mut batch = self.metadata.begin();
         let mut last = None;
         // An audit ends its batch, so the published state is the state at that entry.
-        let is_audit = entries.last().is_some_and(|(entry, _)| asks_for_audit(entry));
-        for (entry, responder) in entries {
+        let is_audit = entries.back().is_some_and(|(entry, _)| asks_for_audit(entry));
+        while let Some((entry, responder)) = entries.pop_front() {
             let log_id = entry.log_id;
             last = Some(log_id);
             let result = match &entry.payload {
@@ -188,6 +198,9 @@ impl StateMachine {
             if let Some(responder) = responder {
                 consequences.answers.push((responder, result));
             }
+            if batch.overlay_page_bytes() >= self.flusher.page_bytes_max() {
+                break;
+            }
         }
         consequences.lock_news = batch.take_lock_news();
         if let Some(last) = last {
@@ -196,7 +209,7 @@ impl StateMachine {
                 log_id: Some(codec::encode(&last)),
                 membership: Some(codec::encode(&self.membership)),
             });
-            if is_audit {
+            if is_audit && entries.is_empty() {
                 let view = self
                     .metadata
                     .view()
@@ -207,7 +220,7 @@ impl StateMachine {
             self.meters.applies.record_duration(began.elapsed());
             self.meters
                 .entries_applied
-                .fetch_add(entries_count, Ordering::Relaxed);
+                .fetch_add(entries_count - entries.len() as u64, Ordering::Relaxed);
         }
         Ok(())
     }

@@ -365,6 +365,11 @@ impl Batch<'_> {
         self.writer.apply(index, entry)
     }
 
+    /// Like [`MetadataStore::overlay_page_bytes`], including the changes of this batch.
+    pub fn overlay_page_bytes(&self) -> u64 {
+        self.writer.layers.active.row_count() * PAGE_BYTES
+    }
+
     /// Returns the sessions to notify about lock changes made since the last call, each with the affected file.
     pub fn take_lock_news(&mut self) -> Vec<(SessionId, InodeNumber)> {
         std::mem::take(&mut self.writer.lock_news)
