@@ -1,8 +1,8 @@
 //! Scans the history and reports the holders of each entry and of each retained byte, once.
 //!
 //! There is no index from a chunk to its extents, so a chunk is tracked until the scan has met as many references as its row counts.
-//! The scan looks for live references only in files that have a history. A chunk whose other references it does not find belongs to a
-//! live clone, and is not reported.
+//! The scan looks for live references in the files that have a history. It reads the extents of all other files only if references are
+//! still missing then, which means that a live clone shares a chunk with a snapshot.
 //!
 //! Memory is bounded. The references to a chunk are usually in one file, so few chunks are tracked at a time. If there are too many,
 //! only a sample of them is tracked further, and its sizes are scaled up.
@@ -44,7 +44,6 @@ impl Scan<'_> {
     pub(super) fn new(view: &View) -> Scan<'_> {
         Scan {
             view,
-
             watched: None,
             tracked: BTreeMap::new(),
             tracked_bytes: 0,
@@ -76,7 +75,7 @@ impl Scan<'_> {
     }
 
     fn run(mut self, range: KeyRange, report: Report<'_>) -> Result<(), StorageFault> {
-        let (view, mut open_file) = (self.view, None);
+        let (view, mut open_file) = (self.view, None::<InodeNumber>);
         let mut search = HolderSearch::new(view);
         for history in view.layers.histories(range)? {
             let history = history?;
@@ -87,7 +86,7 @@ impl Scan<'_> {
                 };
                 let (file, _) = parse_key::<Extents>(&history.row)?;
                 if let Some(done) = open_file.take_if(|open| *open != file) {
-                    self.count_live_extents(done, report)?;
+                    self.count_live_extents(&done.0.to_be_bytes(), report)?;
                 }
                 self.count_saved_extent(file, &extent, &holders, report)?;
                 if self.tracked.contains_key(&extent.chunk) {
@@ -95,7 +94,14 @@ impl Scan<'_> {
                 }
             }
         }
-        open_file.map_or(Ok(()), |done| self.count_live_extents(done, report))
+        if let Some(done) = open_file {
+            self.count_live_extents(&done.0.to_be_bytes(), report)?;
+        }
+        if self.tracked.is_empty() {
+            return Ok(());
+        }
+        self.tracked.values_mut().for_each(Tally::restart_live_count);
+        self.count_live_extents(&[], report)
     }
 
     fn count_saved_extent(
@@ -121,9 +127,12 @@ impl Scan<'_> {
         Ok(())
     }
 
-    fn count_live_extents(&mut self, file: InodeNumber, report: Report<'_>) -> Result<(), StorageFault> {
-        let (view, of_file) = (self.view, KeyRange::prefix(&file.0.to_be_bytes()));
-        for row in view.layers.scan::<Extents>(of_file, Direction::Up)? {
+    fn count_live_extents(&mut self, key_prefix: &[u8], report: Report<'_>) -> Result<(), StorageFault> {
+        let view = self.view;
+        for row in view
+            .layers
+            .scan::<Extents>(KeyRange::prefix(key_prefix), Direction::Up)?
+        {
             if self.tracked.is_empty() {
                 break;
             }

@@ -23,7 +23,9 @@ pub(super) struct Tally {
     pub(super) weight: u64,
     /// The file to which the chunk is attributed.
     pub(super) file: Option<InodeNumber>,
-    missing_references: u32,
+    /// The references of the chunk, without those that were found in the history.
+    unsaved_references: u32,
+    live_references: u32,
     /// The end offset and the users of each part, in ascending order. The parts cover the chunk.
     parts: Vec<(u32, Users)>,
 }
@@ -33,7 +35,8 @@ impl Tally {
         Tally {
             weight: 1,
             file: None,
-            missing_references: chunk.references,
+            unsaved_references: chunk.references,
+            live_references: 0,
             parts: vec![(chunk.length, Users::Nobody)],
         }
     }
@@ -44,6 +47,7 @@ impl Tally {
     }
 
     pub(super) fn add_saved(&mut self, extent: &ExtentRecord, holders: &Ranges) {
+        self.unsaved_references = self.unsaved_references.saturating_sub(1);
         for (_, users) in self.add_reference(extent) {
             match users {
                 Users::Nobody => *users = Users::History(holders.clone()),
@@ -53,7 +57,13 @@ impl Tally {
         }
     }
 
+    /// Allows the live references to be added again without being counted twice.
+    pub(super) fn restart_live_count(&mut self) {
+        self.live_references = 0;
+    }
+
     pub(super) fn add_live(&mut self, extent: &ExtentRecord) {
+        self.live_references += 1;
         for (_, users) in self.add_reference(extent) {
             *users = Users::Live;
         }
@@ -61,7 +71,6 @@ impl Tally {
 
     /// Returns the parts that `extent` references.
     fn add_reference(&mut self, extent: &ExtentRecord) -> &mut [(u32, Users)] {
-        self.missing_references = self.missing_references.saturating_sub(1);
         let first = self.split_at(extent.chunk_offset);
         let after = self.split_at(extent.chunk_offset + extent.length);
         &mut self.parts[first..after]
@@ -83,7 +92,7 @@ impl Tally {
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.missing_references == 0
+        self.live_references >= self.unsaved_references
     }
 
     /// Reports each part that only snapshots retain, with its holders.

@@ -97,7 +97,7 @@ fn directories(node: &Node, id: SnapshotId, count_max: usize) -> Vec<String> {
 }
 
 /// Deletes the snapshots that `is_deleted` selects, and compares the effect with the prediction.
-fn check_deletion(node: &mut Node, has_clones: bool, is_deleted: impl Fn(SnapshotId) -> bool) {
+fn check_deletion(node: &mut Node, is_deleted: impl Fn(SnapshotId) -> bool) {
     let (view, before) = (node.view(), stored(node));
     let space = view.snapshot_space().unwrap();
     assert_eq!(space.total().rows, before.1);
@@ -126,12 +126,7 @@ fn check_deletion(node: &mut Node, has_clones: bool, is_deleted: impl Fn(Snapsho
         .map(|(id, offsets)| (was[id].len() - offsets.len()) as u64)
         .sum();
     assert!(predicted.bytes <= freed);
-    // The scan skips chunks that a live clone uses in part.
-    let least = if has_clones { freed } else { freed + dead };
-    assert!(
-        (least..=freed + dead).contains(&predicted.data_bytes()),
-        "{freed} {dead} {predicted:?}"
-    );
+    assert_eq!(predicted.data_bytes(), freed + dead, "{predicted:?}");
     assert!(
         (before.1 - after.1).abs_diff(predicted.rows) <= 3 + before.1 / 8,
         "{before:?} {after:?} {predicted:?}"
@@ -154,7 +149,7 @@ proptest! {
                 18..=22 => drop(node.snapshot(&number.to_string())),
                 23 if !all.is_empty() => node.delete_snapshot(&all[step.1 % all.len()].name.to_string()),
                 24 => node.free_all(),
-                25 => check_deletion(&mut node, has_clones, |id| (step.1 >> (id.0 % 10)) & 1 == 1),
+                25 => check_deletion(&mut node, |id| (step.1 >> (id.0 % 10)) & 1 == 1),
                 28 | 29 => omit(&mut node, step.1),
                 12 | 26 | 27 if !has_clones => {}
                 // Clones give a chunk holders that are not adjacent.
@@ -162,8 +157,8 @@ proptest! {
                 _ => change(&mut node, step, &roots),
             }
         }
-        check_deletion(&mut node, has_clones, |id| id.0 % 3 > 0);
-        check_deletion(&mut node, has_clones, |_| true);
+        check_deletion(&mut node, |id| id.0 % 3 > 0);
+        check_deletion(&mut node, |_| true);
     }
 }
 
@@ -196,7 +191,7 @@ fn a_file_is_not_held_by_a_snapshot_that_excludes_it() {
     let id = take(&mut node, "included");
     node.write(file, &[0], 100);
     assert_eq!(node.view().snapshot_space().unwrap().alone(id).bytes, 100);
-    check_deletion(&mut node, false, |other| other == id);
+    check_deletion(&mut node, |other| other == id);
 }
 
 #[test]
@@ -207,6 +202,18 @@ fn the_overwritten_part_of_a_live_chunk_needs_compaction() {
     node.write(file, &[10, 50], 15);
     let alone = node.view().snapshot_space().unwrap().alone(id);
     assert_eq!((alone.bytes, alone.compactable_bytes), (0, 30));
+}
+
+#[test]
+fn a_snapshot_holds_the_part_of_a_chunk_that_a_live_clone_does_not_use() {
+    let mut node = Node::at_newest_level(1);
+    let file = node.file(ROOT, "original");
+    clone_file(&mut node, file, "clone", 10);
+    let id = take(&mut node, "then");
+    node.unlink_for_all("original");
+    node.free_all();
+    let alone = node.view().snapshot_space().unwrap().alone(id);
+    assert_eq!((alone.bytes, alone.compactable_bytes), (0, 90));
 }
 
 #[test]
