@@ -10,11 +10,10 @@ use quorumfs_proto::call::Mutation;
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
-    ChunkId, FsError, InodeNumber, NewChunk, Outcome, RequestId, SessionId, Sha256, Timestamp,
+    ChunkId, Extent, FsError, InodeNumber, NewChunk, Outcome, RequestId, SessionId, Sha256, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
-use super::relocation::Relocation;
 use super::retention::{ClockReading, ScheduleState};
 use super::tokens::{Token, TokenId};
 
@@ -195,6 +194,36 @@ pub enum LogBody {
         /// The new chunk, on the disks of f + 1 voters. Its session must be alive.
         chunk: NewChunk,
     },
+}
+
+/// Bytes that move to a new chunk, and where the extents that refer to them are.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relocation {
+    /// The bytes, which do not overlap. The "file offset" of a piece is its offset in the new chunk.
+    pub pieces: Vec<Extent>,
+    /// Sorted, separate ranges of files that contain those extents, live or in snapshots.
+    pub places: Vec<Place>,
+    /// The log index at which `places` was complete.
+    pub surveyed_at: u64,
+}
+
+/// A range of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Place {
+    pub(super) inode: InodeNumber,
+    pub(super) from: u64,
+    pub(super) to: u64,
+}
+
+impl Place {
+    /// Extends this range by `next` if that begins within it or at its end. Returns whether it did.
+    pub(super) fn absorb(&mut self, next: &Place) -> bool {
+        let touches = self.inode == next.inode && (self.from..=self.to).contains(&next.from);
+        if touches {
+            self.to = self.to.max(next.to);
+        }
+        touches
+    }
 }
 
 /// A change of the recorded write leases of a session. The order of the variants is part of the encoding.

@@ -70,8 +70,8 @@ mod tests;
 
 pub use check::{CheckCursor, Checked};
 pub use command::{
-    Applied, ApplyResult, Effects, InlineChunk, LeaseRecordChange, LogBody, LogCommand, SessionKey,
-    TooFragmented, UnlinkedReply,
+    Applied, ApplyResult, Effects, InlineChunk, LeaseRecordChange, LogBody, LogCommand, Place, Relocation,
+    SessionKey, TooFragmented, UnlinkedReply,
 };
 pub use fault::{Failure, StorageFault};
 pub use fragments::{Run, Runs};
@@ -79,7 +79,6 @@ pub use limits::{COMMAND_FREED_EXTENTS_MAX, level};
 pub use names::{ChunkFiles, NamedFile};
 pub use options::MetadataOptions;
 pub use pruning::Garbage;
-pub use relocation::{Place, Relocation};
 pub use retained::{Retained, RetainingDirectory, SnapshotSpace};
 pub use retention::{ClockReading, ObservedClock, RetentionRecord, ScheduleState};
 pub use snapshot::{Installation, RaftSnapshot, Received, Row};

@@ -12,8 +12,8 @@ use std::ops::Range;
 
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
-use serde::{Deserialize, Serialize};
 
+use super::command::{Place, Relocation};
 use super::fault::{Failure, StorageFault};
 use super::overlay::{Direction, KeyRange, parse_key};
 use super::past::Moment;
@@ -33,36 +33,6 @@ const READ_COST: usize = 16;
 const WRITE_COST: usize = 32;
 /// The cost of a place, which also bounds the size of a command.
 const PLACE_COST: usize = 96;
-
-/// Bytes that move to a new chunk, and where the extents that refer to them are.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Relocation {
-    /// The bytes, which do not overlap. The "file offset" of a piece is its offset in the new chunk.
-    pub pieces: Vec<Extent>,
-    /// Sorted, separate ranges of files that contain those extents, live or in snapshots.
-    pub places: Vec<Place>,
-    /// The log index at which `places` was complete.
-    pub surveyed_at: u64,
-}
-
-/// A range of a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Place {
-    pub(super) inode: InodeNumber,
-    pub(super) from: u64,
-    pub(super) to: u64,
-}
-
-impl Place {
-    /// Extends this range by `next` if that begins within it or at its end. Returns whether it did.
-    pub(super) fn absorb(&mut self, next: &Place) -> bool {
-        let touches = self.inode == next.inode && (self.from..=self.to).contains(&next.from);
-        if touches {
-            self.to = self.to.max(next.to);
-        }
-        touches
-    }
-}
 
 /// The values of one extent row, each under the newest snapshot that has it, or under [`LIVE`].
 pub(super) type Timeline = BTreeMap<SnapshotId, Option<ExtentRecord>>;

@@ -22,10 +22,11 @@ use self::census::Census;
 use self::moves::Part;
 pub use self::moves::{Move, Prepared};
 use self::windows::{Windows, keep_worthwhile};
+use super::command::Place;
 use super::fault::StorageFault;
 use super::overlay::{Direction, KeyRange, parse_key};
 use super::pruning::kept_extent;
-use super::relocation::{LIVE, Place};
+use super::relocation::LIVE;
 use super::tables::{Chunks, ExtentRecord, Extents, History, Rows as _, Table};
 use super::view::View;
 

@@ -8,9 +8,10 @@ use quorumfs_proto::{FsError, InodeNumber, NewChunk};
 
 use super::saving::KeptFor;
 use super::transaction::Transaction;
+use crate::command::Relocation;
 use crate::fault::Failure;
 use crate::limits::level;
-use crate::relocation::{Edit, LIVE, Relocation};
+use crate::relocation::{Edit, LIVE};
 use crate::tables::{CopySources, ExtentRecord, Extents, History, HistoryKey, Record as _, Rows as _, Table};
 use crate::view::View;
 

@@ -3,8 +3,8 @@
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Extent, FsError, InodeNumber};
 
+use crate::command::{Place, Relocation};
 use crate::fault::{Failure, StorageFault};
-use crate::relocation::{Place, Relocation};
 use crate::tables::NO_CHUNK;
 use crate::view::View;
 
