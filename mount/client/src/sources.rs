@@ -1,7 +1,7 @@
 //! Ranks the nodes to read from by their recent latency and failures.
 //!
-//! The base order is that of the configured addresses. A node without a measurement precedes slower nodes, a busy node follows an
-//! idle one, and a failed node comes last until a probe or a read succeeds.
+//! The base order is that of the configured addresses. A node without a measurement precedes slower nodes, requests in flight increase a
+//! node's expected latency, and a failed node comes last until a probe or a read succeeds.
 //!
 //! This module does no I/O: the time is an argument.
 

@@ -89,7 +89,7 @@ pub fn unknown_feature_level(entry: &Entry) -> Option<u32> {
     }
 }
 
-/// Returns the chunks that the command in `entry` introduces.
+/// Returns the chunks that `entry` introduces if it is a client's command. The chunks of `Rewrite` and `Relocate` are not returned.
 pub fn chunks_of(entry: &Entry) -> &[NewChunk] {
     match &entry.payload {
         openraft::EntryPayload::Normal(LogCommand {

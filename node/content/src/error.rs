@@ -80,7 +80,8 @@ pub enum ContentError {
         /// Path of the directory.
         path: PathBuf,
     },
-    /// A flush failed. It is not retried, and nothing is acknowledged any more: the node must stop.
+    /// A flush failed, or files were removed from under the store. A flush is not retried, and nothing is acknowledged any more: the node
+    /// must stop.
     #[error("the chunk store has stopped: {reason}")]
     Fatal {
         /// The first failure.

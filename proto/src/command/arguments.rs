@@ -76,7 +76,7 @@ pub enum XattrMode {
 /// Whether an operation clears the setuid and setgid bits and the file capabilities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Privileges {
-    /// They are kept.
+    /// They are kept, except that from feature level 3 on, a write or truncation always drops the file capabilities.
     Keep,
     /// They are dropped (FUSE_HANDLE_KILLPRIV_V2).
     Drop,

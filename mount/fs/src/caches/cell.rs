@@ -23,7 +23,8 @@ pub fn cells(range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
         .map(|cell| cell * CELL_BYTES..(cell + 1) * CELL_BYTES)
 }
 
-/// Whether it is wasteful to fetch whole chunks for a range. Each of its `extents` comes with the end of the used part of its chunk.
+/// Whether it is wasteful to fetch whole chunks for a range. `extents` pairs each extent of the range with the offset up to which the
+/// file uses that extent's chunk.
 pub fn is_scattered(extents: &[(Extent, u32)]) -> bool {
     let mut extents = extents.to_vec();
     extents.sort_unstable_by_key(|(extent, _)| extent.chunk);
@@ -35,8 +36,9 @@ pub fn is_scattered(extents: &[(Extent, u32)]) -> bool {
     extents.len() > 1 && wasted.sum::<u64>() > WASTED_BYTES_MAX
 }
 
-/// Returns the total size of the chunks of `extents`, or `None` if gaps make up more than a third of the ranges that the extents
-/// span in them. Unless `is_whole_file`, each chunk counts as full size, because other extents may use the rest of it.
+/// Returns the total size of the chunks of `extents`. A chunk's span runs from its first used byte to its last; the result is `None` if
+/// more than a third of all spans together is unused. Unless `is_whole_file`, each chunk counts as full size, because other extents may
+/// use the rest of it.
 pub fn dense_chunk_bytes(extents: &[Extent], is_whole_file: bool) -> Option<u64> {
     let (mut used, mut spanned, mut total) = (0, 0, 0);
     for of_chunk in parts_of(extents).chunk_by(|a, b| a.chunk == b.chunk) {

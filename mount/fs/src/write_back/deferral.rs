@@ -88,7 +88,8 @@ impl<C: Cluster> WriteBack<C> {
         if let Operation::SetAttributes { inode, changes } = operation
             && let Some(node) = inode.number().and_then(|inode| self.open.find(inode))
         {
-            // This must happen before a commit can see the entry, because the command places earlier writes after it.
+            // This must happen before a commit can see the entry, because the command places earlier writes after the entry, where they
+            // would otherwise override the new attributes.
             node.state.lock().attributes_set(changes);
         }
         queue.based_on(view);

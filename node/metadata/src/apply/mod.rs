@@ -129,8 +129,8 @@ impl RowWriter {
                 check_feature_level(*level)?;
                 let before = self.summary.feature_level;
                 self.summary.feature_level = before.max(*level);
-                // Clients of a cluster that predates tokens must keep working without one. A new cluster is exempt, as it starts at
-                // level 1.
+                // Clients of a cluster that predates tokens must keep working without one. A new cluster is raised from level 1, so it
+                // requires tokens from the start.
                 if (level::AUDITS..level::TOKENS).contains(&before) && *level >= level::CONDITIONS {
                     self.put::<OpenUntilToken>(&(), &());
                 }

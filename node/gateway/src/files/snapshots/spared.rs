@@ -1,5 +1,5 @@
-//! Decides which live entries a restore leaves alone: those about which its snapshot says nothing, and those that the snapshot
-//! taken before the restore could not bring back.
+//! Decides which live entries a restore leaves alone: those that are excluded or purged from the source snapshot, and those that are
+//! excluded now, because the before-restore snapshot could not bring them back.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,8 @@ impl Spared {
         })
     }
 
-    /// Uses the exclusions of `saved`, the snapshot taken before the restore. They may have changed while it was being taken.
+    /// Uses the exclusions of `saved`, the snapshot taken before the restore. The live exclusions may have changed while that snapshot
+    /// was being taken.
     pub(super) async fn reload_exclusions(
         &mut self,
         access: &Access,
