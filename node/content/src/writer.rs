@@ -45,8 +45,10 @@ const WRITE_OUT_FROM_BYTES: u64 = 256 << 10;
 /// A new segment takes at most 1/4 of the free space, so that one segment does not fill a small disk.
 const SEGMENT_PART_OF_SPACE: u64 = 4;
 
-/// The reserve is at most the disk's capacity divided by this number, so that a small disk has space for data too.
+/// The reserve is normally the disk's capacity divided by this number, so that a small disk has space for data too.
 const RESERVE_PART_OF_CAPACITY: u64 = 16;
+/// Even a small disk keeps this reserve, up to an eighth of its capacity. With less, a node could not admit a restore.
+const RESERVE_BYTES_MIN: u64 = 16 << 20;
 
 /// A segment in the reserve stays small, because new records go into it too.
 const RESERVE_SEGMENT_BYTES: u64 = 4 * CHUNK_BYTES_MAX as u64;
@@ -414,7 +416,10 @@ impl SegmentWriter {
         let reserve = if disk.is_under_quota {
             QUOTA_RESERVE_BYTES
         } else {
-            disk.capacity_bytes / RESERVE_PART_OF_CAPACITY
+            RESERVE_BYTES_MIN.clamp(
+                disk.capacity_bytes / RESERVE_PART_OF_CAPACITY,
+                disk.capacity_bytes / 8,
+            )
         };
         Ok((disk, reserve.min(self.options.reserve_bytes)))
     }

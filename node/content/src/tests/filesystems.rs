@@ -188,3 +188,12 @@ fn the_reserve_saves_a_write_that_meets_the_quota_first() {
     assert!(store.space().unwrap().available_bytes < 60 * MIB);
     assert_eq!(write(64).unwrap_err().kind(), std::io::ErrorKind::StorageFull);
 }
+
+#[test]
+fn chunks_leave_the_metadata_reserve_of_a_very_small_disk() {
+    let volume = Volume::new("ext4", "176M");
+    let store = volume.open();
+    fill(&store, 0..1000);
+    let free_bytes = volume.free_bytes();
+    assert!((15 * MIB..20 * MIB).contains(&free_bytes), "{free_bytes}");
+}
