@@ -53,7 +53,7 @@ pub fn tell_fault(what: impl Display) {
     write_line(format_args!("{FAULT}{what}"));
 }
 
-fn when_and_where() -> String {
+pub fn when_and_where() -> String {
     Machine::current().map_or_else(String::new, |machine| {
         format!("{:10.6} {:7}", elapsed().as_secs_f64(), machine.name())
     })

@@ -17,7 +17,11 @@ use quorumfs_tests::process::Process;
 use quorumfs_tests::simulated::{Host, World};
 use quorumfs_tests::{Cluster, Sandbox};
 use tokio::sync::Notify;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::layer;
 use tracing_subscriber::fmt::writer::EitherWriter;
+use tracing_subscriber::prelude::*;
 
 use crate::nodes::run_node;
 
@@ -46,11 +50,19 @@ fn log_by_machine(sandbox: &Sandbox) {
         let file = File::options().create(true).append(true).open(path);
         file.map_or_else(|_| EitherWriter::B(std::io::stderr()), EitherWriter::A)
     };
-    let filter = std::env::var("QUORUMFS_TEST_LOG").unwrap_or_else(|_| "info,openraft=off".into());
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let filter = |text: &str| text.parse::<Targets>().expect("a log filter");
+    let files = layer().with_ansi(false).with_writer(log);
+    // The files take space and time on the simulated disk, so more lines in them would change the run.
+    let wanted = std::env::var("QUORUMFS_TEST_LOG").unwrap_or_else(|_| "off".into());
+    let time: fn(&mut Writer<'_>) -> std::fmt::Result =
+        |line| line.write_str(&crate::trace::when_and_where());
+    let details = layer()
         .with_ansi(false)
-        .with_writer(log)
+        .with_timer(time)
+        .with_writer(std::io::stderr);
+    tracing_subscriber::registry()
+        .with(files.with_filter(filter("info,openraft=off")))
+        .with(details.with_filter(filter(&wanted)))
         .init();
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
