@@ -32,6 +32,8 @@ const IMAGE_BLOCKS: usize = 192;
 const REQUEST_BLOCKS: usize = 16;
 /// The time that the leader needs to notice a new minute and to take its snapshot.
 const SCHEDULE_MS: u64 = 1_200;
+/// The time that a proposed command needs to be applied.
+const COMMIT_MS: u64 = 50;
 
 struct Year<'a> {
     nodes: &'a Nodes,
@@ -151,7 +153,9 @@ impl Year<'_> {
             needed >> 20,
             free >> 20
         ));
-        sleep_ms(SCHEDULE_MS).await;
+        sleep_ms(COMMIT_MS).await;
+        self.user.note_deletion_in_flight(from_s).await;
+        sleep_ms(SCHEDULE_MS - COMMIT_MS).await;
         self.user.look().await;
     }
 

@@ -42,7 +42,9 @@ const RESTORING_FOR: Duration = Duration::from_mins(2);
 /// A new leader deletes no snapshots for this long, while it learns which are being restored and how much space its peers have.
 const LEARNING_TIME: Duration = Duration::from_secs(6);
 /// Time for which the date must not have jumped before it is believed at all.
-const DATE_STEADY_AFTER: Duration = Duration::from_millis(4_500);
+const DATE_STEADY_AFTER: Duration = Duration::from_secs(6);
+/// The corresponding time for a date that no NTP server has confirmed, while the schedule is on.
+const UNCHECKED_DATE_STEADY_AFTER: Duration = Duration::from_mins(1);
 /// Space is low when less than one twentieth (5 %) of the capacity is free, or when no quorum has unreserved space.
 const FREE_PART_MIN: u64 = 20;
 /// Pause after a scan of the whole history, as a multiple of the scan's duration. Pruning counts only the time spent on rows that
@@ -83,6 +85,8 @@ pub struct SnapshotKeeper {
     /// Whether space is short, and no snapshot can give way.
     is_exhausted: AtomicBool,
     figures: Mutex<Arc<SnapshotSpace>>,
+    /// Locked from the last check of a snapshot until its deletion, which may pass protection on to another snapshot.
+    deleting: tokio::sync::Mutex<()>,
     /// Locked during a scan.
     last_scan: tokio::sync::Mutex<Option<Scan>>,
 }
@@ -119,6 +123,7 @@ impl SnapshotKeeper {
             skew: Mutex::new((0, Instant::now())),
             is_exhausted: AtomicBool::new(false),
             figures: Mutex::default(),
+            deleting: tokio::sync::Mutex::default(),
             last_scan: tokio::sync::Mutex::default(),
         });
         tasks.supervise("snapshots-schedule", keeper.clone(), SnapshotKeeper::run_schedule);
@@ -258,13 +263,28 @@ impl SnapshotKeeper {
 
     /// Whether the last date that [`SnapshotKeeper::now`] has returned is more than a brief error.
     fn is_date_steady(&self) -> bool {
-        self.is_date_confirmed() && self.skew.lock().1.elapsed() >= DATE_STEADY_AFTER
+        let needed = if self.clock.has_servers() || self.is_schedule_off() {
+            DATE_STEADY_AFTER
+        } else {
+            UNCHECKED_DATE_STEADY_AFTER
+        };
+        self.is_date_confirmed() && self.skew.lock().1.elapsed() >= needed
     }
 
-    /// Whether NTP and the wall clock agree with that date.
+    fn is_schedule_off(&self) -> bool {
+        let is_off = |view: View| {
+            view.schedule()
+                .is_ok_and(|schedule| schedule.unwrap_or_default().count() == 0)
+        };
+        self.metadata.view().is_ok_and(is_off)
+    }
+
+    /// Whether NTP and the wall clock agree with that date. Peers are no witnesses, because they usually share a time source. Only
+    /// a single node without NTP relies on its own clock: it may be switched off most of the time, and then observes little of it.
     fn is_date_confirmed(&self) -> bool {
         let jumped_at = self.skew.lock().1;
-        self.clock.confirms_date(jumped_at) && !self.stamps.is_far_ahead_of_wall_clock()
+        let is_on_its_own = !self.clock.has_servers() && self.consensus.voters().len() == 1;
+        (is_on_its_own || self.clock.confirms_date(jumped_at)) && !self.stamps.is_far_ahead_of_wall_clock()
     }
 
     fn retention(&self) -> anyhow::Result<Retention> {
@@ -299,14 +319,15 @@ impl SnapshotKeeper {
         }
     }
 
-    /// Deletes a snapshot and returns its name, unless it is gone or being restored.
-    async fn delete(&self, id: SnapshotId) -> anyhow::Result<Option<Name>> {
-        let found = self
-            .metadata
-            .view()?
-            .snapshots()
-            .find(|snapshot| snapshot.id == id)
-            .cloned();
+    /// Deletes a snapshot and returns its name, unless it is gone, protected or being restored. Any amount of time may have passed
+    /// since it was selected according to `ages`.
+    async fn delete(&self, id: SnapshotId, ages: Ages) -> anyhow::Result<Option<Name>> {
+        let _deleting = self.deleting.lock().await;
+        let retention = self.retention()?;
+        if (ages == Ages::ByDate && !self.is_date_steady()) || retention.protections(ages).contains_key(&id) {
+            return Ok(None);
+        }
+        let found = retention.all.into_iter().find(|snapshot| snapshot.id == id);
         let Some(snapshot) = found.filter(|_| !self.is_being_restored(id)) else {
             return Ok(None);
         };

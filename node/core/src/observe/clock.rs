@@ -127,13 +127,17 @@ impl ClockMonitor {
         }
     }
 
-    /// Whether an NTP server has confirmed the date after `since`. If none is configured, the host's clock is the only authority.
+    /// Whether any NTP server is configured.
+    pub fn has_servers(&self) -> bool {
+        !self.servers.is_empty()
+    }
+
+    /// Whether an NTP server has confirmed the date after `since`.
     pub fn confirms_date(&self, since: Instant) -> bool {
         const ERROR_US_MAX: u64 = 60_000_000;
-        self.servers.is_empty()
-            || self.filter.lock().estimate().is_some_and(|estimate| {
-                estimate.sample.at > since && estimate.sample.offset_us.unsigned_abs() <= ERROR_US_MAX
-            })
+        self.filter.lock().estimate().is_some_and(|estimate| {
+            estimate.sample.at > since && estimate.sample.offset_us.unsigned_abs() <= ERROR_US_MAX
+        })
     }
 
     /// Returns the information for the other nodes.

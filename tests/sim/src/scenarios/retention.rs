@@ -187,3 +187,38 @@ fn a_creation_gets_the_space_that_another_mount_has_just_freed() {
     one.at("old", files::Mount::remove).expect("remove");
     other.write("new", vec![1; 2 << 20]).expect("the write waits");
 }
+
+#[test]
+fn a_selected_snapshot_stays_if_it_becomes_protected_before_its_turn() {
+    let sandbox = stage("retention-overtaken");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, machine) = (Mount::new(&cluster), machine_of(&cluster, 1));
+    make_history(&mount, &[("a", 15), ("b", 3), ("c", 3), ("d", 3), ("e", 3)]);
+    machine.fill_disk(Some(1200 << 20));
+    machine.set_flush_time(Duration::from_millis(200));
+    let cap = SettingsChange {
+        cap_percent: Some(Some(1)),
+        ..SettingsChange::default()
+    };
+    administer(&mount, SnapshotAction::ChangeSettings(cap)).expect("settings");
+    wait_for("the first snapshot goes", HANG, || snapshots(&mount).len() < 5);
+    machine.suspend_for(Duration::from_mins(15));
+    sleep(Duration::from_secs(10));
+    assert_eq!(snapshots(&mount), ["a", "e"]);
+}
+
+#[test]
+fn without_ntp_a_wrong_date_costs_no_protected_snapshot_on_a_full_disk() {
+    let sandbox = stage("retention-unchecked");
+    let cluster = Cluster::builder(&sandbox).start();
+    let mount = Mount::new(&cluster);
+    make_history(&mount, &[("a", 30), ("b", 0)]);
+    sleep(Duration::from_secs(35));
+    machine_of(&cluster, 1).fill_disk(Some(16 << 20));
+    for slot in cluster.slots() {
+        machine_of(&cluster, slot).set_clock_error(365 * 86_400);
+    }
+    sleep(Duration::from_secs(80));
+    assert_eq!(mount.write("new", "x"), Err(FsError::NoSpace));
+    assert_eq!(snapshots(&mount), ["a", "b"]);
+}

@@ -140,6 +140,23 @@ impl User {
         self.follow_snapshots(None).await;
     }
 
+    /// Call this right after a suspension that began at `from_s`. The leader may have proposed one deletion just before it, and cannot
+    /// take that back, so this one deletion is judged by the time of its proposal.
+    pub async fn note_deletion_in_flight(&mut self, from_s: i64) {
+        let (listed, oracle) = (self.mount.snapshots().await, &mut self.oracle);
+        let overtaken = oracle.snapshots.keys().copied().find(|id| {
+            listed.iter().all(|snapshot| snapshot.id != *id)
+                && !oracle.is_protected(*id, from_s)
+                && oracle.is_protected(*id, now_s())
+        });
+        if let Some(gone) = overtaken.and_then(|id| oracle.snapshots.remove(&id)) {
+            tell(format_args!(
+                "snapshot {} was being deleted when the suspension began",
+                gone.name
+            ));
+        }
+    }
+
     async fn follow_snapshots(&mut self, change: Option<&Change<'_>>) {
         let (listed, now_s) = (self.mount.snapshots().await, now_s());
         for snapshot in &listed {

@@ -121,7 +121,7 @@ impl SnapshotKeeper {
         }
         let is_returning = is_pressed && self.is_space_returning(rounds)?;
         let is_overdue = is_pressed && self.is_release_overdue(rounds)?;
-        let (mut selected, mut cause, mut is_certain) = (BTreeSet::new(), "space is low", true);
+        let (mut selected, mut cause, mut ages) = (BTreeSet::new(), "space is low", Ages::Observed);
         if is_pressed {
             selected = self.select_for_space(Ages::Observed).await?;
         }
@@ -133,7 +133,9 @@ impl SnapshotKeeper {
         if selected.is_empty() && self.space.demand.has_waiters() && self.is_date_confirmed() {
             // As a last resort before a write fails, measure the ages of snapshots by the date instead of the observed time.
             selected = self.select_for_space(Ages::ByDate).await?;
-            is_certain = selected.is_empty() || self.is_date_steady();
+            if !selected.is_empty() {
+                ages = Ages::ByDate;
+            }
         }
         if selected.is_empty() {
             (selected, cause) = (
@@ -149,8 +151,9 @@ impl SnapshotKeeper {
                 Outlook::Exhausted
             });
         }
-        if !is_certain {
-            return Ok(Outlook::Uncertain);
+        if ages == Ages::ByDate && !self.is_date_steady() {
+            // The write waits until the date has either lasted or been corrected.
+            return Ok(Outlook::Freeing);
         }
         let delay = rounds.delayed_since.get_or_insert_with(Instant::now).elapsed();
         let is_read = |id| {
@@ -165,13 +168,17 @@ impl SnapshotKeeper {
         {
             return Ok(Outlook::Freeing);
         }
-        let freed_bytes = self.figures().freed_by(|id| selected.contains(&id)).data_bytes();
+        let (figures, mut deleted) = (self.figures(), BTreeSet::new());
         let seen_bytes = self.space.supplied_bytes();
         for id in selected {
-            if let Some(name) = self.delete(id).await? {
-                warn!(snapshot = %name, "a snapshot was deleted early because {cause}");
-            }
+            // Without this snapshot, the others may free nothing. The next round selects again.
+            let Some(name) = self.delete(id, ages).await? else {
+                break;
+            };
+            warn!(snapshot = %name, "a snapshot was deleted early because {cause}");
+            deleted.insert(id);
         }
+        let freed_bytes = figures.freed_by(|id| deleted.contains(&id)).data_bytes();
         self.prune_if_due(rounds, is_pressed).await?;
         rounds.delayed_since = None;
         // The figure is an upper bound. Once half has arrived, the sweeper tells whether more follows.

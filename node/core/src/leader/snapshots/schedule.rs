@@ -74,7 +74,7 @@ impl SnapshotKeeper {
             self.lock_daily(minute).await?;
         }
         // With the schedule off, the user has asked for the snapshots to go, so they expire by the date once it is confirmed.
-        let is_off = self.metadata.view()?.schedule()?.unwrap_or_default().count() == 0;
+        let is_off = self.is_schedule_off();
         if led_for < READERS_KNOWN_AFTER {
             return Ok(());
         }
@@ -194,7 +194,7 @@ impl SnapshotKeeper {
         self.read_at.lock().retain(|_, at| uptime() < *at + IN_USE_FOR);
         for id in expired {
             if !self.read_at.lock().contains_key(&id) {
-                self.delete(id).await?;
+                self.delete(id, ages).await?;
             }
         }
         Ok(())
