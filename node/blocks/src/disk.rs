@@ -6,6 +6,7 @@
 //! This module does not know what the stores write.
 
 mod quota;
+pub mod reserve;
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

@@ -1,13 +1,13 @@
 //! Periodic maintenance: bounds the log's length, checks free disk space, and transfers leadership away from a slow disk.
 //!
-//! The last [`SPACE_FILES_MIN`] log files' worth of free space is the metadata reserve. Deletions may use all of it. Restores may use
+//! The free space below [`reserve::needed_for_commands`] is the metadata reserve. Deletions may use all of it. Restores may use
 //! it while a new log file and a flush of the metadata would still fit, so that deletions can always become durable.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
-use quorumfs_blocks::disk::Disk;
+use quorumfs_blocks::disk::{Disk, reserve};
 use quorumfs_metadata::{LogBody, LogCommand};
 
 use super::{Consensus, Ordering, takes_space};
@@ -22,8 +22,6 @@ const PRESSED_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 const PURGE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Minimum time between two leadership transfers: if all disks are slow, leadership would move in circles.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
-/// Commands that increase disk usage are rejected when the free space is less than the size of this many log files.
-const SPACE_FILES_MIN: u64 = 2;
 /// A log is shortened if it has grown by less than [`QUIET_GROWTH_BYTES`] in this time, and exceeds [`QUIET_LOG_BYTES`].
 const QUIET_INTERVAL: Duration = Duration::from_secs(10);
 const QUIET_GROWTH_BYTES: u64 = 256 << 10;
@@ -116,7 +114,7 @@ impl Consensus {
             drop(quorumfs_runtime::blocking(move || disk.refresh()));
         }
         let file_bytes = self.0.options.wal.file_bytes;
-        let needed_bytes = SPACE_FILES_MIN * file_bytes + self.0.metadata.overlay_bytes();
+        let needed_bytes = reserve::needed_for_commands(file_bytes, self.0.metadata.overlay_bytes());
         let free = quorumfs_runtime::blocking(move || disk?.space().ok());
         // If the free space is unknown, assume there is enough. A failed write then reveals a full disk; the reserve covers that
         // case.
@@ -130,11 +128,12 @@ impl Consensus {
         let can_log = status.reserve_held && !status.disk_full;
         let room = can_log && free_bytes >= needed_bytes;
         let has_reserve = room
-            || can_log && {
-                let metadata = self.0.metadata.clone();
-                let unflushed = quorumfs_runtime::blocking(move || metadata.unflushed_bytes_max()).await;
-                matches!(unflushed, Ok(Ok(bytes)) if free_bytes >= file_bytes + bytes)
-            };
+            || can_log
+                && {
+                    let metadata = self.0.metadata.clone();
+                    let unflushed = quorumfs_runtime::blocking(move || metadata.unflushed_bytes_max()).await;
+                    matches!(unflushed, Ok(Ok(bytes)) if free_bytes >= reserve::needed_for_restores(file_bytes, bytes))
+                };
         self.0.has_metadata_reserve.store(has_reserve, Ordering::Relaxed);
         if self.0.has_room.swap(room, Ordering::Relaxed) && !room {
             tracing::warn!(

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use openraft::{Config, SnapshotPolicy};
+use quorumfs_blocks::disk::reserve::{LOG_FILE_BYTES_MAX, log_unit_bytes};
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::{ClusterId, InodeNumber, NodeId, SessionId};
 
@@ -140,11 +141,14 @@ impl ConsensusOptions {
         self.slow_flush_ms = self.slow_flush_ms.max(2 * ms);
     }
 
+    /// Sizes the log for a disk of `capacity_bytes`.
+    pub fn fit_log_to_disk(&mut self, capacity_bytes: u64) {
+        self.scale_log(log_unit_bytes(capacity_bytes));
+    }
+
     /// Sets all bounds of the log in proportion to `unit_bytes`: a small disk gets a small log, so that it has space for data.
     pub fn scale_log(&mut self, unit_bytes: u64) {
-        // Even an empty log occupies two files: the current one and the reserve.
-        const FILE_BYTES_MAX: u64 = 16 << 20;
-        self.wal.file_bytes = unit_bytes.min(FILE_BYTES_MAX);
+        self.wal.file_bytes = unit_bytes.min(LOG_FILE_BYTES_MAX);
         self.keep_log_bytes = unit_bytes;
         self.snapshot_log_bytes = 4 * unit_bytes;
         self.hold_log_bytes_max = 16 * unit_bytes;

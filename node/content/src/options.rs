@@ -5,7 +5,7 @@
 pub struct ContentOptions {
     /// Size of a segment in bytes; segments are smaller if the disk has little space.
     pub segment_bytes: u64,
-    /// Bytes of disk space that the store leaves free for the log, the metadata and deletions; at most a sixteenth of the disk.
+    /// Maximum disk space that the store leaves free for the log, the metadata and deletions.
     pub reserve_bytes: u64,
     /// What to do with a directory that cannot be listed.
     pub unlisted: Unlisted,

@@ -19,7 +19,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use quorumfs_blocks::disk::{Disk, DiskSpace, QUOTA_RESERVE_BYTES};
+use quorumfs_blocks::disk::reserve::Reserve;
+use quorumfs_blocks::disk::{Disk, DiskSpace};
 use quorumfs_measure::{Distribution, HistogramSnapshot};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
@@ -45,11 +46,6 @@ const WRITE_OUT_FROM_BYTES: u64 = 256 << 10;
 /// A new segment takes at most 1/4 of the free space, so that one segment does not fill a small disk.
 const SEGMENT_PART_OF_SPACE: u64 = 4;
 
-/// The reserve is normally the disk's capacity divided by this number, so that a small disk has space for data too.
-const RESERVE_PART_OF_CAPACITY: u64 = 16;
-/// Even a small disk keeps this reserve, up to an eighth of its capacity. With less, a node could not admit a restore.
-const RESERVE_BYTES_MIN: u64 = 16 << 20;
-
 /// A segment in the reserve stays small, because new records go into it too.
 const RESERVE_SEGMENT_BYTES: u64 = 4 * CHUNK_BYTES_MAX as u64;
 
@@ -73,11 +69,11 @@ enum Origin {
 
 impl Origin {
     /// Returns the part of the reserve that such a record must leave free.
-    fn kept_bytes(self, reserve_bytes: u64) -> u64 {
+    fn kept_bytes(self, reserve: Reserve) -> u64 {
         match self {
-            Origin::New => reserve_bytes,
-            Origin::Compacted => reserve_bytes / 8 * 5,
-            Origin::Moved => reserve_bytes / 8 * 3,
+            Origin::New => reserve.after_writes,
+            Origin::Compacted => reserve.after_compaction,
+            Origin::Moved => reserve.after_moves,
         }
     }
 }
@@ -375,7 +371,7 @@ impl SegmentWriter {
         Ok(Space {
             capacity_bytes,
             available_bytes: disk.available_bytes,
-            space_bytes: disk.available_bytes.saturating_sub(reserve) + preallocated,
+            space_bytes: disk.available_bytes.saturating_sub(reserve.after_writes) + preallocated,
         })
     }
 
@@ -408,20 +404,13 @@ impl SegmentWriter {
     }
 
     /// Returns the space on the disk, and the bytes of it that the store leaves free.
-    fn disk_and_reserve(&self) -> Result<(DiskSpace, u64), ContentError> {
+    fn disk_and_reserve(&self) -> Result<(DiskSpace, Reserve), ContentError> {
         let disk = self
             .disk
             .space()
             .map_err(|source| ContentError::io("get the free space of", &self.directory, source))?;
-        let reserve = if disk.is_under_quota {
-            QUOTA_RESERVE_BYTES
-        } else {
-            RESERVE_BYTES_MIN.clamp(
-                disk.capacity_bytes / RESERVE_PART_OF_CAPACITY,
-                disk.capacity_bytes / 8,
-            )
-        };
-        Ok((disk, reserve.min(self.options.reserve_bytes)))
+        let reserve = Reserve::of(&disk, self.options.reserve_bytes);
+        Ok((disk, reserve))
     }
 
     /// Writes the record to the end of the active segment, or of a new one if it does not fit.

@@ -5,8 +5,6 @@ const OVERLAY_BYTES_MAX: u64 = 64 << 20;
 /// The default size of redb's page cache. The kernel also caches the file, so a miss usually costs only two cached reads and a
 /// checksum.
 const CACHE_BYTES: usize = 96 << 20;
-/// An upper bound on the bytes that the database's own metadata adds to a flush.
-pub(super) const FLUSH_MARGIN_BYTES: u64 = 4 << 20;
 
 /// Options of a metadata store.
 #[derive(Clone, Copy, Debug)]

@@ -12,12 +12,13 @@ use quorumfs_proto::codec::DecodeError;
 use super::database::{CorruptionSignal, Database};
 use super::fault::StorageFault;
 use super::files::{TemporaryFile, available_bytes, sync_file};
-use super::options::{FLUSH_MARGIN_BYTES, MetadataOptions};
+use super::options::MetadataOptions;
 use super::overlay::Base;
 use super::state::StoreState;
 use super::summary::Position;
 use super::tables::Table;
 use super::view::View;
+use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
 
 /// A row of any table.
 #[derive(Clone, Debug, PartialEq, Eq)]

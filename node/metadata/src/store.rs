@@ -25,7 +25,7 @@ use super::files::{
     sync_directory_of, sync_file,
 };
 use super::limits::level;
-use super::options::{FLUSH_MARGIN_BYTES, MetadataOptions};
+use super::options::MetadataOptions;
 use super::overlay::{Base, Overlay};
 use super::snapshot::{Installation, RaftSnapshot, Received};
 use super::state::StoreState;
@@ -34,6 +34,7 @@ use super::tables::{
     FORMAT, Format, InodeRecord, Inodes, Meta, MetaRecord, Record as _, Replicas, Rows, Table,
 };
 use super::view::View;
+use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
 
 /// Minimum number of bytes that redb writes for a changed row.
 const PAGE_BYTES: u64 = 4096;

@@ -62,7 +62,7 @@ pub fn consensus_options(
         .space()
         .context("cannot get the size of the disk")?
         .capacity_bytes;
-    options.scale_log(log_unit_bytes(capacity_bytes));
+    options.fit_log_to_disk(capacity_bytes);
     options.had_log = node.directory().took_part();
     options.tasks = node.tasks().clone();
     if let Some(ms) = config.election_ms {
@@ -80,13 +80,6 @@ pub fn has_others(config: &Config) -> bool {
 pub fn is_corrupt_metadata(error: &anyhow::Error) -> bool {
     let fault = error.downcast_ref::<StorageFault>();
     fault.is_some_and(StorageFault::is_corruption)
-}
-
-/// Returns the unit of the log's bounds on a disk of `capacity_bytes`: the log takes several units, and a small disk must
-/// have space for data.
-fn log_unit_bytes(capacity_bytes: u64) -> u64 {
-    const PART_OF_CAPACITY: u64 = 64;
-    (capacity_bytes / PART_OF_CAPACITY).clamp(8 << 20, 64 << 20)
 }
 
 /// Converts a fatal metadata error into the reason for rejoining as a new incarnation.

@@ -68,11 +68,11 @@ async fn put_until_full(store: &ContentStore, first: u64, length: usize) -> Vec<
 #[tokio::test]
 async fn a_full_disk_is_an_error_to_the_writer_and_the_store_goes_on() {
     for length in [1 << 20, 20_000] {
-        let disk = TinyDisk::new(64);
+        let disk = TinyDisk::new(79);
         let (store, _) = ContentStore::open(&disk.content(), ContentOptions::default()).unwrap();
         let stored = put_until_full(&store, 0, length).await;
         let payload_bytes = (stored.len() * length) as u64;
-        assert!(payload_bytes > 52 << 20, "{payload_bytes} of 64 MiB were used");
+        assert!(payload_bytes > 52 << 20, "{payload_bytes} of 79 MiB were used");
         let space = store.space().unwrap();
         assert!(space.available_bytes > 3 << 20, "the reserve is left: {space:?}");
         assert!(space.space_bytes < 2 << 20, "{space:?}");
@@ -131,4 +131,24 @@ async fn small_chunks_get_the_space_that_whole_ones_have_not_used() {
     let stored = put_until_full(&store, 1, 20_000).await;
     assert!(stored.len() > 120, "{} in 3 MiB", stored.len());
     assert_served(&store, &chunk(0, 1 << 20));
+}
+
+#[tokio::test]
+async fn compaction_and_rewriting_leave_the_space_that_a_restore_needs() {
+    let disk = TinyDisk::new(48);
+    let (store, _) = ContentStore::open(&disk.content(), ContentOptions::default()).unwrap();
+    let stored = put_until_full(&store, 0, 500_000).await;
+    let compacted = (0..100).take_while(|n| {
+        store
+            .append(&chunk(crate::COMPACTION_COUNTER_MIN + n, 500_000))
+            .is_ok()
+    });
+    assert!(compacted.count() >= 8);
+    let moved = stored
+        .iter()
+        .take_while(|chunk| store.writer.append_copy(chunk).is_ok());
+    assert!(moved.count() >= 4);
+    // A log file takes 8 MiB, and a flush of the metadata a little more than 4 MiB.
+    let space = store.space().unwrap();
+    assert!(space.available_bytes > 25 << 19, "{space:?}");
 }
