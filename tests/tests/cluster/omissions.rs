@@ -85,3 +85,26 @@ fn a_restore_keeps_a_live_file_that_is_purged_meanwhile() {
         test -s p/image; test ! -e p/added";
     shell(&cluster.script_in(mount.directory(), script));
 }
+
+#[test]
+fn a_copy_from_a_snapshot_does_not_delete_a_purged_path() {
+    let sandbox = Sandbox::light("copy-over-purged");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    let copy = |path: &str| {
+        let (from, to) = (format!("/dav/.snapshots/one/{path}"), format!("/dav/{path}"));
+        cluster
+            .http(1)
+            .ask_with("COPY", &from, &[("Destination", to.as_str())], "")
+    };
+    run(
+        "mkdir -p p/a/b p/other; echo data >p/a/b/image; mkdir .snapshots/one; quorumfs snapshot purge p/a/b/image --yes",
+    );
+    copy("p/a/b").expect(&[409]);
+    copy("p/other").expect(&[204]);
+    run("mv p old; cp -r old p");
+    copy("p").expect(&[409]);
+    run("rm p/a/b/image");
+    copy("p").expect(&[204]);
+}

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::http::{HeaderMap, HeaderValue};
 use quorumfs_proto::omission::{ExcludedDirectory, OmissionList};
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{InodeNumber, Name, Query};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Query};
 
-use super::access::Access;
+use super::access::{Access, fs_result};
 use super::error::{ApiError, CallError};
 use super::locate::display_names;
 use super::path::encode_path;
@@ -76,6 +76,61 @@ impl Omitted {
         self.purged.get(&directory.in_present()).into_iter().flatten()
     }
 
+    /// Fails if `replaced`, at `path`, has an entry that a copy of `source` lacks because it was purged.
+    pub(super) async fn protect_purged(
+        &self,
+        access: &Access,
+        source: InodeNumber,
+        replaced: &Attributes,
+        path: &[Name],
+    ) -> Result<(), ApiError> {
+        let Some(snapshot) = source.snapshot() else {
+            return Ok(());
+        };
+        // Only the directories on the way to a purged entry are compared.
+        let (mut on_the_way, mut parents) = (BTreeSet::new(), BTreeSet::new());
+        for directory in self.purged.keys() {
+            let mut at = directory.in_snapshot(snapshot);
+            while on_the_way.insert(at)
+                && at != source
+                && let Some(found) = if_present(access.attributes(at).await)?
+            {
+                at = found.parent;
+                parents.insert(at);
+            }
+        }
+        let mut left = vec![(source, replaced.clone(), path.to_vec())];
+        while let Some((past, live, path)) = left.pop() {
+            if live.kind != FileKind::Directory {
+                continue;
+            }
+            let below = |name: &Name| [&path[..], std::slice::from_ref(name)].concat();
+            for name in self.purged_in(past) {
+                if if_present(access.lookup(live.inode, name).await)?.is_some() {
+                    return Err(would_lose_purged(&below(name)));
+                }
+            }
+            let mut next = parents.contains(&past).then_some(0);
+            while let Some(after) = next {
+                let page = access.list_directory(past, after).await?;
+                next = page
+                    .entries
+                    .last()
+                    .filter(|_| !page.end)
+                    .map(|entry| entry.cookie);
+                for entry in page.entries {
+                    if let Some(child) = entry.attributes
+                        && on_the_way.contains(&child.inode)
+                        && let Some(found) = if_present(access.lookup(live.inode, &entry.name).await)?
+                    {
+                        left.push((child.inode, found, below(&entry.name)));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the paths of the excluded directories below `top`, relative to it.
     pub(super) fn excluded_below(&self, top: InodeNumber) -> impl Iterator<Item = Vec<u8>> {
         self.excluded.values().filter_map(move |directory| {
@@ -113,4 +168,18 @@ pub(super) fn would_lose_excluded(path: &[Name]) -> ApiError {
     let message = format!("replacing '/{path}' would destroy data that is excluded from snapshots");
     ApiError::conflict("excluded", message)
         .hint("choose a destination that does not exist, or delete the current version first")
+}
+
+fn would_lose_purged(path: &[Name]) -> ApiError {
+    let path = display_names(path);
+    let message = format!("the copy would delete '/{path}', which was purged from that snapshot");
+    ApiError::conflict("purged", message)
+        .hint("use `quorumfs restore`, which keeps that path, or choose a destination that does not exist")
+}
+
+fn if_present(found: Result<Attributes, CallError>) -> Result<Option<Attributes>, ApiError> {
+    match fs_result(found)? {
+        Err(FsError::NotFound | FsError::Stale) => Ok(None),
+        found => Ok(Some(found?)),
+    }
 }

@@ -28,6 +28,7 @@ use super::super::copying::{
 use super::super::error::ApiError;
 use super::super::guard::{Version, needs_newer_nodes};
 use super::super::locate::display_names;
+use super::super::omitted::Omitted;
 use super::Call;
 use super::changes::{SourceAndDestination, removal};
 
@@ -83,6 +84,13 @@ impl Running {
         };
         for _ in 0..ATTEMPTS_MAX {
             let (into, replaced) = call.destination_entry(&paths).await?;
+            // This is checked after copying, because a path may have been purged meanwhile.
+            if let Some(replaced) = &replaced {
+                let omitted = Omitted::in_source(&call.access, source.inode).await?;
+                omitted
+                    .protect_purged(&call.access, source.inode, replaced, &paths.to.names)
+                    .await?;
+            }
             let guard = call.guard(&paths.from).await?;
             let (from, _) = call.entry(&paths.from).await?;
             if from.found.as_ref().map(|found| found.inode) != Some(source.inode) {
