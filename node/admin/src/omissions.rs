@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -13,6 +13,7 @@ use crate::arguments::PurgeArgs;
 use crate::local_time;
 use crate::node::{Node, encoded};
 use crate::output::{complain, confirm, printable, say};
+use crate::status::Status;
 
 const EXCLUSIONS: &str = "/snapshot-exclusions";
 const PURGE: &str = "/snapshot-purge";
@@ -179,10 +180,25 @@ fn wait(node: &Node, url: &str, work: &str) -> anyhow::Result<()> {
         if state["in_progress"] != true {
             break;
         }
+        if url == PURGE
+            && polls % SILENT_POLLS == SILENT_POLLS - 1
+            && let Some(obstacle) = purge_obstacle(node)
+        {
+            bail!("{obstacle}. These bytes may belong to an earlier purge. The cluster keeps trying");
+        }
         if polls == SILENT_POLLS {
             complain!("the cluster is {work}; it continues if you interrupt this command");
         }
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+/// Asks the leader why purged data remains. Returns `None` if it is still working or cannot be reached.
+fn purge_obstacle(node: &Node) -> Option<String> {
+    let ask = |node: &Node| {
+        let report: Value = node.get("/metrics?format=json").ok()?;
+        report["purge_obstacle"].as_str().map(String::from)
+    };
+    ask(node).or_else(|| ask(&node.at(Status::fetch(node).ok()?.leader()?)))
 }

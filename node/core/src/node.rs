@@ -192,8 +192,16 @@ impl Node {
                 .chain(self.space_advice())
                 .chain(parts.snapshots.why_paused())
                 .chain(parts.snapshots.why_over_cap())
+                .chain(self.purge_obstacle())
                 .collect(),
         })
+    }
+
+    /// Returns why the latest purge cannot be finished, if this node leads and has tried.
+    fn purge_obstacle(&self) -> Option<String> {
+        let (index, text) = self.metrics.purge_obstacle.lock().clone()?;
+        let parts = self.parts().filter(|parts| parts.consensus.is_leader())?;
+        (parts.metadata.view().ok()?.purge_to_finish().ok()? == Some(index)).then_some(text)
     }
 
     /// Recommends protecting snapshots from mounts, once all nodes support that.
@@ -344,7 +352,10 @@ impl Node {
             peers: &parts.read_path.peers,
             tasks: &self.task_reports(),
         };
-        MetricsReport::gather(&self.metrics, sources, indicators)
+        MetricsReport {
+            purge_obstacle: self.purge_obstacle(),
+            ..MetricsReport::gather(&self.metrics, sources, indicators)
+        }
     }
 
     /// Returns the node's history of the last hour.

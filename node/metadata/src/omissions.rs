@@ -13,8 +13,8 @@ use super::overlay::{Direction, KeyRange, parse_key};
 use super::past::Moment;
 use super::presence::{Occurrences, ancestors};
 use super::tables::{
-    DirentKey, DirentRecord, Dirents, History, Inodes, OPEN_END, PendingPurge, PurgedChunks, Table, WalkKind,
-    Walks, decode,
+    DirentKey, DirentRecord, Dirents, History, Inodes, OPEN_END, PendingPurge, PurgedChunks, Rows as _,
+    Table, WalkKind, Walks, decode,
 };
 use super::view::View;
 
@@ -48,10 +48,14 @@ impl View {
         }
     }
 
-    /// Returns up to `max` chunks that may still hold purged bytes.
-    pub fn purged_chunks(&self, max: usize) -> Result<Vec<ChunkId>, StorageFault> {
+    /// Returns up to `max` chunks that may still hold purged bytes, in order, beginning after `after`.
+    pub fn purged_chunks(&self, after: Option<ChunkId>, max: usize) -> Result<Vec<ChunkId>, StorageFault> {
+        let mut range = KeyRange::prefix(&[]);
+        if let Some(id) = after {
+            range = range.after(&PurgedChunks::key(&id));
+        }
         self.layers
-            .scan_keys::<PurgedChunks>(KeyRange::prefix(&[]), Direction::Up)?
+            .scan_keys::<PurgedChunks>(range, Direction::Up)?
             .take(max)
             .collect()
     }

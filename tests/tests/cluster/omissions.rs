@@ -1,5 +1,7 @@
 //! Excluded directories and purged paths, together with the restores, copies and backups that read from snapshots.
 
+use quorumfs_tests::healing::{ask, damage, number};
+use quorumfs_tests::random::Content;
 use quorumfs_tests::{Cluster, Sandbox, shell};
 
 #[test]
@@ -107,4 +109,37 @@ fn a_copy_from_a_snapshot_does_not_delete_a_purged_path() {
     copy("p").expect(&[409]);
     run("rm p/a/b/image");
     copy("p").expect(&[204]);
+}
+
+#[test]
+fn a_lost_chunk_is_reported_and_does_not_hold_up_later_purges() {
+    let sandbox = Sandbox::light("purge-lost-chunk");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    let files = [
+        ("lost".to_string(), 1, 500_000),
+        ("later".to_string(), 2, 500_000),
+    ];
+    for (name, seed, length) in &files {
+        cluster
+            .http(1)
+            .post_stream(
+                &format!("/upload/{name}"),
+                Content::new(*seed, *length),
+                Some(*length),
+            )
+            .expect(&[201]);
+    }
+    // So few dead bytes are removed only by a purge.
+    run("mkdir .snapshots/one; truncate -s 499000 lost later; sync lost later");
+    damage(&cluster, 1, &files[0], 8192);
+    run(
+        "fails '1 chunk that no node can read' quorumfs snapshot purge lost --yes
+        fails '1 chunk that no node can read' quorumfs snapshot purge later --yes",
+    );
+    assert!(run("quorumfs status || true").contains("a purge is pending"));
+    let metrics = ask(&cluster, 1, "/metrics?format=json");
+    assert_eq!(number(&metrics["compaction"], "moved_bytes"), 499_000);
+    run("mkdir .snapshots/two; rm lost; quorumfs snapshot purge lost --yes");
 }

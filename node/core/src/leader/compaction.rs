@@ -103,6 +103,19 @@ impl Baseline {
 /// The chunks that could not be read, and when that last happened.
 type Unreadable = BTreeMap<ChunkId, Instant>;
 
+/// The chunks that [`Compactor::compact_chunks`] had to leave as they are.
+#[derive(Default)]
+pub(super) struct Immovable {
+    pub(super) unreadable: Unreadable,
+    pub(super) too_shared: BTreeSet<ChunkId>,
+}
+
+impl Immovable {
+    pub(super) fn contains(&self, id: ChunkId) -> bool {
+        self.unreadable.contains_key(&id) || self.too_shared.contains(&id)
+    }
+}
+
 /// What the leader remembers within one term.
 #[derive(Default)]
 struct Schedule {
@@ -208,7 +221,9 @@ impl Compactor {
             }
         }
         let began = Instant::now();
-        progress.has_found_work |= self.carry_out(plan.moves, spare_bytes, unreadable).await;
+        progress.has_found_work |= self
+            .carry_out(plan.moves, spare_bytes, unreadable, &mut BTreeSet::new())
+            .await;
         let factor = if spare_bytes == 0 {
             SHORT_REST_PER_SURVEY
         } else {
@@ -220,12 +235,17 @@ impl Compactor {
         Ok(plan.goes_on_at.is_none() && !std::mem::take(&mut progress.has_found_work))
     }
 
-    /// Replaces those of `chunks` that have any dead byte. This scans all extents.
+    /// Replaces those of `chunks` that have any dead byte, or adds them to `left`. This scans all extents.
     ///
     /// # Errors
-    /// If such a chunk may be left, in which case the call can be repeated.
-    pub async fn compact_chunks(&self, mut chunks: BTreeSet<ChunkId>) -> anyhow::Result<()> {
-        for _ in 0..ATTEMPTS_MAX {
+    /// If another such chunk may remain, in which case the call can be repeated.
+    pub(super) async fn compact_chunks(
+        &self,
+        mut chunks: BTreeSet<ChunkId>,
+        left: &mut Immovable,
+    ) -> anyhow::Result<()> {
+        let mut attempts = 0;
+        while attempts < ATTEMPTS_MAX {
             let remaining = self.rewriter.read_metadata(move |view| {
                 chunks.retain(|id| !matches!(view.chunk(*id), Ok(None)));
                 Ok((view.clone().survey_chunks(&chunks), chunks))
@@ -239,7 +259,12 @@ impl Compactor {
             if plan.moves.is_empty() {
                 return Ok(());
             }
-            self.carry_out(plan.moves, 0, &mut Unreadable::new()).await;
+            self.carry_out(plan.moves, 0, &mut left.unreadable, &mut left.too_shared)
+                .await;
+            let count = chunks.len();
+            chunks.retain(|id| !left.contains(*id));
+            // An immovable chunk may have held up the others in its move, so finding one does not use up an attempt.
+            attempts += u32::from(chunks.len() == count);
         }
         anyhow::bail!("up to {} chunks could not be compacted yet", chunks.len())
     }
@@ -266,7 +291,13 @@ impl Compactor {
 
     /// Executes the moves of a plan, but stops if this node loses leadership, space runs short or the plan gets too old. Returns
     /// whether another survey may find more to do.
-    async fn carry_out(&self, mut moves: Vec<Move>, spare_bytes: u64, unreadable: &mut Unreadable) -> bool {
+    async fn carry_out(
+        &self,
+        mut moves: Vec<Move>,
+        spare_bytes: u64,
+        unreadable: &mut Unreadable,
+        too_shared: &mut BTreeSet<ChunkId>,
+    ) -> bool {
         let (began, mut has_found_work, mut attempts) = (Instant::now(), false, 0);
         let mut pending_bytes: u64 = moves.iter().map(Move::bytes).sum();
         moves.reverse();
@@ -283,7 +314,7 @@ impl Compactor {
                     moves.extend([second, first]);
                     continue;
                 }
-                Ok(Prepared::TooShared) => {}
+                Ok(Prepared::TooShared) => too_shared.extend(next.sources()),
                 Ok(Prepared::Ready(_) | Prepared::Outdated) => has_found_work = true,
                 Err(reason) => {
                     debug!(reason, "a step of compaction failed; it is tried again later");

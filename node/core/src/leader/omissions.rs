@@ -1,22 +1,24 @@
 //! The leader's background work for exclusions and purges: it walks their trees, and then frees the purged data.
 //!
 //! All progress is in the metadata, so a new leader continues the work. A purge is finished only after a complete pruning pass that
-//! began after its walk had ended.
+//! began after its walk had ended. A chunk that cannot be rewritten stays on record and is retried, but holds up no other chunk.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorumfs_consensus::Consensus;
 use quorumfs_metadata::{LogBody, MetadataStore};
 use tracing::{debug, info, warn};
 
-use super::compaction::Compactor;
+use super::compaction::{Compactor, Immovable};
 use super::snapshots::SnapshotKeeper;
 use super::write::WritePath;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failed attempt to finish a purge, because each attempt scans the whole history.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// While only immovable chunks are left, the pause doubles up to this limit. A new purge ends it.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// The number of rows that one step reads or writes: a few milliseconds in `apply`.
 const WALK_WORK_MAX: u32 = 1024;
 /// Maximum number of chunks that are compacted between two records of progress.
@@ -78,17 +80,76 @@ impl OmissionWorker {
         let Some(index) = self.metadata.view()?.purge_to_finish()? else {
             return Ok(());
         };
-        self.snapshots.prune().await?;
-        while self.metadata.view()?.purge_to_finish()? == Some(index) {
-            let chunks = self.metadata.view()?.purged_chunks(CHUNKS_MAX)?;
-            self.compactor
-                .compact_chunks(chunks.iter().copied().collect())
-                .await?;
-            self.write_path
-                .housekeep(LogBody::FinishPurge { index, chunks })
-                .await?;
+        let mut pause = RETRY_PAUSE;
+        while self.is_due(index)? {
+            let obstacle = explain(&self.free_purged(index).await?);
+            *self.compactor.metrics.purge_obstacle.lock() = obstacle.clone().map(|text| (index, text));
+            let Some(obstacle) = obstacle else { break };
+            warn!("{obstacle}");
+            let began = Instant::now();
+            while began.elapsed() < pause && self.is_due(index)? {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            pause = (pause * 2).min(RETRY_PAUSE_MAX);
         }
-        info!("the data of a purged path has been freed");
         Ok(())
     }
+
+    fn is_due(&self, index: u64) -> anyhow::Result<bool> {
+        Ok(self.consensus.is_leader() && self.metadata.view()?.purge_to_finish()? == Some(index))
+    }
+
+    /// Prunes, and then makes one pass over the chunks that may hold purged bytes.
+    async fn free_purged(&self, index: u64) -> anyhow::Result<Immovable> {
+        self.snapshots.prune().await?;
+        let (mut left, mut after) = (Immovable::default(), None);
+        while self.is_due(index)? {
+            let mut chunks = self.metadata.view()?.purged_chunks(after, CHUNKS_MAX)?;
+            if chunks.is_empty() && after.is_some() {
+                return Ok(left);
+            }
+            after = chunks.last().copied();
+            self.compactor
+                .compact_chunks(chunks.iter().copied().collect(), &mut left)
+                .await?;
+            chunks.retain(|id| !left.contains(*id));
+            if !chunks.is_empty() || after.is_none() {
+                self.write_path
+                    .housekeep(LogBody::FinishPurge { index, chunks })
+                    .await?;
+            }
+        }
+        if self.metadata.view()?.purge_to_finish()?.is_none() {
+            info!("the data of a purged path has been freed");
+        }
+        Ok(Immovable::default())
+    }
+}
+
+/// Tells the user why purged bytes remain, if any do.
+fn explain(left: &Immovable) -> Option<String> {
+    let causes = [
+        (
+            left.unreadable.len(),
+            "that no node can read (start all nodes, or delete and purge the damaged files)",
+        ),
+        (
+            left.too_shared.len(),
+            "whose other data has too many clones to be moved (delete and purge some of the clones)",
+        ),
+    ];
+    let causes = Vec::from_iter(
+        causes
+            .iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(count, cause)| {
+                format!("{count} {} {cause}", if *count == 1 { "chunk" } else { "chunks" })
+            }),
+    );
+    (!causes.is_empty()).then(|| {
+        format!(
+            "a purge is pending, because purged bytes may remain in {}; all other purged data has been freed",
+            causes.join(" and in ")
+        )
+    })
 }

@@ -1,7 +1,7 @@
 //! A planned new chunk, and its conversion to a command just before its bytes are copied.
 
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{Extent, FsError, InodeNumber};
+use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
 
 use crate::command::{Place, Relocation};
 use crate::fault::{Failure, StorageFault};
@@ -46,6 +46,11 @@ impl Move {
     /// Returns the number of bytes to copy.
     pub fn bytes(&self) -> u64 {
         self.parts.iter().map(|part| u64::from(part.extent.length)).sum()
+    }
+
+    /// Returns the chunks from which bytes are copied, with repetitions.
+    pub fn sources(&self) -> impl Iterator<Item = ChunkId> {
+        self.parts.iter().map(|part| part.extent.chunk)
     }
 
     /// Checks the move against `view`, and leaves out the bytes that have died since the survey.

@@ -51,7 +51,7 @@ impl Node {
         }
         self.free_all();
         while let Some(index) = self.view().purge_to_finish().unwrap() {
-            let chunks = self.view().purged_chunks(1).unwrap();
+            let chunks = self.view().purged_chunks(None, 1).unwrap();
             self.apply(LogBody::FinishPurge { index, chunks });
         }
     }
