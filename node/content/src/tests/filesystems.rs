@@ -195,5 +195,5 @@ fn chunks_leave_the_metadata_reserve_of_a_very_small_disk() {
     let store = volume.open();
     fill(&store, 0..1000);
     let free_bytes = volume.free_bytes();
-    assert!((15 * MIB..20 * MIB).contains(&free_bytes), "{free_bytes}");
+    assert!((22 * MIB..27 * MIB).contains(&free_bytes), "{free_bytes}");
 }
