@@ -143,3 +143,18 @@ fn a_lost_chunk_is_reported_and_does_not_hold_up_later_purges() {
     assert_eq!(number(&metrics["compaction"], "moved_bytes"), 499_000);
     run("mkdir .snapshots/two; rm lost; quorumfs snapshot purge lost --yes");
 }
+
+#[test]
+fn a_purge_reports_data_with_too_many_clones() {
+    let sandbox = Sandbox::light("purge-many-clones");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let script = r#"dd if=/dev/urandom of=secret bs=1M count=1 conv=fsync
+        touch clones; python3 -c 'import os
+source, clones = os.open("secret", os.O_RDONLY), os.open("clones", os.O_RDWR)
+size = os.copy_file_range(source, clones, 1000 << 10)
+while size < 1 << 35: size += os.copy_file_range(clones, clones, size, 0, size)'
+        mkdir .snapshots/one; truncate -s 0 secret; sync secret
+        fails 'too many clones' quorumfs snapshot purge secret --yes"#;
+    shell(&cluster.script_in(mount.directory(), script));
+}
