@@ -17,7 +17,7 @@ use quorumfs_tests::process::Process;
 use quorumfs_tests::simulated::{Host, World};
 use quorumfs_tests::{Cluster, Sandbox};
 use tokio::sync::Notify;
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{Targets, filter_fn};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::layer;
 use tracing_subscriber::fmt::writer::EitherWriter;
@@ -50,19 +50,22 @@ fn log_by_machine(sandbox: &Sandbox) {
         let file = File::options().create(true).append(true).open(path);
         file.map_or_else(|_| EitherWriter::B(std::io::stderr()), EitherWriter::A)
     };
-    let filter = |text: &str| text.parse::<Targets>().expect("a log filter");
-    let files = layer().with_ansi(false).with_writer(log);
+    let filter = |text: &str| {
+        let targets = text.parse::<Targets>().expect("a log filter");
+        move |line: &tracing::Metadata<'_>| targets.would_enable(line.target(), line.level())
+    };
     // The files take space and time on the simulated disk, so more lines in them would change the run.
-    let wanted = std::env::var("QUORUMFS_TEST_LOG").unwrap_or_else(|_| "off".into());
+    let is_usual = filter("info,openraft=off");
+    let is_wanted = filter(&std::env::var("QUORUMFS_TEST_LOG").unwrap_or_else(|_| "off".into()));
+    // The writers filter, because a layer with its own filter loses the line that follows a `tracing::enabled!`.
+    let files = log.with_filter(is_usual.clone());
+    let details = std::io::stderr.with_filter(is_wanted.clone());
     let time: fn(&mut Writer<'_>) -> std::fmt::Result =
         |line| line.write_str(&crate::trace::when_and_where());
-    let details = layer()
-        .with_ansi(false)
-        .with_timer(time)
-        .with_writer(std::io::stderr);
     tracing_subscriber::registry()
-        .with(files.with_filter(filter("info,openraft=off")))
-        .with(details.with_filter(filter(&wanted)))
+        .with(filter_fn(move |line| is_usual(line) || is_wanted(line)))
+        .with(layer().with_ansi(false).with_writer(files))
+        .with(layer().with_ansi(false).with_timer(time).with_writer(details))
         .init();
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
