@@ -149,7 +149,7 @@ fn a_purge_reports_data_with_too_many_clones() {
     let sandbox = Sandbox::light("purge-many-clones");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
-    let script = r#"dd if=/dev/urandom of=secret bs=1M count=1 conv=fsync
+    let script = r#"dd if=/dev/urandom of=secret bs=1M count=1 conv=fsync status=none
         touch clones; python3 -c 'import os
 source, clones = os.open("secret", os.O_RDONLY), os.open("clones", os.O_RDWR)
 size = os.copy_file_range(source, clones, 1000 << 10)
