@@ -1,17 +1,20 @@
 //! The assignment of chunks to voters, which nodes and mounts compute alike.
 //!
 //! The holders of a chunk are chosen by rendezvous hashing (Thaler and Ravishankar, "Using name-based mappings to increase hit
-//! rates", 1998): each pair of chunk and node has a weight, and the nodes with the largest weights hold the chunk. This needs no
+//! rates", 1998): each pair of chunk and node has a score, and the nodes with the largest scores hold the chunk. This needs no
 //! communication, and a change of members moves no more replicas than necessary.
+
+mod groups;
+mod table;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::hash::Hasher as _;
 
+use self::groups::score;
 use crate::{ChunkId, NodeId};
 
-/// The key of the weights, which must be equal on all nodes.
-const WEIGHT_KEY: [u8; 16] = *b"QuorumFS chunks.";
+pub use self::groups::{GROUP_COUNT, Group, GroupId, Slot, group_of};
+pub use self::table::{LayoutChange, LayoutSettings, LayoutTable, MemberRecord, Participation, Zone};
 
 /// The assignment of chunks to a set of voters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,10 +51,10 @@ impl Layout {
         self.copies.saturating_sub(self.voters.len() / 2 + 1)
     }
 
-    /// Returns all voters, ordered by decreasing weight for `chunk`.
+    /// Returns all voters, ordered by decreasing score for `chunk`.
     pub fn ranked(&self, chunk: ChunkId) -> Vec<NodeId> {
         let mut ranked: Vec<NodeId> = self.voters.iter().copied().collect();
-        ranked.sort_by_key(|node| Reverse(weight(chunk, *node)));
+        ranked.sort_by_key(|node| Reverse(score(chunk, node.slot)));
         ranked
     }
 
@@ -68,18 +71,8 @@ impl Layout {
         if !self.voters.contains(&node) {
             return false;
         }
-        let own = weight(chunk, node);
-        let heavier = |other: &&NodeId| weight(chunk, **other) > own;
+        let own = score(chunk, node.slot);
+        let heavier = |other: &&NodeId| score(chunk, other.slot) > own;
         self.is_everywhere() || self.voters.iter().filter(heavier).count() < self.copies
     }
-}
-
-/// Returns the weight of `node` for `chunk`. It depends on the slot only, so that a new incarnation holds the same chunks; two
-/// incarnations of a slot are never in the same voter set.
-fn weight(chunk: ChunkId, node: NodeId) -> (u64, u16) {
-    let mut hasher = siphasher::sip::SipHasher13::new_with_key(&WEIGHT_KEY);
-    hasher.write_u64(chunk.session.0.to_le());
-    hasher.write_u64(chunk.counter.to_le());
-    hasher.write_u16(node.slot.to_le());
-    (hasher.finish(), node.slot)
 }

@@ -39,5 +39,7 @@ pub const UNRESERVED_NAMES: u32 = 14;
 pub const RECORDS: u32 = 15;
 /// Compaction of partly dead chunks. Snapshot locks and settings, excluded directories and purging.
 pub const SPACE: u32 = 16;
+/// The layout table (`LogBody::ChangeLayout`).
+pub const LAYOUT: u32 = 17;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = SPACE;
+pub const NEWEST: u32 = LAYOUT;

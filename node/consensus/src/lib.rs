@@ -574,6 +574,7 @@ fn takes_space(command: &LogCommand) -> bool {
         | LogBody::SetReplicas { .. }
         | LogBody::RaiseFeatureLevel { .. }
         | LogBody::Audit
+        | LogBody::ChangeLayout { .. }
         | LogBody::ObserveTime { .. }
         | LogBody::SetTimeBack
         | LogBody::Settle { .. }

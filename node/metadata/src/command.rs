@@ -7,6 +7,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use quorumfs_proto::call::Mutation;
+use quorumfs_proto::layout::LayoutChange;
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
@@ -194,6 +195,13 @@ pub enum LogBody {
         /// The new chunk, on the disks of f + 1 voters. Its session must be alive.
         chunk: NewChunk,
     },
+    /// Changes the layout table. Fails with [`FsError::Stale`] if the table has changed since the proposer read it.
+    ChangeLayout {
+        /// The epoch of the table that the proposer read, or 0 if there was none.
+        based_on: u64,
+        /// The change.
+        change: LayoutChange,
+    },
 }
 
 /// Bytes that move to a new chunk, and where the extents that refer to them are.
@@ -359,6 +367,7 @@ impl fmt::Display for LogCommand {
             LogBody::FinishPurge { index, .. } => write!(f, "finish the purge of entry {index}"),
             LogBody::CountForQuotas { .. } => f.write_str("count for quotas"),
             LogBody::Snapshot(action) => write!(f, "snapshots: {action:?}"),
+            LogBody::ChangeLayout { .. } => f.write_str("change the layout table"),
             LogBody::ObserveTime { .. } => f.write_str("record the observed time"),
             LogBody::SetTimeBack => f.write_str("set the time back"),
             LogBody::PruneHistory { rows } => write!(f, "prune the history of {} rows", rows.len()),

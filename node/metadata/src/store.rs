@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::command::{NewInode, NewKind};
+use quorumfs_proto::layout::LayoutTable;
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use super::apply::RowWriter;
@@ -129,6 +130,11 @@ impl MetadataStore {
     /// Returns the timestamp of the last command that views see.
     pub fn last_stamp(&self) -> Timestamp {
         self.state.lock().summary.last_stamp
+    }
+
+    /// Returns the layout table, if the cluster has one.
+    pub fn layout(&self) -> Option<Arc<LayoutTable>> {
+        self.state.lock().summary.layout.clone()
     }
 
     /// Returns [`MetadataStore::position`] and the number of replicas that applies there.

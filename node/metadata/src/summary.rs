@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::OrdMap;
+use quorumfs_proto::layout::LayoutTable;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotId, SnapshotSettings};
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
@@ -14,7 +15,7 @@ use super::omission_index::OmissionIndex;
 use super::overlay::Layers;
 use super::retention::RetentionRecord;
 use super::tables::{
-    FORMAT, Format, Marks, Meta, MetaRecord, Omissions, QuotaCount, QuotaRecord, Quotas, Replicas,
+    FORMAT, Format, LayoutRow, Marks, Meta, MetaRecord, Omissions, QuotaCount, QuotaRecord, Quotas, Replicas,
     ReservedBytes, Retention, Sessions, Silences, SnapshotCounter, SnapshotLock, SnapshotLocks,
     SnapshotSettingsRow, SnapshotState, Snapshots,
 };
@@ -50,6 +51,7 @@ pub(super) struct Summary {
     pub(super) last_stamp: Timestamp,
     pub(super) feature_level: u32,
     pub(super) replicas: Replicas,
+    pub(super) layout: Option<Arc<LayoutTable>>,
     pub(super) next_inode: u64,
     pub(super) inode_count: u64,
     /// Sessions that have not ended, with their chunks' low-water marks.
@@ -102,6 +104,7 @@ impl Summary {
             last_stamp: meta.last_stamp,
             feature_level: meta.feature_level,
             replicas: meta.replicas,
+            layout: layers.get::<LayoutRow>(&())?.map(Arc::new),
             next_inode: meta.next_inode,
             inode_count: meta.inode_count,
             living,

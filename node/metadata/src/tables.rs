@@ -278,6 +278,12 @@ row_of_meta!(
     quorumfs_proto::snapshot::SnapshotSettings
 );
 row_of_meta!(
+    /// Absent while chunks are placed by hashing over the voters.
+    LayoutRow,
+    b"layout",
+    quorumfs_proto::layout::LayoutTable
+);
+row_of_meta!(
     /// The observed time and the state of the schedule.
     Retention,
     b"retention",

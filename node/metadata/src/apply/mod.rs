@@ -11,6 +11,7 @@ mod conditions;
 mod content;
 mod deferred;
 mod exclusions;
+mod layout;
 mod locks;
 mod orphans;
 mod path_locks;
@@ -224,6 +225,9 @@ impl RowWriter {
             }
             LogBody::WriteLeases { session, change } => {
                 self.change_write_leases(*session, change).map(without_effects)
+            }
+            LogBody::ChangeLayout { based_on, change } => {
+                Ok(without_effects(self.change_layout(index, *based_on, change)))
             }
             LogBody::ObserveTime { reading, state } => {
                 self.observe_time(*reading, state);

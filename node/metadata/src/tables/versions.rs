@@ -61,6 +61,7 @@ macro_rules! single_layout {
 
 single_layout! {
     crate::retention::RetentionRecord,
+    quorumfs_proto::layout::LayoutTable,
     OmissionRecord, WalkRecord,
     (), u32, u64, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
     MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget, Token,
