@@ -1,0 +1,3 @@
+//! Decisions about the layout of a cluster. Nothing in this crate does I/O or reads a clock.
+
+pub mod quorum;
