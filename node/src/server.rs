@@ -257,11 +257,11 @@ async fn run_parts(
     transport.set_cluster(membership.cluster);
 
     let (metadata, content) = open_stores(config).await?;
-    let options = consensus_options(config, node, membership.cluster, &content)?;
+    let options = consensus_options(config, node, membership.cluster, content.home())?;
     let log_only = LogOnly {
         node,
         transport,
-        content: &content,
+        content: content.home(),
         options: options.clone(),
     };
     let metadata = match metadata {
@@ -288,7 +288,7 @@ async fn run_parts(
     let consensus = Consensus::start(
         options,
         metadata.clone(),
-        content.clone(),
+        content.home().clone(),
         transport.clone(),
         effects,
     )

@@ -22,6 +22,7 @@ pub mod call_stream;
 pub mod config;
 pub mod connection_info;
 pub mod disk_reads;
+pub mod disks;
 pub mod integrity;
 pub mod leader;
 pub mod logging;

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
 
+use crate::disks::Disks;
 use crate::integrity::audit::Auditor;
 use crate::integrity::repair::Repair;
 use crate::integrity::sweep::Sweeper;
@@ -33,7 +34,6 @@ use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
-use quorumfs_content::ContentStore;
 use quorumfs_metadata::{Failure, MetadataStore};
 use quorumfs_runtime::tls::{Certificates, ending};
 use quorumfs_runtime::{TaskReport, Tasks};
@@ -71,7 +71,7 @@ pub struct Components {
     /// The metadata produced by applying the log.
     pub metadata: Arc<MetadataStore>,
     /// The chunk store.
-    pub content: Arc<ContentStore>,
+    pub content: Arc<Disks>,
     /// The write path.
     pub write_path: Arc<WritePath>,
     /// Takes scheduled snapshots and frees deleted ones.

@@ -11,12 +11,13 @@ use quorumfs_consensus::{ConsensusOptions, FatalError};
 use quorumfs_content::{ContentOptions, ContentStore, Unlisted};
 use quorumfs_metadata::{MetadataOptions, MetadataStore, StorageFault};
 use quorumfs_node_core::config::Config;
+use quorumfs_node_core::disks::Disks;
 use quorumfs_node_core::membership::formats::{CONTENT_DIRECTORY, LOG_DIRECTORY, METADATA_FILE};
 use quorumfs_node_core::membership::rejoin::StateDiscarded;
 use quorumfs_node_core::node::Node;
 
 /// The metadata store (or the error from opening it) and the chunk store.
-type Stores = (anyhow::Result<Arc<MetadataStore>>, Arc<ContentStore>);
+type Stores = (anyhow::Result<Arc<MetadataStore>>, Arc<Disks>);
 
 /// Opens both stores. A metadata error is returned separately, because log-only mode still needs the chunk store.
 pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
@@ -45,7 +46,7 @@ pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
         );
         let metadata = MetadataStore::open(&data.join(METADATA_FILE), MetadataOptions::default())
             .context("cannot open the metadata");
-        anyhow::Ok((metadata.map(Arc::new), Arc::new(content)))
+        anyhow::Ok((metadata.map(Arc::new), Disks::single(content)))
     });
     opened.await.context("cannot open the data directory")?
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use quorumfs_proto::{ChunkId, NodeId};
 
+use crate::disks::Disks;
 use crate::replication::placement::Layout;
-use quorumfs_content::ContentStore;
 use quorumfs_metadata::{Failure, MetadataStore};
 
 /// With this many missing chunks, the node is reported as incomplete without waiting.
@@ -49,7 +49,7 @@ pub struct CompletenessQuery {
 /// Fails if the metadata cannot be read.
 pub async fn completeness(
     metadata: Arc<MetadataStore>,
-    content: Arc<ContentStore>,
+    content: Arc<Disks>,
     lacking: impl Fn(&Layout, u64) -> Option<BTreeSet<ChunkId>>,
     asked: CompletenessQuery,
 ) -> Result<Completeness, Failure> {
@@ -109,7 +109,7 @@ pub async fn completeness(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorumfs_content::ContentOptions;
+    use quorumfs_content::{ContentOptions, ContentStore};
     use quorumfs_metadata::MetadataOptions;
 
     #[tokio::test]
@@ -118,7 +118,7 @@ mod tests {
         let path = directory.path().join("metadata.redb");
         let metadata = MetadataStore::open(&path, MetadataOptions::default()).expect("metadata");
         let opened = ContentStore::open(&directory.path().join("content"), ContentOptions::default());
-        let (metadata, content) = (Arc::new(metadata), Arc::new(opened.expect("content").0));
+        let (metadata, content) = (Arc::new(metadata), Disks::single(opened.expect("content").0));
         let node = |incarnation| NodeId { slot: 1, incarnation };
         let missing = async |own| {
             let asked = CompletenessQuery {
@@ -140,7 +140,7 @@ mod tests {
         let path = directory.path().join("metadata.redb");
         let metadata = MetadataStore::open(&path, MetadataOptions::default()).expect("metadata");
         let opened = ContentStore::open(&directory.path().join("content"), ContentOptions::default());
-        let (metadata, content) = (Arc::new(metadata), Arc::new(opened.expect("content").0));
+        let (metadata, content) = (Arc::new(metadata), Disks::single(opened.expect("content").0));
         let own = NodeId {
             slot: 1,
             incarnation: 7,

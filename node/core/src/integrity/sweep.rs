@@ -25,8 +25,9 @@ use tracing::{debug, info, warn};
 
 use self::marks::{ENDED, Marks, Progress, Stretch};
 use super::repair::Repair;
+use crate::disks::Disks;
 use quorumfs_consensus::Consensus;
-use quorumfs_content::{Activity, ContentError, ContentStore, Rewritten};
+use quorumfs_content::{Activity, ContentError, Rewritten};
 use quorumfs_metadata::{Failure, MetadataStore, SessionRecord, View};
 use quorumfs_runtime::Tasks;
 
@@ -78,7 +79,7 @@ pub enum DeleteError {
 pub struct Sweeper {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
-    content: Arc<ContentStore>,
+    content: Arc<Disks>,
     repair: Arc<Repair>,
     /// Time from the start to the first pass, and between passes.
     interval: Duration,
@@ -124,7 +125,7 @@ impl Sweeper {
     pub fn new(
         consensus: Consensus,
         metadata: Arc<MetadataStore>,
-        content: Arc<ContentStore>,
+        content: Arc<Disks>,
         repair: Arc<Repair>,
         interval: Duration,
     ) -> Arc<Sweeper> {

@@ -19,13 +19,14 @@ use tokio::time::timeout;
 use tracing::{debug, error, warn};
 
 use crate::disk_reads::{DiskReads, Unfinished};
+use crate::disks::Disks;
 use crate::integrity::repair::Repair;
 use crate::replication::PeerChunks;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
-use quorumfs_content::{ContentError, ContentStore};
+use quorumfs_content::ContentError;
 use quorumfs_metadata::{Failure, MetadataStore, StorageFault, View};
 
 /// Time after which the next peer is queried as well, unless bytes are arriving. A client gives this node two seconds.
@@ -44,7 +45,7 @@ pub struct ReadPath {
     /// The metadata to read.
     pub metadata: Arc<MetadataStore>,
     /// The chunks of this node.
-    pub content: Arc<ContentStore>,
+    pub content: Arc<Disks>,
     /// The threads that read data from the disk.
     pub disk_reads: DiskReads,
     /// Separate threads for metadata reads, so that bulk reads do not delay lookups.

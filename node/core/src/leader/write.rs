@@ -37,6 +37,7 @@ use self::chain::{Head, ReplicaError, Replicator};
 use self::holders::Holders;
 use super::leases::Leases;
 use super::support::{Support, support_of};
+use crate::disks::Disks;
 use crate::observe::clock::CommandClock;
 use crate::observe::metrics::Metrics;
 use crate::replication::PeerChunks;
@@ -45,7 +46,6 @@ use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::{Consensus, ProposeError};
-use quorumfs_content::ContentStore;
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, SessionKey, Token, TokenId, TooFragmented, level};
 
 /// Maximum time to wait for peers to report their chunks, while fewer than a quorum have responded.
@@ -61,7 +61,7 @@ pub struct WritePath {
     /// Advances while writes wait for space, and counts as progress of pushes too.
     pub waiting: Activity,
     consensus: Consensus,
-    content: Arc<ContentStore>,
+    content: Arc<Disks>,
     replicator: Arc<Replicator>,
     peers: Arc<PeerChunks>,
     placement: Arc<Placement>,
@@ -90,7 +90,7 @@ impl WritePath {
     /// Creates the write path.
     pub fn new(
         consensus: Consensus,
-        (content, recovery): (Arc<ContentStore>, Arc<Recovery>),
+        (content, recovery): (Arc<Disks>, Arc<Recovery>),
         peers: Arc<PeerChunks>,
         placement: Arc<Placement>,
         (space, leases): (Arc<SpaceMonitor>, Arc<Leases>),

@@ -28,8 +28,8 @@ use tracing::{info, warn};
 use self::quorum::{QuorumSpace, quorum_space};
 use super::placement::Placement;
 use super::recovery::Recovery;
+use crate::disks::Disks;
 use quorumfs_consensus::Consensus;
-use quorumfs_content::ContentStore;
 use quorumfs_metadata::MetadataStore;
 use quorumfs_transport::{Peer, Purpose, Transport};
 
@@ -95,7 +95,7 @@ pub struct SpaceMonitor {
     /// Bytes that only unprotected snapshots retain.
     reclaimable_bytes: AtomicU64,
     consensus: Consensus,
-    content: Arc<ContentStore>,
+    content: Arc<Disks>,
     placement: Arc<Placement>,
     metadata: Arc<MetadataStore>,
     transport: Arc<Transport>,
@@ -116,7 +116,7 @@ impl SpaceMonitor {
     /// Creates the monitor and checks the disk of this node once.
     pub fn new(
         consensus: Consensus,
-        content: Arc<ContentStore>,
+        content: Arc<Disks>,
         placement: Arc<Placement>,
         metadata: Arc<MetadataStore>,
         transport: Arc<Transport>,

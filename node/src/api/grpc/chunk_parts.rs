@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorumfs_content::ContentStore;
+use quorumfs_node_core::disks::Disks;
 use quorumfs_node_core::leader::read::ReadPath;
 use quorumfs_node_core::replication::messages::{get_error, get_response, place_response, requested_range};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
@@ -52,7 +52,7 @@ pub(super) async fn get_parts(read_path: &ReadPath, request: &GetChunkRequest) -
     }
 }
 
-fn read_part(content: &ContentStore, part: ChunkPart) -> GetChunkResponse {
+fn read_part(content: &Disks, part: ChunkPart) -> GetChunkResponse {
     let (id, offset, length) = match requested_range(&part.into()) {
         Ok(range) => range,
         Err(malformed) => return get_error(malformed.status(), malformed.to_string()),

@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use tracing::{debug, error, info, warn};
 
 use self::scrub_pass::ScrubPass;
+use crate::disks::Disks;
 use crate::rate::Pacer;
 use crate::replication::PeerChunks;
 use crate::replication::names::FileNameCache;
@@ -33,7 +34,7 @@ use crate::replication::recovery::Recovery;
 use crate::replication::recovery::ledger::WalkReason;
 use crate::wall_clock::unix_ms;
 use quorumfs_consensus::Consensus;
-use quorumfs_content::{ContentError, ContentStore, Quarantined};
+use quorumfs_content::{ContentError, Quarantined};
 use quorumfs_metadata::{ChunkRecord, MetadataStore};
 use quorumfs_runtime::Tasks;
 use quorumfs_transport::Transport;
@@ -96,7 +97,7 @@ pub struct RepairComponents {
     /// Records the referenced chunks and their checksums.
     pub metadata: Arc<MetadataStore>,
     /// The local chunk store.
-    pub content: Arc<ContentStore>,
+    pub content: Arc<Disks>,
     /// The chunks of other nodes.
     pub peers: Arc<PeerChunks>,
     /// The nodes that should hold each chunk.

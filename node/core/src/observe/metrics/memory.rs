@@ -3,8 +3,8 @@
 //! The components' numbers exclude the binary (about 45 MiB), openraft's histogram tables (25 MiB), data in transit between nodes,
 //! and the allocator's per-thread caches.
 
+use crate::disks::Disks;
 use quorumfs_consensus::{Consensus, ConsensusMemory};
-use quorumfs_content::ContentStore;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -27,7 +27,7 @@ pub struct MemoryReport {
 
 impl MemoryReport {
     /// Collects the numbers from the components and the kernel.
-    pub fn gather(consensus: &Consensus, content: &ContentStore) -> MemoryReport {
+    pub fn gather(consensus: &Consensus, content: &Disks) -> MemoryReport {
         let (resident_bytes, threads) = of_process();
         let ConsensusMemory {
             log_bytes,

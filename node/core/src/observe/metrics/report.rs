@@ -14,12 +14,12 @@ use super::memory::MemoryReport;
 use super::mounts::MountRow;
 use super::window::Rate;
 use super::{Metrics, STATUS_CLASSES};
+use crate::disks::Disks;
 use crate::observe::cluster_health::ClusterState;
 use crate::replication::PeerChunks;
 use crate::replication::placement::Placement;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::{Consensus, Role};
-use quorumfs_content::ContentStore;
 use quorumfs_runtime::TaskReport;
 
 /// The counters of a node since it started. Durations are in microseconds.
@@ -339,7 +339,7 @@ pub struct Sources<'a> {
     /// The node's Raft component.
     pub consensus: &'a Consensus,
     /// The chunk store.
-    pub content: &'a ContentStore,
+    pub content: &'a Disks,
     /// Tracks the free space of the nodes.
     pub space: &'a SpaceMonitor,
     /// Tracks the placement of chunks.
@@ -545,7 +545,7 @@ fn raft(metrics: &Metrics, consensus: &Consensus) -> RaftReport {
     }
 }
 
-fn content(content: &ContentStore) -> ContentReport {
+fn content(content: &Disks) -> ContentReport {
     let (chunks, bytes) = content.counts();
     let counts = content.flush_counts();
     ContentReport {

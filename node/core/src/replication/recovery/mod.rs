@@ -34,12 +34,13 @@ use self::excess::ExcessReplicas;
 use self::ledger::{FetchTime, Ledger, Totals, WalkReason};
 use super::names::FileNameCache;
 use super::suspects::Suspects;
+use crate::disks::Disks;
 use crate::rate::{Pacer, RateMeter};
 use crate::replication::PeerChunks;
 use crate::replication::placement::{Placement, PlacementSnapshot};
 use crate::wall_clock::unix_ms;
 use quorumfs_consensus::{AppliedEffects, Consensus};
-use quorumfs_content::{ContentError, ContentStore};
+use quorumfs_content::ContentError;
 use quorumfs_metadata::{Failure, MetadataStore};
 use quorumfs_runtime::Tasks;
 
@@ -59,7 +60,7 @@ const CATCH_UP_MS_MAX: u64 = 5_000;
 pub struct Recovery {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
-    content: Arc<ContentStore>,
+    content: Arc<Disks>,
     peers: Arc<PeerChunks>,
     placement: Arc<Placement>,
     // Locked only for one chunk or a page of chunks; never during I/O.
@@ -92,7 +93,7 @@ impl Recovery {
     pub fn new(
         consensus: Consensus,
         metadata: Arc<MetadataStore>,
-        content: Arc<ContentStore>,
+        content: Arc<Disks>,
         peers: Arc<PeerChunks>,
         placement: Arc<Placement>,
         bytes_per_s: u64,

@@ -1,0 +1,60 @@
+//! Describes a node's disks to the space monitor, the status and the administrator.
+
+use std::path::PathBuf;
+
+/// The state of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskState {
+    /// The disk serves and accepts chunks.
+    Active,
+    /// The node is reading the disk's index.
+    Opening,
+    /// The disk serves its chunks while they move to the node's other disks.
+    Draining,
+    /// The disk has been emptied, and can be forgotten.
+    Drained,
+    /// The directory does not have this disk's marker, usually because the disk is not mounted.
+    Missing,
+    /// The disk has failed or hung, or cannot be used.
+    Failed,
+}
+
+impl DiskState {
+    /// Returns the name that the REST API uses.
+    pub fn name(self) -> &'static str {
+        match self {
+            DiskState::Active => "active",
+            DiskState::Opening => "opening",
+            DiskState::Draining => "draining",
+            DiskState::Drained => "drained",
+            DiskState::Missing => "missing",
+            DiskState::Failed => "failed",
+        }
+    }
+
+    /// Whether the node has lost the disk's chunks.
+    pub fn is_lost(self) -> bool {
+        matches!(self, DiskState::Missing | DiskState::Failed)
+    }
+}
+
+/// The status of one disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiskStatus {
+    /// The directory as the administrator named it; the data directory for the home store.
+    pub path: PathBuf,
+    /// Whether this is the disk of the data directory, which also has the log and the metadata.
+    pub is_home: bool,
+    /// The state of the disk.
+    pub state: DiskState,
+    /// The cause and the remedy, if the disk is lost or its drain cannot continue.
+    pub problem: Option<String>,
+    /// Size of the filesystem; 0 if the disk is not in use.
+    pub capacity_bytes: u64,
+    /// Bytes of file data that still fit; 0 unless the disk is active.
+    pub free_bytes: u64,
+    /// Number of chunks on the disk.
+    pub chunks: u64,
+    /// Bytes of their payloads.
+    pub used_bytes: u64,
+}
