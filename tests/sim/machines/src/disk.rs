@@ -32,6 +32,8 @@ pub struct Inode {
     pub allocated_pages: u64,
     /// When its last flush ends.
     pub busy_until: Duration,
+    /// Grows whenever its data is changed or flushed.
+    pub version: u64,
     descriptors: usize,
     is_allocated: Vec<bool>,
     pages: BTreeMap<u64, Arc<[u8; PAGE_BYTES]>>,
@@ -52,7 +54,25 @@ pub enum Flush {
     },
 }
 
+/// Whether a filesystem works.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Health {
+    /// Calls succeed.
+    Working,
+    /// Every call fails with EIO.
+    Failed,
+    /// The page cache works, but flushes fail with EIO.
+    FailingFlushes,
+    /// Every call blocks until the health changes.
+    Hung,
+}
+
 pub struct Disk {
+    pub health: Health,
+    /// The threads that wait because it hangs.
+    pub blocked_threads: Vec<usize>,
+    /// The indexes of the filesystems that are mounted on this one.
+    pub mounts: BTreeMap<PathBuf, usize>,
     pub capacity_bytes: u64,
     /// Space used by other applications.
     pub foreign_bytes: u64,
@@ -96,6 +116,24 @@ impl Inode {
         length
     }
 
+    /// Whether no power failure could change these bytes.
+    pub fn is_durable(&self, bytes: &Range<u64>) -> bool {
+        let is_unchanged = |(number, old): (&u64, &Page)| {
+            let (within, _) = overlap(*number, bytes);
+            let new = self.pages.get(number).map_or(&ZEROS, |page| page);
+            old.as_deref().unwrap_or(&ZEROS)[within.clone()] == new[within]
+        };
+        bytes.end <= self.length.min(self.flushed_length)
+            && self.flushed.range(pages_of(bytes)).all(is_unchanged)
+    }
+
+    pub fn corrupt(&mut self, offset: u64) {
+        self.version += 1;
+        if let Some(page) = self.pages.get_mut(&(offset / PAGE)) {
+            Arc::make_mut(page)[(offset % PAGE) as usize] ^= 0xff;
+        }
+    }
+
     /// Implements SEEK_DATA.
     pub fn next_data(&self, offset: u64) -> Option<u64> {
         let (number, _) = self.pages.range(offset / PAGE..).next()?;
@@ -111,6 +149,7 @@ impl Inode {
     pub fn set_length(&mut self, length: u64) {
         self.punch(length..self.length.max(length).next_multiple_of(PAGE));
         self.length = length;
+        self.version += 1;
     }
 
     pub fn punch(&mut self, bytes: Range<u64>) {
@@ -128,6 +167,7 @@ impl Inode {
     }
 
     fn page_to_change(&mut self, number: u64) -> &mut [u8; PAGE_BYTES] {
+        self.version += 1;
         self.flushed
             .entry(number)
             .or_insert_with(|| self.pages.get(&number).cloned());
@@ -165,6 +205,9 @@ impl Disk {
             ..Inode::default()
         };
         Disk {
+            health: Health::Working,
+            blocked_threads: Vec::new(),
+            mounts: BTreeMap::new(),
             capacity_bytes,
             foreign_bytes: 0,
             writes_directly,
@@ -194,6 +237,29 @@ impl Disk {
         inside
             .filter_map(|(path, inode)| Some((path.file_name()?.to_owned(), *inode)))
             .collect()
+    }
+
+    /// Returns the files whose names would survive a power failure, with their inode numbers.
+    pub fn durable_files(&self) -> impl Iterator<Item = (&Path, u64, &Inode)> {
+        let is_durable = |number: &u64| {
+            self.queue
+                .values()
+                .all(|names| names.values().any(|named| named == number))
+        };
+        self.names
+            .iter()
+            .map(|(path, number)| (path.as_path(), *number, &self.inodes[*number as usize]))
+            .filter(move |(_, number, inode)| !inode.is_directory() && is_durable(number))
+    }
+
+    /// Creates a directory and its ancestors durably, unless they exist.
+    pub fn create_mount_point(&mut self, path: &Path) {
+        if let Some(parent) = path.parent() {
+            self.create_mount_point(parent);
+        }
+        if self.create(path, libc::S_IFDIR | 0o700).is_ok() {
+            self.queue.clear();
+        }
     }
 
     pub fn stalls(&self, inode: u64) -> bool {
@@ -341,6 +407,7 @@ impl Disk {
             Flush::Content { inode, length, pages } => {
                 let inode = self.inode(inode);
                 inode.flushed_length = length;
+                inode.version += 1;
                 for (number, page) in pages {
                     match page.as_ref() == inode.pages.get(&number) {
                         true => inode.flushed.remove(&number),
@@ -378,6 +445,9 @@ impl Disk {
     pub fn wipe(&mut self) {
         self.change_names(|names| names.retain(|path, _| path.parent().is_none()));
         self.queue.clear();
+        for point in self.mounts.clone().keys() {
+            self.create_mount_point(point);
+        }
     }
 
     /// Flips a bit in a written page of a file at or below `below`; returns where.

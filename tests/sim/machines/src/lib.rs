@@ -19,9 +19,12 @@ mod scheduler;
 #[cfg(test)]
 mod tests;
 mod turns;
+mod volume;
 mod world;
 
+pub use disk::Health;
 pub use machine::{Hardware, Machine, Simulation, elapsed, seed_of_test, simulate};
 /// For `#[tokio::test]`: see [`runtime`].
 pub use tokio::pin;
+pub use volume::{DurableFile, Volume};
 pub use world::Link;

@@ -40,9 +40,9 @@ impl Default for Hardware {
     }
 }
 
-/// A machine with one address, one disk and at most one process. Only threads of its simulation may use it.
+/// A machine with one address, a root filesystem and at most one process. Only threads of its simulation may use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Machine(usize);
+pub struct Machine(pub(crate) usize);
 
 /// Runs `test` on the first machine of a new world, and then freezes the world. Libraries keep process-wide state, so a seed
 /// reproduces a run only if each run has its own process.
@@ -100,7 +100,7 @@ pub fn elapsed() -> Duration {
     call().now
 }
 
-fn call() -> Call {
+pub(crate) fn call() -> Call {
     Call::begin().expect("this thread belongs to a simulation")
 }
 
@@ -226,7 +226,9 @@ impl Machine {
         let world = &mut *call();
         world.flights.retain(|_, flight| flight.hosts.0 != self.0);
         world.hosts[self.0].activity = Activity::WithoutPower;
-        world.disks[world.hosts[self.0].disk].lose_power(&mut world.random);
+        for disk in world.disks_of(self.0) {
+            world.disks[disk].lose_power(&mut world.random);
+        }
     }
 
     /// Simulates SIGSTOP or SIGCONT.
@@ -293,7 +295,10 @@ impl Machine {
 
     /// Changes [`Hardware::flush_time`].
     pub fn set_flush_time(self, time: Duration) {
-        call().disk(self.0).flush_time = time;
+        let mut world = call();
+        for disk in world.disks_of(self.0) {
+            world.disks[disk].flush_time = time;
+        }
     }
 
     /// Makes flushes at or below a path slow, so that those of other files overtake them.
@@ -303,10 +308,7 @@ impl Machine {
 
     /// Fills the disk until `free_bytes` remain, as another application would. `None` releases that space.
     pub fn fill_disk(self, free_bytes: Option<u64>) {
-        let mut call = call();
-        let disk = call.disk(self.0);
-        disk.foreign_bytes = 0;
-        disk.foreign_bytes = free_bytes.map_or(0, |left| disk.free_bytes().saturating_sub(left));
+        self.root_volume().fill(free_bytes);
     }
 
     /// Returns the free space of its disk.
@@ -325,8 +327,10 @@ impl Machine {
         world.disks[world.hosts[self.0].disk].flip_bit(below, &mut world.random)
     }
 
-    /// Returns a checksum of all names and bytes on its disk.
+    /// Returns a checksum of all names and bytes on its disks.
     pub fn disk_checksum(self) -> u32 {
-        call().disk(self.0).checksum()
+        let world = call();
+        let disks = world.disks_of(self.0).into_iter();
+        disks.fold(0, |sum, disk| sum.rotate_left(1) ^ world.disks[disk].checksum())
     }
 }

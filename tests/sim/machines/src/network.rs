@@ -212,7 +212,7 @@ impl World {
         self.unwatch(descriptor);
         let closed = self.descriptors.remove(&descriptor).ok_or(libc::EBADF)?;
         if let Object::File(file) = closed.object {
-            self.disk(closed.host).close(file.inode);
+            self.disks[file.disk].close(file.inode);
         }
         Ok(0)
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::mpsc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use crate::{Hardware, Link, Machine, elapsed, simulate};
+use crate::{Hardware, Health, Link, Machine, elapsed, simulate};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -187,5 +187,58 @@ fn connections_share_the_bandwidth_of_an_uplink_and_a_small_message_overtakes_bu
             assert!((3_900..4_200).contains(&second.as_millis()), "{second:?}");
             assert!(small < Duration::from_millis(200), "{small:?}");
         });
+    });
+}
+
+#[test]
+fn a_volume_fails_hangs_fills_and_is_unmounted_on_its_own() {
+    simulate(1, || {
+        let volume = Machine::current().unwrap().add_volume("/mnt/a", 1 << 20);
+        let device = |path| fs::metadata(path).unwrap().dev();
+        let errno = |result: std::io::Result<()>| result.unwrap_err().raw_os_error().unwrap();
+        let file = File::create("/mnt/a/file").unwrap();
+        assert_ne!(device("/mnt/a"), device("/mnt"));
+        assert_eq!(errno(fs::rename("/mnt/a/file", "/file")), libc::EXDEV);
+        assert_eq!(errno(file.write_all_at(&vec![1; 2 << 20], 0)), libc::ENOSPC);
+
+        volume.set_health(Health::Failed);
+        assert_eq!(errno(file.write_all_at(b"x", 0)), libc::EIO);
+        fs::write("/mnt/other", "x").unwrap();
+
+        volume.set_health(Health::Hung);
+        let reader = std::thread::spawn(|| fs::read("/mnt/a/file"));
+        sleep(HOUR);
+        assert!(!reader.is_finished());
+        volume.set_health(Health::Working);
+        reader.join().unwrap().unwrap();
+
+        volume.set_mounted(false);
+        assert_eq!(device("/mnt/a"), device("/mnt"));
+        assert_eq!(fs::read_dir("/mnt/a").unwrap().count(), 0);
+        file.write_all_at(b"x", 0).unwrap();
+        volume.set_mounted(true);
+        assert_eq!(fs::read("/mnt/a/file").unwrap(), b"x");
+    });
+}
+
+#[test]
+fn bytes_count_as_durable_only_after_they_and_their_name_are_flushed() {
+    simulate(1, || {
+        let volume = Machine::current().unwrap().add_volume("/a", 1 << 20);
+        let is_durable = |bytes: std::ops::Range<u64>| {
+            let mut is_durable = false;
+            volume.inspect(|file| is_durable = file.is_durable(bytes.clone()));
+            is_durable
+        };
+        let file = File::create("/a/file").unwrap();
+        file.write_all_at(b"ab", 0).unwrap();
+        file.sync_all().unwrap();
+        assert!(!is_durable(0..2));
+        File::open("/a").unwrap().sync_all().unwrap();
+        assert!(is_durable(0..2));
+        volume.set_health(Health::FailingFlushes);
+        file.write_all_at(b"c", 1).unwrap();
+        file.sync_all().unwrap_err();
+        assert!(is_durable(0..1) && !is_durable(0..2));
     });
 }

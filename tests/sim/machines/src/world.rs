@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::{OsString, c_int};
 use std::net::SocketAddrV4;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rand::rngs::Xoshiro256PlusPlus;
@@ -84,7 +84,7 @@ pub struct Host {
     pub downlink: Wire,
     /// Maximum time that one of its threads waits for a CPU.
     pub lag: Duration,
-    /// The index into [`World::disks`].
+    /// The index of its root filesystem in [`World::disks`].
     pub disk: usize,
     pub port_last: u16,
 }
@@ -123,6 +123,8 @@ pub enum Object {
 }
 
 pub struct OpenFile {
+    /// The index into [`World::disks`].
+    pub disk: usize,
     pub inode: u64,
     pub offset: u64,
     pub flags: c_int,
@@ -209,6 +211,22 @@ impl World {
 
     pub fn disk(&mut self, host: usize) -> &mut Disk {
         &mut self.disks[self.hosts[host].disk]
+    }
+
+    /// Returns the indexes of all mounted filesystems of a machine.
+    pub fn disks_of(&self, host: usize) -> Vec<usize> {
+        let root = self.hosts[host].disk;
+        let mounted = self.disks[root].mounts.values().copied();
+        std::iter::once(root).chain(mounted).collect()
+    }
+
+    /// Returns the filesystem that a path leads to, and the path within it.
+    pub fn resolve(&self, host: usize, path: &Path) -> (usize, PathBuf) {
+        let root = self.hosts[host].disk;
+        let mut mounts = self.disks[root].mounts.iter().rev();
+        mounts
+            .find_map(|(point, disk)| Some((*disk, Path::new("/").join(path.strip_prefix(point).ok()?))))
+            .unwrap_or_else(|| (root, path.to_owned()))
     }
 
     /// Returns a number above all earlier ones.

@@ -1,4 +1,4 @@
-//! File system calls. Every path that a simulated thread uses refers to its machine's disk, which has no /proc or /etc.
+//! File system calls. Every path that a simulated thread uses refers to a filesystem of its machine. There is no /proc or /etc.
 
 use std::ffi::{CStr, OsStr, c_char, c_int, c_uint, c_void};
 use std::mem::zeroed;
@@ -13,7 +13,7 @@ use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
 use super::{gathered, is_simulated};
-use crate::disk::{Disk, Inode, PAGE_BYTES};
+use crate::disk::{Health, Inode, PAGE_BYTES};
 use crate::scheduler::Call;
 use crate::world::{Listing, Object, OpenFile, Reply, World};
 
@@ -26,23 +26,36 @@ const STALL_MAX: Duration = Duration::from_millis(100);
 
 replace! {
     fn open64(name: *const c_char, flags: c_int, mode: u32) -> c_int => |call| {
-        let (host, inode) = (call.caller.host, disk(call).open(path(name), flags, mode & PERMISSIONS)?);
-        Ok(call.open(host, Object::File(OpenFile { inode, offset: 0, flags })) as usize)
+        let (host, (disk, path)) = (call.caller.host, locate(call, path(name))?);
+        let inode = call.disks[disk].open(&path, flags, mode & PERMISSIONS)?;
+        Ok(call.open(host, Object::File(OpenFile { disk, inode, offset: 0, flags })) as usize)
     };
-    fn mkdir(name: *const c_char, mode: u32) -> c_int => |call| disk(call).create(path(name), libc::S_IFDIR | mode & PERMISSIONS).and(Ok(0));
-    fn unlink(name: *const c_char) -> c_int => |call| disk(call).remove(path(name)).and(Ok(0));
-    fn rmdir(name: *const c_char) -> c_int => |call| disk(call).remove(path(name)).and(Ok(0));
-    fn rename(from: *const c_char, to: *const c_char) -> c_int => |call| disk(call).rename(path(from), path(to)).and(Ok(0));
-    fn chmod(name: *const c_char, mode: u32) -> c_int => |call| disk(call).find(path(name)).and(Ok(0));
-    fn readlink(name: *const c_char, target: *mut c_char, room: usize) -> isize => |call| disk(call).find(path(name)).and(Err(libc::EINVAL));
+    fn mkdir(name: *const c_char, mode: u32) -> c_int => |call| {
+        let (disk, path) = locate(call, path(name))?;
+        call.disks[disk].create(&path, libc::S_IFDIR | mode & PERMISSIONS).and(Ok(0))
+    };
+    fn unlink(name: *const c_char) -> c_int => |call| remove(call, path(name));
+    fn rmdir(name: *const c_char) -> c_int => |call| remove(call, path(name));
+    fn rename(from: *const c_char, to: *const c_char) -> c_int => |call| {
+        let ((disk, from), (target, to)) = (locate(call, path(from))?, locate(call, path(to))?);
+        if disk == target { call.disks[disk].rename(&from, &to).and(Ok(0)) } else { Err(libc::EXDEV) }
+    };
+    fn chmod(name: *const c_char, mode: u32) -> c_int => |call| find(call, path(name)).and(Ok(0));
+    fn readlink(name: *const c_char, target: *mut c_char, room: usize) -> isize => |call| find(call, path(name)).and(Err(libc::EINVAL));
     fn realpath(name: *const c_char, into: *mut c_char) -> *mut c_void where into.is_null() =>
-        |call| disk(call).find(path(name)).map(|_| libc::strdup(name) as usize);
+        |call| find(call, path(name)).map(|_| libc::strdup(name) as usize);
     fn statx(at: c_int, name: *const c_char, flags: c_int, mask: c_uint, status: *mut libc::statx) -> c_int where !name.is_null() => |call| {
         status.write(zeroed());
         describe(call, at, path(name), &mut *status)
     };
-    fn statvfs(name: *const c_char, space: *mut libc::statvfs) -> c_int => |call| tell_space(disk(call), space);
-    fn fstatvfs(of: c_int, space: *mut libc::statvfs) -> c_int where is_simulated(of) => |call| tell_space(disk(call), space);
+    fn statvfs(name: *const c_char, space: *mut libc::statvfs) -> c_int => |call| {
+        let (disk, _) = locate(call, path(name))?;
+        tell_space(call, disk, space)
+    };
+    fn fstatvfs(of: c_int, space: *mut libc::statvfs) -> c_int where is_simulated(of) => |call| {
+        let (disk, _) = find_open(call, of)?;
+        tell_space(call, disk, space)
+    };
     // Like tmpfs, a simulated disk frees every page of a hole, and has no quota.
     fn fstatfs64(of: c_int, status: *mut libc::statfs64) -> c_int where is_simulated(of) => |_| {
         status.write(zeroed());
@@ -57,7 +70,7 @@ replace! {
     fn fdopendir(directory: c_int) -> *mut c_void => |_| Ok(directory as usize);
     fn unlinkat(at: c_int, name: *const c_char, flags: c_int) -> c_int => |call| {
         let whole = whole_path(call, at, path(name));
-        disk(call).remove(&whole).and(Ok(0))
+        remove(call, &whole)
     };
     fn readdir64(stream: *mut c_void) -> *mut c_void => |call| next_entry(call, stream as c_int);
     fn dirfd(stream: *mut c_void) -> c_int => |_| Ok(stream as usize);
@@ -78,10 +91,10 @@ replace! {
         Ok(0)
     };
     fn fallocate(of: c_int, mode: c_int, offset: u64, length: u64) -> c_int where is_simulated(of) => |call| {
-        let (number, bytes) = (file(call, of)?.inode, offset..offset + length);
+        let ((disk, number), bytes) = (find_open(call, of)?, offset..offset + length);
         match mode {
-            0 => disk(call).allocate(number, &bytes)?,
-            _ if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 => disk(call).inode(number).punch(bytes),
+            0 => call.disks[disk].allocate(number, &bytes)?,
+            _ if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 => call.disks[disk].inode(number).punch(bytes),
             _ => return Err(libc::EOPNOTSUPP),
         }
         Ok(0)
@@ -100,9 +113,43 @@ unsafe fn path<'a>(name: *const c_char) -> &'a Path {
     Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes()))
 }
 
-fn disk(call: &mut Call) -> &mut Disk {
-    let host = call.caller.host;
-    call.disk(host)
+/// Waits while a filesystem hangs, and fails if it has failed.
+fn reach(call: &mut Call, disk: usize) -> Reply<()> {
+    while call.disks[disk].health == Health::Hung {
+        let thread = call.caller.thread;
+        call.disks[disk].blocked_threads.push(thread);
+        call.wait(None);
+    }
+    if call.disks[disk].health == Health::Failed {
+        return Err(libc::EIO);
+    }
+    Ok(())
+}
+
+/// Returns the filesystem of a path, and the path within it.
+fn locate(call: &mut Call, path: &Path) -> Reply<(usize, PathBuf)> {
+    let (disk, path) = call.resolve(call.caller.host, path);
+    reach(call, disk).and(Ok((disk, path)))
+}
+
+/// Returns the filesystem and the inode of a path.
+fn find(call: &mut Call, path: &Path) -> Reply<(usize, u64)> {
+    let (disk, path) = locate(call, path)?;
+    Ok((disk, call.disks[disk].find(&path)?))
+}
+
+/// Returns the filesystem and the inode of an open file.
+fn find_open(call: &mut Call, descriptor: c_int) -> Reply<(usize, u64)> {
+    let OpenFile { disk, inode, .. } = *file(call, descriptor)?;
+    reach(call, disk).and(Ok((disk, inode)))
+}
+
+fn remove(call: &mut Call, path: &Path) -> Reply {
+    let (disk, path) = locate(call, path)?;
+    if path.parent().is_none() {
+        return Err(libc::EBUSY);
+    }
+    call.disks[disk].remove(&path).and(Ok(0))
 }
 
 fn file(call: &mut Call, descriptor: c_int) -> Reply<&mut OpenFile> {
@@ -113,8 +160,8 @@ fn file(call: &mut Call, descriptor: c_int) -> Reply<&mut OpenFile> {
 }
 
 fn inode(call: &mut Call, descriptor: c_int) -> Reply<&mut Inode> {
-    let number = file(call, descriptor)?.inode;
-    Ok(disk(call).inode(number))
+    let (disk, number) = find_open(call, descriptor)?;
+    Ok(call.disks[disk].inode(number))
 }
 
 fn whole_path(call: &mut Call, at: c_int, name: &Path) -> PathBuf {
@@ -126,11 +173,12 @@ fn whole_path(call: &mut Call, at: c_int, name: &Path) -> PathBuf {
 
 fn list(call: &mut Call, at: c_int, name: &Path) -> Reply {
     let (host, path) = (call.caller.host, whole_path(call, at, name));
-    let number = disk(call).find(&path)?;
-    if !disk(call).inode(number).is_directory() {
+    let (disk, within) = locate(call, &path)?;
+    let number = call.disks[disk].find(&within)?;
+    if !call.disks[disk].inode(number).is_directory() {
         return Err(libc::ENOTDIR);
     }
-    let mut left = disk(call).list(&path);
+    let mut left = call.disks[disk].list(&within);
     left.shuffle(&mut call.random);
     // SAFETY: the struct contains only integers.
     let entry = Box::new(unsafe { zeroed() });
@@ -138,14 +186,16 @@ fn list(call: &mut Call, at: c_int, name: &Path) -> Reply {
 }
 
 fn describe(call: &mut Call, at: c_int, name: &Path, status: &mut libc::statx) -> Reply {
-    status.stx_ino = match call.object(at) {
-        Ok(Object::File(file)) => file.inode,
+    let (disk, number) = match call.object(at) {
+        Ok(Object::File(_)) => find_open(call, at)?,
         _ => {
             let whole = whole_path(call, at, name);
-            disk(call).find(&whole)?
+            find(call, &whole)?
         }
     };
-    let inode = disk(call).inode(status.stx_ino);
+    let inode = call.disks[disk].inode(number);
+    status.stx_ino = number;
+    status.stx_dev_minor = disk as u32 + 1;
     status.stx_mask = libc::STATX_BASIC_STATS;
     status.stx_mode = inode.mode as u16;
     status.stx_nlink = inode.has_name.into();
@@ -155,13 +205,14 @@ fn describe(call: &mut Call, at: c_int, name: &Path, status: &mut libc::statx) -
     Ok(0)
 }
 
-unsafe fn tell_space(disk: &Disk, space: *mut libc::statvfs) -> Reply {
+unsafe fn tell_space(world: &World, disk: usize, space: *mut libc::statvfs) -> Reply {
     // SAFETY: as for statvfs(3); zeros are valid in it.
     let space = unsafe {
         space.write(zeroed());
         &mut *space
     };
-    let page = PAGE_BYTES as u64;
+    space.f_fsid = disk as u64 + 1;
+    let (disk, page) = (&world.disks[disk], PAGE_BYTES as u64);
     (space.f_bsize, space.f_frsize, space.f_blocks) = (page, page, disk.capacity_bytes / page);
     space.f_bfree = disk.free_bytes() / page;
     space.f_bavail = space.f_bfree;
@@ -223,8 +274,8 @@ fn read_at(call: &mut Call, from: c_int, offset: u64, buffer: &mut [u8]) -> Repl
 
 fn write_at(call: &mut Call, to: c_int, offset: u64, bytes: &[u8]) -> Reply {
     call.lag();
-    let number = file(call, to)?.inode;
-    disk(call).write(number, offset, bytes)
+    let (disk, number) = find_open(call, to)?;
+    call.disks[disk].write(number, offset, bytes)
 }
 
 fn flush(call: &mut Call, descriptor: c_int) -> Reply {
@@ -241,22 +292,28 @@ fn begin_flush(
     bytes: Range<u64>,
     then: impl FnOnce(&mut World) + Send + 'static,
 ) -> Reply<()> {
-    let (host, number, longest) = (
-        call.caller.host,
-        file(call, descriptor)?.inode,
-        disk(call).flush_time,
-    );
-    let stall = match (disk(call).stalls(number), call.random.random_bool(STALLING_SHARE)) {
+    let (disk, number) = find_open(call, descriptor)?;
+    if call.disks[disk].health == Health::FailingFlushes {
+        return Err(libc::EIO);
+    }
+    let longest = call.disks[disk].flush_time;
+    let stall = match (
+        call.disks[disk].stalls(number),
+        call.random.random_bool(STALLING_SHARE),
+    ) {
         (true, _) => STALL_MAX,
         (false, true) => STALL_MAX.min(longest * STALL_FACTOR),
         (false, false) => Duration::ZERO,
     };
-    let end = (call.now + call.about(longest.max(stall))).max(disk(call).inode(number).busy_until);
-    disk(call).inode(number).busy_until = end;
-    let (flush, outages) = (disk(call).begin_flush(number, &bytes), disk(call).outages);
+    let end = (call.now + call.about(longest.max(stall))).max(call.disks[disk].inode(number).busy_until);
+    call.disks[disk].inode(number).busy_until = end;
+    let (flush, outages) = (
+        call.disks[disk].begin_flush(number, &bytes),
+        call.disks[disk].outages,
+    );
     call.at(end, move |world| {
-        if world.disk(host).outages == outages {
-            world.disk(host).end_flush(flush);
+        if world.disks[disk].outages == outages {
+            world.disks[disk].end_flush(flush);
             then(world);
         }
     });
