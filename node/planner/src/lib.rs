@@ -1,3 +1,4 @@
 //! Decisions about the layout of a cluster. Nothing in this crate does I/O or reads a clock.
 
 pub mod quorum;
+pub mod voters;
