@@ -147,7 +147,7 @@ async fn serve_with(
         tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
     }
     let transport = Arc::new(Transport::new(tls.clone()));
-    let node = Arc::new(Node::new(own, directory, tasks));
+    let node = Arc::new(Node::new(own, &config.profile, directory, tasks));
 
     let summary_interval = Duration::from_secs(config.metrics_summary_s);
     node.tasks()
@@ -252,6 +252,7 @@ async fn run_parts(
         transport,
         node.waiting_for(),
         node.invitation(),
+        node.profile(),
     )
     .await?;
     transport.set_cluster(membership.cluster);

@@ -5,7 +5,10 @@
 //! would replace only that function: `figment` loses line numbers, and `confique` needs a second version of `toml` and extra
 //! attributes on every flag.
 
+mod log_filter;
 mod number;
+mod profile;
+mod recover;
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -14,13 +17,20 @@ use clap::Parser;
 use quorumfs_proto::settings_text;
 use serde::Deserialize;
 
+use self::log_filter::check_log_filter;
 use self::number::Number;
+use self::profile::{LayoutKind, Weight};
 use quorumfs_runtime::tls::{IdentityFiles, TlsFiles};
 use quorumfs_transport::ClusterSecret;
 
+pub use self::profile::{Profile, check_zone};
+pub use self::recover::RecoverSettings;
+
+/// Maximum number of members. The leader sends its log to each, and each polls all others.
+pub const MEMBERS_MAX: usize = 64;
 /// Leader priority of a node that sets none, or runs a release without the setting.
 pub const LEADER_PRIORITY_DEFAULT: u8 = 50;
-/// Highest slot number, and so the largest number of configured members.
+/// Highest slot number.
 const SLOT_MAX: u16 = 255;
 /// Default NTP server.
 const NTP_DEFAULT: &str = "pool.ntp.org";
@@ -44,7 +54,7 @@ pub struct Settings {
     /// Node ID: this node's position in --members, starting at 1, or an unused number with --join
     #[arg(long, env = "QUORUMFS_SLOT", value_name = "N")]
     slot: Option<u16>,
-    /// gRPC addresses of all members (1, 3, 5 or 7), in slot order
+    /// gRPC addresses of all members, in slot order
     #[arg(
         long,
         env = "QUORUMFS_MEMBERS",
@@ -71,6 +81,18 @@ pub struct Settings {
     /// Data directory for the log, metadata and file data; created if it does not exist
     #[arg(long, env = "QUORUMFS_DATA", value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Name of the room, rack or site whose nodes may fail together (default: the node is a zone of its own)
+    #[arg(long, env = "QUORUMFS_ZONE", value_name = "NAME")]
+    zone: Option<String>,
+    /// Give this node the share of the data that suits disks of this size, such as 2TB (default: the size of its disks)
+    #[arg(long, env = "QUORUMFS_WEIGHT", value_name = "SIZE")]
+    weight: Option<Weight>,
+    /// Vote, but store file data only while another node is absent
+    #[arg(long, env = "QUORUMFS_WITNESS", num_args = 0..=1, default_missing_value = "true")]
+    witness: Option<bool>,
+    /// How a new cluster places data: by a table with weights and zones, or hashed evenly over the voters (default: table)
+    #[arg(long, env = "QUORUMFS_LAYOUT", value_name = "KIND")]
+    layout: Option<LayoutKind>,
     /// HTTP address that this node advertises to clients
     #[arg(long, env = "QUORUMFS_HTTP", value_name = "HOST:PORT")]
     http: Option<String>,
@@ -235,6 +257,8 @@ pub struct Config {
     pub probe_interval_ms: u64,
     /// Preference for this node as leader; the highest wins.
     pub leader_priority: u8,
+    /// This node's place in the layout.
+    pub profile: Profile,
     /// Minimum election timeout in milliseconds, if overridden.
     pub election_ms: Option<u64>,
     /// Whether a cluster without a snapshot schedule gets the default one.
@@ -245,34 +269,6 @@ pub struct Config {
     pub secret: Option<ClusterSecret>,
     /// Interval of the summary in the log, in seconds.
     pub metrics_summary_s: u64,
-}
-
-/// Turn one stopped node into a new single-node cluster, after a majority has been permanently lost.
-///
-/// This is a last resort: acknowledged changes that this node does not have are lost. Pass the flags that the node normally starts
-/// with. Without --accept-loss, the command only prints a report. Run it that way on each surviving node, and choose the node with
-/// the newest log entry. The command refuses to proceed if a majority is alive.
-///
-/// Once the chosen node is running, run this command with --rejoin on each other survivor, and then start that node. Do not empty its
-/// data directory, which may have the only replica of some data.
-#[derive(Debug, Parser)]
-#[command(
-    name = "quorumfs-node-recover",
-    bin_name = "quorumfs-node recover",
-    version,
-    max_term_width = 110
-)]
-pub struct RecoverSettings {
-    /// Recover from this node, accepting that acknowledged changes may be lost
-    #[arg(long)]
-    pub accept_loss: bool,
-    /// Join the cluster that was recovered from another node, keeping this node's file data. In a cluster that still has its
-    /// majority, this rebuilds the node's log and metadata from its peers
-    #[arg(long, conflicts_with = "accept_loss")]
-    pub rejoin: bool,
-    /// The settings with which the node is started
-    #[command(flatten)]
-    pub node: Settings,
 }
 
 /// Generates the methods that handle every setting allowed in the config file.
@@ -298,7 +294,7 @@ each_setting!(
     slot members join grpc replace data http listen_grpc listen_http tls_ca tls_cert tls_key
     insecure_plaintext open log request_timeout_ms scrub_mib_per_s scrub_interval_s sweep_interval_s
     audit_interval_s recovery_mib_per_s ntp ntp_interval_ms probe_interval_ms election_ms secret_file
-    metrics_summary_s usual_schedule leader_priority data_through_leader
+    metrics_summary_s usual_schedule leader_priority data_through_leader zone weight witness layout
 );
 
 impl Settings {
@@ -401,6 +397,19 @@ impl Settings {
         let secret = self.secret_file.as_deref().map(read_secret).transpose()?;
         let log = self.log.unwrap_or_else(|| LOG_DEFAULT.to_string());
         check_log_filter(&log).map_err(|reason| invalid("log", reason))?;
+        if let Some(zone) = &self.zone {
+            check_zone(zone).map_err(|reason| invalid("zone", reason))?;
+        }
+        let fixed_weight_bytes = match (self.witness, self.weight) {
+            (Some(true), Some(Weight(1..))) => {
+                return Err(invalid(
+                    "weight",
+                    "a witness has none; omit it or --witness".into(),
+                ));
+            }
+            (Some(true), _) => Some(0),
+            (_, weight) => weight.map(|Weight(bytes)| bytes),
+        };
         Ok(Config {
             slot,
             members,
@@ -424,6 +433,12 @@ impl Settings {
             ntp_interval_ms: Number::of(self.ntp_interval_ms),
             probe_interval_ms: Number::of(self.probe_interval_ms),
             leader_priority: Number::of(self.leader_priority) as u8,
+            profile: Profile {
+                zone: self.zone,
+                fixed_weight_bytes,
+                begins_table: self.layout != Some(LayoutKind::Hashed),
+                leader_priority: Number::of(self.leader_priority) as u32,
+            },
             election_ms: self.election_ms.map(|Number(ms)| ms),
             usual_schedule: self.usual_schedule.unwrap_or(true),
             data_through_leader: self.data_through_leader.unwrap_or(false),
@@ -451,8 +466,8 @@ fn initial_members(members: Vec<String>, slot: u16) -> Result<(Vec<String>, Stri
     let invalid = |field, reason: String| Err(ConfigError::Invalid { field, reason });
     let members = joined("members", members)?;
     let count = members.len();
-    if count.is_multiple_of(2) || count > usize::from(SLOT_MAX) {
-        let reason = format!("{count} addresses; a cluster begins with 1, 3, 5 or 7 members");
+    if !(1..=MEMBERS_MAX).contains(&count) {
+        let reason = format!("{count} addresses; a cluster has 1 to {MEMBERS_MAX} members");
         return invalid("members", reason);
     }
     let own = usize::from(slot).checked_sub(1).and_then(|at| members.get(at));
@@ -501,25 +516,6 @@ fn ntp_servers(given: Vec<String>) -> Result<Vec<String>, ConfigError> {
         Ok(whole)
     };
     given.into_iter().map(with_port).collect()
-}
-
-/// Validates a log filter. `EnvFilter` treats an unknown word as a module name. That is useful next to a level, but on its own the
-/// word is probably a mistyped level, and would silence the log.
-fn check_log_filter(filter: &str) -> Result<(), String> {
-    let parts: Vec<&str> = filter.split(',').map(str::trim).collect();
-    let is_level = |part: &str| part.parse::<tracing::level_filters::LevelFilter>().is_ok();
-    let is_word = |part: &str| part.bytes().all(|byte| byte.is_ascii_alphabetic());
-    let has_level = parts.iter().any(|part| is_level(part) || part.contains('='));
-    let mistyped = parts.iter().find(|part| is_word(part) && !is_level(part));
-    if let Some(word) = mistyped.filter(|word| !has_level && **word != "openraft") {
-        return Err(format!(
-            "{word:?} is not a level: error, warn, info, debug, trace or off"
-        ));
-    }
-    match tracing_subscriber::EnvFilter::try_new(filter) {
-        Ok(_) => Ok(()),
-        Err(error) => Err(format!("{filter:?} is not a filter: {error}")),
-    }
 }
 
 /// Reads the cluster's secret from a file.

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
 
+use crate::config::Profile;
 use crate::disks::Disks;
 use crate::integrity::audit::Auditor;
 use crate::integrity::repair::Repair;
@@ -23,6 +24,7 @@ use crate::leader::space_advice::space_advice;
 use crate::leader::write::WritePath;
 use crate::membership::bootstrap::{Invitation, WaitReason};
 use crate::membership::changes::MembershipChanges;
+use crate::membership::first_layout::OwnProfile;
 use crate::membership::identity::{DataDirectory, Membership};
 use crate::membership::relocation::Relocations;
 use crate::observe::cluster_health::{ClusterHealth, Facts, Obstacle, assess};
@@ -45,6 +47,7 @@ pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluste
 /// The state of a node that its gRPC and HTTP services share.
 pub struct Node {
     own: Member,
+    profile: OwnProfile,
     directory: DataDirectory,
     waiting_for: WaitReason,
     /// The problem with the node's state, while the node waits to be rebuilt.
@@ -134,9 +137,10 @@ impl Components {
 
 impl Node {
     /// Creates a node that does not know its cluster yet.
-    pub fn new(own: Member, directory: DataDirectory, tasks: Arc<Tasks>) -> Node {
+    pub fn new(own: Member, profile: &Profile, directory: DataDirectory, tasks: Arc<Tasks>) -> Node {
         Node {
             own,
+            profile: OwnProfile::new(profile, &directory),
             history: History::open(directory.path()),
             directory,
             waiting_for: WaitReason::default(),
@@ -147,6 +151,18 @@ impl Node {
             parts: OnceLock::new(),
             log_only: OnceLock::new(),
         }
+    }
+
+    /// Returns what the node's settings say about its place in the cluster.
+    pub fn profile(&self) -> &OwnProfile {
+        &self.profile
+    }
+
+    /// Describes how the node's settings differ from the cluster, and how to fix them; empty if they do not.
+    pub fn outdated_settings(&self, parts: &Components) -> String {
+        let table = parts.metadata.layout();
+        let ignored = self.profile.ignored_settings(self.own.id.slot, table.as_deref());
+        Vec::from_iter(parts.relocations.outdated_settings().into_iter().chain(ignored)).join("; ")
     }
 
     /// Installs the components, which lets the services handle requests. Only the first call has an effect.

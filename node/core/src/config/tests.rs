@@ -48,7 +48,8 @@ fn errors_name_the_field_and_what_would_be_right() {
         let error = with(at, value);
         assert!(words.iter().all(|word| error.contains(word)), "{error}");
     }
-    assert!(with(3, "127.0.0.1:3030,127.0.0.1:3031").contains("1, 3, 5 or 7"));
+    let too_many = Vec::from_iter((1..=65).map(|port| format!("127.0.0.1:{port}")));
+    assert!(with(3, too_many.join(",").leak()).contains("1 to 64 members"));
     assert!(with(3, "nonsense").contains("HOST:PORT"));
     let idle = [&GOOD[..], &["--scrub-mib-per-s", "0"]].concat();
     assert!(
@@ -87,6 +88,27 @@ fn the_leader_priority_has_a_default_and_a_range() {
     assert_eq!(resolve(&GOOD).unwrap().leader_priority, 50);
     assert_eq!(with("0").unwrap().leader_priority, 0);
     assert!(with("101").unwrap_err().contains("101 is not from 0 to 100"));
+}
+
+#[test]
+fn zone_and_weight_are_checked_and_compared_with_the_table() {
+    let with = |more: &[&str]| resolve(&[&GOOD[..], more].concat()).map(|config| config.profile);
+    let given = with(&["--zone", "cellar", "--weight", "2GB"]).unwrap();
+    let (usual, record) = (with(&[]).unwrap(), given.first_record(7));
+    assert_eq!(given.difference_from(2, &record), None);
+    assert_eq!(usual.difference_from(2, &record), None);
+    let difference = given.difference_from(2, &usual.first_record(7)).unwrap();
+    assert!(difference.contains("members set 2 --zone cellar --weight 2000000000"));
+    assert!(with(&["--witness"]).unwrap().first_record(7).is_witness());
+    assert!(usual.begins_table && !with(&["--layout", "hashed"]).unwrap().begins_table);
+    for (flags, words) in [
+        (["--zone", ""], "not the name of a zone"),
+        (["--weight", "2"], "such as 500GB"),
+        (["--weight", "much"], "such as 500GB"),
+        (["--weight=1GB", "--witness"], "a witness has none"),
+    ] {
+        assert!(with(&flags).unwrap_err().contains(words), "{flags:?}");
+    }
 }
 
 #[test]

@@ -2,8 +2,8 @@
 //!
 //! A node whose data directory belongs to no cluster polls the configured members until one of these cases applies:
 //!
-//! - All members respond and are empty. They become the initial members of a new cluster. The cluster ID is a digest of their IDs, so
-//!   each computes the same ID independently.
+//! - All members respond and are empty. Those that should vote (`first_layout`) become the initial members of a new cluster, and the
+//!   others join it. The cluster ID is a digest of the initial members' IDs, so each computes the same ID independently.
 //! - A member's cluster lists this exact incarnation as an initial member. The node adopts that cluster.
 //! - A member's cluster does not list this incarnation. The disk may have been wiped and its vote lost, so the node must not vote as
 //!   its former self. It asks the leader to add it as a new incarnation (`changes`), and reports the reason if it is refused.
@@ -24,9 +24,10 @@ use quorumfs_wire as wire;
 use sha2::Digest as _;
 use tracing::{error, info, warn};
 
+use super::first_layout::{OwnProfile, first_layout};
 use super::identity::{DataDirectory, IdentityError, Membership};
 use super::relocation::Relocations;
-use crate::config::Config;
+use crate::config::{Config, MEMBERS_MAX, Profile};
 use crate::logging::RecentMessages;
 use crate::replication::rpc;
 use quorumfs_metadata::level;
@@ -41,8 +42,6 @@ const STRANGER_INTERVAL_MS: u64 = 5_000;
 const CALM_INTERVALS_MAX: u32 = 6;
 /// Timeout of a join request, for which the leader must commit a log entry.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of nodes that get a join request in one round, including redirects to the leader.
-const JOIN_ASKED_MAX: usize = 16;
 /// Maximum time for a member to respond.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -60,6 +59,7 @@ pub async fn find_membership(
     transport: &Transport,
     waiting_for: &WaitReason,
     invitation: &Invitation,
+    profile: &OwnProfile,
 ) -> Result<Membership, IdentityError> {
     if let Some(membership) = directory.membership() {
         return Ok(membership);
@@ -67,15 +67,21 @@ pub async fn find_membership(
     info!(members = ?config.members, "data directory is new; looking for the other members");
     let mut recent = RecentMessages::default();
     loop {
-        let answers = ask_all(&config.members, own, transport).await;
+        let answers = ask_all(&config.members, own, &config.profile, transport).await;
         let invited = invitation.lock().take();
         let decision = match invited {
-            Some(membership) => Decision::Bind(membership),
+            Some(membership) => Decision::Bind {
+                membership,
+                begins_table: false,
+            },
             None => decide(&answers, own, config, directory.is_fresh()),
         };
         let decision = match decision {
             Decision::Join { cluster, at, reason } => match join(config, own, cluster, at, transport).await {
-                Ok(membership) => Decision::Bind(membership),
+                Ok(membership) => Decision::Bind {
+                    membership,
+                    begins_table: false,
+                },
                 Err(refusal) => Decision::Wait(format!("{reason}; its request to join failed: {refusal}")),
             },
             decided => decided,
@@ -83,7 +89,11 @@ pub async fn find_membership(
         match decision {
             // `join` was tried above.
             Decision::Join { reason, .. } => *waiting_for.lock() = Some(reason),
-            Decision::Bind(membership) => {
+            Decision::Bind {
+                membership,
+                begins_table,
+            } => {
+                profile.record(begins_table)?;
                 directory.bind(membership.clone())?;
                 info!(cluster = %membership.cluster, "this node belongs to a cluster");
                 *waiting_for.lock() = None;
@@ -116,7 +126,7 @@ pub async fn watch_members(
         let mut addresses = relocations.addresses_to_ask();
         addresses.extend(config.members.iter().cloned());
         let addresses: Vec<String> = addresses.into_iter().collect();
-        let answers = ask_all(&addresses, own, relocations.transport()).await;
+        let answers = ask_all(&addresses, own, &config.profile, relocations.transport()).await;
         let same = answers
             .iter()
             .flatten()
@@ -194,9 +204,16 @@ struct Reply {
     initial_members: Vec<Member>,
     /// Whether the peer considers this node a member of its cluster; `None` if it cannot tell.
     knows_us: Option<bool>,
+    /// `None` if the peer runs an older release.
+    profile: Option<Profile>,
 }
 
-async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> Vec<Result<Reply, String>> {
+async fn ask_all(
+    addresses: &[String],
+    own: &Member,
+    profile: &Profile,
+    transport: &Transport,
+) -> Vec<Result<Reply, String>> {
     let asked = addresses.iter().map(|address| async move {
         if *address == own.addresses.grpc {
             return Ok(Reply {
@@ -204,6 +221,7 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
                 cluster: None,
                 empty: true,
                 initial_members: Vec::new(),
+                profile: Some(profile.clone()),
                 knows_us: None,
             });
         }
@@ -228,6 +246,7 @@ async fn ask_all(addresses: &[String], own: &Member, transport: &Transport) -> V
                     .filter_map(|m| Member::try_from(m).ok())
                     .collect(),
                 knows_us: answer.asker_is_member,
+                profile: answer.profile.map(Profile::from),
             })
         };
         ask.await.map_err(|reason: String| format!("{address}: {reason}"))
@@ -247,7 +266,7 @@ async fn join(
     let mut to_ask: VecDeque<String> = at.into();
     let mut refusals = Vec::new();
     while let Some(address) = to_ask.pop_front() {
-        if asked.len() > JOIN_ASKED_MAX || !asked.insert(address.clone()) {
+        if asked.len() > MEMBERS_MAX || !asked.insert(address.clone()) {
             continue;
         }
         let request = wire::JoinRequest {
@@ -286,7 +305,10 @@ async fn join(
 }
 
 enum Decision {
-    Bind(Membership),
+    Bind {
+        membership: Membership,
+        begins_table: bool,
+    },
     /// `cluster` exists without this node, and has members at the addresses in `at`.
     Join {
         cluster: ClusterId,
@@ -307,15 +329,23 @@ fn decide(
         if let Some(cluster) = answer.cluster
             && answer.initial_members.iter().any(|member| member.id == own.id)
         {
-            return Decision::Bind(Membership {
-                cluster,
-                initial_members: answer.initial_members.clone(),
-            });
+            return Decision::Bind {
+                membership: Membership {
+                    cluster,
+                    initial_members: answer.initial_members.clone(),
+                },
+                begins_table: answer
+                    .profile
+                    .as_ref()
+                    .is_some_and(|profile| profile.begins_table),
+            };
         }
     }
     if let Some((cluster, answer)) = heard.iter().find_map(|answer| Some((answer.cluster?, answer))) {
         let of_it = heard.iter().filter(|answer| answer.cluster == Some(cluster));
-        let reason = if config.bootstraps && directory_is_fresh {
+        let initial = &answer.initial_members;
+        let may_have_voted = initial.is_empty() || initial.iter().any(|member| member.id.slot == own.id.slot);
+        let reason = if config.bootstraps && directory_is_fresh && may_have_voted {
             format!(
                 "this node's data directory is empty although its cluster {cluster} exists (node {} belongs to it); it may \
                  have lost its Raft state, so it must rejoin before it votes",
@@ -360,7 +390,17 @@ fn decide(
             ));
         }
     }
-    let initial_members: Vec<Member> = heard.iter().map(|answer| answer.node.clone()).collect();
+    let first = match first_layout(&Vec::from_iter(heard.iter().map(|answer| answer.profile.clone()))) {
+        Ok(first) if first.voters.contains(&own.id.slot) => first,
+        Ok(_) => {
+            return Decision::Wait(
+                "this node joins once the voters have bootstrapped the cluster".to_string(),
+            );
+        }
+        Err(reason) => return Decision::Wait(reason),
+    };
+    let mut initial_members: Vec<Member> = heard.iter().map(|answer| answer.node.clone()).collect();
+    initial_members.retain(|member| first.voters.contains(&member.id.slot));
     let mut digest = sha2::Sha256::new();
     for member in &initial_members {
         digest.update(member.id.slot.to_be_bytes());
@@ -368,10 +408,13 @@ fn decide(
     }
     let mut cluster = [0; 16];
     cluster.copy_from_slice(&digest.finalize()[..16]);
-    Decision::Bind(Membership {
-        cluster: ClusterId(cluster),
-        initial_members,
-    })
+    Decision::Bind {
+        membership: Membership {
+            cluster: ClusterId(cluster),
+            initial_members,
+        },
+        begins_table: first.begins_table,
+    }
 }
 
 #[cfg(test)]
@@ -397,6 +440,7 @@ mod tests {
             empty: true,
             initial_members: vec![],
             knows_us: None,
+            profile: None,
         })
     }
 
@@ -423,12 +467,15 @@ mod tests {
     #[test]
     fn a_cluster_is_made_only_when_all_answer_and_all_are_empty() {
         let own = member(1, 11);
-        let Decision::Bind(made) = decide(&[empty(1), empty(2), empty(3)], &own, &config(), true) else {
+        let Decision::Bind { membership: made, .. } =
+            decide(&[empty(1), empty(2), empty(3)], &own, &config(), true)
+        else {
             panic!("waits")
         };
         assert_eq!(made.initial_members.len(), 3);
         // Every member computes the same cluster.
-        let Decision::Bind(same) = decide(&[empty(1), empty(2), empty(3)], &member(3, 13), &config(), true)
+        let Decision::Bind { membership: same, .. } =
+            decide(&[empty(1), empty(2), empty(3)], &member(3, 13), &config(), true)
         else {
             panic!("waits")
         };
@@ -453,6 +500,7 @@ mod tests {
                 empty: false,
                 initial_members: vec![],
                 knows_us: None,
+                profile: None,
             })
         };
         let own = member(3, 13);
@@ -478,6 +526,7 @@ mod tests {
                 empty: false,
                 initial_members: vec![],
                 knows_us,
+                profile: None,
             })
         };
         let members = [known(1), known(2), known(3), known(4)];
@@ -507,11 +556,12 @@ mod tests {
             empty: false,
             initial_members,
             knows_us: None,
+            profile: None,
         });
         let answers = [empty(1), made, empty(3)];
         assert!(matches!(
             decide(&answers, &member(1, 11), &config(), true),
-            Decision::Bind(_)
+            Decision::Bind { .. }
         ));
         let wiped = decide(&answers, &member(1, 99), &config(), true);
         assert!(matches!(wiped, Decision::Join { reason, at, .. }

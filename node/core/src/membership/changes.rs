@@ -119,6 +119,11 @@ impl MembershipChanges {
         })
     }
 
+    /// Waits for any change of the membership in progress, and keeps others from starting while the result lives.
+    pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.changing.lock().await
+    }
+
     /// Adds `member` as a learner and returns all members. Idempotent. `knows` is the highest feature level that the node supports.
     pub async fn add_learner(
         &self,

@@ -4,6 +4,7 @@ pub mod bootstrap;
 pub mod changes;
 pub mod credential;
 pub mod features;
+pub mod first_layout;
 pub mod formats;
 pub mod identity;
 pub mod recover;

@@ -155,6 +155,7 @@ impl Peer for PeerService {
             feature_level: level::NEWEST,
             trouble: self.trouble(),
             asker_is_member,
+            profile: Some(self.node.profile().get().into()),
         }))
     }
 
@@ -506,7 +507,8 @@ impl Peer for PeerService {
             bytes_missing: indicators.missing_bytes,
             recovery_seconds_to_go: indicators.recovery_seconds_to_go,
             version: env!("CARGO_PKG_VERSION").to_string(),
-            outdated_settings: parts.relocations.outdated_settings().unwrap_or_default(),
+            outdated_settings: self.node.outdated_settings(parts),
+            profile: Some(self.node.profile().get().into()),
             ending_certificates: self.node.expiring_certificates(),
             candidacy: Some(parts.leadership.candidacy()),
             misses_only_new: parts.recovery.misses_only_new(),

@@ -13,6 +13,7 @@ use quorumfs_wire as wire;
 use serde::Serialize;
 
 use super::{HealthMonitor, REQUEST_TIMEOUT};
+use crate::config::Profile;
 use crate::replication::rpc;
 use quorumfs_transport::Purpose;
 
@@ -101,6 +102,9 @@ pub struct NodeSummary {
     pub slow_disk: bool,
     /// One notice for each slow link of the node or its mounts.
     pub slow_links: Vec<String>,
+    /// The node's settings for the layout; `None` if it runs an older release.
+    #[serde(skip)]
+    pub profile: Option<Profile>,
     /// Start of the current run of reports with missing chunks.
     #[serde(skip)]
     pub lacks_since: Option<Instant>,
@@ -329,6 +333,7 @@ impl HealthMonitor {
             leader_priority: status.candidacy.map(|own| own.priority),
             majority_round_trip_us: status.candidacy.and_then(|own| own.majority_round_trip_us),
             slow_disk: status.candidacy.is_some_and(|own| own.slow_disk),
+            profile: status.profile.map(Profile::from),
             catches_up_since,
             uptime_ms: status.uptime_ms,
             lacks_since: (status.chunks_missing > 0 && !status.misses_only_new)

@@ -225,6 +225,7 @@ pub(super) async fn remove(
         let request = wire::RemoveMembersRequest {
             slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
             repeated_request: may_have_been_applied.load(Ordering::Relaxed),
+            cancel_slots: Vec::new(),
         };
         let may_have_been_applied = &may_have_been_applied;
         async move {
