@@ -1,8 +1,9 @@
 //! Decides which replicas make a chunk durable (P2).
 //!
 //! Without a layout table, a majority of each voter set must hold the chunk. With a table, any f + 1 members count, whichever groups
-//! they are assigned. They must be in two zones, unless one zone has a majority of the voters: the metadata would not survive the loss
-//! of that zone either, and the zone must be able to continue alone.
+//! they are assigned. They must be in two zones, or in the zone that has a majority of the voters: the metadata would not survive the
+//! loss of that zone either, and the zone must be able to continue alone. For the same reason, a sole voter must be among them. A chunk
+//! therefore survives the loss of any node or zone that the metadata survives.
 //!
 //! A member loses its vote before it starts leaving. The members of any Raft quorum are therefore also enough for a chunk.
 
@@ -10,12 +11,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorumfs_proto::NodeId;
-use quorumfs_proto::layout::{LayoutTable, Participation, Slot};
+use quorumfs_proto::layout::{Group, LayoutTable, Participation, Slot, Zone};
 
 /// The facts that decide whether a chunk has enough replicas.
 #[derive(Clone, Debug)]
 pub struct ContentQuorum {
-    /// The active Raft configurations: one, or two during a change of voters.
+    /// The active Raft configurations: one, or two during a change of voters. The leader adds the one that it is about to propose.
     pub voter_sets: Vec<BTreeSet<NodeId>>,
     /// All members, including those that do not vote.
     pub members: Vec<NodeId>,
@@ -32,14 +33,13 @@ impl ContentQuorum {
             };
             return self.voter_sets.iter().all(has_majority);
         };
-        // A member without a record has an unknown zone, or has almost been removed.
-        let counts = |slot: &Slot| {
-            let record = table.members.get(slot);
-            record.is_some_and(|record| record.participation != Participation::Leaving)
-        };
         // Two incarnations of a slot may have confirmed the same replica on the same disk.
         let holders = self.members.iter().filter(|member| holds(member));
-        let slots = BTreeSet::from_iter(holders.map(|member| member.slot).filter(counts));
+        let slots = BTreeSet::from_iter(
+            holders
+                .map(|member| member.slot)
+                .filter(|slot| counts(table, *slot)),
+        );
         self.voter_sets.iter().all(|voters| {
             let voters = Vec::from_iter(voters.iter().map(|voter| voter.slot));
             are_enough(table, &voters, &slots)
@@ -49,12 +49,49 @@ impl ContentQuorum {
 
 /// Whether replicas in `slots` make a chunk durable under one set of voters.
 pub fn are_enough(table: &LayoutTable, voters: &[Slot], slots: &BTreeSet<Slot>) -> bool {
-    let zones = BTreeSet::from_iter(slots.iter().map(|slot| table.zone_of(*slot)));
-    slots.len() > voters.len() / 2 && (zones.len() > 1 || has_dominant_zone(table, voters))
+    if let [sole] = voters {
+        return slots.contains(sole);
+    }
+    let mut zones = slots.iter().map(|slot| table.zone_of(*slot));
+    let Some(first) = zones.next() else { return false };
+    slots.len() > voters.len() / 2 && (zones.any(|zone| zone != first) || is_dominant(table, voters, first))
+}
+
+/// Whether every chunk of `group` is durable under `voters`, if the slots for which `is_complete` is true hold their part of it.
+pub fn is_group_durable(
+    table: &LayoutTable,
+    voters: &[Slot],
+    group: &Group,
+    is_complete: impl Fn(Slot) -> bool,
+) -> bool {
+    let slots = group.slots.iter().copied();
+    let mut complete = Vec::from_iter(slots.filter(|slot| counts(table, *slot) && is_complete(*slot)));
+    // Each chunk of a hashed group leaves out some slots. In the worst case these are complete, and the rest are in one zone or do
+    // not vote.
+    let left_out = group.slots.len().saturating_sub(group.copies.into());
+    let replicas = complete.len().saturating_sub(left_out);
+    group.slots.iter().all(|pivot| {
+        complete.sort_by_key(|slot| (voters == [*slot], table.zone_of(*slot) != table.zone_of(*pivot)));
+        are_enough(table, voters, &complete[..replicas].iter().copied().collect())
+    })
+}
+
+/// Whether replicas in `slot` count. A member without a record has an unknown zone, or has almost been removed.
+pub fn counts(table: &LayoutTable, slot: Slot) -> bool {
+    let record = table.members.get(&slot);
+    record.is_some_and(|record| record.participation != Participation::Leaving)
 }
 
 /// Whether one zone has a majority of `voters`.
 pub fn has_dominant_zone(table: &LayoutTable, voters: &[Slot]) -> bool {
-    let zones = || voters.iter().map(|slot| table.zone_of(*slot));
-    zones().any(|zone| zones().filter(|other| *other == zone).count() > voters.len() / 2)
+    voters
+        .iter()
+        .any(|slot| is_dominant(table, voters, table.zone_of(*slot)))
 }
+
+fn is_dominant(table: &LayoutTable, voters: &[Slot], zone: Zone<'_>) -> bool {
+    voters.iter().filter(|slot| table.zone_of(**slot) == zone).count() > voters.len() / 2
+}
+
+#[cfg(test)]
+mod tests;
