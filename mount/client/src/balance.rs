@@ -31,9 +31,9 @@ impl Balance {
     pub(crate) fn choose(&mut self, layout: &Layout, next: ChunkId, bytes: u64) -> u64 {
         // Reset the loads when the voters change. Otherwise a new node would get every chunk until it had caught up with the
         // others.
-        if !self.0.keys().eq(layout.voters()) {
+        if !self.0.keys().eq(layout.nodes()) {
             self.0 = layout
-                .voters()
+                .nodes()
                 .iter()
                 .map(|node| (*node, Load::default()))
                 .collect();

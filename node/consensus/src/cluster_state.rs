@@ -85,9 +85,16 @@ impl Consensus {
         Some(committed.saturating_sub(matched.map_or(0, |id| id.index)))
     }
 
+    /// Returns the voters and the IDs of all members, both of the same membership.
+    pub fn voters_and_members(&self) -> (VoterSets, Vec<NodeId>) {
+        let membership = self.0.watched.borrow_watched().membership_config.clone();
+        let members = membership.nodes().map(|(id, _)| id.0).collect();
+        (VoterSets::of(membership.membership()), members)
+    }
+
     /// Returns all members, voters and learners.
     pub fn members(&self) -> Vec<Member> {
-        let membership = self.metrics().membership_config;
+        let membership = self.0.watched.borrow_watched().membership_config.clone();
         membership.nodes().map(|(id, node)| member(*id, node)).collect()
     }
 }

@@ -94,7 +94,7 @@ pub use self::fatal::FatalError;
 pub use self::log::LogStatus;
 pub use self::meters::ConsensusMeasured;
 pub use self::options::{ConsensusOptions, Observer, Timings};
-pub use self::position::voters_at;
+pub use self::position::{members_at, voters_at};
 pub use self::recover::{Remains, require_known_log};
 pub use self::state_machine::AppliedEffects;
 pub use self::status::{ConsensusMemory, ConsensusStatus, Role};

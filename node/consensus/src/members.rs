@@ -59,6 +59,11 @@ impl Consensus {
         }
     }
 
+    /// Waits until every command that was admitted before the call has been applied or has failed. New commands wait meanwhile.
+    pub async fn drain_proposals(&self) {
+        drop(self.0.admission.acquire_many(self.0.admission_units).await);
+    }
+
     /// Records new addresses for these members.
     pub async fn set_addresses(&self, members: Vec<Member>) -> Result<(), MembershipError> {
         let nodes: BTreeMap<VoterId, _> = members

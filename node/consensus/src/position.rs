@@ -22,3 +22,9 @@ pub fn voters_at(position: &Position) -> Result<(u64, Vec<BTreeSet<NodeId>>), co
     let sets = sets.map(|set| set.iter().map(|id| id.0).collect());
     Ok((since, sets.collect()))
 }
+
+/// Returns the voters and learners of the membership in `position`.
+pub fn members_at(position: &Position) -> Result<Vec<NodeId>, codec::DecodeError> {
+    let (_, stored) = decode_position(position)?;
+    Ok(stored.nodes().map(|(id, _)| id.0).collect())
+}

@@ -62,6 +62,11 @@ impl VoterSets {
         self.0.iter().flatten()
     }
 
+    /// Returns the configurations, the newest last.
+    pub fn into_sets(self) -> Vec<BTreeSet<NodeId>> {
+        self.0
+    }
+
     /// Returns the voters of the newest configuration.
     pub fn newest(mut self) -> BTreeSet<NodeId> {
         self.0.pop().unwrap_or_default()

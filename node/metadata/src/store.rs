@@ -137,10 +137,14 @@ impl MetadataStore {
         self.state.lock().summary.layout.clone()
     }
 
-    /// Returns [`MetadataStore::position`] and the number of replicas that applies there.
-    pub fn position_and_replicas(&self) -> (Position, Replicas) {
+    /// Returns [`MetadataStore::position`] with the number of replicas and the layout table that apply there.
+    pub fn position_and_replicas(&self) -> (Position, Replicas, Option<Arc<LayoutTable>>) {
         let state = self.state.lock();
-        (state.summary.position.clone(), state.summary.replicas)
+        (
+            state.summary.position.clone(),
+            state.summary.replicas,
+            state.summary.layout.clone(),
+        )
     }
 
     /// Returns the position up to which the database is durable.

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::groups::{GROUP_COUNT, Group, GroupId, Slot};
+use super::groups::{GROUP_COUNT, Group, GroupId, Slot, group_of};
+use crate::ChunkId;
 
 /// Whether a member is meant to hold groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,6 +147,19 @@ impl LayoutTable {
         self.groups.len() == GROUP_COUNT
             && self.plan.keys().all(|id| usize::from(*id) < GROUP_COUNT)
             && self.groups.iter().chain(self.plan.values()).all(is_valid)
+    }
+
+    /// Returns the current holders of a group, followed by its planned holders if it is being moved.
+    pub fn current_and_planned(&self, id: GroupId) -> impl Iterator<Item = &Group> {
+        self.groups
+            .get(usize::from(id))
+            .into_iter()
+            .chain(self.plan.get(&id))
+    }
+
+    /// Like [`LayoutTable::current_and_planned`], for the group of `chunk`.
+    pub fn groups_of(&self, chunk: ChunkId) -> impl Iterator<Item = &Group> {
+        self.current_and_planned(group_of(chunk))
     }
 
     /// Returns the zone of a slot.

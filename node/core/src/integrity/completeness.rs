@@ -62,7 +62,7 @@ pub async fn completeness(
         through_index,
         missing: 1,
     };
-    if !layout.voters().contains(&own) {
+    if !layout.nodes().contains(&own) {
         // A node outside the voter set lacks nothing, but must not be counted as a complete voter.
         return Ok(incomplete(metadata.position().index));
     }

@@ -383,6 +383,7 @@ impl MembershipChanges {
             voters: voters.iter().map(voter).collect(),
             // A node can tell which chunks it lacks only after it has applied the entries that reference them.
             through_index: self.consensus.status().committed.unwrap_or(0),
+            table_epoch: 0,
         };
         let peer = self.transport.member(member, Purpose::Control);
         let answer = rpc::call(peer, COMPLETE_TIMEOUT, |mut peer| async move {

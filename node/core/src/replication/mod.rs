@@ -2,7 +2,8 @@
 //! fetched when they are missing.
 //!
 //! [`placement`] assigns chunks to nodes. [`space`] tracks free disk space. [`peers`] accesses the chunk stores of other nodes.
-//! [`messages`] converts chunks to and from messages. [`recovery`] fetches the chunks that this node lacks.
+//! [`messages`] converts chunks to and from messages. [`recovery`] fetches the chunks that this node lacks. [`survey`] asks
+//! the members whether they have their groups.
 
 pub mod messages;
 pub mod names;
@@ -12,6 +13,7 @@ pub mod placement;
 pub mod recovery;
 pub(crate) mod rpc;
 pub mod space;
+pub mod survey;
 pub(crate) mod suspects;
 #[cfg(test)]
 mod tests;

@@ -1,25 +1,27 @@
-//! The assignment of chunks to nodes. Each chunk has the configured number of replicas, but at least as many as a majority of the
-//! voters, and at most one on each voter.
+//! The assignment of chunks to nodes, as far as this node has applied the log.
 //!
-//! A [`Layout`] computes the holders of a chunk among a set of voters. [`Placement`] knows the layouts of the voters that this node
-//! has applied, and of planned voters ([`Placement::prepare_for`]). The node fetches and keeps what it should hold under any of them.
+//! A [`Layout`] computes the holders of a chunk. With a layout table there is one, which includes the table's plan. Without a table,
+//! [`Placement`] knows the layouts of the applied voters and of planned voters ([`Placement::prepare_for`]). The node fetches and keeps
+//! what it should hold under any of them. Whether a chunk is durable is a separate question, which [`Placement::quorum`] answers.
 //!
 //! A replica that no layout assigns to this node is deleted ([`Placement::drop_replicas_at`]) when all holders have the chunk.
 //! Invariant: at any moment there is a layout all of whose holders have the chunk on disk. Three rules maintain it. A node's report
 //! of held chunks carries an epoch, which is the log index of its layout. After reporting, the node deletes nothing on the basis of
 //! an older epoch. Epochs only increase.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorumfs_planner::quorum::ContentQuorum;
 pub use quorumfs_proto::layout::Layout;
+use quorumfs_proto::layout::{GROUP_COUNT, Group, GroupId, LayoutTable, Slot};
 use quorumfs_proto::{ChunkId, Member, NodeId};
 use tokio::sync::watch;
 use tracing::error;
 
-use quorumfs_consensus::{Consensus, voters_at};
+use quorumfs_consensus::{Consensus, members_at, voters_at};
 use quorumfs_metadata::{MetadataStore, Position, Replicas};
 
 /// Lifetime of a planned voter set after the last request. The leader repeats the request every few seconds until the change is
@@ -35,7 +37,9 @@ const CHECK_INTERVAL_MS: u64 = 250;
 pub struct PlacementSnapshot {
     /// Index of the log entry from which the active layouts come.
     pub epoch: u64,
-    /// The layouts of the voters: one, or two during a change of voters; none before the cluster exists.
+    /// Increases whenever the set of chunks that this node should hold may have changed.
+    pub share_version: u64,
+    /// The layout of the table, or those of the voters: one, or two during a change of voters; none before the cluster exists.
     active: Vec<Layout>,
     /// Layouts that this node prepares for, sorted, so that equal placements compare as equal.
     planned: Vec<Layout>,
@@ -53,7 +57,7 @@ impl PlacementSnapshot {
         self.layouts().flat_map(|layout| layout.holders(chunk)).collect()
     }
 
-    /// Returns the active layout if no change is in progress or planned.
+    /// Returns the active layout if it is the only one, as it always is with a table.
     pub fn stable(&self) -> Option<&Layout> {
         match self.active.as_slice() {
             [layout] if self.planned.is_empty() => Some(layout),
@@ -66,7 +70,7 @@ impl PlacementSnapshot {
         self.active.last()
     }
 
-    /// Whether every voter holds every chunk under all active and planned layouts.
+    /// Whether every node holds every chunk under all active and planned layouts.
     pub fn is_everywhere(&self) -> bool {
         self.layouts().all(Layout::is_everywhere)
     }
@@ -76,13 +80,51 @@ impl PlacementSnapshot {
         self.layouts().any(|known| known == layout)
     }
 
+    /// Returns the layout table, if the cluster has one.
+    pub fn table(&self) -> Option<&Arc<LayoutTable>> {
+        self.newest()?.table()
+    }
+
+    /// Whether both placements have a table, and assign the same chunks to `node`.
+    fn has_same_share(&self, other: &PlacementSnapshot, node: NodeId) -> bool {
+        let (Some(ours), Some(theirs)) = (self.table(), other.table()) else {
+            return false;
+        };
+        let has_node = |layout: &Layout| layout.nodes().contains(&node);
+        self.layouts().any(has_node) == other.layouts().any(has_node)
+            && (0..GROUP_COUNT as GroupId)
+                .all(|id| share_of(ours, id, node.slot) == share_of(theirs, id, node.slot))
+    }
+
     fn layouts(&self) -> impl Iterator<Item = &Layout> {
         self.active.iter().chain(&self.planned)
     }
 }
 
+/// The chunks of one group that a slot should hold.
+#[derive(PartialEq)]
+enum Share<'a> {
+    All,
+    /// The chunks that these hashed groups assign to the slot.
+    PartOf(Vec<&'a Group>),
+}
+
+fn share_of(table: &LayoutTable, id: GroupId, slot: Slot) -> Share<'_> {
+    let own = || {
+        table
+            .current_and_planned(id)
+            .filter(|group| group.slots.contains(&slot))
+    };
+    if own().any(Group::is_listed) {
+        Share::All
+    } else {
+        Share::PartOf(own().collect())
+    }
+}
+
 /// The cached placement, and the metadata from which it was decoded.
 struct State {
+    own: NodeId,
     membership: Option<bytes::Bytes>,
     replicas: Replicas,
     /// The placement of the applied state, without plans.
@@ -111,15 +153,20 @@ impl State {
 
     /// Combines the applied placement and the plans.
     fn compose(&mut self) {
+        if self.applied.table().is_some() {
+            self.planned_voters.clear();
+        }
         let mut snapshot = self.applied.clone();
+        snapshot.share_version = self.snapshot.share_version;
         let replicas = self.replicas.count;
         let layout = |(voters, _): &(BTreeSet<NodeId>, Instant)| Layout::new(voters.clone(), replicas);
         let PlacementSnapshot { active, planned, .. } = &mut snapshot;
         planned.extend(self.planned_voters.iter().map(layout));
         planned.retain(|layout| !active.contains(layout));
-        planned.sort();
+        planned.sort_by(|a, b| a.nodes().cmp(b.nodes()));
         planned.dedup();
         if *self.snapshot != snapshot {
+            snapshot.share_version += u64::from(!snapshot.has_same_share(&self.snapshot, self.own));
             self.snapshot = Arc::new(snapshot);
         }
     }
@@ -135,20 +182,23 @@ pub struct Placement {
     changes: watch::Sender<Arc<PlacementSnapshot>>,
     /// Keeps replicas from being deleted while this node reports which chunks it holds.
     held_lock: Mutex<()>,
+    /// The voter sets of [`Placement::require_also`].
+    next_voters: Mutex<Vec<Weak<BTreeSet<NodeId>>>>,
 }
 
 impl Placement {
     /// Creates the placement from the current metadata.
     pub fn new(consensus: Consensus, metadata: Arc<MetadataStore>) -> Arc<Placement> {
-        let (position, replicas) = metadata.position_and_replicas();
+        let (position, replicas, table) = metadata.position_and_replicas();
         let own = consensus.id();
-        let applied = applied(own, &position, replicas);
+        let applied = applied(own, &position, replicas, table);
         let snapshot = Arc::new(applied.clone());
         Arc::new(Placement {
             own,
             metadata,
             consensus,
             state: Mutex::new(State {
+                own,
                 membership: position.membership,
                 replicas,
                 applied,
@@ -157,15 +207,20 @@ impl Placement {
             }),
             changes: watch::Sender::new(snapshot),
             held_lock: Mutex::new(()),
+            next_voters: Mutex::default(),
         })
     }
 
     /// Returns the current placement.
     pub fn snapshot(&self) -> Arc<PlacementSnapshot> {
-        let (position, replicas) = self.metadata.position_and_replicas();
+        let (position, replicas, table) = self.metadata.position_and_replicas();
         let mut state = self.state.lock();
-        if state.membership != position.membership || state.replicas != replicas {
-            let now = applied(self.own, &position, replicas);
+        let epoch_of = |table: Option<&Arc<LayoutTable>>| table.map(|table| table.epoch);
+        if state.membership != position.membership
+            || state.replicas != replicas
+            || epoch_of(state.applied.table()) != epoch_of(table.as_ref())
+        {
+            let now = applied(self.own, &position, replicas, table);
             // Concurrent callers may arrive here in any order.
             if now.epoch >= state.applied.epoch {
                 state.membership = position.membership;
@@ -175,6 +230,37 @@ impl Placement {
             }
         }
         Arc::clone(&state.snapshot)
+    }
+
+    /// Returns the layout table, if the cluster has one.
+    pub fn table(&self) -> Option<Arc<LayoutTable>> {
+        self.metadata.layout()
+    }
+
+    /// Returns the index of the last applied log entry.
+    pub(super) fn applied_index(&self) -> u64 {
+        self.metadata.position().index
+    }
+
+    /// Returns the rule that decides now whether a chunk has enough replicas (P2).
+    pub fn quorum(&self) -> ContentQuorum {
+        // These are read first, because they are released when Raft has them.
+        let next = Vec::from_iter(self.next_voters.lock().iter().filter_map(Weak::upgrade));
+        let (voter_sets, members) = self.consensus.voters_and_members();
+        let mut voter_sets = voter_sets.into_sets();
+        voter_sets.extend(next.into_iter().map(Arc::unwrap_or_clone));
+        ContentQuorum {
+            voter_sets,
+            members,
+            table: self.table(),
+        }
+    }
+
+    /// Makes [`Placement::quorum`] on this node require enough replicas for `voters` too, until they are dropped.
+    pub(super) fn require_also(&self, voters: &Arc<BTreeSet<NodeId>>) {
+        let mut next = self.next_voters.lock();
+        next.retain(|voters| voters.strong_count() > 0);
+        next.push(Arc::downgrade(voters));
     }
 
     /// Returns the configured number of replicas of each chunk.
@@ -198,7 +284,7 @@ impl Placement {
     }
 
     /// Plans for the voter set `voters`: for the next [`PREPARATION_MS`], this node fetches and keeps the chunks that it would hold
-    /// under that set. Returns the set's layout.
+    /// under that set. Returns the set's layout. Has no effect with a table.
     pub fn prepare_for(&self, voters: BTreeSet<NodeId>) -> Layout {
         let expires = Instant::now() + Duration::from_millis(PREPARATION_MS);
         self.state.lock().prepare_for(voters.clone(), expires);
@@ -217,7 +303,11 @@ impl Placement {
         }
         if !snapshot.is_everywhere() {
             let places = snapshot.holders(chunk);
-            others.sort_by_key(|member| !places.contains(&member.id));
+            // Planned holders may not have the chunk yet. The rank spreads the load evenly over the current ones.
+            let of_table = snapshot.newest().filter(|layout| layout.table().is_some());
+            let current = of_table.map_or_else(Vec::new, |layout| layout.ranked_holders(chunk));
+            let rank = |id| current.iter().position(|node| *node == id).unwrap_or(usize::MAX);
+            others.sort_by_key(|member| (rank(member.id), !places.contains(&member.id)));
         }
         others
     }
@@ -247,7 +337,7 @@ impl Placement {
             tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
             {
                 let mut state = self.state.lock();
-                let newest = state.applied.newest().map(|layout| layout.voters().clone());
+                let newest = state.applied.newest().map(|layout| layout.nodes().clone());
                 // A plan ends when its voters are the newest applied ones.
                 state
                     .planned_voters
@@ -268,13 +358,27 @@ impl Placement {
     }
 }
 
-/// Returns the placement of the applied state. A node that is not a voter prepares to become one.
-fn applied(own: NodeId, position: &Position, replicas: Replicas) -> PlacementSnapshot {
+/// Returns the placement of the applied state. Without a table, a node that is not a voter prepares to become one.
+fn applied(
+    own: NodeId,
+    position: &Position,
+    replicas: Replicas,
+    table: Option<Arc<LayoutTable>>,
+) -> PlacementSnapshot {
     let (since, sets) = voters_at(position).unwrap_or_else(|error| {
         // A node without a layout holds everything and deletes nothing.
         error!(%error, "cannot decode the membership; this node keeps all chunks");
         (0, Vec::new())
     });
+    let epoch = since.max(replicas.since_index);
+    if let (Some(table), Some(oldest), Ok(members)) = (table, sets.first(), members_at(position)) {
+        return PlacementSnapshot {
+            epoch: epoch.max(table.epoch),
+            share_version: 0,
+            active: vec![Layout::of_table(table, newest_incarnations(members, oldest))],
+            planned: Vec::new(),
+        };
+    }
     let layout = |voters: BTreeSet<NodeId>| Layout::new(voters, replicas.count);
     let mut planned = Vec::new();
     if let Some(newest) = sets.last().filter(|voters| !voters.contains(&own)) {
@@ -284,162 +388,22 @@ fn applied(own: NodeId, position: &Position, replicas: Replicas) -> PlacementSna
         planned.push(layout(with_own));
     }
     PlacementSnapshot {
-        epoch: since.max(replicas.since_index),
+        epoch,
+        share_version: 0,
         active: sets.into_iter().map(layout).collect(),
         planned,
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use quorumfs_proto::SessionId;
-
-    use super::*;
-
-    fn nodes(slots: impl IntoIterator<Item = u16>) -> BTreeSet<NodeId> {
-        let node = |slot| NodeId {
-            slot,
-            incarnation: 1000 + u64::from(slot),
-        };
-        slots.into_iter().map(node).collect()
+/// Returns one member for each slot. A slot has two only while a learner is replacing one of the `oldest` voters.
+fn newest_incarnations(mut members: Vec<NodeId>, oldest: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    members.sort_by_key(|member| oldest.contains(member));
+    let mut by_slot = BTreeMap::new();
+    for member in members {
+        by_slot.entry(member.slot).or_insert(member);
     }
-
-    fn chunks(count: u64) -> impl Iterator<Item = ChunkId> {
-        (0..count).map(|counter| ChunkId {
-            session: SessionId(counter % 3 + 1),
-            counter,
-        })
-    }
-
-    #[test]
-    fn few_nodes_hold_everything_and_more_hold_a_majority() {
-        let copies = |voters: u16, replicas| Layout::new(nodes(1..=voters), replicas).copies();
-        assert_eq!([1, 2, 3].map(|voters| copies(voters, 3)), [1, 2, 3]);
-        assert_eq!([copies(5, 3), copies(7, 3), copies(9, 3)], [3, 4, 5]);
-        assert_eq!([copies(3, 1), copies(5, 4), copies(5, 9)], [2, 4, 5]);
-        assert_eq!(Layout::new(nodes(1..=3), 3).incomplete_max(), 1);
-        assert_eq!(Layout::new(nodes(1..=5), 3).incomplete_max(), 0);
-        assert_eq!(Layout::new(nodes(1..=5), 5).incomplete_max(), 2);
-    }
-
-    #[test]
-    fn chunks_are_spread_evenly_and_everyone_agrees() {
-        let layout = Layout::new(nodes(1..=5), 3);
-        let mut held = std::collections::BTreeMap::<u16, u64>::new();
-        for chunk in chunks(10_000) {
-            let places = layout.holders(chunk);
-            assert_eq!(places.len(), 3);
-            for node in layout.voters() {
-                assert_eq!(layout.is_holder(chunk, *node), places.contains(node));
-            }
-            places
-                .iter()
-                .for_each(|node| *held.entry(node.slot).or_default() += 1);
-        }
-        assert!(
-            held.values().all(|count| (5_700..6_300).contains(count)),
-            "{held:?}"
-        );
-        assert!(!layout.is_holder(chunks(1).next().unwrap(), nodes([9]).pop_first().unwrap()));
-    }
-
-    #[test]
-    fn a_change_moves_no_more_copies_than_necessary() {
-        let before = Layout::new(nodes(1..=5), 4);
-        let after = Layout::new(nodes(1..=6), 4);
-        let mut moved = 0;
-        for chunk in chunks(10_000) {
-            let (old, new) = (before.holders(chunk), after.holders(chunk));
-            let gained: Vec<&NodeId> = new.difference(&old).collect();
-            assert!(
-                gained.iter().all(|node| node.slot == 6),
-                "only the new node gains"
-            );
-            moved += gained.len();
-        }
-        assert!(
-            (6_400..6_950).contains(&moved),
-            "two of three chunks get one of four copies on the sixth: {moved}"
-        );
-        // A new incarnation of a slot holds what the earlier one held.
-        let mut replaced = nodes(1..=4);
-        replaced.insert(NodeId {
-            slot: 5,
-            incarnation: 7,
-        });
-        let replaced = Layout::new(replaced, 4);
-        for chunk in chunks(1_000) {
-            let slots = |layout: &Layout| {
-                layout
-                    .holders(chunk)
-                    .iter()
-                    .map(|node| node.slot)
-                    .collect::<Vec<_>>()
-            };
-            assert_eq!(slots(&before), slots(&replaced));
-        }
-    }
-
-    #[test]
-    fn repeated_plans_in_any_order_are_no_change() {
-        let now = Instant::now();
-        let at = |seconds| now + Duration::from_secs(seconds);
-        let applied = PlacementSnapshot {
-            epoch: 1,
-            active: vec![Layout::new(nodes(1..=3), 3)],
-            planned: Vec::new(),
-        };
-        let mut state = State {
-            membership: None,
-            replicas: Replicas {
-                count: 3,
-                since_index: 0,
-            },
-            snapshot: Arc::new(applied.clone()),
-            applied,
-            planned_voters: Vec::new(),
-        };
-        let [five, four] = [nodes(1..=5), nodes(1..=4)];
-        state.prepare_for(five.clone(), at(1));
-        state.prepare_for(four.clone(), at(2));
-        let first = Arc::clone(&state.snapshot);
-        assert_eq!(first.planned.len(), 2);
-        for second in 3..9 {
-            state.prepare_for(five.clone(), at(second));
-            state.prepare_for(four.clone(), at(second));
-            assert!(Arc::ptr_eq(&state.snapshot, &first), "nothing has changed");
-        }
-        assert!(state.planned_voters.iter().all(|(_, until)| *until == at(8)));
-        // Voters that are already active add nothing.
-        state.prepare_for(nodes(1..=3), at(9));
-        assert!(Arc::ptr_eq(&state.snapshot, &first), "nothing has changed");
-        // With too many plans, the one that expires first is dropped.
-        state.prepare_for(five.clone(), at(10));
-        (1..)
-            .take(PLANS_MAX)
-            .for_each(|slot| state.prepare_for(nodes([slot, slot + 1]), at(11)));
-        assert_eq!(state.planned_voters.len(), PLANS_MAX);
-        assert!(!state.planned_voters.iter().any(|(voters, _)| *voters == four));
-    }
-
-    #[test]
-    fn nothing_is_settled_while_voters_change() {
-        let [three, five] = [nodes(1..=3), nodes(1..=5)].map(|voters| Layout::new(voters, 3));
-        let own = nodes([4]).pop_first().expect("one");
-        let snapshot = |active: &[&Layout], planned: &[&Layout]| PlacementSnapshot {
-            epoch: 1,
-            active: active.iter().map(|layout| (*layout).clone()).collect(),
-            planned: planned.iter().map(|layout| (*layout).clone()).collect(),
-        };
-        assert!(snapshot(&[&three], &[]).stable().is_some());
-        assert!(snapshot(&[&three, &five], &[]).stable().is_none());
-        let preparing = snapshot(&[&three], &[&five]);
-        assert!(preparing.stable().is_none());
-        let held: Vec<ChunkId> = chunks(100)
-            .filter(|chunk| preparing.should_hold(*chunk, own))
-            .collect();
-        assert!(held.iter().all(|chunk| five.is_holder(*chunk, own)));
-        assert!(!held.is_empty() && held.len() < 100);
-        assert!(snapshot(&[], &[]).should_hold(chunks(1).next().expect("one"), own));
-    }
+    by_slot.into_values().collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -326,7 +326,7 @@ impl SpaceMonitor {
     fn nodes_and_replicas(&self) -> (u64, u64) {
         let snapshot = self.placement.snapshot();
         snapshot.newest().map_or((1, 1), |layout| {
-            (layout.voters().len() as u64, layout.copies() as u64)
+            (layout.nodes().len() as u64, layout.copies() as u64)
         })
     }
 

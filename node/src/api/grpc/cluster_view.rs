@@ -32,7 +32,7 @@ pub(super) async fn publish(node: NodeHandle, allows_stand_ins: bool, notices: W
 
 fn view_of(parts: &Components, allows_stand_ins: bool) -> ClusterView {
     let placement = parts.placement.snapshot();
-    let voters = placement.newest().into_iter().flat_map(|layout| layout.voters());
+    let voters = placement.newest().into_iter().flat_map(|layout| layout.nodes());
     // A stand-in is a holder that receives a chunk from the client in place of the leader. Stand-ins do not help if every node
     // holds every chunk: each link carries each byte once, whichever node heads the chain.
     let is_spread = placement.stable().is_some_and(|layout| !layout.is_everywhere());

@@ -334,7 +334,19 @@ impl Peer for PeerService {
         let wire::ContentCompleteRequest {
             voters,
             through_index,
+            table_epoch,
         } = request.into_inner();
+        if table_epoch != 0 {
+            let lack = parts.recovery.lack_under_table(table_epoch, through_index).await;
+            let lack = lack.map_err(Status::unavailable)?;
+            return Ok(Response::new(wire::ContentCompleteResponse {
+                complete: lack.groups.is_empty(),
+                through_index,
+                missing: lack.chunks,
+                missing_bytes: lack.bytes,
+                incomplete_groups: lack.groups.into_iter().map(u32::from).collect(),
+            }));
+        }
         let voters = voters.into_iter().map(|voter| {
             let slot =
                 u16::try_from(voter.slot).map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
@@ -359,6 +371,7 @@ impl Peer for PeerService {
             complete: found.missing == 0,
             through_index: found.through_index,
             missing: found.missing,
+            ..Default::default()
         }))
     }
 

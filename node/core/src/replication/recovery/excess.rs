@@ -123,7 +123,7 @@ impl Recovery {
                 .map_err(|error| error.to_string())?;
             // While voters change, and on a node that is not a voter, all replicas are kept.
             let own = self.consensus.id();
-            let Some(layout) = snapshot.stable().filter(|layout| layout.voters().contains(&own)) else {
+            let Some(layout) = snapshot.stable().filter(|layout| layout.nodes().contains(&own)) else {
                 return Err("the voters are changing".to_string());
             };
             let confirmed = self.confirmed(excess, layout, snapshot.epoch).await;

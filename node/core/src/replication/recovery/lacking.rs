@@ -1,13 +1,34 @@
 //! Lists the chunks that this node lacks, using the recovery ledger instead of a metadata scan.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
+use parking_lot::MutexGuard;
 use quorumfs_proto::ChunkId;
+use quorumfs_proto::layout::{GROUP_COUNT, GroupId, group_of};
 
 use super::Recovery;
-use crate::replication::placement::Layout;
+use super::ledger::{Ledger, Totals};
+use crate::replication::placement::{Layout, PlacementSnapshot};
+
+/// Maximum wait for the ledger to be up to date, and then for chunks in transit.
+const PATIENCE: Duration = Duration::from_secs(4);
+/// Interval between checks while waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Maximum number of missing chunks that a check waits for.
+const AWAITED_CHUNKS_MAX: usize = 4096;
+
+/// What a member lacks of its current and planned groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lack {
+    /// The number of missing chunks.
+    pub chunks: u64,
+    /// The sum of their lengths.
+    pub bytes: u64,
+    /// The groups to which they may belong. The member has its part of all other groups on disk.
+    pub groups: BTreeSet<GroupId>,
+}
 
 impl Recovery {
     /// Returns at most `max` chunks that were referenced up to log index `through_index`, that `layout` assigns to this node, and
@@ -17,29 +38,114 @@ impl Recovery {
     /// Returns `None` unless a full pass has run since this node began preparing for `layout`, and all entries applied since then
     /// have been processed.
     pub fn lacking(&self, layout: &Layout, through_index: u64, max: usize) -> Option<BTreeSet<ChunkId>> {
-        self.note_members();
-        // Pointer equality shows that the placement has not changed since the last full pass.
         let snapshot = self.placement.snapshot();
-        let compared_under = self.compared_under.lock().clone()?;
-        if !Arc::ptr_eq(&snapshot, &compared_under) || !snapshot.includes(layout) {
-            return None;
-        }
-        if self.consensus.effects_through() < through_index {
-            return None;
-        }
-        let (sent, dropped) = self.consensus.effects_sent_and_dropped();
-        if self.effects_handled.load(Ordering::Acquire) < sent || self.walking.load(Ordering::Acquire) {
+        if !snapshot.includes(layout) {
             return None;
         }
         self.remove_arrived(max);
         let own = self.consensus.id();
+        let ledger = self.current_ledger(&snapshot, through_index)?;
+        Some(ledger.obtainable_where(|id| layout.is_holder(id, own), max))
+    }
+
+    /// Returns what this node lacks of the chunks referenced up to `through_index`, under the table with `epoch`. Only chunks that
+    /// every member denies having are excused.
+    ///
+    /// # Errors
+    /// The reason why this node cannot tell.
+    pub async fn lack_under_table(&self, epoch: u64, through_index: u64) -> Result<Lack, String> {
+        let (own, through_index) = (self.consensus.id(), through_index.max(epoch));
+        let deadline = Instant::now() + PATIENCE;
+        let (snapshot, (missing, totals)) = loop {
+            let is_applied = self.metadata.position().index >= through_index;
+            let snapshot = self.placement.snapshot();
+            let listed = self
+                .current_ledger(&snapshot, through_index)
+                .map(|ledger| (ledger.obtainable(), ledger.missing()));
+            match listed {
+                Some(listed) if is_applied => break (snapshot, listed),
+                _ if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+                _ if is_applied => return Err("it is still comparing its chunks with the metadata".into()),
+                _ => return Err("it is still catching up with the log".into()),
+            }
+        };
+        let layout = snapshot.newest().filter(|layout| layout.nodes().contains(&own));
+        let table = layout.ok_or("it has been replaced or removed")?.table();
+        let table = table
+            .filter(|table| table.epoch == epoch)
+            .ok_or("the layout has just changed")?;
+        let Some(mut missing) = missing else {
+            let Totals { chunks, bytes } = totals;
+            let groups = (0..GROUP_COUNT as GroupId).collect();
+            return Ok(Lack {
+                chunks,
+                bytes,
+                groups,
+            });
+        };
+        // A long move must not hide that the other groups lack only chunks in transit.
+        let is_long = missing.len() > AWAITED_CHUNKS_MAX;
+        let is_awaited = |id| !(is_long && table.plan.contains_key(&group_of(id)));
+        let mut awaited = Vec::from_iter(missing.extract_if(.., |(id, _)| is_awaited(*id)));
+        awaited.retain(|(id, _)| snapshot.should_hold(*id, own));
+        missing.extend(self.wait_for_arrival(awaited).await?);
+        let content = self.content.clone();
+        if !matches!(
+            quorumfs_runtime::blocking(move || content.sync()).await,
+            Ok(Ok(()))
+        ) {
+            return Err("it cannot flush its chunks".into());
+        }
+        Ok(Lack {
+            chunks: missing.len() as u64,
+            bytes: missing.iter().map(|(_, length)| u64::from(*length)).sum(),
+            groups: missing.iter().map(|(id, _)| group_of(*id)).collect(),
+        })
+    }
+
+    /// Waits briefly for `missing`, because under load some chunk is always in transit. Returns those that are still needed.
+    async fn wait_for_arrival(
+        &self,
+        mut missing: Vec<(ChunkId, u32)>,
+    ) -> Result<Vec<(ChunkId, u32)>, String> {
+        let deadline = Instant::now() + PATIENCE;
+        while (1..=AWAITED_CHUNKS_MAX).contains(&missing.len()) && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let view = self.metadata.view().map_err(|fault| fault.to_string())?;
+            // A chunk also leaves the ledger when the placement changes, which does not excuse it.
+            let is_tracked = |id| self.ledger.lock().contains(id);
+            missing.retain(|(id, _)| {
+                !self.content.contains(*id) && (is_tracked(*id) || !matches!(view.chunk(*id), Ok(None)))
+            });
+        }
+        Ok(missing)
+    }
+
+    /// Returns the ledger if it has every chunk that is missing under `snapshot` and was referenced up to `through_index`.
+    fn current_ledger(
+        &self,
+        snapshot: &PlacementSnapshot,
+        through_index: u64,
+    ) -> Option<MutexGuard<'_, Ledger>> {
+        self.note_members();
+        if *self.compared_under.lock() != Some(snapshot.share_version)
+            || self.consensus.effects_through() < through_index
+        {
+            return None;
+        }
+        let (sent, dropped) = self.consensus.effects_sent_and_dropped();
+        if self.effects_handled.load(Ordering::Acquire) < sent {
+            return None;
+        }
         let mut ledger = self.ledger.lock();
         ledger.note_dropped_effects(dropped);
         if ledger.walk_requested().is_some() {
             self.pass_wakeup.notify_one();
             return None;
         }
-        let missing = ledger.obtainable_where(|id| layout.is_holder(id, own), max);
-        Some(missing)
+        // A walk begins under the ledger's lock, and a newer placement removes chunks from the ledger.
+        let is_current = !self.walking.load(Ordering::Acquire)
+            && self.placement.snapshot().share_version == snapshot.share_version;
+        is_current.then_some(ledger)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Every known missing chunk is in `missing`, and is in one of the queues or being fetched. Chunks beyond [`MISSING_CHUNKS_MAX`]
-//!   are counted in `overflow`, come after its cursor, and are found by the next walk. Chunks that no node has do not count against
+//!   are counted in `overflow`, and are found by the next walk. Chunks that no node has do not count against
 //!   that limit, because they would keep all others from being fetched.
 //! - A walk of all referenced chunks is requested if and only if something may have been missed.
 
@@ -112,8 +112,8 @@ pub struct Ledger {
     missing_totals: Totals,
     /// The number of missing chunks that no node has.
     nowhere_count: usize,
-    /// The first missing chunk that was not tracked, and the totals from there on.
-    overflow: Option<(ChunkId, Totals)>,
+    /// The missing chunks that are not tracked.
+    overflow: Option<Totals>,
     ready: VecDeque<ChunkId>,
     /// Ordered by the earliest time at which each chunk may be fetched.
     delayed: BTreeSet<(Instant, ChunkId)>,
@@ -144,7 +144,7 @@ impl Ledger {
             return;
         }
         if self.obtainable_count() >= MISSING_CHUNKS_MAX {
-            self.request_walk(WalkReason::MoreMissing);
+            self.overflow.get_or_insert_default().add(length);
             return;
         }
         self.missing.insert(
@@ -183,6 +183,11 @@ impl Ledger {
         }
         self.lost.remove(&id);
         self.walk_if_there_is_space();
+    }
+
+    /// Whether `id` is tracked as missing.
+    pub fn contains(&self, id: ChunkId) -> bool {
+        self.missing.contains_key(&id)
     }
 
     fn obtainable_count(&self) -> usize {
@@ -287,21 +292,9 @@ impl Ledger {
 
     /// Starts the requested walk and returns its reason. Anything missed from now on triggers another walk.
     pub fn begin_walk(&mut self) -> Option<WalkReason> {
+        let reason = self.walk_requested.take()?;
         self.overflow = None;
-        self.walk_requested.take()
-    }
-
-    /// Adds `id`, which the walk found missing.
-    pub fn add_from_walk(&mut self, id: ChunkId, length: u32) {
-        if let Some((_, totals)) = &mut self.overflow {
-            totals.add(length);
-        } else if self.obtainable_count() >= MISSING_CHUNKS_MAX && !self.missing.contains_key(&id) {
-            let mut totals = Totals::default();
-            totals.add(length);
-            self.overflow = Some((id, totals));
-        } else {
-            self.add(id, length, FetchTime::Normal);
-        }
+        Some(reason)
     }
 
     /// Ends a walk. `named` has the totals of the referenced chunks, and `at` is the [`NamedChange`] of the view that was walked.
@@ -322,7 +315,7 @@ impl Ledger {
 
     /// Returns the totals of known missing chunks.
     pub fn missing(&self) -> Totals {
-        let overflow = self.overflow.map_or_else(Totals::default, |(_, totals)| totals);
+        let overflow = self.overflow.unwrap_or_default();
         Totals {
             chunks: self.missing_totals.chunks + overflow.chunks,
             bytes: self.missing_totals.bytes + overflow.bytes,
@@ -345,6 +338,14 @@ impl Ledger {
             None => matching.map(|(id, _)| *id).take(max).collect(),
             Some(_) => self.missing_ids(max),
         }
+    }
+
+    /// Returns the missing chunks that another node may have, with their lengths; `None` if not all of them are tracked.
+    pub fn obtainable(&self) -> Option<Vec<(ChunkId, u32)>> {
+        let obtainable = self.missing.iter().filter(|(_, missing)| !missing.is_nowhere);
+        self.overflow
+            .is_none()
+            .then(|| obtainable.map(|(id, missing)| (*id, missing.length)).collect())
     }
 
     /// Returns up to `LOST_CHUNKS_MAX` chunks that no node has, as confirmed by all nodes.
@@ -408,12 +409,12 @@ mod tests {
         let (now, mut ledger) = (Instant::now(), Ledger::new());
         let last = MISSING_CHUNKS_MAX as u64;
         ledger.begin_walk();
-        (0..=last).for_each(|counter| ledger.add_from_walk(id(counter), 1));
+        (0..=last).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
         while let Ok((chunk, _)) = ledger.next(now) {
             ledger.postpone(chunk, now, true);
         }
         assert_eq!(ledger.begin_walk(), Some(WalkReason::MoreMissing));
-        (0..=last).for_each(|counter| ledger.add_from_walk(id(counter), 1));
+        (0..=last).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
         assert_eq!(ledger.next(now), Ok((id(last), 1)));
     }
 
@@ -435,8 +436,10 @@ mod tests {
         let mut ledger = Ledger::new();
         ledger.begin_walk();
         let count = MISSING_CHUNKS_MAX as u64 + 10;
-        (0..count).for_each(|counter| ledger.add_from_walk(id(counter), 1));
+        (0..count).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
+        assert_eq!(ledger.begin_walk(), None, "a periodic pass must not forget them");
         assert_eq!(ledger.missing().chunks, count);
+        assert_eq!(ledger.obtainable(), None);
         assert_eq!(ledger.walk_requested(), None);
         (0..count / 2 + 10).for_each(|counter| ledger.remove(id(counter)));
         assert_eq!(ledger.walk_requested(), Some(WalkReason::MoreMissing));

@@ -37,13 +37,14 @@ use super::suspects::Suspects;
 use crate::disks::Disks;
 use crate::rate::{Pacer, RateMeter};
 use crate::replication::PeerChunks;
-use crate::replication::placement::{Placement, PlacementSnapshot};
+use crate::replication::placement::Placement;
 use crate::wall_clock::unix_ms;
 use quorumfs_consensus::{AppliedEffects, Consensus};
 use quorumfs_content::ContentError;
 use quorumfs_metadata::{Failure, MetadataStore};
 use quorumfs_runtime::Tasks;
 
+pub use self::lacking::Lack;
 pub use self::offer::{OfferError, OfferOutcome};
 pub use self::status::{PassKind, PassReport, RecoveryStatus, SyncReport};
 
@@ -78,8 +79,8 @@ pub struct Recovery {
     fetched_chunks: AtomicU64,
     fetched_bytes: AtomicU64,
     effects_handled: AtomicU64,
-    /// The placement of the last walk, if it did not change during the walk.
-    compared_under: Mutex<Option<Arc<PlacementSnapshot>>>,
+    /// The `share_version` of the placement at the last walk, if it did not change during the walk.
+    compared_under: Mutex<Option<u64>>,
     last_pass: Mutex<Option<PassReport>>,
     last_complete_pass: Mutex<Option<PassReport>>,
     complete_passes: AtomicU64,
@@ -266,11 +267,16 @@ impl Recovery {
         tasks.supervise("recovery-fetches", self.clone(), fetch::run);
     }
 
-    /// Requests a complete pass after each change of the placement.
+    /// Requests a complete pass whenever the placement assigns other chunks to this node.
     async fn follow_placement(self: Arc<Self>) {
         let mut changes = self.placement.changes();
-        while changes.changed().await.is_ok() {
-            changes.mark_unchanged();
+        let mut version = 0;
+        while let Ok(next) = changes
+            .wait_for(|now| now.share_version != version)
+            .await
+            .map(|now| now.share_version)
+        {
+            version = next;
             let mut ledger = self.ledger.lock();
             ledger.request_walk(WalkReason::PlacementChanged);
             // Chunks that are no longer needed are dropped when their turn comes.
@@ -357,7 +363,10 @@ impl Recovery {
     /// Compares all referenced chunks with the held ones; returns the number of referenced chunks.
     fn walk(&self) -> Result<u64, Failure> {
         // Read the placement before the view, so that chunks referenced later are checked against this placement or a newer one.
-        let began_with = self.placement.snapshot();
+        // This also waits for a deletion under an older placement, whose chunks would otherwise count as held.
+        let (_, began_with) = self
+            .placement
+            .with_epoch(|| self.placement.snapshot().share_version);
         let mut is_unchanged = true;
         let view = self.metadata.view()?;
         let own = self.consensus.id();
@@ -365,14 +374,14 @@ impl Recovery {
         let mut after = None;
         loop {
             let snapshot = self.placement.snapshot();
-            is_unchanged &= Arc::ptr_eq(&snapshot, &began_with);
+            is_unchanged &= snapshot.share_version == began_with;
             let page = view.chunks_after(after, PAGE_CHUNKS)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             for (id, record) in &page {
                 named.add(record.length);
                 match (self.content.contains(*id), snapshot.should_hold(*id, own)) {
-                    (false, true) => self.ledger.lock().add_from_walk(*id, record.length),
+                    (false, true) => self.ledger.lock().add(*id, record.length, FetchTime::Normal),
                     (true, false) => self.excess.add(*id),
                     (true, true) | (false, false) => {}
                 }

@@ -1,0 +1,158 @@
+//! Tests of layouts and of the placement.
+
+use quorumfs_proto::SessionId;
+
+use super::*;
+
+fn node(slot: u16) -> NodeId {
+    NodeId {
+        slot,
+        incarnation: 1000 + u64::from(slot),
+    }
+}
+
+fn nodes(slots: impl IntoIterator<Item = u16>) -> BTreeSet<NodeId> {
+    slots.into_iter().map(node).collect()
+}
+
+fn chunks(count: u64) -> impl Iterator<Item = ChunkId> {
+    (0..count).map(|counter| ChunkId {
+        session: SessionId(counter % 3 + 1),
+        counter,
+    })
+}
+
+#[test]
+fn few_nodes_hold_everything_and_more_hold_a_majority() {
+    let copies = |voters: u16, replicas| Layout::new(nodes(1..=voters), replicas).copies();
+    assert_eq!([1, 2, 3].map(|voters| copies(voters, 3)), [1, 2, 3]);
+    assert_eq!([copies(5, 3), copies(7, 3), copies(9, 3)], [3, 4, 5]);
+    assert_eq!([copies(3, 1), copies(5, 4), copies(5, 9)], [2, 4, 5]);
+    assert_eq!(Layout::new(nodes(1..=3), 3).incomplete_max(), 1);
+    assert_eq!(Layout::new(nodes(1..=5), 3).incomplete_max(), 0);
+    assert_eq!(Layout::new(nodes(1..=5), 5).incomplete_max(), 2);
+}
+
+#[test]
+fn chunks_are_spread_evenly_and_everyone_agrees() {
+    let layout = Layout::new(nodes(1..=5), 3);
+    let mut held = std::collections::BTreeMap::<u16, u64>::new();
+    for chunk in chunks(10_000) {
+        let places = layout.holders(chunk);
+        assert_eq!(places.len(), 3);
+        for node in layout.nodes() {
+            assert_eq!(layout.is_holder(chunk, *node), places.contains(node));
+        }
+        places
+            .iter()
+            .for_each(|node| *held.entry(node.slot).or_default() += 1);
+    }
+    assert!(
+        held.values().all(|count| (5_700..6_300).contains(count)),
+        "{held:?}"
+    );
+    assert!(!layout.is_holder(chunks(1).next().unwrap(), nodes([9]).pop_first().unwrap()));
+}
+
+#[test]
+fn a_change_moves_no_more_copies_than_necessary() {
+    let before = Layout::new(nodes(1..=5), 4);
+    let after = Layout::new(nodes(1..=6), 4);
+    let mut moved = 0;
+    for chunk in chunks(10_000) {
+        let (old, new) = (before.holders(chunk), after.holders(chunk));
+        let gained: Vec<&NodeId> = new.difference(&old).collect();
+        assert!(
+            gained.iter().all(|node| node.slot == 6),
+            "only the new node gains"
+        );
+        moved += gained.len();
+    }
+    assert!(
+        (6_400..6_950).contains(&moved),
+        "two of three chunks get one of four copies on the sixth: {moved}"
+    );
+    // A new incarnation of a slot holds what the earlier one held.
+    let mut replaced = nodes(1..=4);
+    replaced.insert(NodeId {
+        slot: 5,
+        incarnation: 7,
+    });
+    let replaced = Layout::new(replaced, 4);
+    for chunk in chunks(1_000) {
+        let slots = |layout: &Layout| {
+            layout
+                .holders(chunk)
+                .iter()
+                .map(|node| node.slot)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(slots(&before), slots(&replaced));
+    }
+}
+
+#[test]
+fn repeated_plans_in_any_order_are_no_change() {
+    let now = Instant::now();
+    let at = |seconds| now + Duration::from_secs(seconds);
+    let applied = PlacementSnapshot {
+        epoch: 1,
+        share_version: 0,
+        active: vec![Layout::new(nodes(1..=3), 3)],
+        planned: Vec::new(),
+    };
+    let mut state = State {
+        own: node(1),
+        membership: None,
+        replicas: Replicas {
+            count: 3,
+            since_index: 0,
+        },
+        snapshot: Arc::new(applied.clone()),
+        applied,
+        planned_voters: Vec::new(),
+    };
+    let [five, four] = [nodes(1..=5), nodes(1..=4)];
+    state.prepare_for(five.clone(), at(1));
+    state.prepare_for(four.clone(), at(2));
+    let first = Arc::clone(&state.snapshot);
+    assert_eq!(first.planned.len(), 2);
+    for second in 3..9 {
+        state.prepare_for(five.clone(), at(second));
+        state.prepare_for(four.clone(), at(second));
+        assert!(Arc::ptr_eq(&state.snapshot, &first), "nothing has changed");
+    }
+    assert!(state.planned_voters.iter().all(|(_, until)| *until == at(8)));
+    // Voters that are already active add nothing.
+    state.prepare_for(nodes(1..=3), at(9));
+    assert!(Arc::ptr_eq(&state.snapshot, &first), "nothing has changed");
+    // With too many plans, the one that expires first is dropped.
+    state.prepare_for(five.clone(), at(10));
+    (1..)
+        .take(PLANS_MAX)
+        .for_each(|slot| state.prepare_for(nodes([slot, slot + 1]), at(11)));
+    assert_eq!(state.planned_voters.len(), PLANS_MAX);
+    assert!(!state.planned_voters.iter().any(|(voters, _)| *voters == four));
+}
+
+#[test]
+fn nothing_is_settled_while_voters_change() {
+    let [three, five] = [nodes(1..=3), nodes(1..=5)].map(|voters| Layout::new(voters, 3));
+    let own = nodes([4]).pop_first().expect("one");
+    let snapshot = |active: &[&Layout], planned: &[&Layout]| PlacementSnapshot {
+        epoch: 1,
+        share_version: 0,
+        active: active.iter().map(|layout| (*layout).clone()).collect(),
+        planned: planned.iter().map(|layout| (*layout).clone()).collect(),
+    };
+    assert!(snapshot(&[&three], &[]).stable().is_some());
+    assert!(snapshot(&[&three, &five], &[]).stable().is_none());
+    let preparing = snapshot(&[&three], &[&five]);
+    assert!(preparing.stable().is_none());
+    let held: Vec<ChunkId> = chunks(100)
+        .filter(|chunk| preparing.should_hold(*chunk, own))
+        .collect();
+    assert!(held.iter().all(|chunk| five.is_holder(*chunk, own)));
+    assert!(!held.is_empty() && held.len() < 100);
+    assert!(snapshot(&[], &[]).should_hold(chunks(1).next().expect("one"), own));
+}
