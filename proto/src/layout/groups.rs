@@ -40,7 +40,7 @@ fn hasher_for(chunk: ChunkId) -> SipHasher13 {
     hasher
 }
 
-/// The holders of one group. Each chunk is on the `copies` slots with the highest scores for it.
+/// The holders of one group. Each chunk is on `copies` slots: the pinned ones, and those with the highest scores for it.
 ///
 /// A *listed* group has exactly `copies` slots. A *hashed* group has more, which lets a table describe the placement that a cluster
 /// had without a table.
@@ -50,6 +50,9 @@ pub struct Group {
     pub slots: BTreeSet<Slot>,
     /// The number of replicas of each chunk.
     pub copies: u8,
+    /// The slots of a hashed group that hold all its chunks. Pinning a slot moves chunks only to that slot, whereas listing the
+    /// group would also move them between its other slots.
+    pub pinned: BTreeSet<Slot>,
 }
 
 impl Group {
@@ -57,7 +60,28 @@ impl Group {
     pub fn listed(slots: impl IntoIterator<Item = Slot>) -> Group {
         let slots = BTreeSet::from_iter(slots);
         let copies = u8::try_from(slots.len()).unwrap_or(u8::MAX);
-        Group { slots, copies }
+        Group::hashed(slots, copies)
+    }
+
+    /// Returns a group whose chunks are each on `copies` of `slots`.
+    pub fn hashed(slots: impl IntoIterator<Item = Slot>, copies: u8) -> Group {
+        Group {
+            slots: BTreeSet::from_iter(slots),
+            copies,
+            pinned: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the fraction of the group's chunks that `slot` holds.
+    pub fn share(&self, slot: Slot) -> f64 {
+        if self.pinned.contains(&slot) {
+            1.0
+        } else if self.slots.contains(&slot) {
+            let pinned = self.pinned.len() as f64;
+            (f64::from(self.copies) - pinned) / (self.slots.len() as f64 - pinned)
+        } else {
+            0.0
+        }
     }
 
     /// Whether every slot of the group holds all its chunks.
@@ -65,16 +89,18 @@ impl Group {
         self.slots.len() == usize::from(self.copies)
     }
 
-    /// Whether the group has at least one replica, and enough slots for its replicas.
+    /// Whether the group has at least one replica that is not pinned, and enough slots for its replicas.
     pub fn is_valid(&self) -> bool {
-        (1..=self.slots.len()).contains(&usize::from(self.copies))
+        (self.pinned.len() + 1..=self.slots.len()).contains(&usize::from(self.copies))
+            && self.pinned.is_subset(&self.slots)
     }
 
     /// Returns the slots that should hold `chunk`, by decreasing score.
     pub fn holders(&self, chunk: ChunkId) -> Vec<Slot> {
         let mut ranked = Vec::from_iter(self.slots.iter().copied());
         ranked.sort_by_cached_key(|slot| Reverse(score(chunk, *slot)));
-        ranked.truncate(self.copies.into());
+        let mut places = self.pinned.len()..usize::from(self.copies);
+        ranked.retain(|slot| self.pinned.contains(slot) || places.next().is_some());
         ranked
     }
 
