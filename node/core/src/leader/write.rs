@@ -1,6 +1,6 @@
-//! The write path: data goes to f + 1 voters first, and then the command goes to the log.
+//! The write path: data goes to f + 1 members first, and then the command goes to the log.
 //!
-//! 1. [`WritePath::put_chunk`] replicates a chunk (`chain`). It returns once a majority of every active configuration has the chunk
+//! 1. [`WritePath::put_chunk`] replicates a chunk (`chain`). It returns once a quorum ([`Placement::quorum`]) has the chunk
 //!    on disk, and remembers the holders. With more nodes than replicas, a client may instead send the chunk to one of its holders
 //!    ([`WritePath::stand_in`]) and report that to the leader, which checks with the holders ([`WritePath::verify_put`]).
 //! 2. [`WritePath::mutate`] proposes a command only if a quorum has confirmed each of its chunks to this node in the current term
@@ -13,6 +13,7 @@
 mod admission;
 mod chain;
 mod holders;
+mod targets;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -78,10 +79,10 @@ pub enum PutError {
     /// This node does not lead.
     #[error("this node is not the leader")]
     NotLeader(Option<Member>),
-    /// Fewer than f + 1 voters have space.
+    /// Fewer than f + 1 members have space.
     #[error("no space left on a quorum of nodes")]
     NoSpace,
-    /// Too few voters stored the chunk.
+    /// Too few members stored the chunk.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -119,7 +120,7 @@ impl WritePath {
     }
 
     /// Stores a chunk whose checksums have been verified. `place` is its position in a file, if known. The chunk is durable on f + 1
-    /// voters when this returns, and the remaining replicas are completed in the background.
+    /// members when this returns, and the remaining replicas are completed in the background.
     pub async fn put_chunk(&self, chunk: Chunk, place: Option<FilePlace>) -> Result<(), PutError> {
         // A session must not be evicted while it waits for space.
         let mut work = self.leases.begin_work(chunk.id().session);
@@ -361,7 +362,7 @@ impl WritePath {
         self.propose(body).await
     }
 
-    /// Sets the number of replicas of each chunk. The effective number is limited by the number of voters.
+    /// Sets the number of replicas of each chunk. The effective number is limited by the number of nodes that store data.
     pub async fn set_replicas(&self, replicas: u8) -> ClientResponse {
         // Below this level the command has no effect.
         if self.placement.feature_level() < level::AUDITS {
@@ -483,8 +484,8 @@ impl WritePath {
                 .map(move |answer| (member, answer))
         };
         let mut answers = FuturesUnordered::from_iter(others.iter().map(ask));
-        let (voter_sets, mut answered) = (self.consensus.voter_sets(), BTreeSet::from([own]));
-        let is_quorum = |nodes: &BTreeSet<NodeId>| voter_sets.is_quorum(|voter| nodes.contains(voter));
+        let (quorum, mut answered) = (self.placement.quorum(), BTreeSet::from([own]));
+        let is_quorum = |nodes: &BTreeSet<NodeId>| quorum.is_enough(|node| nodes.contains(node));
         while !holders.values().all(is_quorum) {
             // The previous leader may never respond. Resending the chunks is faster than waiting for the full timeout.
             let patience = if is_quorum(&answered) {
@@ -511,11 +512,11 @@ impl WritePath {
         self.not_on_quorum(&unknown)
     }
 
-    /// Returns the chunks that are not known to be on a quorum of the active configurations.
+    /// Returns the chunks that are not known to be on a quorum.
     fn not_on_quorum(&self, stored: &[ChunkId]) -> Vec<ChunkId> {
-        let (term, voter_sets) = (self.consensus.term(), self.consensus.voter_sets());
+        let (term, quorum) = (self.consensus.term(), self.placement.quorum());
         let known = self.holders.lock();
-        known.not_on_quorum(stored, term, &voter_sets, Instant::now())
+        known.not_on_quorum(stored, term, &quorum, Instant::now())
     }
 }
 

@@ -9,10 +9,10 @@
 //! - A node counts as a holder only after it has confirmed the chunk to the head itself.
 //! - If a relay fails, stalls, skips a forward or is much slower than a push over the head's idle link would be, the head pushes
 //!   directly, and does not use that relay for a while ([`Suspects`]).
-//! - If a holder fails or lags, a spare node, if there is one, stores the replica instead.
+//! - If a holder fails or lags, a spare node, if there is one, stores the replica instead ([`Targets`]).
 //! - Transfers time out only when they stop making progress. Only queries and writes to the head's own disk have fixed deadlines.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,11 +22,12 @@ use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentError;
 use quorumfs_flow::BULK_BYTES_MIN;
 use quorumfs_measure::Ending;
-use quorumfs_proto::{Chunk, ChunkId, Member, NodeId};
+use quorumfs_proto::{Chunk, Member, NodeId};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
+use super::targets::Targets;
 use crate::observe::metrics::Metrics;
 use crate::observe::metrics::replication::{ReplicaPlace, ReplicationSpan};
 use crate::replication::peers::STALL_TIME;
@@ -156,11 +157,23 @@ impl Replicator {
         chunk: Chunk,
         head: Head,
     ) -> Result<BTreeSet<NodeId>, Vec<(NodeId, ReplicaError)>> {
-        let voter_sets = self.consensus.voter_sets();
-        let (targets, mut substitutes) = self.replica_targets(chunk.id());
-        let mut open = targets.len();
-        // The nodes that have a replica, or are expected to have one soon.
-        let mut promising = BTreeSet::from_iter(targets.iter().map(|member| member.id));
+        let (quorum, members) = (self.placement.quorum(), self.consensus.members());
+        let member = |node: &NodeId| members.iter().find(|member| member.id == *node).cloned();
+        let (snapshot, suspects) = (self.placement.snapshot(), self.suspects.present());
+        let layout = snapshot.newest().filter(|_| !snapshot.is_everywhere());
+        let mut targets = match layout {
+            Some(layout) => Targets::new(
+                &quorum,
+                layout,
+                chunk.id(),
+                snapshot.holders(chunk.id()),
+                |node| suspects.contains(node),
+            ),
+            None => Targets::all(&quorum),
+        };
+        let first = Vec::from_iter(targets.promising.iter().filter_map(member));
+        let is_spread = targets.has_spares() && layout.is_some_and(|layout| layout.is_spread());
+        let mut open = first.len();
         let span = self.metrics.replication.begin(chunk.payload().len() as u64, open);
         let (events, mut received) = mpsc::unbounded_channel();
         let replication = Arc::new(Replication {
@@ -169,10 +182,10 @@ impl Replicator {
             span,
             events,
         });
-        for chain in self.chains(targets, replication.is_bulk(), !substitutes.is_empty()) {
+        for chain in self.chains(first, replication.is_bulk(), is_spread) {
             replication.begin(chain);
         }
-        let (mut holders, mut replaced, mut refusals) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let (mut holders, mut refusals) = (BTreeSet::new(), Vec::new());
         while open > 0
             && let Some((node, event)) = received.recv().await
         {
@@ -180,8 +193,8 @@ impl Replicator {
             match event {
                 Event::Ended(Ok(())) => {
                     holders.insert(node);
-                    promising.insert(node);
-                    if voter_sets.is_quorum(|voter| holders.contains(voter)) {
+                    targets.promising.insert(node);
+                    if quorum.is_enough(|node| holders.contains(node)) {
                         replication.span.answered(Ending::Done);
                         return Ok(holders);
                     }
@@ -193,17 +206,13 @@ impl Replicator {
                 Event::Silent if head == Head::StandIn => _ = holders.remove(&node),
                 Event::Silent => continue,
             }
-            promising.remove(&node);
-            if replaced.insert(node)
-                && let Some(member) = substitutes.pop_front()
-            {
+            for member in targets.replace(node).iter().filter_map(member) {
                 self.suspects.add(node);
                 replication.span.add_substitute();
-                promising.insert(member.id);
                 replication.begin(vec![member]);
                 open += 1;
             }
-            if head == Head::StandIn && !voter_sets.is_quorum(|voter| promising.contains(voter)) {
+            if head == Head::StandIn && !targets.are_enough() {
                 break;
             }
         }
@@ -214,32 +223,6 @@ impl Replicator {
     /// Prefers other nodes to `node` for a while, because it did not respond.
     pub(super) fn suspect(&self, node: NodeId) {
         self.suspects.add(node);
-    }
-
-    /// Returns the nodes that should hold a new chunk, and those that can replace them, best first.
-    fn replica_targets(&self, id: ChunkId) -> (Vec<Member>, VecDeque<Member>) {
-        let members = self.consensus.members();
-        let snapshot = self.placement.snapshot();
-        let Some(layout) = snapshot.newest().filter(|_| !snapshot.is_everywhere()) else {
-            return (members, VecDeque::new());
-        };
-        let mut expected = snapshot.holders(id);
-        let suspects = self.suspects.present();
-        let (sound, suspected): (Vec<NodeId>, Vec<NodeId>) = layout
-            .ranked(id)
-            .into_iter()
-            .partition(|node| !suspects.contains(node));
-        // Recovery gives a skipped node its replica when the node is back.
-        expected.retain(|node| !suspects.contains(node));
-        // If too few nodes are healthy, use the suspects anyway, because there is no quorum without them.
-        expected.extend(sound.iter().chain(&suspected).take(layout.copies()));
-        let substitutes = sound
-            .into_iter()
-            .chain(suspected)
-            .filter(|node| !expected.contains(node));
-        let member = |node: NodeId| members.iter().find(|member| member.id == node).cloned();
-        let substitutes = substitutes.filter_map(member).collect();
-        (expected.into_iter().filter_map(member).collect(), substitutes)
     }
 
     /// Arranges `targets` into chains. A node that gets the chunk directly is a chain of its own. `is_spread` says that there are

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorumfs_proto::{ChunkId, NodeId};
 
-use quorumfs_consensus::VoterSets;
+use quorumfs_planner::quorum::ContentQuorum;
 
 /// Maximum number of tracked chunks, enough for up to 64 GiB in flight. Beyond that, the oldest are dropped and their holders are
 /// queried again when needed.
@@ -75,12 +75,12 @@ impl Holders {
         &self,
         ids: &[ChunkId],
         term: u64,
-        voter_sets: &VoterSets,
+        quorum: &ContentQuorum,
         now: Instant,
     ) -> Vec<ChunkId> {
         let confirmed = |id: &ChunkId| {
             self.by_chunk.get(id).is_some_and(|known| {
-                known.counts(term, now) && voter_sets.is_quorum(|voter| known.nodes.contains(voter))
+                known.counts(term, now) && quorum.is_enough(|node| known.nodes.contains(node))
             })
         };
         ids.iter().filter(|id| !confirmed(id)).copied().collect()
@@ -100,7 +100,12 @@ mod tests {
             session: SessionId(1),
             counter,
         };
-        let voters = VoterSets::from_iter([nodes(&[1, 2, 3])]);
+        let quorum = |voters| ContentQuorum {
+            voter_sets: vec![voters],
+            members: Vec::new(),
+            table: None,
+        };
+        let voters = quorum(nodes(&[1, 2, 3]));
         let mut holders = Holders::default();
         holders.remember(id(1), 7, nodes(&[1, 2]));
         holders.remember(id(2), 7, nodes(&[1]));
@@ -114,7 +119,7 @@ mod tests {
         let now = Instant::now();
         assert!(holders.not_on_quorum(&[id(2)], 7, &voters, now).is_empty());
         // The holders are not a quorum of a different voter set, and after a while it is unknown whether they still hold the chunk.
-        let others = VoterSets::from_iter([nodes(&[2, 4, 5])]);
+        let others = quorum(nodes(&[2, 4, 5]));
         assert_eq!(holders.not_on_quorum(&[id(1)], 7, &others, now), [id(1)]);
         let later = now + Duration::from_millis(HOLDERS_AGE_MS_MAX + 1);
         assert_eq!(holders.not_on_quorum(&[id(1)], 7, &voters, later), [id(1)]);
