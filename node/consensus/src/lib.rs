@@ -492,7 +492,7 @@ impl Consensus {
         self.0.flusher.unstored_after(after, max)
     }
 
-    /// Releases these chunks from the log: f + 1 other voters have them on disk.
+    /// Releases these chunks from the log: f + 1 other members have them on disk.
     pub fn release_from_log(&self, ids: &[ChunkId]) {
         self.0.flusher.settle_unstored(ids);
     }

@@ -85,6 +85,14 @@ impl PlacementSnapshot {
         self.newest()?.table()
     }
 
+    /// Whether only the table's plan assigns `chunk` to `node`.
+    pub fn is_moving_to(&self, chunk: ChunkId, node: NodeId) -> bool {
+        let groups = self.table().into_iter().flat_map(|table| table.groups_of(chunk));
+        groups
+            .map(|group| group.is_holder(chunk, node.slot))
+            .eq([false, true])
+    }
+
     /// Whether both placements have a table, and assign the same chunks to `node`.
     fn has_same_share(&self, other: &PlacementSnapshot, node: NodeId) -> bool {
         let (Some(ours), Some(theirs)) = (self.table(), other.table()) else {

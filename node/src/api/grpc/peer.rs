@@ -524,7 +524,7 @@ impl Peer for PeerService {
             profile: Some(self.node.profile().get().into()),
             ending_certificates: self.node.expiring_certificates(),
             candidacy: Some(parts.leadership.candidacy()),
-            misses_only_new: parts.recovery.misses_only_new(),
+            misses_only_new: parts.recovery.misses_only_new() || parts.recovery.misses_only_planned(),
             is_counting_missing,
             uptime_ms: self.node.metrics().uptime().as_millis() as u64,
             aside: Some(aside.unwrap_or_default()),

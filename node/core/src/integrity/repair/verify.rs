@@ -175,7 +175,9 @@ impl Repair {
             .map_err(|panic| VerifyError::Internal(panic.to_string()))??;
         let members = self.parts.consensus.members();
         let snapshot = self.parts.placement.snapshot();
-        let belongs = |id: ChunkId, node: NodeId| snapshot.should_hold(id, node);
+        // A file lacks no replica just because a rebalance has not reached it yet.
+        let belongs =
+            |id: ChunkId, node: NodeId| snapshot.should_hold(id, node) && !snapshot.is_moving_to(id, node);
         let ids: Vec<ChunkId> = wanted.chunks.iter().map(|(id, _, _)| *id).collect();
         let said = join_all(members.iter().map(|member| self.ask(member, &ids))).await;
         let repaired = join_all(members.iter().zip(&said).map(|(member, verdicts)| {

@@ -1,6 +1,7 @@
 //! Tests of layouts and of the placement.
 
 use quorumfs_proto::SessionId;
+use quorumfs_proto::layout::{LayoutChange, MemberRecord, group_of};
 
 use super::*;
 
@@ -155,4 +156,74 @@ fn nothing_is_settled_while_voters_change() {
     assert!(held.iter().all(|chunk| five.is_holder(*chunk, own)));
     assert!(!held.is_empty() && held.len() < 100);
     assert!(snapshot(&[], &[]).should_hold(chunks(1).next().expect("one"), own));
+}
+
+/// Returns the placement of six members after `change`.
+fn changed(before: Option<&PlacementSnapshot>, change: &LayoutChange) -> PlacementSnapshot {
+    let epoch = before.map_or(1, |before| before.epoch + 1);
+    let table = before.and_then(PlacementSnapshot::table).map(Arc::as_ref);
+    let table = LayoutTable::changed(table, change, epoch).unwrap();
+    PlacementSnapshot {
+        epoch,
+        share_version: 0,
+        active: vec![Layout::of_table(Arc::new(table), nodes(1..=6))],
+        planned: Vec::new(),
+    }
+}
+
+fn begun(group: Group) -> PlacementSnapshot {
+    let members = (1..=6).map(|slot| (slot, MemberRecord::default())).collect();
+    changed(None, &LayoutChange::Begin { members, group })
+}
+
+#[test]
+fn a_table_of_hashed_groups_moves_nothing() {
+    let before = Layout::new(nodes(1..=5), 3);
+    let after = begun(Group {
+        slots: (1..=5).collect(),
+        copies: 3,
+    });
+    let after = after.stable().unwrap();
+    assert!(after.is_spread() && !after.is_everywhere());
+    for chunk in chunks(500) {
+        assert_eq!(after.ranked_holders(chunk), before.ranked_holders(chunk));
+        assert_eq!(after.ranked(chunk)[..5], before.ranked(chunk));
+        assert!(
+            nodes(1..=6)
+                .into_iter()
+                .all(|node| after.is_holder(chunk, node) == before.is_holder(chunk, node))
+        );
+    }
+    assert!(begun(Group::listed(1..=6)).is_everywhere());
+}
+
+#[test]
+fn a_move_concerns_only_its_receiver_and_then_its_former_holder() {
+    let concerned = |before: &PlacementSnapshot, after: &PlacementSnapshot| {
+        Vec::from_iter((1..=6).filter(|slot| !after.has_same_share(before, node(*slot))))
+    };
+    let chunk = chunks(1).next().unwrap();
+    let before = begun(Group::listed([1, 2, 3]));
+    let moving = changed(
+        Some(&before),
+        &LayoutChange::Plan([(group_of(chunk), Group::listed([2, 3, 4]))].into()),
+    );
+    assert_eq!(moving.holders(chunk), nodes(1..=4));
+    assert!((1..=6).all(|slot| moving.is_moving_to(chunk, node(slot)) == (slot == 4)));
+    assert_eq!(concerned(&before, &moving), [4]);
+    let moved = changed(Some(&moving), &LayoutChange::Commit(vec![group_of(chunk)]));
+    assert_eq!(moved.holders(chunk), nodes(2..=4));
+    assert_eq!(concerned(&moving, &moved), [1]);
+}
+
+#[test]
+fn the_replacement_of_a_voter_holds_the_groups_of_its_slot() {
+    for incarnation in [1, u64::MAX] {
+        let new = NodeId { slot: 2, incarnation };
+        let members = nodes(1..=3).into_iter().chain([new]).collect::<BTreeSet<_>>();
+        assert_eq!(
+            newest_incarnations(Vec::from_iter(members), &nodes(1..=3)),
+            [node(1), new, node(3)].into()
+        );
+    }
 }

@@ -1,10 +1,10 @@
 //! Deletes excess replicas: chunks that this node holds although the placement assigns them to other nodes. They arise when an
 //! assigned node is unreachable, when data arrives inline in a log entry, or when the placement changes. An excess replica is deleted
-//! when every assigned node confirms that it has the chunk on disk under the same placement.
+//! when every assigned node confirms that it has the chunk on disk under the same placement, and if these nodes form a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -12,13 +12,12 @@ use quorumfs_proto::{ChunkId, NodeId};
 use tokio::sync::Notify;
 use tracing::{debug, info, warn};
 
-use super::Recovery;
-use super::ledger::WalkReason;
+use super::{PAGE_CHUNKS, Recovery};
 use crate::replication::peers::HELD_IDS_MAX;
 use crate::replication::placement::{Layout, PlacementSnapshot};
 use quorumfs_metadata::Failure;
 
-/// Maximum number of excess chunks that are tracked; a walk finds the others after these are deleted.
+/// Maximum number of excess chunks that are tracked; a scan of the metadata finds the others.
 const EXCESS_CHUNKS_MAX: usize = 256 << 10;
 /// Chunks deleted in one step, during which queries of held chunks wait.
 const BATCH_CHUNKS: usize = 256;
@@ -27,6 +26,8 @@ const _: () = assert!(BATCH_CHUNKS <= HELD_IDS_MAX);
 const GATHER_MS: u64 = 1_000;
 /// Delay after a round that left excess replicas behind, for example because an assigned node did not have a chunk yet.
 const RETRY_MS: u64 = 5_000;
+/// The pause after a scan as a multiple of its duration. Scans repeat for as long as too many excess replicas must be kept.
+const SCAN_REST_FACTOR: u32 = 20;
 
 /// The known excess chunks.
 #[derive(Default)]
@@ -76,22 +77,42 @@ impl ExcessReplicas {
         }
     }
 
-    /// Takes the overflow flag, but only once all tracked chunks have been handled.
-    fn take_overflowed(&self) -> bool {
-        let mut state = self.state.lock();
-        state.chunks.is_empty() && std::mem::take(&mut state.overflowed)
+    /// Whether there are no excess chunks, tracked or not.
+    fn is_empty(&self) -> bool {
+        let state = self.state.lock();
+        state.chunks.is_empty() && !state.overflowed
+    }
+
+    /// Sets whether there are untracked excess chunks, and returns the previous value.
+    fn set_overflowed(&self, overflowed: bool) -> bool {
+        std::mem::replace(&mut self.state.lock().overflowed, overflowed)
     }
 }
 
 impl Recovery {
     /// Deletes excess replicas; never returns.
     pub(super) async fn run_excess_removal(self: Arc<Self>) {
+        let mut next_scan = Instant::now();
         loop {
-            if self.excess.count() == 0 {
+            if self.excess.is_empty() {
                 self.excess.added.notified().await;
             }
             tokio::time::sleep(Duration::from_millis(GATHER_MS)).await;
-            match self.drop_excess().await {
+            let mut dropped = self.drop_tracked().await;
+            // Tracked replicas that must be kept, for example while their holder is down, must not hold up the untracked ones.
+            let began = Instant::now();
+            let is_stuck = self.excess.count() > EXCESS_CHUNKS_MAX as u64 / 2;
+            if let Ok(tracked) = dropped
+                && (!is_stuck || began >= next_scan)
+                && self.excess.set_overflowed(false)
+            {
+                dropped = self.drop_untracked().await.map(|untracked| tracked + untracked);
+                next_scan = Instant::now() + SCAN_REST_FACTOR * began.elapsed();
+                if dropped.is_err() {
+                    self.excess.set_overflowed(true);
+                }
+            }
+            match dropped {
                 Ok(0) => {}
                 Ok(chunks) => info!(
                     chunks,
@@ -99,54 +120,87 @@ impl Recovery {
                 ),
                 Err(reason) => debug!(%reason, "excess replicas are kept until the next attempt"),
             }
-            if self.excess.take_overflowed() {
-                self.request_comparison(WalkReason::MoreMissing);
-            }
             if self.excess.count() > 0 {
                 tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
             }
         }
     }
 
-    /// Tries to delete each excess chunk once; returns the number of deleted chunks.
-    async fn drop_excess(self: &Arc<Self>) -> Result<u64, String> {
-        let (mut after, mut freed) = (None, 0);
-        loop {
+    /// Tries to delete each tracked excess chunk once; returns the number of deleted chunks.
+    async fn drop_tracked(self: &Arc<Self>) -> Result<u64, String> {
+        let (mut after, mut freed, mut silent) = (None, 0, BTreeSet::new());
+        // New chunks must not prolong the round for ever.
+        for _ in 0..EXCESS_CHUNKS_MAX / BATCH_CHUNKS {
             let batch = self.excess.after(after, BATCH_CHUNKS);
-            let Some(last) = batch.last() else {
+            let Some(last) = batch.last() else { break };
+            after = Some(*last);
+            freed += self.drop_batch(batch, &mut silent).await?;
+        }
+        Ok(freed)
+    }
+
+    /// Scans the metadata for excess chunks, and tracks those that it cannot delete; returns the number of deleted chunks.
+    async fn drop_untracked(self: &Arc<Self>) -> Result<u64, String> {
+        let (mut after, mut freed, mut silent) = (None, 0, BTreeSet::new());
+        loop {
+            let metadata = self.metadata.clone();
+            let page =
+                quorumfs_runtime::blocking(move || metadata.view()?.chunks_after(after, PAGE_CHUNKS)).await;
+            let page = page
+                .map_err(|panic| panic.to_string())?
+                .map_err(|fault| fault.to_string())?;
+            let Some((last, _)) = page.last() else {
                 return Ok(freed);
             };
             after = Some(*last);
-            let snapshot = self.placement.snapshot();
-            let excess = self
-                .still_excess(batch, &snapshot)
-                .map_err(|error| error.to_string())?;
-            // While voters change, and on a node that is not a voter, all replicas are kept.
-            let own = self.consensus.id();
-            let Some(layout) = snapshot.stable().filter(|layout| layout.nodes().contains(&own)) else {
-                return Err("the voters are changing".to_string());
-            };
-            let confirmed = self.confirmed(excess, layout, snapshot.epoch).await;
-            let (recovery, epoch) = (Arc::clone(self), snapshot.epoch);
-            let dropping = quorumfs_runtime::blocking(move || {
-                let dropped = recovery
-                    .placement
-                    .drop_replicas_at(epoch, || recovery.content.discard(&confirmed));
-                match dropped {
-                    Some(Ok(_)) => {
-                        let count = confirmed.len() as u64;
-                        recovery.excess.remove(confirmed);
-                        count
-                    }
-                    Some(Err(error)) => {
-                        warn!(%error, "cannot delete excess replicas; trying again");
-                        0
-                    }
-                    None => 0,
-                }
-            });
-            freed += dropping.await.map_err(|panic| panic.to_string())?;
+            let (snapshot, own) = (self.placement.snapshot(), self.consensus.id());
+            let is_excess = |id: &ChunkId| !snapshot.should_hold(*id, own) && self.content.contains(*id);
+            let excess = Vec::from_iter(page.iter().map(|(id, _)| *id).filter(is_excess));
+            for batch in excess.chunks(BATCH_CHUNKS) {
+                freed += self.drop_batch(batch.to_vec(), &mut silent).await?;
+            }
+            excess
+                .into_iter()
+                .filter(is_excess)
+                .for_each(|id| self.excess.add(id));
         }
+    }
+
+    /// Deletes the chunks in `batch` that their holders confirm; returns their number.
+    async fn drop_batch(
+        self: &Arc<Self>,
+        batch: Vec<ChunkId>,
+        silent: &mut BTreeSet<NodeId>,
+    ) -> Result<u64, String> {
+        let snapshot = self.placement.snapshot();
+        let excess = self
+            .still_excess(batch, &snapshot)
+            .map_err(|error| error.to_string())?;
+        // Without a table, all replicas are kept while voters change, and on a node that is not a voter.
+        let own = self.consensus.id();
+        let Some(layout) = snapshot.stable().filter(|layout| layout.nodes().contains(&own)) else {
+            return Err("the members are changing".to_string());
+        };
+        let confirmed = self.confirmed(excess, layout, snapshot.epoch, silent).await;
+        let (recovery, epoch) = (Arc::clone(self), snapshot.epoch);
+        let dropping = quorumfs_runtime::blocking(move || {
+            let dropped = recovery
+                .placement
+                .drop_replicas_at(epoch, || recovery.content.discard(&confirmed));
+            match dropped {
+                Some(Ok(_)) => {
+                    let count = confirmed.len() as u64;
+                    recovery.excess.remove(confirmed);
+                    count
+                }
+                Some(Err(error)) => {
+                    warn!(%error, "cannot delete excess replicas; trying again");
+                    0
+                }
+                None => 0,
+            }
+        });
+        dropping.await.map_err(|panic| panic.to_string())
     }
 
     /// Returns the chunks in `batch` that are still excess: held, referenced and assigned to other nodes. Stops tracking the others.
@@ -168,46 +222,57 @@ impl Recovery {
         Ok(excess)
     }
 
-    /// Returns the chunks in `ids` that all assigned nodes confirm under `epoch`.
-    async fn confirmed(&self, ids: Vec<ChunkId>, layout: &Layout, epoch: u64) -> Vec<ChunkId> {
+    /// Returns the chunks in `ids` whose holders form a quorum and all confirm them under `epoch`. Nodes that do not respond are
+    /// added to `silent` and not asked again, so that their timeouts do not delay the chunks of other holders.
+    async fn confirmed(
+        &self,
+        ids: Vec<ChunkId>,
+        layout: &Layout,
+        epoch: u64,
+        silent: &mut BTreeSet<NodeId>,
+    ) -> Vec<ChunkId> {
+        let quorum = self.placement.quorum();
         let mut queries: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
-        for id in &ids {
-            for holder in layout.holders(*id) {
-                queries.entry(holder).or_default().push(*id);
+        let mut unconfirmed: BTreeMap<ChunkId, usize> = BTreeMap::new();
+        for id in ids {
+            let holders = layout.holders(id);
+            // A group can name a slot that has no member, or members that are leaving or have moved to one zone.
+            let are_enough =
+                holders.len() >= layout.copies() && quorum.is_enough(|node| holders.contains(node));
+            if are_enough && holders.is_disjoint(silent) {
+                unconfirmed.insert(id, holders.len());
+                for holder in holders {
+                    queries.entry(holder).or_default().push(id);
+                }
             }
         }
-        let members = self.consensus.members();
-        let answers = queries.iter().map(|(holder, ids)| async {
-            let member = members.iter().find(|member| member.id == *holder);
-            let answer = match member {
-                Some(member) => self.peers.held_under_epoch(member, ids).await,
-                None => return Vec::new(),
-            };
+        let answers = self.consensus.members().into_iter().filter_map(|member| {
+            let ids = queries.remove(&member.id)?;
+            Some(async move {
+                let answer = self.peers.held_under_epoch(&member, &ids).await;
+                (member.id, ids, answer)
+            })
+        });
+        for (holder, ids, answer) in join_all(answers).await {
             match answer {
-                Ok((node_epoch, held)) if node_epoch == epoch => ids
-                    .iter()
-                    .zip(held)
-                    .filter(|(_, held)| *held)
-                    .map(|(id, _)| *id)
-                    .collect(),
-                Ok((node_epoch, _)) => {
-                    debug!(
-                        node = holder.slot,
-                        epoch, node_epoch, "a node has a different placement"
-                    );
-                    Vec::new()
+                Ok((node_epoch, held)) if node_epoch == epoch => {
+                    for (id, is_held) in ids.into_iter().zip(held) {
+                        unconfirmed
+                            .entry(id)
+                            .and_modify(|count| *count -= usize::from(is_held));
+                    }
                 }
+                Ok((node_epoch, _)) => debug!(
+                    node = holder.slot,
+                    epoch, node_epoch, "a node has a different placement"
+                ),
                 Err(error) => {
                     debug!(%error, "a node did not report which chunks it holds");
-                    Vec::new()
+                    silent.insert(holder);
                 }
             }
-        });
-        let mut copies: BTreeMap<ChunkId, usize> = BTreeMap::new();
-        for id in join_all(answers).await.into_iter().flatten() {
-            *copies.entry(id).or_default() += 1;
         }
-        copies.retain(|_, count| *count == layout.copies());
-        copies.into_keys().collect()
+        unconfirmed.retain(|_, count| *count == 0);
+        unconfirmed.into_keys().collect()
     }
 }

@@ -3,8 +3,7 @@
 //! A fetched chunk is verified against the length and SHA-256 recorded in the metadata before it is stored. The first node to try
 //! varies by chunk, and nodes that recently failed to respond are tried last.
 //!
-//! Recovery yields to clients: while this node or its source transfers bulk data for them, it fetches one MiB at a time and then
-//! pauses three times as long as that took.
+//! Recovery yields to clients ([`Yielding`]).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,6 +15,7 @@ use tokio::sync::Semaphore;
 use tracing::{debug, warn};
 
 use super::Recovery;
+use super::yielding::Yielding;
 use crate::replication::FetchError;
 use quorumfs_content::ContentError;
 
@@ -24,11 +24,6 @@ const FETCHES_MAX: usize = 32;
 /// The bounds of the window of concurrent fetches.
 const FETCH_BYTES_MIN: usize = 2 << 20;
 const FETCH_BYTES_MAX: usize = 16 << 20;
-/// Bytes fetched between pauses while clients are busy.
-const YIELDING_BATCH_BYTES: usize = 1 << 20;
-/// The length of such a pause as a multiple of the fetch time, and its maximum.
-const REST_FACTOR: u32 = 3;
-const REST_MAX: Duration = Duration::from_secs(15);
 /// Delay before a chunk in transit is checked again.
 const EXPECTED_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which chunks in transit are checked.
@@ -42,8 +37,10 @@ const FAILURE_PAUSE_MS: u64 = 500;
 enum FetchOutcome {
     /// The chunk is on disk.
     Stored,
-    /// No file refers to the chunk any more, or it is assigned to other nodes.
+    /// No file refers to the chunk any more.
     NotNeeded,
+    /// The chunk is assigned to other nodes.
+    Elsewhere,
     /// All nodes responded, and none has an intact replica.
     Lost,
     /// Some nodes did not respond.
@@ -56,13 +53,13 @@ enum FetchOutcome {
 pub(super) async fn run(recovery: Arc<Recovery>) {
     let slots = Arc::new(Semaphore::new(FETCHES_MAX));
     let window = Window::new(FETCH_BYTES_MIN, FETCH_BYTES_MAX);
-    let mut batch_bytes = 0;
+    let mut yielding = Yielding::new(Instant::now(), recovery.consensus.effects_through());
     loop {
-        if batch_bytes >= YIELDING_BATCH_BYTES {
-            batch_bytes = 0;
+        if yielding.is_batch_full() {
             let began = Instant::now();
             drop(slots.acquire_many(FETCHES_MAX as u32).await);
-            tokio::time::sleep((REST_FACTOR * began.elapsed()).min(REST_MAX)).await;
+            yielding.add(0, began.elapsed());
+            tokio::time::sleep(yielding.take_rest(recovery.placement.table().as_deref())).await;
         }
         let next = recovery.ledger.lock().next(Instant::now());
         let (id, length) = match next {
@@ -80,18 +77,30 @@ pub(super) async fn run(recovery: Arc<Recovery>) {
             recovery.finish(id, &FetchOutcome::Stored);
             continue;
         }
-        if recovery.peers.is_busy() || recovery.peers.is_source_busy() {
-            batch_bytes += length as usize;
+        let (snapshot, own) = (recovery.placement.snapshot(), recovery.consensus.id());
+        if !snapshot.should_hold(id, own) {
+            recovery.finish(id, &FetchOutcome::Elsewhere);
+            // A replaced plan can leave the whole ledger to be skipped.
+            tokio::task::yield_now().await;
+            continue;
         }
+        let yields = recovery.peers.is_busy()
+            || recovery.peers.is_source_busy()
+            || (snapshot.is_moving_to(id, own)
+                && yielding.is_log_busy(Instant::now(), recovery.consensus.effects_through()));
         let pause = recovery.pace.lock().take(Instant::now(), u64::from(length));
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
+        let began = Instant::now();
         // The semaphore is never closed.
         let Ok(slot) = slots.clone().acquire_owned().await else {
             return;
         };
         let room = window.admit(length as usize).await;
+        if yields {
+            yielding.add(length, began.elapsed());
+        }
         let recovery = recovery.clone();
         recovery.fetches_in_flight.fetch_add(1, Ordering::AcqRel);
         quorumfs_runtime::spawn(async move {
@@ -130,7 +139,9 @@ impl Recovery {
     fn finish(&self, id: ChunkId, outcome: &FetchOutcome) {
         let mut ledger = self.ledger.lock();
         match outcome {
-            FetchOutcome::Stored | FetchOutcome::NotNeeded => ledger.remove(id),
+            // The walk for a newer placement may just have found the chunk in the ledger.
+            FetchOutcome::Elsewhere if self.placement.should_hold(id) => ledger.defer(id, Instant::now()),
+            FetchOutcome::Stored | FetchOutcome::NotNeeded | FetchOutcome::Elsewhere => ledger.remove(id),
             FetchOutcome::Lost => ledger.postpone(id, Instant::now(), true),
             FetchOutcome::Undetermined | FetchOutcome::Failed => ledger.postpone(id, Instant::now(), false),
         }
@@ -143,9 +154,6 @@ impl Recovery {
     async fn fetch(&self, id: ChunkId, length: u32) -> FetchOutcome {
         if self.content.contains(id) {
             return FetchOutcome::Stored;
-        }
-        if !self.placement.should_hold(id) {
-            return FetchOutcome::NotNeeded;
         }
         let record = match self
             .metadata

@@ -89,6 +89,8 @@ pub enum FetchTime {
     Urgent,
     /// In the order of discovery.
     Normal,
+    /// After all others, because the chunk is being moved here and still has its current holders.
+    Last,
     /// Not before this time, because the chunk is probably in transit.
     NotBefore(Instant),
 }
@@ -115,6 +117,7 @@ pub struct Ledger {
     /// The missing chunks that are not tracked.
     overflow: Option<Totals>,
     ready: VecDeque<ChunkId>,
+    moves: VecDeque<ChunkId>,
     /// Ordered by the earliest time at which each chunk may be fetched.
     delayed: BTreeSet<(Instant, ChunkId)>,
     walk_requested: Option<WalkReason>,
@@ -161,6 +164,7 @@ impl Ledger {
         match time {
             FetchTime::Urgent => self.ready.push_front(id),
             FetchTime::Normal => self.ready.push_back(id),
+            FetchTime::Last => self.moves.push_back(id),
             FetchTime::NotBefore(due) => drop(self.delayed.insert((due, id))),
         }
     }
@@ -168,11 +172,18 @@ impl Ledger {
     /// Whether all missing chunks are probably still in transit, which is normal during any long write.
     pub fn misses_only_new(&self, now: Instant) -> bool {
         self.ready.is_empty()
+            && self.moves.is_empty()
             && self.delayed.first().is_none_or(|(due, _)| *due > now)
             && self
                 .missing
                 .values()
                 .all(|missing| !missing.fetching && missing.failures == 0)
+    }
+
+    /// Whether all chunks that wait for a fetch are new, or are being moved here and have not failed.
+    pub fn queues_only_moves(&self) -> bool {
+        let has_failed = |id| self.missing.get(id).is_some_and(|missing| missing.failures > 0);
+        !self.ready.iter().any(|id| self.contains(*id)) && !self.delayed.iter().any(|(_, id)| has_failed(id))
     }
 
     /// Removes `id`, which is held now or no longer needed.
@@ -210,7 +221,7 @@ impl Ledger {
             }
             self.ready.extend(self.delayed.pop_first().map(|(_, id)| id));
         }
-        while let Some(id) = self.ready.pop_front() {
+        while let Some(id) = self.ready.pop_front().or_else(|| self.moves.pop_front()) {
             // The chunk may have been removed, or queued twice.
             if let Some(missing) = self.missing.get_mut(&id)
                 && !missing.fetching
@@ -416,6 +427,21 @@ mod tests {
         assert_eq!(ledger.begin_walk(), Some(WalkReason::MoreMissing));
         (0..=last).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
         assert_eq!(ledger.next(now), Ok((id(last), 1)));
+    }
+
+    #[test]
+    fn repairs_go_before_moves() {
+        let (now, mut ledger) = (Instant::now(), Ledger::new());
+        ledger.add(id(1), 10, FetchTime::Last);
+        assert!(ledger.queues_only_moves() && !ledger.misses_only_new(now));
+        ledger.add(id(2), 20, FetchTime::Normal);
+        assert!(!ledger.queues_only_moves());
+        assert_eq!(
+            [ledger.next(now), ledger.next(now)],
+            [Ok((id(2), 20)), Ok((id(1), 10))]
+        );
+        ledger.postpone(id(2), now, false);
+        assert!(!ledger.queues_only_moves());
     }
 
     #[test]

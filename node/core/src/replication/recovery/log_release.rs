@@ -1,8 +1,8 @@
 //! Releases inline data that exists only in this node's log. If the disk is full when a command is applied, its inline data cannot be
 //! stored. The log then cannot be purged, and would grow until the node accepts nothing.
 //!
-//! Because of its log, the node counts as one of the f + 1 holders of such a chunk. It may release the chunk only once a majority of
-//! each active configuration, not counting this node, has it on disk. The chunk then counts as missing here, and is fetched when
+//! Because of its log, the node counts as one of the f + 1 holders of such a chunk. It may release the chunk only once a quorum,
+//! not counting this node, has it on disk. The chunk then counts as missing here, and is fetched when
 //! there is space.
 
 use std::collections::{BTreeSet, HashMap};
@@ -52,11 +52,9 @@ impl Recovery {
         }
     }
 
-    /// Returns the chunks in `ids` that a majority of each active configuration has on disk, without this node.
+    /// Returns the chunks in `ids` that a quorum has on disk, without this node.
     async fn held_by_enough_others(&self, ids: &[ChunkId]) -> Vec<ChunkId> {
         let own = self.consensus.id();
-        // Read before the query: a voter that is added meanwhile is queried in the next round.
-        let voter_sets = self.consensus.voter_sets();
         let members = self.consensus.members().into_iter();
         let answers = members
             .filter(|member| member.id != own)
@@ -75,7 +73,9 @@ impl Recovery {
                 holders.entry(*id).or_default().insert(node);
             }
         }
-        holders.retain(|_, holders| voter_sets.is_quorum(|voter| holders.contains(voter)));
+        // This is read after the query, so that a member that has begun to leave meanwhile does not count.
+        let quorum = self.placement.quorum();
+        holders.retain(|_, holders| quorum.is_enough(|node| holders.contains(node)));
         holders.into_keys().collect()
     }
 }

@@ -18,6 +18,7 @@ pub mod ledger;
 mod log_release;
 mod offer;
 mod status;
+mod yielding;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -381,6 +382,9 @@ impl Recovery {
             for (id, record) in &page {
                 named.add(record.length);
                 match (self.content.contains(*id), snapshot.should_hold(*id, own)) {
+                    (false, true) if snapshot.is_moving_to(*id, own) => {
+                        self.ledger.lock().add(*id, record.length, FetchTime::Last)
+                    }
                     (false, true) => self.ledger.lock().add(*id, record.length, FetchTime::Normal),
                     (true, false) => self.excess.add(*id),
                     (true, true) | (false, false) => {}

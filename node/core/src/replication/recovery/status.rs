@@ -111,6 +111,12 @@ impl Recovery {
         self.ledger.lock().misses_only_new(Instant::now())
     }
 
+    /// Whether a rebalance explains the missing chunks, so that none of them has fewer replicas because of this node.
+    pub fn misses_only_planned(&self) -> bool {
+        self.placement.table().is_some_and(|table| !table.plan.is_empty())
+            && self.ledger.lock().queues_only_moves()
+    }
+
     /// Whether the list of missing chunks is up to date with the entries that this node has applied.
     pub fn knows_what_is_missing(&self) -> bool {
         self.effects_handled.load(Ordering::Acquire) >= self.consensus.effects_sent_and_dropped().0
