@@ -100,9 +100,9 @@ impl Layout {
             .table
             .as_ref()
             .and_then(|table| table.groups_of(chunk).next());
-        let is_outside = |slot| group.is_some_and(|group| !group.slots.contains(&slot));
+        let holders = group.map_or_else(Vec::new, |group| group.holders(chunk));
         let mut ranked = Vec::from_iter(self.nodes.iter().copied());
-        ranked.sort_by_cached_key(|node| (is_outside(node.slot), Reverse(score(chunk, node.slot))));
+        ranked.sort_by_cached_key(|node| (!holders.contains(&node.slot), Reverse(score(chunk, node.slot))));
         ranked
     }
 

@@ -66,12 +66,19 @@ pub fn is_group_durable(
 ) -> bool {
     let slots = group.slots.iter().copied();
     let mut complete = Vec::from_iter(slots.filter(|slot| counts(table, *slot) && is_complete(*slot)));
-    // Each chunk of a hashed group leaves out some slots. In the worst case these are complete, and the rest are in one zone or do
-    // not vote.
+    // Each chunk of a hashed group leaves out some unpinned slots. In the worst case these are complete, and the rest are in one
+    // zone or do not vote.
+    let pinned = complete.iter().filter(|slot| group.pinned.contains(slot)).count();
     let left_out = group.slots.len().saturating_sub(group.copies.into());
-    let replicas = complete.len().saturating_sub(left_out);
+    let replicas = complete.len().saturating_sub(left_out).max(pinned);
     group.slots.iter().all(|pivot| {
-        complete.sort_by_key(|slot| (voters == [*slot], table.zone_of(*slot) != table.zone_of(*pivot)));
+        complete.sort_by_key(|slot| {
+            (
+                !group.pinned.contains(slot),
+                voters == [*slot],
+                table.zone_of(*slot) != table.zone_of(*pivot),
+            )
+        });
         are_enough(table, voters, &complete[..replicas].iter().copied().collect())
     })
 }

@@ -123,7 +123,7 @@ fn share_of(table: &LayoutTable, id: GroupId, slot: Slot) -> Share<'_> {
             .current_and_planned(id)
             .filter(|group| group.slots.contains(&slot))
     };
-    if own().any(Group::is_listed) {
+    if own().any(|group| group.is_listed() || group.pinned.contains(&slot)) {
         Share::All
     } else {
         Share::PartOf(own().collect())

@@ -121,3 +121,34 @@ fn equal_states_have_equal_digests_wherever_their_rows_lie() {
     one.operate(create(ROOT, "another", NewKind::File)).unwrap();
     assert_ne!(digest(&one), digest(&other));
 }
+
+#[test]
+fn the_layout_table_needs_its_level_and_its_epoch_and_is_in_the_digest() {
+    use quorumfs_proto::layout::{Group, LayoutChange, MemberRecord};
+    let digest_with_holder = |holder| {
+        let mut node = Node::with_sessions(0);
+        let change = |node: &mut Node, based_on, change: &LayoutChange| {
+            let change = change.clone();
+            node.apply_at(Timestamp::default(), LogBody::ChangeLayout { based_on, change });
+            node.store.layout().map(|table| table.epoch)
+        };
+        let begin = LayoutChange::Begin {
+            members: [1, 2].map(|slot| (slot, MemberRecord::default())).into(),
+            group: Group::listed([holder]),
+        };
+        assert_eq!(change(&mut node, 0, &begin), None);
+        node.apply_at(
+            Timestamp::default(),
+            LogBody::RaiseFeatureLevel { level: level::LAYOUT },
+        );
+        let epoch = change(&mut node, 0, &begin).unwrap();
+        let [remove_holder, remove_other] =
+            [holder, 3 - holder].map(|slot| LayoutChange::SetMember(slot, None));
+        assert_eq!(change(&mut node, epoch - 1, &remove_other), Some(epoch));
+        assert_eq!(change(&mut node, epoch, &remove_holder), Some(epoch));
+        assert!(change(&mut node, epoch, &remove_other) > Some(epoch));
+        digest(&node)
+    };
+    assert_eq!(digest_with_holder(1), digest_with_holder(1));
+    assert_ne!(digest_with_holder(1), digest_with_holder(2));
+}

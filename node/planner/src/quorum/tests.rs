@@ -32,7 +32,7 @@ fn node(slot: Slot, incarnation: u64) -> NodeId {
 }
 
 #[test]
-fn a_chunk_survives_what_the_metadata_survives_and_any_majority_can_write() {
+fn p2_a_chunk_survives_what_the_metadata_survives_and_any_majority_can_write() {
     for (table, voters) in clusters() {
         let is_majority = |is_in: &dyn Fn(&Slot) -> bool| {
             voters.iter().filter(|slot| is_in(slot)).count() > voters.len() / 2
@@ -56,18 +56,18 @@ fn a_chunk_survives_what_the_metadata_survives_and_any_majority_can_write() {
 fn a_hashed_group_is_as_durable_as_its_worst_chunk() {
     let subsets = Vec::from_iter(subsets());
     for (table, voters) in clusters() {
-        for (copies, incomplete) in (1..=5).flat_map(|copies| [0, 3, SLOTS].map(|slot| (copies, slot))) {
-            let group = Group {
-                slots: (0..SLOTS).collect(),
-                copies,
-            };
+        let shapes = (1..=5).flat_map(|copies| [(copies, None), (copies.max(2), Some(3))]);
+        for ((copies, pinned), incomplete) in shapes.flat_map(|shape| [0, 3, SLOTS].map(|slot| (shape, slot)))
+        {
+            let mut group = Group::hashed(0..SLOTS, copies);
+            group.pinned = BTreeSet::from_iter(pinned);
             let mut chunks = subsets
                 .iter()
-                .filter(|holders| holders.len() == usize::from(copies));
+                .filter(|holders| holders.len() == usize::from(copies) && group.pinned.is_subset(holders));
             assert_eq!(
                 is_group_durable(&table, &voters, &group, |slot| slot != incomplete),
                 chunks.all(|holders| are_enough(&table, &voters, &(holders - &BTreeSet::from([incomplete])))),
-                "{copies} replicas without {incomplete} for {voters:?} in {table:?}"
+                "{group:?} without {incomplete} for {voters:?} in {table:?}"
             );
         }
     }

@@ -179,15 +179,12 @@ fn begun(group: Group) -> PlacementSnapshot {
 #[test]
 fn a_table_of_hashed_groups_moves_nothing() {
     let before = Layout::new(nodes(1..=5), 3);
-    let after = begun(Group {
-        slots: (1..=5).collect(),
-        copies: 3,
-    });
+    let after = begun(Group::hashed(1..=5, 3));
     let after = after.stable().unwrap();
     assert!(after.is_spread() && !after.is_everywhere());
     for chunk in chunks(500) {
         assert_eq!(after.ranked_holders(chunk), before.ranked_holders(chunk));
-        assert_eq!(after.ranked(chunk)[..5], before.ranked(chunk));
+        assert_eq!(after.ranked(chunk)[..3], before.ranked_holders(chunk));
         assert!(
             nodes(1..=6)
                 .into_iter()
