@@ -64,7 +64,7 @@ pub struct DiskSpace {
 pub struct Disk {
     directory: File,
     punching: Punching,
-    /// `None` on tmpfs, where a reserve and measurements would cost memory.
+    /// `None` on tmpfs, where a reserve and measurements would cost memory, and after [`Disk::without_quota`].
     quota: Option<Arc<Quota>>,
 }
 
@@ -74,6 +74,19 @@ impl Disk {
     /// # Errors
     /// The directory cannot be opened or inspected.
     pub fn of(path: &Path) -> io::Result<Disk> {
+        Disk::open(path, true)
+    }
+
+    /// Like [`Disk::of`], for a filesystem without log and metadata. Its quota is not tracked, because that takes locks which
+    /// the log needs too, and which this disk would keep if it hung.
+    ///
+    /// # Errors
+    /// As [`Disk::of`].
+    pub fn without_quota(path: &Path) -> io::Result<Disk> {
+        Disk::open(path, false)
+    }
+
+    fn open(path: &Path, tracks_quota: bool) -> io::Result<Disk> {
         let directory = File::open(path)?;
         let kind = fstatfs(&directory)?.filesystem_type().0 as u32;
         let punching = match kind {
@@ -81,7 +94,7 @@ impl Disk {
             BTRFS => Punching::FreesExtents,
             _ => Punching::Unknown,
         };
-        let quota = (kind != TMPFS).then(|| Quota::of(&directory, kind == BTRFS));
+        let quota = (tracks_quota && kind != TMPFS).then(|| Quota::of(&directory, kind == BTRFS));
         Ok(Disk {
             quota: quota.transpose()?,
             directory,

@@ -1,7 +1,7 @@
 //! The errors of the chunk store, as its callers must distinguish them.
 //!
 //! Callers handle a full disk ([`ContentError::NoSpace`]) and a failed read. A failed flush ([`ContentError::Fatal`]) stops the
-//! node: it is unknown which bytes the disk holds.
+//! store: it is unknown which bytes the disk holds.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -80,8 +80,7 @@ pub enum ContentError {
         /// Path of the directory.
         path: PathBuf,
     },
-    /// A flush failed, or files were removed from under the store. A flush is not retried, and nothing is acknowledged any more: the node
-    /// must stop.
+    /// A flush failed, or files were removed from under the store. A flush is not retried, and nothing is acknowledged any more.
     #[error("the chunk store has stopped: {reason}")]
     Fatal {
         /// The first failure.

@@ -9,19 +9,21 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::OnceLock;
-#[cfg(test)]
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mea::latch::Latch;
 
 use super::error::Stopped;
 
-/// Flushes files, and remembers the first failure.
+/// Flushes files, and remembers the first failure. Also counts progress, by which a slow disk differs from a hanging one.
 #[derive(Debug)]
 pub struct Fault {
     first: OnceLock<Stopped>,
     /// Opens when `first` is set.
     failed: Latch,
+    /// Whether the I/O thread has work.
+    pub is_writing: AtomicBool,
+    steps: AtomicU64,
     /// Set by tests to make flushes fail.
     #[cfg(test)]
     pub fail_flushes: AtomicBool,
@@ -32,6 +34,8 @@ impl Fault {
         Fault {
             first: OnceLock::new(),
             failed: Latch::new(1),
+            is_writing: AtomicBool::new(false),
+            steps: AtomicU64::new(0),
             #[cfg(test)]
             fail_flushes: AtomicBool::new(false),
         }
@@ -43,6 +47,15 @@ impl Fault {
             None => Ok(()),
             Some(stopped) => Err(stopped.clone()),
         }
+    }
+
+    /// Records that the disk has completed a write.
+    pub fn count_step(&self) {
+        self.steps.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn steps(&self) -> u64 {
+        self.steps.load(Ordering::Relaxed)
     }
 
     /// Waits for the first failure.
@@ -73,6 +86,7 @@ impl Fault {
     }
 
     fn remember(&self, action: &str, path: &Path, result: io::Result<()>) -> Result<(), Stopped> {
+        self.count_step();
         let Err(source) = result else {
             // Another thread's flush may have failed meanwhile; after that nothing is reported as successful.
             return self.check();

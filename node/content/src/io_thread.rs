@@ -116,6 +116,7 @@ fn stopped() -> ContentError {
 
 fn run(writer: &SegmentWriter, jobs: &mpsc::Receiver<Job>, puts: &AtomicU64) {
     while let Ok(first) = jobs.recv() {
+        writer.fault.is_writing.store(true, Ordering::Relaxed);
         let mut put_waiters = Vec::new();
         let mut flush_waiters = Vec::new();
         let mut written_bytes = 0;
@@ -139,6 +140,7 @@ fn run(writer: &SegmentWriter, jobs: &mpsc::Receiver<Job>, puts: &AtomicU64) {
             }
             writer.append_full_size(together.iter().map(|put| &put.chunk));
             for put in together {
+                writer.fault.count_step();
                 match writer.append(&put.chunk) {
                     Ok(_) => put_waiters.push((put.done, put.admission)),
                     // Here and below: a caller that has stopped waiting does not receive the result.
@@ -151,6 +153,7 @@ fn run(writer: &SegmentWriter, jobs: &mpsc::Receiver<Job>, puts: &AtomicU64) {
         } else {
             writer.flush()
         };
+        writer.fault.is_writing.store(false, Ordering::Relaxed);
         if flushed.is_ok() {
             puts.fetch_add(put_waiters.len() as u64, Ordering::Relaxed);
         }

@@ -20,6 +20,7 @@ use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::{ChunkId, Sha256};
 
 use super::error::ContentError;
+use super::fault::Fault;
 use super::index::Removed;
 use super::record::{PAGE_ALIGNED_FROM_BYTES, Table};
 use super::segment::{Sealing, Segment, holes, punch};
@@ -114,7 +115,13 @@ impl ContentStore {
     pub(super) fn punch_waiting(&self, segment: &Segment) -> Result<u64, ContentError> {
         let file = self.file(segment)?;
         let table = segment.table(&file)?;
-        punch_all(segment, &file, &table, &segment.take_unpunched())
+        punch_all(
+            &self.writer.fault,
+            segment,
+            &file,
+            &table,
+            &segment.take_unpunched(),
+        )
     }
 
     /// Completes opening, after the index has been rebuilt: frees records that a later one supersedes, and removes
@@ -158,7 +165,13 @@ impl ContentStore {
         for marked in marked {
             let (now, later) = marked.split(short_of_space);
             marked.segment.punch_later(&later);
-            match punch_all(&marked.segment, &marked.file, &marked.table, &now) {
+            match punch_all(
+                &self.writer.fault,
+                &marked.segment,
+                &marked.file,
+                &marked.table,
+                &now,
+            ) {
                 Ok(bytes) => freed_bytes += bytes,
                 Err(error) => failure = Some(error),
             }
@@ -205,6 +218,7 @@ impl ContentStore {
                 _ => {}
             }
             self.forget_file(&segment);
+            self.writer.fault.count_step();
             removal.segments += 1;
             removal.freed_bytes += bytes;
         }
@@ -218,10 +232,17 @@ impl ContentStore {
 }
 
 /// Frees the space of the dead records at `positions` (ascending, in units); returns the number of bytes.
-fn punch_all(segment: &Segment, file: &File, table: &Table, positions: &[u32]) -> Result<u64, ContentError> {
+fn punch_all(
+    fault: &Fault,
+    segment: &Segment,
+    file: &File,
+    table: &Table,
+    positions: &[u32],
+) -> Result<u64, ContentError> {
     let mut freed_bytes = 0;
     let mut result = Ok(());
     for (from, to) in holes(table, positions) {
+        fault.count_step();
         match within_quota(|| punch(file, from, to)) {
             Ok(bytes) => freed_bytes += bytes,
             Err(source) => result = Err(ContentError::io("punch a hole into", &segment.path, source)),

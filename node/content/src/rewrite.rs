@@ -186,6 +186,7 @@ impl ContentStore {
             match self.read_whole(entry.id) {
                 Ok(chunk) => {
                     let (to, copy) = self.writer.append_copy(&chunk)?;
+                    self.writer.fault.count_step();
                     copies.push((*entry, to, copy));
                     done.moved_bytes += entry.layout().record_bytes();
                 }

@@ -1,7 +1,7 @@
 //! Capacity and free space of the chunk store's disk.
 
 /// Space for data, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
     /// Size of the filesystem; under a quota, the space that the store occupies plus the free space.
     pub capacity_bytes: u64,

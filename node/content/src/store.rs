@@ -11,6 +11,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -124,9 +125,26 @@ impl ContentStore {
         directory: &Path,
         options: ContentOptions,
     ) -> Result<(ContentStore, OpenReport), ContentError> {
+        ContentStore::open_with(directory, options, Disk::of, &AtomicU64::new(0))
+    }
+
+    /// Like [`ContentStore::open`], on a disk that has neither the log nor the metadata. Increases `steps` as it makes progress.
+    pub fn open_on_own_disk(
+        directory: &Path,
+        steps: &AtomicU64,
+    ) -> Result<(ContentStore, OpenReport), ContentError> {
+        ContentStore::open_with(directory, ContentOptions::default(), Disk::without_quota, steps)
+    }
+
+    fn open_with(
+        directory: &Path,
+        options: ContentOptions,
+        disk_of: fn(&Path) -> io::Result<Disk>,
+        steps: &AtomicU64,
+    ) -> Result<(ContentStore, OpenReport), ContentError> {
         let began = Instant::now();
         let (folder, listed) = open_and_list(directory, options.unlisted)?;
-        let disk = Disk::of(directory).map_err(|source| ContentError::io("inspect", directory, source))?;
+        let disk = disk_of(directory).map_err(|source| ContentError::io("inspect", directory, source))?;
         let mut report = OpenReport::default();
         let mut next_sequence = 0;
         let mut segments = Vec::new();
@@ -134,6 +152,7 @@ impl ContentStore {
         let mut entries = Vec::new();
         let mut unreadable = Vec::new();
         for (sequence, salt, path) in listed {
+            steps.fetch_add(1, Ordering::Relaxed);
             next_sequence = sequence + 1;
             let found = match open_segment(path.clone(), sequence, salt) {
                 Err(error) if error.is_corruption() => {
@@ -268,6 +287,26 @@ impl ContentStore {
         self.index.contains(id)
     }
 
+    /// Whether the store has `id` or a quarantined replica of it.
+    pub fn has_record(&self, id: ChunkId) -> bool {
+        self.index.contains(id) || self.index.is_quarantined(id)
+    }
+
+    /// Returns the store's directory.
+    pub fn directory(&self) -> &Path {
+        &self.writer.directory
+    }
+
+    /// Whether a put or a flush is in progress, even one whose caller has stopped waiting.
+    pub fn is_writing(&self) -> bool {
+        self.writer.fault.is_writing.load(Ordering::Relaxed)
+    }
+
+    /// Returns a number that increases while puts, discards or rewrites make progress.
+    pub fn write_steps(&self) -> u64 {
+        self.writer.fault.steps()
+    }
+
     /// Returns the length of `id`, if it is here.
     pub fn length(&self, id: ChunkId) -> Option<u32> {
         self.index.get(id).map(|(place, _)| place.length)
@@ -332,7 +371,7 @@ impl ContentStore {
         quarantined_files(&self.writer.directory)
     }
 
-    /// Resolves with the reason when the store has stopped: the node must stop.
+    /// Resolves with the reason when the store has stopped: it must not be used any more.
     pub fn fatal(&self) -> impl Future<Output = Stopped> + Send + use<> {
         let fault = Arc::clone(&self.writer.fault);
         async move { fault.failure().await }
