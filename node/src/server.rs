@@ -29,7 +29,10 @@ use self::listeners::{serve_grpc, serve_http, service_ended};
 use self::log_only::LogOnly;
 use self::own_client::{close_session, start_client};
 use self::shutdown::shut_down;
-use self::stores::{consensus_options, has_others, is_corrupt_metadata, lost_state, open_stores};
+use self::stores::{
+    consensus_options, has_others, is_corrupt_metadata, lost_state, open_directory, open_disks, open_stores,
+    start_mover,
+};
 use quorumfs_consensus::{AppliedEffects, Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::Stopped;
 use quorumfs_metadata::Position;
@@ -54,10 +57,7 @@ use quorumfs_node_core::leader::write::WritePath;
 use quorumfs_node_core::membership::bootstrap::{find_membership, watch_members};
 use quorumfs_node_core::membership::changes::MembershipChanges;
 use quorumfs_node_core::membership::features;
-use quorumfs_node_core::membership::formats::{
-    LOG_DIRECTORY, METADATA_FILE, record_version, require_known_formats,
-};
-use quorumfs_node_core::membership::identity::DataDirectory;
+use quorumfs_node_core::membership::formats::{LOG_DIRECTORY, METADATA_FILE};
 use quorumfs_node_core::membership::rejoin::{Permission, RejoinRequest, StateDiscarded};
 use quorumfs_node_core::membership::relocation::Relocations;
 use quorumfs_node_core::node::{Components, Node};
@@ -122,9 +122,7 @@ async fn serve_with(
     if let Some(identity) = identity.filter(|_| has_others(&config)) {
         require_role_of_node(identity, &config.data)?;
     }
-    require_known_formats(&config.data)?;
-    let directory = DataDirectory::open(&config.data, config.slot)?;
-    record_version(&directory);
+    let directory = open_directory(&config).await?;
     let addresses = Addresses {
         grpc: config.grpc.clone(),
         http: config.http.clone(),
@@ -280,6 +278,7 @@ async fn run_parts(
         return Err(log_only.begin(why, metadata.durable_position()).await.into());
     }
 
+    let disk_manager = open_disks(config, node, membership.cluster, &content).await?;
     let (effects, applied) = tokio::sync::mpsc::channel(EFFECTS_QUEUED_MAX);
     let leases = Arc::new(Leases::default());
     let options = ConsensusOptions {
@@ -428,7 +427,6 @@ async fn run_parts(
         consensus: consensus.clone(),
         metadata: metadata.clone(),
         content: content.clone(),
-        disk_reads: DiskReads::default(),
         query_reads: DiskReads::default(),
         peers,
         placement: placement.clone(),
@@ -479,6 +477,7 @@ async fn run_parts(
     repair.start(tasks);
     auditor.start(tasks);
     sweeper.start(tasks);
+    start_mover(tasks, content.clone(), repair.clone());
     let applied = tokio::sync::Mutex::new(applied);
     let told = (Arc::new(applied), recovery.clone(), sweeper.clone());
     tasks.supervise("applied-effects", told, |(applied, recovery, sweeper)| {
@@ -492,7 +491,8 @@ async fn run_parts(
         watch_members(config, membership.cluster, waiting_for, relocations)
     });
 
-    let (consensus_fault, content_fault, audited) = (consensus.clone(), content.clone(), auditor.clone());
+    let (consensus_fault, content_fault, audited) =
+        (consensus.clone(), content.home().clone(), auditor.clone());
     let evictor = Arc::new(Evictor {
         leases: leases.clone(),
         sessions: sessions.clone(),
@@ -514,6 +514,7 @@ async fn run_parts(
         consensus,
         metadata,
         content,
+        disk_manager,
         write_path,
         snapshots,
         read_path,

@@ -22,6 +22,7 @@ const CORE_LAYERS: &[&str] = &[
     "membership",
     "observe",
     "replication",
+    "disks",
     "config",
     "call_stream",
     "connection_info",

@@ -5,6 +5,7 @@
 //! would replace only that function: `figment` loses line numbers, and `confique` needs a second version of `toml` and extra
 //! attributes on every flag.
 
+mod disks;
 mod log_filter;
 mod number;
 mod profile;
@@ -17,6 +18,7 @@ use clap::Parser;
 use quorumfs_proto::settings_text;
 use serde::Deserialize;
 
+pub use self::disks::disk_path;
 use self::log_filter::check_log_filter;
 use self::number::Number;
 use self::profile::{LayoutKind, Weight};
@@ -81,6 +83,10 @@ pub struct Settings {
     /// Data directory for the log, metadata and file data; created if it does not exist
     #[arg(long, env = "QUORUMFS_DATA", value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Directory of a further disk for file data; may be repeated (see also `quorumfs disk`)
+    #[arg(long, env = "QUORUMFS_DISK", value_name = "DIR", value_delimiter = ',')]
+    #[serde(default, deserialize_with = "list_or_text")]
+    disk: Option<Vec<String>>,
     /// Name of the room, rack or site whose nodes may fail together (default: the node is a zone of its own)
     #[arg(long, env = "QUORUMFS_ZONE", value_name = "NAME")]
     zone: Option<String>,
@@ -225,6 +231,8 @@ pub struct Config {
     pub grpc: String,
     /// The data directory.
     pub data: PathBuf,
+    /// The further disks that the settings name.
+    pub disks: Vec<PathBuf>,
     /// This node's HTTP address as others reach it.
     pub http: String,
     /// Address to listen on for gRPC.
@@ -291,7 +299,7 @@ macro_rules! each_setting {
 }
 
 each_setting!(
-    slot members join grpc replace data http listen_grpc listen_http tls_ca tls_cert tls_key
+    slot members join grpc replace data disk http listen_grpc listen_http tls_ca tls_cert tls_key
     insecure_plaintext open log request_timeout_ms scrub_mib_per_s scrub_interval_s sweep_interval_s
     audit_interval_s recovery_mib_per_s ntp ntp_interval_ms probe_interval_ms election_ms secret_file
     metrics_summary_s usual_schedule leader_priority data_through_leader zone weight witness layout
@@ -416,6 +424,7 @@ impl Settings {
             bootstraps,
             replace: self.replace.unwrap_or(false),
             grpc,
+            disks: disks::disk_paths(self.disk, &data).map_err(|reason| invalid("disk", reason))?,
             data,
             http,
             listen_grpc,

@@ -10,7 +10,7 @@ use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
 
 use crate::config::Profile;
-use crate::disks::Disks;
+use crate::disks::{DiskManager, Disks};
 use crate::integrity::audit::Auditor;
 use crate::integrity::repair::Repair;
 use crate::integrity::sweep::Sweeper;
@@ -75,6 +75,8 @@ pub struct Components {
     pub metadata: Arc<MetadataStore>,
     /// The chunk store.
     pub content: Arc<Disks>,
+    /// Adds and removes disks.
+    pub disk_manager: Arc<DiskManager>,
     /// The write path.
     pub write_path: Arc<WritePath>,
     /// Takes scheduled snapshots and frees deleted ones.

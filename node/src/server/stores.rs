@@ -1,4 +1,4 @@
-//! Opens the metadata and chunk stores in the data directory, and derives the Raft options.
+//! Opens the data directory, its metadata and chunk stores and the further disks, and derives the Raft options.
 
 use std::sync::Arc;
 
@@ -11,13 +11,65 @@ use quorumfs_consensus::{ConsensusOptions, FatalError};
 use quorumfs_content::{ContentOptions, ContentStore, Unlisted};
 use quorumfs_metadata::{MetadataOptions, MetadataStore, StorageFault};
 use quorumfs_node_core::config::Config;
-use quorumfs_node_core::disks::Disks;
-use quorumfs_node_core::membership::formats::{CONTENT_DIRECTORY, LOG_DIRECTORY, METADATA_FILE};
+use quorumfs_node_core::disks::{DiskManager, Disks, Mover, Owner, first_marked};
+use quorumfs_node_core::integrity::repair::Repair;
+use quorumfs_node_core::membership::formats::{
+    CONTENT_DIRECTORY, LOG_DIRECTORY, METADATA_FILE, record_version, require_known_formats,
+};
+use quorumfs_node_core::membership::identity::DataDirectory;
 use quorumfs_node_core::membership::rejoin::StateDiscarded;
 use quorumfs_node_core::node::Node;
+use quorumfs_runtime::Tasks;
 
 /// The metadata store (or the error from opening it) and the chunk store.
 type Stores = (anyhow::Result<Arc<MetadataStore>>, Arc<Disks>);
+
+/// Locks the data directory, and creates or upgrades its identity.
+pub async fn open_directory(config: &Config) -> anyhow::Result<DataDirectory> {
+    require_known_formats(&config.data)?;
+    let mut directory = DataDirectory::open(&config.data, config.slot)?;
+    record_version(&directory);
+    if directory.is_fresh() {
+        directory.set_marked_disk(first_marked(&config.disks).await);
+    }
+    Ok(directory)
+}
+
+/// Opens the node's further disks, and starts to watch them.
+pub async fn open_disks(
+    config: &Config,
+    node: &Arc<Node>,
+    cluster: ClusterId,
+    disks: &Arc<Disks>,
+) -> anyhow::Result<Arc<DiskManager>> {
+    let running = Arc::downgrade(node);
+    let owner = Owner {
+        cluster,
+        slot: config.slot,
+        replaces: node.directory().replaced(),
+        raise_version: Box::new(move || {
+            let node = running
+                .upgrade()
+                .ok_or_else(|| std::io::Error::other("the node is stopping"))?;
+            node.directory().note_disks().map_err(std::io::Error::other)
+        }),
+    };
+    let manager = DiskManager::open(disks.clone(), owner, config.disks.clone()).await?;
+    node.tasks().supervise("disks", manager.clone(), DiskManager::run);
+    Ok(manager)
+}
+
+/// Starts the task that moves chunks between the node's disks.
+pub fn start_mover(tasks: &Arc<Tasks>, disks: Arc<Disks>, repair: Arc<Repair>) {
+    let mover = Mover {
+        disks,
+        report_corrupt: Box::new(move |id, reason| {
+            let repair = repair.clone();
+            Box::pin(async move { repair.report_corrupt(id, reason).await })
+        }),
+    };
+    tasks.supervise("disks-mover", Arc::new(mover), Mover::run);
+}
 
 /// Opens both stores. A metadata error is returned separately, because log-only mode still needs the chunk store.
 pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {

@@ -1,39 +1,26 @@
-//! The chunk stores of a node, presented as one.
+//! A node's disks. The data directory has the *home store*, and each further disk has a chunk store of its own.
+//!
+//! [`Disks`] presents these stores as one, and `store` isolates each disk from the rest of the node. [`DiskManager`] opens, adds
+//! and removes disks, using the files of `records` and the checks of `admission`. `watchdog` detects disks that hang or vanish,
+//! and `mover` moves chunks between disks.
+//!
+//! Raft uses only the home store, so no other disk can delay the log. This module does not know the metadata or other nodes.
 
+mod admission;
+mod manager;
+mod mover;
+mod records;
+mod set;
 mod status;
+mod store;
+#[cfg(test)]
+mod tests;
+mod watchdog;
 
-use std::sync::Arc;
-
-use quorumfs_content::ContentStore;
-
+pub use self::admission::{DiskError, Owner, first_marked};
+pub use self::manager::DiskManager;
+pub use self::mover::Mover;
+pub use self::records::require_known_disk_list;
+pub use self::set::Disks;
 pub use self::status::{DiskState, DiskStatus};
-
-/// The chunk stores of a node.
-pub struct Disks {
-    home: Arc<ContentStore>,
-}
-
-impl Disks {
-    /// Returns the disks of a node that has only the store in its data directory.
-    pub fn single(home: ContentStore) -> Arc<Disks> {
-        Arc::new(Disks { home: Arc::new(home) })
-    }
-
-    /// Returns the store in the data directory.
-    pub fn home(&self) -> &Arc<ContentStore> {
-        &self.home
-    }
-
-    /// Returns the status of each disk other than that of the data directory.
-    pub fn list(&self) -> Vec<DiskStatus> {
-        Vec::new()
-    }
-}
-
-impl std::ops::Deref for Disks {
-    type Target = ContentStore;
-
-    fn deref(&self) -> &ContentStore {
-        &self.home
-    }
-}
+pub use self::store::Store;

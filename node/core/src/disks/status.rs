@@ -7,8 +7,6 @@ use std::path::PathBuf;
 pub enum DiskState {
     /// The disk serves and accepts chunks.
     Active,
-    /// The node is reading the disk's index.
-    Opening,
     /// The disk serves its chunks while they move to the node's other disks.
     Draining,
     /// The disk has been emptied, and can be forgotten.
@@ -24,7 +22,6 @@ impl DiskState {
     pub fn name(self) -> &'static str {
         match self {
             DiskState::Active => "active",
-            DiskState::Opening => "opening",
             DiskState::Draining => "draining",
             DiskState::Drained => "drained",
             DiskState::Missing => "missing",

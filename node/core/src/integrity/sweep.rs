@@ -284,7 +284,7 @@ impl Sweeper {
         let mut activity = Activity::Busy;
         loop {
             let turnover_bytes = self.content.turnover_bytes();
-            let is_busy = turnover_bytes - checked_bytes >= QUIET_TURNOVER_BYTES;
+            let is_busy = turnover_bytes.abs_diff(checked_bytes) >= QUIET_TURNOVER_BYTES;
             if is_busy || checked_at.elapsed() >= Duration::from_millis(REWRITE_INTERVAL_MS) {
                 activity = if is_busy { Activity::Busy } else { Activity::Quiet };
                 (checked_at, checked_bytes) = (Instant::now(), turnover_bytes);
@@ -396,7 +396,8 @@ impl Sweeper {
 
     async fn marks_and_misses(&self) -> Result<(Marks, Misses), String> {
         let effects_dropped = self.consensus.effects_sent_and_dropped().1;
-        let left_here = self.missed.load(Ordering::Relaxed);
+        // A disk that returns has missed the deletions in between.
+        let left_here = self.missed.load(Ordering::Relaxed) + *self.content.generation().borrow();
         let metadata = self.metadata.clone();
         let looked = quorumfs_runtime::blocking(move || {
             let view = metadata.view()?;

@@ -18,7 +18,7 @@ use quorumfs_proto::{ChunkId, ChunkRange, FsError, Query, Refusal, Reply};
 use tokio::time::timeout;
 use tracing::{debug, error, warn};
 
-use crate::disk_reads::{DiskReads, Unfinished};
+use crate::disk_reads::DiskReads;
 use crate::disks::Disks;
 use crate::integrity::repair::Repair;
 use crate::replication::PeerChunks;
@@ -46,8 +46,6 @@ pub struct ReadPath {
     pub metadata: Arc<MetadataStore>,
     /// The chunks of this node.
     pub content: Arc<Disks>,
-    /// The threads that read data from the disk.
-    pub disk_reads: DiskReads,
     /// Separate threads for metadata reads, so that bulk reads do not delay lookups.
     pub query_reads: DiskReads,
     /// The chunks of other nodes.
@@ -139,13 +137,7 @@ impl ReadPath {
         offset: u32,
         length: u32,
     ) -> Result<ChunkRange, ContentError> {
-        let content = self.content.clone();
-        // A page-cache miss waits for the disk, so this must not run on a runtime thread.
-        let own = self
-            .disk_reads
-            .run(move || content.read(id, offset, length))
-            .await
-            .unwrap_or_else(|unfinished| Err(unread(unfinished)));
+        let own = self.content.read_async(id, offset, length).await;
         let reason = match own {
             Ok(range) => return Ok(range),
             Err(reason) => reason,
@@ -218,14 +210,5 @@ impl ReadPath {
         } else {
             timeout(UNREFERENCED_SEARCH_TIME, search).await.ok().flatten()
         }
-    }
-}
-
-/// Converts an aborted read into an I/O error.
-pub fn unread(unfinished: Unfinished) -> ContentError {
-    ContentError::Io {
-        action: "finish a read of",
-        path: "content".into(),
-        error: std::io::Error::other(unfinished),
     }
 }

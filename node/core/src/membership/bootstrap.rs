@@ -9,7 +9,7 @@
 //!   its former self. It asks the leader to add it as a new incarnation (`changes`), and reports the reason if it is refused.
 //! - A leader invites the node.
 //!
-//! A node never bootstraps a cluster if it was started with `--join`, or if its directory belonged to another incarnation.
+//! A node never bootstraps a cluster if it was started with `--join`, or if its directory or a disk belonged to another incarnation.
 //!
 //! Nodes that see different sets of empty members cannot create two working clusters, because each node durably binds its directory
 //! to one cluster before announcing it, and never serves another.
@@ -99,7 +99,13 @@ pub async fn find_membership(
                 *waiting_for.lock() = None;
                 return Ok(membership);
             }
-            Decision::Wait(reason) => {
+            Decision::Wait(mut reason) => {
+                if let Some(disk) = directory.marked_disk() {
+                    let disk = disk.display();
+                    reason = format!(
+                        "{reason} (the disk {disk} belongs to a cluster; to create a new one, empty it and restart)"
+                    );
+                }
                 if recent.is_new(&reason) {
                     warn!("not serving yet: {reason}");
                 }

@@ -9,6 +9,7 @@ use anyhow::anyhow;
 use tracing::warn;
 
 use super::identity::DataDirectory;
+use crate::disks::require_known_disk_list;
 use quorumfs_consensus::require_known_log;
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::MetadataStore;
@@ -31,6 +32,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub fn require_known_formats(data: &Path) -> anyhow::Result<()> {
     let check = || -> anyhow::Result<()> {
         DataDirectory::require_known_version(data).map_err(anyhow::Error::msg)?;
+        require_known_disk_list(data)?;
         ContentStore::require_known_format(&data.join(CONTENT_DIRECTORY))?;
         MetadataStore::require_known_format(&data.join(METADATA_FILE))?;
         Ok(require_known_log(&data.join(LOG_DIRECTORY))?)

@@ -16,8 +16,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::private_files::{DIRECTORY_MODE, FILE_MODE, create_private, make_private};
 
-/// The version of the directory's layout.
+/// The version of the directory's layout, if the node has no further disks.
 const DIRECTORY_VERSION: u32 = 2;
+/// The version once it has had one. A binary that only supports version 2 would take the chunks on that disk for lost.
+const DIRECTORY_VERSION_MAX: u32 = 3;
 /// The oldest version that can be upgraded. Version 1 stores the metadata in a plain redb file. Version 2 uses checksummed blocks,
 /// which a binary that only supports version 1 would mistake for corruption.
 const DIRECTORY_VERSION_MIN: u32 = 1;
@@ -141,6 +143,7 @@ pub struct DataDirectory {
     id: NodeId,
     // Locked for reading, and while the file is written.
     identity: Mutex<Identity>,
+    marked_disk: Option<PathBuf>,
     _lock: Flock<File>,
 }
 
@@ -173,14 +176,15 @@ impl DataDirectory {
             quarantine(path, remains)?;
         }
         // Write the new version before any store is converted, so that an older binary cannot misread the directory.
-        if remains.is_some() || identity.version != DIRECTORY_VERSION {
-            identity.version = DIRECTORY_VERSION;
+        if remains.is_some() || identity.version < DIRECTORY_VERSION {
+            identity.version = identity.version.max(DIRECTORY_VERSION);
             write(path, &identity).map_err(io("write identity in", path))?;
         }
         Ok(DataDirectory {
             path: path.to_path_buf(),
             id: identity.id,
             identity: Mutex::new(identity),
+            marked_disk: None,
             _lock: lock,
         })
     }
@@ -195,6 +199,7 @@ impl DataDirectory {
             path: path.to_path_buf(),
             id: identity.id,
             identity: Mutex::new(identity),
+            marked_disk: None,
             _lock: lock,
         })
     }
@@ -228,10 +233,30 @@ impl DataDirectory {
         &self.path
     }
 
-    /// Whether the directory has never belonged to a cluster or to an earlier incarnation.
+    /// Whether neither the directory nor one of the node's disks has ever belonged to a cluster or to an earlier incarnation.
     pub fn is_fresh(&self) -> bool {
         let identity = self.identity.lock();
-        !identity.reborn && identity.membership.is_none()
+        !identity.reborn && identity.membership.is_none() && self.marked_disk.is_none()
+    }
+
+    /// Records a configured disk that belongs to a cluster although this directory is new. Such a node must not bootstrap another.
+    pub fn set_marked_disk(&mut self, disk: Option<PathBuf>) {
+        self.marked_disk = disk;
+    }
+
+    /// Returns the disk recorded by [`DataDirectory::set_marked_disk`].
+    pub fn marked_disk(&self) -> Option<&Path> {
+        self.marked_disk.as_deref()
+    }
+
+    /// Durably raises the version to that of a node with further disks.
+    pub fn note_disks(&self) -> Result<(), IdentityError> {
+        self.change(|identity| identity.version = DIRECTORY_VERSION_MAX)
+    }
+
+    /// Returns the clusters that this node's cluster replaced through a manual recovery.
+    pub fn replaced(&self) -> Vec<ClusterId> {
+        self.identity.lock().replaces.clone()
     }
 
     /// Whether this incarnation has had a log ([`DataDirectory::note_took_part`]).
@@ -269,6 +294,7 @@ impl DataDirectory {
         };
         let next = Identity {
             reborn: true,
+            version: self.identity.lock().version,
             leaves_behind: Some(remains),
             ..Identity::new(self.id.slot)
         };
@@ -392,7 +418,7 @@ fn temporary_name() -> String {
 fn write(directory: &Path, identity: &Identity) -> std::io::Result<()> {
     let membership = identity.membership.as_ref();
     let file = IdentityFile {
-        version: DIRECTORY_VERSION,
+        version: identity.version.max(DIRECTORY_VERSION),
         slot: identity.id.slot,
         incarnation: format!("{:016x}", identity.id.incarnation),
         reborn: identity.reborn,
@@ -432,9 +458,9 @@ fn check_version(text: &str) -> Result<(), String> {
         version: u32,
     }
     match toml::from_str(text) {
-        Ok(Versioned { version }) if !(DIRECTORY_VERSION_MIN..=DIRECTORY_VERSION).contains(&version) => {
+        Ok(Versioned { version }) if !(DIRECTORY_VERSION_MIN..=DIRECTORY_VERSION_MAX).contains(&version) => {
             Err(format!(
-                "directory version {version} is not supported; this release supports {DIRECTORY_VERSION_MIN} to {DIRECTORY_VERSION}"
+                "directory version {version} is not supported; this release supports {DIRECTORY_VERSION_MIN} to {DIRECTORY_VERSION_MAX}"
             ))
         }
         _ => Ok(()),

@@ -254,9 +254,8 @@ async fn get_chunk(node: &Node, request: &wire::GetChunkRequest) -> wire::GetChu
         Err(malformed) => return get_error(malformed.status(), malformed.to_string()),
     };
     if request.accepts_place {
-        let content = parts.read_path.content.clone();
         // If the chunk cannot be located, fall through: the read path diagnoses the error and finds another replica.
-        if let Ok(Ok(place)) = parts.read_path.disk_reads.run(move || content.place(id)).await {
+        if let Some(place) = parts.content.place(id).await {
             return place_response(place);
         }
     }

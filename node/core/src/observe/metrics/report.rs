@@ -553,7 +553,7 @@ fn content(content: &Disks) -> ContentReport {
         bytes,
         puts: counts.puts,
         flushes: counts.flushes,
-        flush_latency: content.flush_times(),
+        flush_latency: content.home().flush_times(),
         puts_per_flush: ratio(counts.puts, counts.flushes).unwrap_or_default(),
     }
 }

@@ -261,10 +261,14 @@ impl Recovery {
 
     /// Starts the tasks of recovery.
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
-        tasks.supervise("recovery-passes", self.clone(), Self::run_passes);
         tasks.supervise("recovery-surplus", self.clone(), Self::run_excess_removal);
         tasks.supervise("recovery-log", self.clone(), Self::run_log_release);
         tasks.supervise("recovery-placement", self.clone(), Self::follow_placement);
+        let disks = (self.clone(), self.content.generation());
+        tasks.supervise("recovery-disks", disks, |(recovery, generation)| {
+            recovery.follow_disks(generation)
+        });
+        tasks.supervise("recovery-passes", self.clone(), Self::run_passes);
         tasks.supervise("recovery-fetches", self.clone(), fetch::run);
     }
 
@@ -284,6 +288,16 @@ impl Recovery {
             ledger.retry_now();
             drop(ledger);
             self.pass_wakeup.notify_one();
+            self.fetch_wakeup.notify_one();
+        }
+    }
+
+    /// Requests a complete pass whenever a disk leaves or enters service. `generation` must be older than the first pass.
+    async fn follow_disks(self: Arc<Self>, mut generation: tokio::sync::watch::Receiver<u64>) {
+        while generation.changed().await.is_ok() {
+            self.request_comparison(WalkReason::ContentLost);
+            // A new disk may have missing chunks, or the space for them.
+            self.ledger.lock().retry_now();
             self.fetch_wakeup.notify_one();
         }
     }
@@ -310,7 +324,7 @@ impl Recovery {
     /// Checks whether delayed chunks have arrived, or checks all referenced chunks if a walk is requested. Blocking.
     fn pass(&self) -> Result<(), Failure> {
         let (began, began_unix_ms) = (Instant::now(), unix_ms());
-        if let Err(error) = self.content.check_files() {
+        if let Err(error) = self.content.home().check_files() {
             warn!(%error, "the check of the chunk files failed");
         }
         let dropped = self.consensus.effects_sent_and_dropped().1;

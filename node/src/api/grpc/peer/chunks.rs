@@ -7,7 +7,6 @@ use quorumfs_wire::calls::{ReplyStream, answer_calls};
 use tonic::{Request, Status, Streaming};
 
 use quorumfs_node_core::connection_info::reports_for;
-use quorumfs_node_core::leader::read::unread;
 use quorumfs_node_core::node::Components;
 use quorumfs_node_core::replication::ReplicaCheck;
 use quorumfs_node_core::replication::messages::{get_error, get_response, put_status, requested_range};
@@ -73,17 +72,16 @@ pub(super) fn read(
     requests: Streaming<wire::GetChunkRequest>,
 ) -> ReplyStream<wire::GetChunkResponse> {
     let (content, repair) = (parts.content.clone(), parts.repair.clone());
-    let (reads, peers) = (parts.read_path.disk_reads.clone(), parts.read_path.peers.clone());
+    let peers = parts.read_path.peers.clone();
     let answer = move |request: wire::GetChunkRequest| {
-        let (content, repair, reads) = (content.clone(), repair.clone(), reads.clone());
+        let (content, repair) = (content.clone(), repair.clone());
         let is_busy = peers.is_busy();
         async move {
             let (id, offset, length) = match requested_range(&request) {
                 Ok(asked) => asked,
                 Err(malformed) => return get_error(malformed.status(), malformed.to_string()),
             };
-            let range = reads.run(move || content.read(id, offset, length)).await;
-            let range = range.unwrap_or_else(|unfinished| Err(unread(unfinished)));
+            let range = content.read_async(id, offset, length).await;
             if let Err(bad) = &range
                 && bad.is_corruption()
             {

@@ -3,6 +3,7 @@
 //! Each submodule has the routes for one topic. The handlers decode requests, call the node's components and encode the results.
 //! Errors have the same format as in the file API.
 
+mod disks;
 mod health;
 mod history;
 mod internal;
@@ -37,6 +38,7 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 /// Returns the routes for `node`; `secret` authenticates the internal endpoints.
 pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
     Router::new()
+        .merge(disks::routes())
         .merge(health::routes())
         .merge(history::routes())
         .merge(leadership::routes())

@@ -26,6 +26,10 @@ use quorumfs_node_gateway::files::openapi::FilesDocument;
          request. Errors are JSON with a code, a message and a hint."
     ),
     paths(
+        super::disks::add,
+        super::disks::drain,
+        super::disks::forget,
+        super::disks::list,
         super::health::alive,
         super::health::ready,
         super::health::status,

@@ -1,0 +1,477 @@
+//! Presents the chunk stores of a node as one. The methods behave like those of [`ContentStore`].
+//!
+//! Invariants:
+//! - A chunk is held if a store that is in service holds it. A lookup never misses a chunk because it is moving.
+//! - A chunk may be in several stores. Discards go to all of them, and only [`Disks::drop_moved`] removes a single copy.
+//! - Methods that are not documented as blocking do no I/O on the caller's thread.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, RwLock};
+use quorumfs_content::{
+    Activity, ChunkPlace, ContentError, ContentStore, FlushCounts, Quarantined, Rewritten, Space,
+};
+use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
+use tokio::sync::watch;
+
+use super::status::{DiskState, DiskStatus};
+use super::store::Store;
+
+/// Smaller chunks prefer the home store, because a hard disk would spend its time seeking for them.
+pub(super) const SMALL_BYTES: u32 = 64 << 10;
+/// Maximum number of duplicates that wait for the mover. It finds the others after the next start.
+const DUPLICATES_MAX: usize = 1 << 16;
+
+/// The chunk stores of a node.
+pub struct Disks {
+    pub(super) home: Arc<Store>,
+    /// The open stores, home first. A lookup holds the lock until it has seen them all; nobody holds it during I/O.
+    stores: RwLock<Vec<Arc<Store>>>,
+    /// The disks without an open store, each with its problem. Locked after `stores`.
+    pub(super) absent: Mutex<BTreeMap<PathBuf, (DiskState, String)>>,
+    /// Chunks that concurrent puts have written to several stores.
+    pub(super) duplicates: Mutex<BTreeSet<ChunkId>>,
+    /// Keeps discards from removing the copy on which [`Disks::drop_moved`] relies.
+    discarding: Mutex<()>,
+    /// The counts of closed stores, so that the totals never decrease. Locked after `stores`.
+    closed_counts: Mutex<FlushCounts>,
+    generation: watch::Sender<u64>,
+}
+
+impl Disks {
+    /// Returns the disks of a node that has only the store in its data directory so far. Blocking.
+    pub fn single(home: ContentStore) -> Arc<Disks> {
+        let generation = watch::Sender::new(0);
+        let data = home
+            .directory()
+            .parent()
+            .map(Path::to_path_buf)
+            .unwrap_or_default();
+        let home = Store::new(data, home, true, generation.clone());
+        Arc::new(Disks {
+            stores: RwLock::new(vec![home.clone()]),
+            home,
+            absent: Mutex::default(),
+            duplicates: Mutex::default(),
+            discarding: Mutex::default(),
+            closed_counts: Mutex::new(FlushCounts { flushes: 0, puts: 0 }),
+            generation,
+        })
+    }
+
+    /// Returns the store in the data directory.
+    pub fn home(&self) -> &Arc<ContentStore> {
+        &self.home.content
+    }
+
+    /// Returns the store in the data directory, with its reader threads.
+    pub fn home_store(&self) -> Arc<Store> {
+        self.home.clone()
+    }
+
+    /// Returns a counter that increases whenever a disk enters or leaves service, so that any chunk may have appeared or vanished.
+    pub fn generation(&self) -> watch::Receiver<u64> {
+        self.generation.subscribe()
+    }
+
+    /// Prepares a store for [`Disks::attach`]. Blocking.
+    pub(super) fn new_store(&self, path: &Path, content: ContentStore) -> Arc<Store> {
+        Store::new(path.to_path_buf(), content, false, self.generation.clone())
+    }
+
+    pub(super) fn attach(&self, store: Arc<Store>) {
+        let mut stores = self.stores.write();
+        self.absent.lock().remove(&store.path);
+        stores.push(store);
+        drop(stores);
+        self.generation.send_modify(|generation| *generation += 1);
+    }
+
+    /// Removes and returns the stores that were taken out. Their disks are listed as failed.
+    pub(super) fn detach_failed(&self) -> Vec<Arc<Store>> {
+        if self.stores.read().iter().all(|store| store.is_in_service()) {
+            return Vec::new();
+        }
+        let mut stores = self.stores.write();
+        let failed = Vec::from_iter(stores.extract_if(.., |store| !store.is_in_service()));
+        for store in &failed {
+            let problem = status_of(store).problem.unwrap_or_default();
+            self.absent
+                .lock()
+                .insert(store.path.clone(), (DiskState::Failed, problem));
+            add_counts(&mut self.closed_counts.lock(), store);
+        }
+        failed
+    }
+
+    /// Returns the stores that are in service, home first.
+    pub(super) fn stores(&self) -> Vec<Arc<Store>> {
+        Vec::from_iter(in_service(&self.stores.read()).cloned())
+    }
+
+    fn find<T>(&self, look: impl FnMut(&Arc<Store>) -> Option<T>) -> Option<T> {
+        in_service(&self.stores.read()).find_map(look)
+    }
+
+    fn sum(&self, of: impl Fn(&ContentStore) -> u64) -> u64 {
+        in_service(&self.stores.read())
+            .map(|store| of(&store.content))
+            .sum()
+    }
+
+    pub(super) fn is_single(&self) -> bool {
+        self.stores.read().len() == 1
+    }
+
+    /// Returns the store that has `id`, or else the home store. The chunk may move before it is read.
+    pub fn store_of(&self, id: ChunkId) -> Arc<Store> {
+        if self.is_single() {
+            return self.home.clone();
+        }
+        let found = self.find(|store| store.content.contains(id).then(|| store.clone()));
+        found.unwrap_or_else(|| self.home.clone())
+    }
+
+    /// Whether a store has `id` and has flushed it.
+    pub fn holds(&self, id: ChunkId) -> bool {
+        in_service(&self.stores.read()).any(|store| store.content.holds(id))
+    }
+
+    /// Whether a store has `id`, flushed or not.
+    pub fn contains(&self, id: ChunkId) -> bool {
+        in_service(&self.stores.read()).any(|store| store.content.contains(id))
+    }
+
+    /// Returns the number of stores that have `id`.
+    pub(super) fn copies(&self, id: ChunkId) -> u64 {
+        self.sum(|content| content.contains(id).into())
+    }
+
+    /// Returns the length of `id`, if it is here.
+    pub fn length(&self, id: ChunkId) -> Option<u32> {
+        self.find(|store| store.content.length(id))
+    }
+
+    /// Returns up to `max` ids above `after`, ascending.
+    pub fn ids_after(&self, after: Option<ChunkId>, max: usize) -> Vec<ChunkId> {
+        let page = |store: &Arc<Store>| store.content.ids_after(after, max);
+        let mut ids = Vec::from_iter(in_service(&self.stores.read()).flat_map(page));
+        ids.sort();
+        ids.dedup();
+        ids.truncate(max);
+        ids
+    }
+
+    /// Writes `chunk`; it is on a disk when this returns. If a disk is full or fails, the next one is tried.
+    pub async fn put(&self, chunk: Chunk) -> Result<(), ContentError> {
+        if self.is_single() {
+            return self.home.content.put(chunk).await;
+        }
+        let id = chunk.id();
+        if self.holds(id) {
+            return Ok(());
+        }
+        // Boxed, so that the futures of a node with one disk stay small.
+        Box::pin(self.put_on_one_of(self.stores(), chunk)).await?;
+        if self.copies(id) > 1 {
+            let mut duplicates = self.duplicates.lock();
+            if duplicates.len() < DUPLICATES_MAX {
+                duplicates.insert(id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes `chunk` to the most suitable of `stores`, and returns that store.
+    pub(super) async fn put_on_one_of(
+        &self,
+        mut stores: Vec<Arc<Store>>,
+        chunk: Chunk,
+    ) -> Result<Arc<Store>, ContentError> {
+        let mut failure = ContentError::NoSpace;
+        stores.retain(|store| !store.is_draining());
+        while let Some(at) = choose(&stores, &chunk) {
+            let store = stores.remove(at);
+            match store.put(chunk.clone()).await {
+                // A drain that began meanwhile may already have found the disk empty.
+                Ok(()) if store.is_draining() => {}
+                Ok(()) => return Ok(store),
+                Err(ContentError::NoSpace) => {}
+                Err(error) if store.is_in_service() => failure = error,
+                Err(_) => {}
+            }
+        }
+        Err(failure)
+    }
+
+    /// Reads the verified blocks of `id` that contain the range, on a thread of the chunk's disk.
+    pub async fn read_async(
+        &self,
+        id: ChunkId,
+        offset: u32,
+        length: u32,
+    ) -> Result<ChunkRange, ContentError> {
+        loop {
+            let store = self.store_of(id);
+            match store.read(move |content| content.read(id, offset, length)).await {
+                Err(error) if self.must_look_again(id, &store, &error) => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Reads all of `id` from its disk and checks it. Returns digest and length. Blocking.
+    pub fn verify(&self, id: ChunkId) -> Result<(Sha256, u32), ContentError> {
+        loop {
+            let store = self.store_of(id);
+            match store.inspect(move |content| content.verify(id)) {
+                Err(error) if self.must_look_again(id, &store, &error) => {}
+                result => return result,
+            }
+        }
+    }
+
+    fn must_look_again(&self, id: ChunkId, store: &Store, error: &ContentError) -> bool {
+        !store.is_in_service() || (matches!(error, ContentError::NotFound { .. }) && self.contains(id))
+    }
+
+    /// Returns the location of `id`, if a mount on this machine may read it from there.
+    pub async fn place(&self, id: ChunkId) -> Option<ChunkPlace> {
+        let store = Some(self.store_of(id)).filter(|store| store.shares_locations())?;
+        store.read(move |content| content.place(id)).await.ok()
+    }
+
+    /// Blocks until all chunks that are here are on disk.
+    pub fn sync(&self) -> Result<(), ContentError> {
+        self.stores()
+            .iter()
+            .try_for_each(|store| store.change(ContentStore::sync))
+    }
+
+    /// Discards chunks from all stores, and returns the number of bytes freed. Blocking.
+    pub fn discard(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
+        let _discarding = self.discarding.lock();
+        self.free(ids, ContentStore::discard)
+    }
+
+    /// Frees the space of quarantined replicas. Blocking.
+    pub fn discard_quarantined(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
+        self.free(ids, ContentStore::discard_quarantined)
+    }
+
+    fn free(
+        &self,
+        ids: &[ChunkId],
+        free: fn(&ContentStore, &[ChunkId]) -> Result<u64, ContentError>,
+    ) -> Result<u64, ContentError> {
+        let mut result = free(self.home(), ids);
+        for store in &self.stores()[1..] {
+            let ids = Vec::from_iter(ids.iter().copied().filter(|id| store.content.has_record(*id)));
+            if !ids.is_empty() {
+                let freed = store.change(move |content| free(content, &ids));
+                if store.is_in_service() {
+                    result = result.and_then(|bytes| Ok(bytes + freed?));
+                }
+            }
+        }
+        result
+    }
+
+    /// Discards chunks from `source`, each only if the store beside it, which has a good copy, still holds it. Blocking.
+    pub(super) fn drop_moved(
+        &self,
+        source: &Arc<Store>,
+        mut moved: Vec<(ChunkId, Arc<Store>)>,
+    ) -> Result<u64, ContentError> {
+        // Wait for the lookups that may have passed a target before it had its copy.
+        drop(self.stores.write());
+        let _discarding = self.discarding.lock();
+        moved.retain(|(id, target)| target.is_in_service() && target.content.holds(*id));
+        let ids = Vec::from_iter(moved.into_iter().map(|(id, _)| id));
+        source.change(move |content| content.discard(&ids))
+    }
+
+    /// Rechecks each copy of `id`, and quarantines the bad ones; see [`ContentStore::quarantine`]. Blocking.
+    pub fn quarantine(&self, id: ChunkId, named: Option<Sha256>) -> Result<Quarantined, ContentError> {
+        let mut result = Ok(Quarantined::NotHeld);
+        for store in self.stores().iter().filter(|store| store.content.contains(id)) {
+            let found = store.change(move |content| content.quarantine(id, named));
+            if !matches!(result, Ok(Quarantined::Quarantine)) {
+                result = found;
+            }
+        }
+        result
+    }
+
+    /// Rewrites about `budget_bytes` of sparse segments on each disk. Fails only if nothing was done. Blocking.
+    pub fn rewrite_sparse(&self, budget_bytes: u64, activity: Activity) -> Result<Rewritten, ContentError> {
+        let (mut all, mut failure) = (Rewritten::default(), None);
+        for store in self
+            .stores()
+            .iter()
+            .filter(|store| !store.is_draining() && !store.is_stalled())
+        {
+            match store.change(move |content| content.rewrite_sparse(budget_bytes, activity)) {
+                Ok(done) => {
+                    all.segments += done.segments;
+                    all.moved_bytes += done.moved_bytes;
+                    all.freed_bytes += done.freed_bytes;
+                    all.damaged.extend(done.damaged);
+                }
+                Err(error) if store.is_in_service() => failure = Some(error),
+                Err(_) => {}
+            }
+        }
+        failure
+            .filter(|_| all == Rewritten::default())
+            .map_or(Ok(all), Err)
+    }
+
+    /// Returns the number of chunks and the bytes of their payloads.
+    pub fn counts(&self) -> (u64, u64) {
+        let add = |sum: (u64, u64), (chunks, bytes): (u64, u64)| (sum.0 + chunks, sum.1 + bytes);
+        in_service(&self.stores.read())
+            .map(|store| store.content.counts())
+            .fold((0, 0), add)
+    }
+
+    /// Returns the bytes that the stores in service have stored or discarded. The sum decreases when a disk leaves service.
+    pub fn turnover_bytes(&self) -> u64 {
+        self.sum(ContentStore::turnover_bytes)
+    }
+
+    /// Returns the approximate memory of the indexes.
+    pub fn index_bytes(&self) -> u64 {
+        self.sum(ContentStore::index_bytes)
+    }
+
+    /// Returns the counts of flushes and puts.
+    pub fn flush_counts(&self) -> FlushCounts {
+        let stores = self.stores.read();
+        let mut counts = *self.closed_counts.lock();
+        stores.iter().for_each(|store| add_counts(&mut counts, store));
+        counts
+    }
+
+    /// Returns the files that were quarantined because they are partly unreadable. Blocks on the home disk.
+    pub fn quarantined_files(&self) -> Vec<PathBuf> {
+        let mut files = self.home().quarantined_files();
+        for store in &self.stores()[1..] {
+            files.extend_from_slice(&store.observed.lock().quarantined_files);
+        }
+        files
+    }
+
+    /// Returns the space of the disks that accept chunks, less what the draining disks will need of it. Blocks on the home disk.
+    pub fn space(&self) -> Result<Space, ContentError> {
+        let mut all = self.home.measure()?;
+        let mut draining_bytes = 0;
+        for store in &self.stores()[1..] {
+            if store.is_draining() {
+                draining_bytes += store.content.counts().1;
+                continue;
+            }
+            let space = store.observed.lock().space;
+            all.capacity_bytes += space.capacity_bytes;
+            all.available_bytes += space.available_bytes;
+            all.space_bytes += store.free_bytes();
+        }
+        all.space_bytes = all.space_bytes.saturating_sub(draining_bytes);
+        Ok(all)
+    }
+
+    /// Returns the status of each disk: home first, and the others by path.
+    pub fn list(&self) -> Vec<DiskStatus> {
+        let stores = self.stores.read();
+        let mut list = Vec::from_iter(stores.iter().map(|store| status_of(store)));
+        let absent = self.absent.lock();
+        list.extend(
+            absent
+                .iter()
+                .map(|(path, (state, problem))| lost(path, *state, problem.clone())),
+        );
+        list[1..].sort_by(|one, other| one.path.cmp(&other.path));
+        list
+    }
+}
+
+fn in_service(stores: &[Arc<Store>]) -> impl Iterator<Item = &Arc<Store>> {
+    stores.iter().filter(|store| store.is_in_service())
+}
+
+fn add_counts(sum: &mut FlushCounts, store: &Store) {
+    let counts = store.content.flush_counts();
+    sum.flushes += counts.flushes;
+    sum.puts += counts.puts;
+}
+
+/// Returns the position of the store that should get `chunk`; `None` if there is no store.
+fn choose(stores: &[Arc<Store>], chunk: &Chunk) -> Option<usize> {
+    let is_writing_it = |store: &Arc<Store>| store.content.contains(chunk.id()) && !store.is_stalled();
+    if let Some(at) = stores.iter().position(is_writing_it) {
+        return Some(at);
+    }
+    let weights = Vec::from_iter(stores.iter().map(|store| {
+        let spare_bytes = store.free_bytes().saturating_sub(store.headroom_bytes());
+        if store.is_stalled() { 0 } else { spare_bytes }
+    }));
+    if stores.first()?.is_home() && weights[0] > 0 && chunk.length() < SMALL_BYTES {
+        return Some(0);
+    }
+    // The draw depends on the id, so that concurrent puts of one chunk mostly agree.
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(chunk.id());
+    let drawn = ((u128::from(hash) * u128::from(weights.iter().sum::<u64>())) >> 64) as u64;
+    let mut sum = 0;
+    let found = weights.iter().position(|weight| {
+        sum += weight;
+        drawn < sum
+    });
+    // The headroom is used last, even if that means waiting for a slow disk.
+    found.or_else(|| (0..stores.len()).min_by_key(|at| (stores[*at].is_home(), stores[*at].is_stalled())))
+}
+
+fn status_of(store: &Store) -> DiskStatus {
+    if let Some(reason) = store.failure() {
+        let problem = format!(
+            "{reason}; repair or replace the disk and run `quorumfs disk add`, or run `quorumfs disk forget`"
+        );
+        return lost(&store.path, DiskState::Failed, problem);
+    }
+    let (is_draining, free_bytes) = (store.is_draining(), store.free_bytes());
+    let (chunks, used_bytes) = store.content.counts();
+    let state = match (is_draining, chunks) {
+        (false, _) => DiskState::Active,
+        (true, 0) => DiskState::Drained,
+        (true, _) => DiskState::Draining,
+    };
+    let observed = store.observed.lock();
+    DiskStatus {
+        path: store.path.clone(),
+        is_home: store.is_home(),
+        state,
+        problem: observed
+            .drain_problem
+            .clone()
+            .filter(|_| state == DiskState::Draining),
+        capacity_bytes: observed.space.capacity_bytes,
+        free_bytes,
+        chunks,
+        used_bytes,
+    }
+}
+
+fn lost(path: &Path, state: DiskState, problem: String) -> DiskStatus {
+    DiskStatus {
+        path: path.to_path_buf(),
+        is_home: false,
+        state,
+        problem: Some(problem),
+        capacity_bytes: 0,
+        free_bytes: 0,
+        chunks: 0,
+        used_bytes: 0,
+    }
+}

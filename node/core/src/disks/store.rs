@@ -1,0 +1,285 @@
+//! One chunk store of a node, with the threads that wait for its disk.
+//!
+//! Invariants:
+//! - Only the home store does I/O on a caller's thread. The callers of any other store are released when it is taken out of
+//!   service, even if its disk never responds.
+//! - A store that was taken out is never used again. The home store is never taken out, because its failure stops the node.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorumfs_content::{ContentError, ContentStore, Space};
+use quorumfs_proto::Chunk;
+use quorumfs_proto::limits::CHUNK_BYTES_MAX;
+use tokio::sync::watch;
+
+use crate::disk_reads::DiskReads;
+
+/// Free space that does not count, so that the remainders of many full disks do not add up to space for a chunk.
+const REMAINDER_BYTES: u64 = 2 * CHUNK_BYTES_MAX as u64;
+/// How long a disk that has rejected a chunk counts as full. Under a quota, statvfs(3) would keep showing free space.
+const FULL_TIME: Duration = Duration::from_secs(30);
+
+/// Counts the operations of one kind, so that the watchdog can tell whether they make progress.
+#[derive(Default)]
+pub(super) struct Operations {
+    begun: AtomicU64,
+    ended: AtomicU64,
+}
+
+impl Operations {
+    pub fn count<T>(&self, operation: impl FnOnce() -> T) -> T {
+        struct Running<'a>(&'a AtomicU64);
+        impl Drop for Running<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_add(1, Ordering::SeqCst);
+            }
+        }
+        self.begun.fetch_add(1, Ordering::SeqCst);
+        let _running = Running(&self.ended);
+        operation()
+    }
+
+    pub fn ended(&self) -> u64 {
+        self.ended.load(Ordering::SeqCst)
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.ended() < self.begun.load(Ordering::SeqCst)
+    }
+}
+
+/// What was last seen of a disk. It is locked only briefly, and never during I/O.
+#[derive(Default)]
+pub(super) struct Observed {
+    pub space: Space,
+    pub quarantined_files: Vec<PathBuf>,
+    /// Why the drain cannot continue.
+    pub drain_problem: Option<String>,
+    /// Whether an operation has waited for some seconds, so that new work should go elsewhere.
+    pub is_stalled: bool,
+    rejected_at: Option<Instant>,
+}
+
+/// A chunk store and its state.
+pub struct Store {
+    pub(super) path: PathBuf,
+    pub(super) content: Arc<ContentStore>,
+    pub(super) observed: Mutex<Observed>,
+    pub(super) reads: Operations,
+    pub(super) changes: Operations,
+    pub(super) checks: Operations,
+    is_home: bool,
+    is_draining: AtomicBool,
+    readers: DiskReads,
+    /// Why the store was taken out.
+    failure: watch::Sender<Option<Arc<str>>>,
+    /// The counter behind `Disks::generation`.
+    generation: watch::Sender<u64>,
+}
+
+impl Store {
+    /// Blocks while it measures the disk.
+    pub(super) fn new(
+        path: PathBuf,
+        content: ContentStore,
+        is_home: bool,
+        generation: watch::Sender<u64>,
+    ) -> Arc<Store> {
+        let observed = Observed {
+            space: content.space().unwrap_or_default(),
+            quarantined_files: content.quarantined_files(),
+            ..Observed::default()
+        };
+        Arc::new(Store {
+            path,
+            content: Arc::new(content),
+            observed: Mutex::new(observed),
+            reads: Operations::default(),
+            changes: Operations::default(),
+            checks: Operations::default(),
+            is_home,
+            is_draining: AtomicBool::new(false),
+            readers: DiskReads::default(),
+            failure: watch::Sender::new(None),
+            generation,
+        })
+    }
+
+    /// Whether this is the store in the data directory.
+    pub fn is_home(&self) -> bool {
+        self.is_home
+    }
+
+    /// Whether mounts on this machine may read the store's files themselves. Nothing could release a mount that waits for a
+    /// hanging disk, so the other disks are read only through the node.
+    pub fn shares_locations(&self) -> bool {
+        self.is_home
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn set_draining(&self, is_draining: bool) {
+        self.is_draining.store(is_draining, Ordering::SeqCst);
+        self.observed.lock().drain_problem = None;
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.observed.lock().is_stalled
+    }
+
+    pub(super) fn failure(&self) -> Option<Arc<str>> {
+        self.failure.borrow().clone()
+    }
+
+    pub(super) fn is_in_service(&self) -> bool {
+        self.is_home || self.failure.borrow().is_none()
+    }
+
+    /// Takes the store out of service: its chunks no longer count as held, and all callers that wait for it get an error.
+    pub(super) fn take_out(&self, reason: &str) {
+        let set_first = |failure: &mut Option<Arc<str>>| {
+            let is_first = failure.is_none();
+            failure.get_or_insert_with(|| reason.into());
+            is_first
+        };
+        if !self.is_home && self.failure.send_if_modified(set_first) {
+            self.generation.send_modify(|generation| *generation += 1);
+        }
+    }
+
+    /// Measures and records the space. Blocks on the disk.
+    pub(super) fn measure(&self) -> Result<Space, ContentError> {
+        let space = self.content.space()?;
+        let mut observed = self.observed.lock();
+        if space.space_bytes > observed.space.space_bytes + REMAINDER_BYTES {
+            observed.rejected_at = None;
+        }
+        observed.space = space;
+        Ok(space)
+    }
+
+    /// Returns the bytes of new chunks that fit, according to the last measurement.
+    pub(super) fn free_bytes(&self) -> u64 {
+        let observed = self.observed.lock();
+        if self.is_home {
+            observed.space.space_bytes
+        } else if self.is_draining() || observed.rejected_at.is_some_and(|at| at.elapsed() < FULL_TIME) {
+            0
+        } else {
+            observed.space.space_bytes.saturating_sub(REMAINDER_BYTES)
+        }
+    }
+
+    /// Returns the space that stays free while other disks have some. At home, the metadata and inline content need it.
+    pub(super) fn headroom_bytes(&self) -> u64 {
+        if self.is_home {
+            self.observed.lock().space.capacity_bytes / 4
+        } else {
+            0
+        }
+    }
+
+    pub(super) async fn put(&self, chunk: Chunk) -> Result<(), ContentError> {
+        let bytes = u64::from(chunk.length());
+        let result = self.while_in_service(self.content.put(chunk)).await;
+        match &result {
+            Ok(()) => {
+                let space = &mut self.observed.lock().space;
+                space.space_bytes = space.space_bytes.saturating_sub(bytes);
+            }
+            Err(ContentError::NoSpace) => self.observed.lock().rejected_at = Some(Instant::now()),
+            // A filesystem that has lost its device may reject every write, so that no flush ever fails.
+            Err(failed @ ContentError::Io { error, .. })
+                if failed.is_corruption() || error.kind() == ErrorKind::ReadOnlyFilesystem =>
+            {
+                self.take_out(&failed.to_string());
+            }
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Runs `read` on one of this disk's reader threads.
+    ///
+    /// # Errors
+    /// That of `read`, or [`ContentError::Fatal`] if the store was taken out.
+    pub async fn read<T: Send + 'static>(
+        self: &Arc<Self>,
+        read: impl FnOnce(&ContentStore) -> Result<T, ContentError> + Send + 'static,
+    ) -> Result<T, ContentError> {
+        let store = self.clone();
+        let reading = self
+            .readers
+            .run(move || store.reads.count(|| read(&store.content)));
+        self.while_in_service(async { reading.await.map_err(|aborted| self.aborted(aborted))? })
+            .await
+    }
+
+    /// Runs a background `read`, which must not wait behind those of clients. Blocking.
+    pub(super) fn inspect<T: Send + 'static>(
+        self: &Arc<Self>,
+        read: impl FnOnce(&ContentStore) -> Result<T, ContentError> + Send + 'static,
+    ) -> Result<T, ContentError> {
+        self.wait_for(move |store| store.reads.count(|| read(&store.content)))
+    }
+
+    /// Runs an operation that may write. Blocking.
+    pub(super) fn change<T: Send + 'static>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&ContentStore) -> Result<T, ContentError> + Send + 'static,
+    ) -> Result<T, ContentError> {
+        self.wait_for(move |store| store.changes.count(|| change(&store.content)))
+    }
+
+    fn wait_for<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Store) -> Result<T, ContentError> + Send + 'static,
+    ) -> Result<T, ContentError> {
+        if self.is_home {
+            return work(self);
+        }
+        let store = self.clone();
+        futures::executor::block_on(self.while_in_service(async {
+            let ended = quorumfs_runtime::blocking(move || work(&store)).await;
+            ended.map_err(|aborted| self.aborted(aborted))?
+        }))
+    }
+
+    async fn while_in_service<T>(
+        &self,
+        work: impl Future<Output = Result<T, ContentError>>,
+    ) -> Result<T, ContentError> {
+        if self.is_home {
+            return work.await;
+        }
+        let mut failure = self.failure.subscribe();
+        let failed = async {
+            let failure = failure.wait_for(Option::is_some).await;
+            failure.ok().and_then(|reason| reason.clone()).unwrap_or_default()
+        };
+        let result = tokio::select! {
+            biased;
+            reason = failed => Err(ContentError::Fatal { reason }),
+            result = work => result,
+        };
+        if let Err(ContentError::Fatal { reason }) = &result {
+            self.take_out(reason);
+        }
+        result
+    }
+
+    fn aborted(&self, cause: impl std::fmt::Display) -> ContentError {
+        ContentError::Io {
+            action: "finish an operation in",
+            path: self.path.clone(),
+            error: std::io::Error::other(cause.to_string()),
+        }
+    }
+}

@@ -1,0 +1,1 @@
+//! Tests of several chunk stores as one.

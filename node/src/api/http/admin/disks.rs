@@ -1,0 +1,188 @@
+//! `/disks`: lists, adds, drains and forgets the disks of the responding node. Requests are never forwarded.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::extract::rejection::BytesRejection;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::parts;
+use quorumfs_node_core::config::disk_path;
+use quorumfs_node_core::disks::DiskError;
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::json_body::json_body;
+
+/// A disk of this node.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(super) struct LocalDisk {
+    /// The disk's directory.
+    path: String,
+    /// Whether this is the data directory, which also has the log and the metadata.
+    home: bool,
+    /// One of `active`, `draining`, `drained`, `missing` and `failed`.
+    state: &'static str,
+    /// The cause and the remedy if the disk is missing or failed, or if its drain cannot continue; otherwise null.
+    problem: Option<String>,
+    /// The size of the filesystem.
+    capacity_bytes: u64,
+    /// The free space for file data; 0 unless the disk is active.
+    available_bytes: u64,
+    /// The size of the chunks on the disk.
+    stored_bytes: u64,
+    /// The number of chunks on the disk.
+    chunks: u64,
+}
+
+/// The disks of this node.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(super) struct LocalDisks {
+    /// The node ID.
+    slot: u16,
+    /// The data directory, and then the other disks by path.
+    disks: Vec<LocalDisk>,
+}
+
+/// The disk to change.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct DiskRequest {
+    /// The absolute path of the disk's directory on the node.
+    path: String,
+    /// Add a directory on the root filesystem, or forget a disk that is not drained. It has no effect on a drain.
+    #[serde(default)]
+    force: bool,
+}
+
+pub(super) fn routes() -> Router<Arc<Node>> {
+    Router::new()
+        .route("/disks", get(list))
+        .route("/disks/add", post(add))
+        .route("/disks/drain", post(drain))
+        .route("/disks/forget", post(forget))
+}
+
+/// Lists the disks of this node.
+#[utoipa::path(
+    get,
+    path = "/disks",
+    tag = "node",
+    responses(
+        (status = 200, description = "The disks", body = LocalDisks),
+        (status = 503, description = "The node is starting", body = ErrorBody),
+    )
+)]
+pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisks>, ApiError> {
+    let disks = parts(&node)?.content.list().into_iter().map(|disk| LocalDisk {
+        path: disk.path.display().to_string(),
+        home: disk.is_home,
+        state: disk.state.name(),
+        problem: disk.problem,
+        capacity_bytes: disk.capacity_bytes,
+        available_bytes: disk.free_bytes,
+        stored_bytes: disk.used_bytes,
+        chunks: disk.chunks,
+    });
+    Ok(Json(LocalDisks {
+        slot: node.own().id.slot,
+        disks: disks.collect(),
+    }))
+}
+
+/// Adds a disk to this node.
+///
+/// For a known disk, this reopens it after a failure, initializes its replacement, or cancels its drain.
+#[utoipa::path(
+    post,
+    path = "/disks/add",
+    tag = "node",
+    request_body = DiskRequest,
+    responses(
+        (status = 200, description = "The disk is active", body = LocalDisks),
+        (status = 400, description = "The body is invalid", body = ErrorBody),
+        (status = 409, description = "The directory cannot be used", body = ErrorBody),
+        (status = 413, description = "The body is too large", body = ErrorBody),
+        (status = 503, description = "The node is starting", body = ErrorBody),
+    )
+)]
+pub(super) async fn add(
+    State(node): State<Arc<Node>>,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<Json<LocalDisks>, ApiError> {
+    let (path, force) = decode(body)?;
+    parts(&node)?
+        .disk_manager
+        .add(path, force)
+        .await
+        .map_err(rejection)?;
+    list(State(node)).await
+}
+
+/// Starts to move the chunks of a disk to this node's other disks.
+#[utoipa::path(
+    post,
+    path = "/disks/drain",
+    tag = "node",
+    request_body = DiskRequest,
+    responses(
+        (status = 200, description = "The drain has begun", body = LocalDisks),
+        (status = 400, description = "The body is invalid", body = ErrorBody),
+        (status = 404, description = "The node has no such disk", body = ErrorBody),
+        (status = 409, description = "The chunks do not fit, or the disk is not in service", body = ErrorBody),
+        (status = 413, description = "The body is too large", body = ErrorBody),
+        (status = 503, description = "The node is starting", body = ErrorBody),
+    )
+)]
+pub(super) async fn drain(
+    State(node): State<Arc<Node>>,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<Json<LocalDisks>, ApiError> {
+    let (path, _) = decode(body)?;
+    parts(&node)?.disk_manager.drain(path).await.map_err(rejection)?;
+    list(State(node)).await
+}
+
+/// Stops using a disk, and leaves its files unchanged.
+#[utoipa::path(
+    post,
+    path = "/disks/forget",
+    tag = "node",
+    request_body = DiskRequest,
+    responses(
+        (status = 200, description = "The disk is forgotten", body = LocalDisks),
+        (status = 400, description = "The body is invalid", body = ErrorBody),
+        (status = 404, description = "The node has no such disk", body = ErrorBody),
+        (status = 409, description = "The disk is in service and not drained", body = ErrorBody),
+        (status = 413, description = "The body is too large", body = ErrorBody),
+        (status = 503, description = "The node is starting", body = ErrorBody),
+    )
+)]
+pub(super) async fn forget(
+    State(node): State<Arc<Node>>,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<Json<LocalDisks>, ApiError> {
+    let (path, force) = decode(body)?;
+    parts(&node)?
+        .disk_manager
+        .forget(path, force)
+        .await
+        .map_err(rejection)?;
+    list(State(node)).await
+}
+
+fn decode(body: Result<Bytes, BytesRejection>) -> Result<(PathBuf, bool), ApiError> {
+    let DiskRequest { path, force } = json_body(body, r#"{"path": "/mnt/disk1"}"#)?;
+    let path = disk_path(&path).map_err(|reason| ApiError::bad_request("bad_disk_path", reason))?;
+    Ok((path, force))
+}
+
+fn rejection(error: DiskError) -> ApiError {
+    match error {
+        DiskError::Unknown(_) => ApiError::not_found("no_such_disk", error.to_string()),
+        DiskError::Missing(reason) | DiskError::Refused(reason) => ApiError::conflict("disk_refused", reason),
+    }
+}
