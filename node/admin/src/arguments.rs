@@ -1,7 +1,9 @@
 //! The command-line arguments. Clap turns the doc comments in this file into `--help` and the man pages.
 
+mod disk;
 mod snapshot_protection;
 
+pub use disk::DiskAction;
 pub use snapshot_protection::{LockArgs, SettingsChanges};
 
 use std::path::PathBuf;
@@ -82,6 +84,11 @@ pub enum Command {
     Members {
         #[command(subcommand)]
         action: Option<MembersAction>,
+    },
+    /// List one node's disks (the default), or add, drain or forget a disk.
+    Disk {
+        #[command(subcommand)]
+        action: Option<DiskAction>,
     },
     /// Show, set or remove directory quotas.
     Quota {

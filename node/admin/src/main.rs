@@ -11,6 +11,7 @@ mod audit;
 mod backup;
 mod bench;
 mod bundle;
+mod disk;
 mod doctor;
 mod durability;
 mod files;
@@ -84,6 +85,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     match &arguments.command {
         Command::Status => return status::show(&node()?, json),
         Command::Members { action } => members::run(&node()?, action.as_ref(), json)?,
+        Command::Disk { action } => disk::run(arguments, action.as_ref())?,
         Command::Quota { action } => quota::run(&node()?, action, json)?,
         Command::Durability(change) => durability::run(&node()?, change, json)?,
         Command::Token { action } => token::run(&node()?, action, json)?,
