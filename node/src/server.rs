@@ -384,6 +384,8 @@ async fn run_parts(
         placement.clone(),
         transport.clone(),
         health.clone(),
+        recovery.clone(),
+        stamps.clone(),
     );
     let priority = config.leader_priority;
     let leadership = Leadership::new(priority, &consensus, &health, &peers, &membership_changes);

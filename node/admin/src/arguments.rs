@@ -413,6 +413,12 @@ pub enum MembersAction {
         /// Node IDs (slots).
         #[arg(required = true)]
         slots: Vec<u16>,
+        /// Cancel the removal of these nodes, which has not finished yet.
+        #[arg(long)]
+        cancel: bool,
+        /// The nodes are permanently lost: remove them now, even if some data has no other replica.
+        #[arg(long, conflicts_with = "cancel")]
+        accept_loss: bool,
     },
     /// Set the number of replicas of file data.
     Replicas {

@@ -15,6 +15,7 @@ struct Membership {
     failures_tolerated: usize,
     copies: usize,
     removal: Option<String>,
+    warning: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -36,7 +37,15 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
     let response = match action {
         None => node.send(&Method::GET, "/membership")?,
         Some(MembersAction::Add { address }) => change("/membership/add", json!({"grpc_address": address}))?,
-        Some(MembersAction::Remove { slots }) => change("/membership/remove", json!({"slots": slots}))?,
+        Some(MembersAction::Remove {
+            slots, cancel: true, ..
+        }) => change("/membership/remove", json!({"slots": slots, "cancel": true}))?,
+        Some(MembersAction::Remove {
+            slots,
+            accept_loss: true,
+            ..
+        }) => change("/membership/remove", json!({"slots": slots, "accept_loss": true}))?,
+        Some(MembersAction::Remove { slots, .. }) => change("/membership/remove", json!({"slots": slots}))?,
         Some(MembersAction::Replicas { count }) => {
             change("/membership/replicas", json!({"replicas": count}))?
         }
@@ -74,6 +83,9 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
         shown.failures_tolerated,
         shown.copies
     );
+    if let Some(warning) = shown.warning {
+        say!("Warning: {warning}");
+    }
     if let Some(removal) = shown.removal {
         say!("{removal}");
     }

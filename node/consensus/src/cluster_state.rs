@@ -79,7 +79,7 @@ impl Consensus {
     /// Returns the number of committed entries that `member` lacks, or `None` if this node is not the leader or does not
     /// replicate to it.
     pub fn lag_of(&self, member: NodeId) -> Option<u64> {
-        let metrics = self.metrics();
+        let metrics = self.0.watched.borrow_watched();
         let matched = *metrics.replication.as_ref()?.get(&VoterId(member))?;
         let committed = metrics.cluster_committed.map_or(0, |id| id.index);
         Some(committed.saturating_sub(matched.map_or(0, |id| id.index)))

@@ -92,6 +92,7 @@ use quorumfs_transport::Transport;
 pub use self::error::{BarrierError, ConsensusError, MembershipError, ProposeError};
 pub use self::fatal::FatalError;
 pub use self::log::LogStatus;
+pub use self::members::FormerVoters;
 pub use self::meters::ConsensusMeasured;
 pub use self::options::{ConsensusOptions, Observer, Timings};
 pub use self::position::{members_at, voters_at};

@@ -4,11 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, EntryPayload, Membership, Precondition};
-use quorumfs_proto::{Member, NodeId};
+use quorumfs_proto::{Addresses, Member, NodeId};
 
 use super::error::MembershipError;
-use super::types::{TypeConfig, VoterId};
+use super::types::{LogId, TypeConfig, VoterId};
 use super::{Consensus, named_leader};
+
+/// What becomes of the members that lose their votes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FormerVoters {
+    /// They leave the cluster.
+    Leave,
+    /// They become learners, except those whose slot has a new incarnation.
+    Stay,
+}
 
 impl Consensus {
     /// Adds a node that gets the log but does not vote. Returns when the node is a learner, not when it has caught up.
@@ -20,40 +29,66 @@ impl Consensus {
         added.await.map(|_| ()).map_err(membership_error)
     }
 
-    /// Makes exactly these nodes the voters, by a joint change. Each must be a learner or voter. A voter that is not in
-    /// the set leaves the cluster.
-    pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), MembershipError> {
+    /// Makes exactly these nodes the voters, by a joint change. Each must be a learner or voter.
+    pub async fn change_voters(
+        &self,
+        voters: BTreeSet<NodeId>,
+        former: FormerVoters,
+    ) -> Result<(), MembershipError> {
         let voters: BTreeSet<VoterId> = voters.into_iter().map(VoterId).collect();
         // openraft would skip the joint configuration if the old and new majorities always overlap. That protects the log, but
         // chunk quorums and placement also follow the voter sets, and must cover the old voters until the change is committed.
         let current = self.metrics().membership_config;
+        let mut nodes = BTreeMap::from_iter(current.nodes().map(|(id, node)| (*id, node.clone())));
+        let mut last = *current.log_id();
         if let [old] = &current.membership().get_joint_config()[..]
             && *old != voters
         {
-            let nodes = BTreeMap::from_iter(current.nodes().map(|(id, node)| (*id, node.clone())));
-            let joint = Membership::new(vec![old.clone(), voters.clone()], nodes);
-            let joint = joint.map_err(|error| MembershipError::Refused {
-                reason: error.to_string(),
-            })?;
-            let unchanged = Precondition::LastMembershipLogId {
-                last_membership_log_id: *current.log_id(),
-            };
-            let appended = self
-                .0
-                .raft
-                .append_membership(joint, EntryPayload::Blank, [unchanged]);
-            appended.await.map_err(membership_error)?;
+            let joint = vec![old.clone(), voters.clone()];
+            last = Some(self.append_membership(joint, nodes.clone(), last).await?);
         }
-        let changed = self.0.raft.change_membership(voters, false);
-        changed.await.map(|_| ()).map_err(membership_error)
+        if former == FormerVoters::Leave {
+            let changed = self.0.raft.change_membership(voters, false);
+            return changed.await.map(|_| ()).map_err(membership_error);
+        }
+        // An old incarnation must go in the same entry. As a learner, it could not be told from a new one.
+        for old in current.voter_ids().filter(|old| !voters.contains(old)) {
+            if nodes
+                .keys()
+                .any(|other| *other != old && other.0.slot == old.0.slot)
+            {
+                nodes.remove(&old);
+            }
+        }
+        self.append_membership(vec![voters], nodes, last).await.map(drop)
+    }
+
+    /// Commits a membership, provided that the previous one is still that of the entry `last`.
+    async fn append_membership(
+        &self,
+        voters: Vec<BTreeSet<VoterId>>,
+        nodes: BTreeMap<VoterId, Addresses>,
+        last: Option<LogId>,
+    ) -> Result<LogId, MembershipError> {
+        let membership = Membership::new(voters, nodes).map_err(|error| MembershipError::Refused {
+            reason: error.to_string(),
+        })?;
+        let unchanged = Precondition::LastMembershipLogId {
+            last_membership_log_id: last,
+        };
+        let appended = self
+            .0
+            .raft
+            .append_membership(membership, EntryPayload::Blank, [unchanged]);
+        Ok(appended.await.map_err(membership_error)?.log_id)
     }
 
     /// Completes an interrupted change of the voters, if there is one. A change takes two log entries, and a leader that fails
     /// between them leaves the cluster in the joint configuration.
-    pub async fn finish_change(&self) -> Result<(), MembershipError> {
+    pub async fn finish_change(&self, former: FormerVoters) -> Result<(), MembershipError> {
         let sets = self.voter_sets();
         if sets.are_changing() {
-            self.change_voters(sets.newest()).await
+            self.change_voters(sets.newest(), former).await
         } else {
             Ok(())
         }

@@ -1,4 +1,5 @@
 //! Decisions about the layout of a cluster. Nothing in this crate does I/O or reads a clock.
 
+pub mod departure;
 pub mod quorum;
 pub mod voters;

@@ -91,9 +91,13 @@ pub fn counts(table: &LayoutTable, slot: Slot) -> bool {
 
 /// Whether one zone has a majority of `voters`.
 pub fn has_dominant_zone(table: &LayoutTable, voters: &[Slot]) -> bool {
-    voters
-        .iter()
-        .any(|slot| is_dominant(table, voters, table.zone_of(*slot)))
+    dominant_zone(table, voters).is_some()
+}
+
+/// Returns the zone that has a majority of `voters`, if there is one.
+pub fn dominant_zone<'a>(table: &'a LayoutTable, voters: &[Slot]) -> Option<Zone<'a>> {
+    let mut zones = voters.iter().map(|slot| table.zone_of(*slot));
+    zones.find(|zone| is_dominant(table, voters, *zone))
 }
 
 fn is_dominant(table: &LayoutTable, voters: &[Slot], zone: Zone<'_>) -> bool {

@@ -131,8 +131,8 @@ impl Leadership {
             return;
         };
         self.consensus.rank_successors(policy::ranks(&others));
-        // A pending removal is known only to this leader, and may concern the preferred node.
-        if self.why_not_now().is_some() || self.changes.pending_removal().is_some() {
+        // A removal that only this leader knows of may concern the preferred node.
+        if self.why_not_now().is_some() || self.changes.has_unrecorded_removal() {
             others.clear();
         }
         let chosen = self.policy.lock().decide(Instant::now(), term, &own, &others);

@@ -1,38 +1,50 @@
 //! Online membership changes.
 //!
-//! A node joins as a learner: it receives the log and new chunks, and fetches the existing ones. Once it has caught up, a
-//! joint-consensus change makes it a voter, replacing any earlier incarnation in its slot. Nodes in new slots are promoted together
-//! so that the number of voters stays odd, because an even number tolerates no additional failure.
+//! A node joins as a learner: it receives the log and new chunks, and fetches the existing ones. With a layout table, a learner is a
+//! full member; [`voting`] decides who votes, and [`departure`] removes members.
+//!
+//! Without a table only voters hold data. Once a learner has caught up, a joint-consensus change makes it a voter, replacing any
+//! earlier incarnation in its slot. Nodes in new slots are promoted together so that the number of voters stays odd, because an even
+//! number tolerates no additional failure.
 //!
 //! Invariants:
-//! - A change of voters is proposed only if f + 1 of the new voters hold each chunk that was referenced a moment earlier, or if the
+//! - A change of voters is proposed only if enough members for the new voters hold each chunk that was referenced a moment earlier, or if the
 //!   change reduces no chunk's replica count.
 //! - Only the leader makes changes, and openraft allows one at a time. A new leader finds unfinished changes in the membership,
 //!   including a joint configuration, and completes them.
 //!
-//! [`removal`] removes nodes. [`rejoin`] allows a node to discard its state and be rebuilt.
+//! [`removal`] handles requests to remove nodes. [`rejoin`] allows a node to discard its state and be rebuilt.
 
+mod departure;
 mod rejoin;
 mod removal;
+mod voting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorumfs_proto::layout::LayoutTable;
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_wire as wire;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
+use self::departure::Departures;
 use self::removal::PendingRemoval;
+use crate::config::MEMBERS_MAX;
+use crate::observe::clock::CommandClock;
 use crate::observe::health::HealthMonitor;
 use crate::replication::placement::{Layout, Placement};
+use crate::replication::recovery::Recovery;
 use crate::replication::rpc;
-use quorumfs_consensus::{Consensus, MembershipError};
+use crate::replication::survey::Surveyor;
+use quorumfs_consensus::{Consensus, FormerVoters, MembershipError};
 use quorumfs_metadata::MetadataStore;
 use quorumfs_runtime::Tasks;
 use quorumfs_transport::{Peer, Purpose, Transport};
 
+pub use self::departure::TheirData;
 pub use self::removal::{Gone, Removal};
 
 /// Interval at which the leader checks whether learners can become voters.
@@ -43,8 +55,8 @@ const LAG_ENTRIES_MAX: u64 = 1_024;
 const HELLO_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Timeout of a completeness check, which may examine all of a node's chunks.
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of members, learners included.
-const MEMBERS_MAX: usize = 9;
+/// Maximum number of members without a layout table, where all are meant to vote.
+const HASHED_MEMBERS_MAX: usize = 9;
 /// An unreachable member keeps its slot for this long, which is enough for a reboot.
 const SLOT_KEPT: Duration = Duration::from_mins(15);
 
@@ -90,12 +102,16 @@ pub struct MembershipChanges {
     placement: Arc<Placement>,
     transport: Arc<Transport>,
     health: Arc<HealthMonitor>,
+    recovery: Arc<Recovery>,
+    stamps: Arc<CommandClock>,
+    surveyor: Surveyor,
     /// Serializes changes, so that one change cannot rely on nodes that another removes.
     changing: tokio::sync::Mutex<()>,
     /// The last node that was allowed to discard its state, and when. The lock is held while a request is checked.
     rejoining: tokio::sync::Mutex<Option<(NodeId, Instant)>>,
-    // The lock is never held across an await.
+    // These locks are never held across an await.
     removal: Mutex<Option<PendingRemoval>>,
+    departures: Mutex<Departures>,
 }
 
 impl MembershipChanges {
@@ -106,16 +122,22 @@ impl MembershipChanges {
         placement: Arc<Placement>,
         transport: Arc<Transport>,
         health: Arc<HealthMonitor>,
+        recovery: Arc<Recovery>,
+        stamps: Arc<CommandClock>,
     ) -> Arc<MembershipChanges> {
         Arc::new(MembershipChanges {
+            surveyor: Surveyor::new(consensus.clone(), placement.clone(), transport.clone()),
             consensus,
             metadata,
             placement,
             transport,
             health,
+            recovery,
+            stamps,
             changing: tokio::sync::Mutex::new(()),
             rejoining: tokio::sync::Mutex::default(),
             removal: Mutex::default(),
+            departures: Mutex::default(),
         })
     }
 
@@ -164,10 +186,21 @@ impl MembershipChanges {
                 self.consensus.remove_learners([known.id].into()).await?;
             }
         }
-        if members.len() >= MEMBERS_MAX {
+        let slots = BTreeSet::from_iter(members.iter().map(|known| known.id.slot));
+        let is_new_slot = !slots.contains(&member.id.slot);
+        let (limit, remedy) = if self.metadata.layout().is_some() || self.awaits_table() {
+            (MEMBERS_MAX, "")
+        } else {
+            (HASHED_MEMBERS_MAX, ", or run `quorumfs layout enable`")
+        };
+        if is_new_slot && slots.len() >= limit {
             return Err(ChangeError::Refused(format!(
-                "the cluster has {MEMBERS_MAX} members already; remove one first"
+                "the cluster has {limit} members already; remove one first{remedy}"
             )));
+        }
+        if is_new_slot || if_silent == IfSilent::Replace {
+            // The removal of the slot's previous member must not take this node with it.
+            self.keep(member.id.slot).await?;
         }
         info!(node = %member.id, address = member.addresses.grpc, "a node joins as a learner");
         self.consensus.add_learner(member.clone()).await?;
@@ -209,13 +242,8 @@ impl MembershipChanges {
         let (found, knows) = self.identify(address).await.map_err(|reason| {
             ChangeError::NobodyThere(format!("no node is reachable at {address}: {reason}"))
         })?;
-        if self.is_leaving(found.id.slot) {
-            self.end_removal(&ChangeError::Refused(format!(
-                "node {} was invited again meanwhile",
-                found.id.slot
-            )));
-        }
         let members = self.add_learner(&found, knows, IfSilent::Wait).await?;
+        self.cancel_removal(&[found.id.slot].into()).await?;
         let invitation = wire::InviteRequest {
             node: Some(found.clone().into()),
             cluster_id: bytes::Bytes::copy_from_slice(&self.consensus.cluster().0),
@@ -240,6 +268,9 @@ impl MembershipChanges {
         let mut told = String::new();
         loop {
             tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
+            if !self.consensus.claims_to_lead() {
+                *self.departures.lock() = Departures::default();
+            }
             if !self.consensus.is_leader() {
                 continue;
             }
@@ -252,7 +283,7 @@ impl MembershipChanges {
                     | ChangeError::NobodyThere(reason),
                 ) => {
                     if reason != told {
-                        warn!(reason, "learners cannot become voters yet");
+                        info!(reason, "the membership cannot change yet");
                         told = reason;
                     }
                 }
@@ -264,13 +295,28 @@ impl MembershipChanges {
         if self.consensus.voter_sets().are_changing() {
             // Finish an interrupted change. The lock waits for any change that this leader has in progress.
             let _turn = self.changing.lock().await;
-            self.consensus.finish_change().await?;
+            let former = match self.latest_table().await? {
+                Some(_) => FormerVoters::Stay,
+                None => FormerVoters::Leave,
+            };
+            self.consensus.finish_change(former).await?;
         }
+        if let Some(table) = self.metadata.layout() {
+            return self.follow_table(&table).await;
+        }
+        // Until this leader has the first reports, it cannot tell whether a table is about to begin.
+        let has_reports = self
+            .health
+            .members()
+            .iter()
+            .any(|view| view.leader && view.report.is_some());
+        let may_grow = has_reports && !self.awaits_table();
         let voters = self.consensus.voters();
         let members = self.consensus.members();
         let learners: Vec<&Member> = members
             .iter()
             .filter(|member| !voters.contains(&member.id) && !self.is_leaving(member.id.slot))
+            .filter(|member| may_grow || slots_of(&voters).contains(&member.id.slot))
             .collect();
         if learners.is_empty() {
             return Ok(());
@@ -329,9 +375,45 @@ impl MembershipChanges {
                 self.holders_needed(&next)
             )));
         }
-        self.consensus.change_voters(next.clone()).await?;
+        self.require_no_table().await?;
+        self.consensus
+            .change_voters(next.clone(), FormerVoters::Leave)
+            .await?;
         info!(voters = ?slots_of(&next), "the cluster has new voters");
         Ok(())
+    }
+
+    /// Returns the layout table, including all changes that earlier leaders have committed.
+    async fn latest_table(&self) -> Result<Option<Arc<LayoutTable>>, ChangeError> {
+        let confirmed = self.consensus.barrier().await;
+        self.must_lead()?;
+        confirmed.map_err(|error| ChangeError::Unavailable(error.to_string()))?;
+        Ok(self.metadata.layout())
+    }
+
+    /// Stops a change that was checked without a table, if the cluster has one now. The caller must hold the turn.
+    async fn require_no_table(&self) -> Result<(), ChangeError> {
+        match self.latest_table().await? {
+            Some(_) => Err(table_is_beginning()),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the cluster was bootstrapped to have a layout table, and has none yet.
+    pub fn awaits_table(&self) -> bool {
+        let profiles = || {
+            self.health
+                .members()
+                .into_iter()
+                .filter_map(|view| view.report?.profile)
+        };
+        self.metadata.layout().is_none() && profiles().any(|profile| profile.begins_table)
+    }
+
+    /// Whether the member in `slot` is a witness.
+    pub fn is_witness(&self, slot: u16) -> bool {
+        let table = self.metadata.layout();
+        table.is_some_and(|table| table.members.get(&slot).is_some_and(|record| record.is_witness()))
     }
 
     pub(crate) fn must_lead(&self) -> Result<(), ChangeError> {
@@ -411,6 +493,10 @@ impl MembershipChanges {
             .member(member, purpose)
             .map_err(|error| error.to_string())
     }
+}
+
+fn table_is_beginning() -> ChangeError {
+    ChangeError::Unavailable("the cluster is creating its layout table".to_string())
 }
 
 fn slots_of(ids: &BTreeSet<NodeId>) -> Vec<u16> {

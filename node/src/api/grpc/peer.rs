@@ -20,7 +20,7 @@ use quorumfs_consensus::{BarrierError, Consensus, ProposeError};
 use quorumfs_metadata::{Token, TokenId, level};
 use quorumfs_node_core::integrity::completeness::{CompletenessQuery, LACKING_CHUNKS_MAX, completeness};
 use quorumfs_node_core::leader::leadership::Transfer;
-use quorumfs_node_core::membership::changes::{ChangeError, Gone, IfSilent, Removal};
+use quorumfs_node_core::membership::changes::{ChangeError, Gone, IfSilent, Removal, TheirData};
 use quorumfs_node_core::membership::identity::Membership;
 use quorumfs_node_core::node::{Components, Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::links::slow_links;
@@ -260,7 +260,10 @@ impl Peer for PeerService {
         request: Request<wire::RemoveMembersRequest>,
     ) -> Rpc<wire::RemoveMembersResponse> {
         let parts = self.admit(&request)?;
-        let slots = request.get_ref().slots.iter().map(|slot| u16::try_from(*slot));
+        let wire::RemoveMembersRequest {
+            slots, cancel_slots, ..
+        } = request.get_ref();
+        let slots = slots.iter().chain(cancel_slots).map(|slot| u16::try_from(*slot));
         let slots = slots
             .collect::<Result<_, _>>()
             .map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
@@ -270,7 +273,20 @@ impl Peer for PeerService {
             Gone::Refuse
         };
         let mut answer = wire::RemoveMembersResponse::default();
-        match parts.membership_changes.remove(&slots, gone).await {
+        let changes = &parts.membership_changes;
+        answer.cancelled = !cancel_slots.is_empty();
+        let removal = if answer.cancelled {
+            changes.cancel_removal(&slots).await.map(|()| Removal::Done)
+        } else {
+            answer.warning = changes.removal_warning(&slots).unwrap_or_default();
+            let data = if request.get_ref().accept_loss {
+                TheirData::Lost
+            } else {
+                TheirData::Needed
+            };
+            changes.remove(&slots, gone, data).await
+        };
+        match removal {
             Ok(Removal::Done) => {}
             Ok(Removal::Out(reason)) => (answer.pending, answer.out) = (reason, true),
             Ok(Removal::Pending(reason)) => answer.pending = reason,

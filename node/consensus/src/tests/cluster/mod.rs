@@ -188,7 +188,10 @@ async fn a_wiped_node_is_replaced_by_its_next_incarnation() {
     })
     .await;
     let voters: BTreeSet<_> = cluster.ids().into_iter().filter(|id| *id != gone).collect();
-    consensus.change_voters(voters.clone()).await.unwrap();
+    consensus
+        .change_voters(voters.clone(), crate::FormerVoters::Leave)
+        .await
+        .unwrap();
     assert_eq!(consensus.voter_sets(), VoterSets::from_iter([voters]));
     drop(consensus);
     cluster.open_sessions(21..31).await;
@@ -212,7 +215,7 @@ async fn the_next_leader_completes_a_change_of_voters_that_stopped_half_way() {
     }
     {
         // The caller that would propose the second entry is cancelled before the first entry is committed.
-        let change = consensus.change_voters(remaining.clone());
+        let change = consensus.change_voters(remaining.clone(), crate::FormerVoters::Leave);
         let is_half = eventually("there are two configurations", || {
             consensus.voter_sets().are_changing()
         });
@@ -233,7 +236,7 @@ async fn the_next_leader_completes_a_change_of_voters_that_stopped_half_way() {
         consensus.voter_sets().are_changing(),
         "it does not complete itself"
     );
-    consensus.finish_change().await.unwrap();
+    consensus.finish_change(crate::FormerVoters::Leave).await.unwrap();
     assert_eq!(consensus.voter_sets(), VoterSets::from_iter([remaining]));
     assert_eq!(
         consensus.members().len(),

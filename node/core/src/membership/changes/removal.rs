@@ -1,4 +1,5 @@
-//! Removes members. The leader carries out a removal in the background:
+//! Removes members. With a layout table, [`departure`](super::departure) does the work. Without one, the leader carries
+//! out a removal in the background:
 //!
 //! 1. [`MembershipChanges::remove`] records the request and waits a limited time.
 //! 2. [`MembershipChanges::run_removals`] polls the remaining nodes for completeness under the new placement, which also makes them
@@ -18,7 +19,11 @@ use quorumfs_proto::{Member, NodeId};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use super::{ChangeError, MembershipChanges, POLL_INTERVAL_MS, SLOT_KEPT, slots_of};
+use super::{
+    ChangeError, MembershipChanges, POLL_INTERVAL_MS, SLOT_KEPT, TheirData, slots_of, table_is_beginning,
+};
+use crate::observe::health::NodeView;
+use quorumfs_consensus::FormerVoters;
 
 /// Maximum time that a removal request waits for completion.
 const REMOVAL_WAIT_MS: u64 = 30_000;
@@ -65,7 +70,12 @@ enum Stage {
 
 impl MembershipChanges {
     /// Removes the members in `slots`. After [`Removal::Done`] or [`Removal::Out`] they may be stopped.
-    pub async fn remove(&self, slots: &BTreeSet<u16>, gone: Gone) -> Result<Removal, ChangeError> {
+    pub async fn remove(
+        &self,
+        slots: &BTreeSet<u16>,
+        gone: Gone,
+        data: TheirData,
+    ) -> Result<Removal, ChangeError> {
         self.must_lead()?;
         let deadline = tokio::time::Instant::now() + Duration::from_millis(REMOVAL_WAIT_MS);
         let members = self.consensus.members();
@@ -79,6 +89,20 @@ impl MembershipChanges {
         }
         let ids = members.iter().map(|member| member.id);
         let leaving: BTreeSet<NodeId> = ids.filter(|id| slots.contains(&id.slot)).collect();
+        if self.latest_table().await?.is_some() {
+            let slots = BTreeSet::from_iter(slots_of(&leaving));
+            let pending = self.depart(&slots, data, deadline).await?;
+            return Ok(pending.map_or(Removal::Done, Removal::Pending));
+        }
+        // A member that is down may be what keeps a new cluster from getting its table, so it must be removable.
+        if self.awaits_table() && !self.health.members().iter().any(NodeView::is_unreachable) {
+            return Err(table_is_beginning());
+        }
+        if data == TheirData::Lost {
+            return Err(ChangeError::Refused(
+                "--accept-loss needs a layout table; remove the nodes without it".to_string(),
+            ));
+        }
         if leaving.is_empty() {
             return Ok(self.settled(deadline).await);
         }
@@ -105,8 +129,36 @@ impl MembershipChanges {
         }
     }
 
+    /// Cancels any removal of the members in `slots`.
+    pub async fn cancel_removal(&self, slots: &BTreeSet<u16>) -> Result<(), ChangeError> {
+        self.must_lead()?;
+        let _turn = self.changing.lock().await;
+        if let Some(slot) = slots.difference(&self.member_slots()).next() {
+            return Err(ChangeError::Refused(format!(
+                "there is no member in slot {slot}; a node that has been removed can join again with an empty data directory"
+            )));
+        }
+        for slot in slots {
+            if self.is_leaving(*slot) {
+                self.end_removal(&ChangeError::Refused(format!(
+                    "the removal of node {slot} was cancelled"
+                )));
+            }
+            self.keep(*slot).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether a removal is known only to this leader, and would end with its leadership.
+    pub fn has_unrecorded_removal(&self) -> bool {
+        self.removal.lock().is_some() || !self.departures.lock().requested.is_empty()
+    }
+
     /// Returns what the pending removal is waiting for, if there is one.
     pub fn pending_removal(&self) -> Option<String> {
+        if let Some(progress) = self.departure_progress() {
+            return Some(progress);
+        }
         let aim = self.removal.lock();
         let stage = aim.as_ref()?.stage.borrow().clone();
         match stage {
@@ -130,6 +182,11 @@ impl MembershipChanges {
             let Some(aim) = aim.filter(PendingRemoval::is_due) else {
                 continue;
             };
+            if self.metadata.layout().is_some() {
+                self.departures.lock().requested.extend(slots_of(&aim.leaving));
+                self.end_removal(&table_is_beginning());
+                continue;
+            }
             let stage = match self.try_remove(&aim).await {
                 Ok(voters_changed) => {
                     info!(slots = ?slots_of(&aim.leaving), "nodes have left the cluster");
@@ -154,7 +211,7 @@ impl MembershipChanges {
     }
 
     /// Cancels the pending removal with this error.
-    pub(super) fn end_removal(&self, reason: &ChangeError) {
+    fn end_removal(&self, reason: &ChangeError) {
         if let Some(aim) = self.removal.lock().take() {
             aim.stage.send_replace(Stage::Ended(reason.clone()));
         }
@@ -251,7 +308,10 @@ impl MembershipChanges {
             if self.consensus.voters() != voters {
                 return Err(ChangeError::Unavailable("the voters have changed".to_string()));
             }
-            self.consensus.change_voters(remaining).await?;
+            self.require_still_wanted(leaving).await?;
+            self.consensus
+                .change_voters(remaining, FormerVoters::Leave)
+                .await?;
             voters_changed = true;
             if let Some(pursued) = self.removal.lock().as_mut() {
                 pursued.voters_changed |= pursued.leaving == *leaving;
@@ -267,9 +327,18 @@ impl MembershipChanges {
             .filter(|id| leaving.contains(id) && !voters.contains(id))
             .collect();
         if !learners.is_empty() {
+            self.require_still_wanted(leaving).await?;
             self.consensus.remove_learners(learners).await?;
         }
         Ok(voters_changed)
+    }
+
+    /// Checks that neither a cancellation nor a layout table has overtaken the removal. The caller must hold the turn.
+    async fn require_still_wanted(&self, leaving: &BTreeSet<NodeId>) -> Result<(), ChangeError> {
+        if !leaving.iter().all(|node| self.is_leaving(node.slot)) {
+            return Err(ChangeError::Refused("it is no longer requested".to_string()));
+        }
+        self.require_no_table().await
     }
 
     /// Checks that the learners among `leaving` have nothing that the voters still need. After a manual recovery, a learner may have

@@ -65,8 +65,10 @@ pub(super) struct MembershipView {
     /// The older name of `replica_count`.
     #[schema(deprecated)]
     copies: usize,
-    /// The reason why a removal is still pending, or null. Reported only by the leader, and in the response to the removal request.
+    /// The reason why a removal is still pending, or null. Without a layout table, only the leader and the removal request report it.
     removal: Option<String>,
+    /// In the response to a removal: how it lowers the replica count or the fault tolerance. Otherwise null.
+    warning: Option<String>,
 }
 
 /// The node to add.
@@ -90,8 +92,14 @@ pub(super) struct ReplicasRequest {
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RemoveRequest {
-    /// The IDs of the nodes, which are removed in a single membership change.
+    /// The IDs of the nodes.
     slots: BTreeSet<u16>,
+    /// Whether to cancel the removal of these nodes instead.
+    #[serde(default)]
+    cancel: bool,
+    /// Whether the nodes are permanently lost, and should be removed even if some data has no other replica. Needs a layout table.
+    #[serde(default)]
+    accept_loss: bool,
 }
 
 pub(super) fn routes() -> Router<Arc<Node>> {
@@ -140,6 +148,7 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
         replica_count: parts.placement.copies(),
         copies: parts.placement.copies(),
         removal: parts.membership_changes.pending_removal(),
+        warning: None,
     })
 }
 
@@ -184,16 +193,16 @@ pub(super) async fn add(
     Ok((StatusCode::ACCEPTED, Json(view(&node)?)))
 }
 
-/// Removes members in a single membership change.
+/// Removes members, or cancels their removal.
 ///
 /// Their data is first re-replicated to the remaining nodes. The members are then removed and can be stopped.
 ///
 /// - 200: the members were removed. If `removal` is not null, the remaining nodes are still fetching the latest writes; keep the
 ///   removed nodes' data directories until it is null.
-/// - 202: the removal is still in progress, and continues as long as the leader does not change. Repeat the request to see its
-///   progress, or to resume it after an election.
+/// - 202: the removal is still in progress. Repeat the request to see its progress.
 ///
-/// A new removal replaces a pending one. Calling `/membership/add` for one of the affected nodes cancels it.
+/// Without a layout table, an odd number of voters must remain, a new removal replaces a pending one, and the request must be
+/// repeated after an election.
 #[utoipa::path(
     post,
     path = "/membership/remove",
@@ -212,12 +221,19 @@ pub(super) async fn remove(
     State(node): State<Arc<Node>>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
-    let RemoveRequest { slots } = json_body(body, r#"{"slots": [4, 5]}"#)?;
+    let RemoveRequest {
+        slots,
+        cancel,
+        accept_loss,
+    } = json_body(body, r#"{"slots": [4, 5]}"#)?;
     if slots.is_empty() {
         return Err(ApiError::bad_request(
             "no_slots",
             "`slots` is empty; specify at least one node ID",
         ));
+    }
+    if cancel {
+        return cancel_removal(&node, &slots).await;
     }
     // Unless the leader rejected the request, it may have applied the change even though its response was lost.
     let may_have_been_applied = AtomicBool::new(false);
@@ -226,6 +242,7 @@ pub(super) async fn remove(
             slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
             repeated_request: may_have_been_applied.load(Ordering::Relaxed),
             cancel_slots: Vec::new(),
+            accept_loss,
         };
         let may_have_been_applied = &may_have_been_applied;
         async move {
@@ -236,11 +253,12 @@ pub(super) async fn remove(
                 may_have_been_applied.store(true, Ordering::Relaxed);
             }
             let response = response?.into_inner();
-            Ok((!response.not_leader).then_some((response.pending, response.out)))
+            Ok((!response.not_leader).then_some((response.pending, response.out, response.warning)))
         }
     };
-    let (pending, out) = call_leader(&node, ask).await?;
+    let (pending, out, warning) = call_leader(&node, ask).await?;
     let mut view = view(&node)?;
+    view.warning = Some(warning).filter(|text| !text.is_empty());
     let status = match (pending.is_empty(), out) {
         (true, _) => {
             view.removal = None;
@@ -251,13 +269,43 @@ pub(super) async fn remove(
             StatusCode::OK
         }
         (false, false) => {
+            let caveat = match parts(&node)?.metadata.layout() {
+                Some(_) => "",
+                None => "; if the leader changes, repeat the request",
+            };
             view.removal = Some(format!(
-                "{pending}. The removal continues in the background; if the leader changes, repeat the request"
+                "{pending}. The removal continues in the background{caveat}"
             ));
             StatusCode::ACCEPTED
         }
     };
     Ok((status, Json(view)))
+}
+
+async fn cancel_removal(
+    node: &Node,
+    slots: &BTreeSet<u16>,
+) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
+    let ask = |mut leader: Peer| async move {
+        let request = wire::RemoveMembersRequest {
+            cancel_slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
+            ..wire::RemoveMembersRequest::default()
+        };
+        let response = leader.remove_members(request).await?.into_inner();
+        Ok((!response.not_leader).then_some(response.cancelled))
+    };
+    if !call_leader(node, ask).await? {
+        return Err(ApiError::conflict(
+            "membership_refused",
+            "the leader runs an older release: cancel the removal by adding the node again",
+        ));
+    }
+    // This node may not have applied the cancellation yet.
+    let view = MembershipView {
+        removal: None,
+        ..view(node)?
+    };
+    Ok((StatusCode::OK, Json(view)))
 }
 
 /// Sets the number of replicas of each chunk.
