@@ -145,6 +145,7 @@ impl Leadership {
                 info!(
                     to = to.id.slot,
                     priority = to.priority,
+                    is_witness = own.is_witness,
                     own_priority = own.priority,
                     round_trip = ?to.round_trip,
                     own_round_trip = ?own.round_trip,
@@ -291,6 +292,7 @@ impl Leadership {
             let round_trip_us = report.and_then(|report| report.majority_round_trip_us);
             Candidate {
                 id: view.id,
+                is_witness: self.changes.is_witness(view.slot),
                 priority: priority.unwrap_or(LEADER_PRIORITY_DEFAULT.into()),
                 round_trip: round_trip_us.map(Duration::from_micros),
                 fitness: self.fitness(view, members, applied),

@@ -15,6 +15,8 @@ use quorumfs_proto::NodeId;
 
 /// Time for which a node must be better than the leader without interruption.
 const PERSISTENCE: Duration = Duration::from_secs(30);
+/// Replaces [`PERSISTENCE`] and the backoff if a witness leads.
+const WITNESS_PERSISTENCE: Duration = Duration::from_secs(3);
 /// A round trip is clearly shorter than another if it is shorter both by this factor and by this absolute margin.
 const GAIN_FACTOR_MIN: u32 = 2;
 const GAIN_MIN: Duration = Duration::from_millis(3);
@@ -40,6 +42,8 @@ pub enum Fitness {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     pub id: NodeId,
+    /// A witness ranks below all other nodes, because file data would take a detour through it.
+    pub is_witness: bool,
     pub priority: u32,
     /// Round-trip time to a majority; `None` if it has not been measured, or the node runs an older release.
     pub round_trip: Option<Duration>,
@@ -48,15 +52,20 @@ pub struct Candidate {
 
 impl Candidate {
     /// Returns a key that sorts the best candidate first.
-    pub fn order(&self) -> (Fitness, Reverse<u32>, Duration) {
+    pub fn order(&self) -> (Fitness, bool, Reverse<u32>, Duration) {
         let round_trip = self.round_trip.unwrap_or(Duration::MAX);
-        (self.fitness.clone(), Reverse(self.priority), round_trip)
+        (
+            self.fitness.clone(),
+            self.is_witness,
+            Reverse(self.priority),
+            round_trip,
+        )
     }
 
     /// Whether this node would be a clearly better leader than `other`, if both were fit.
     fn is_preferred_to(&self, other: &Candidate) -> bool {
         match (
-            self.priority.cmp(&other.priority),
+            (!self.is_witness, self.priority).cmp(&(!other.is_witness, other.priority)),
             self.round_trip,
             other.round_trip,
         ) {
@@ -110,6 +119,12 @@ impl Policy {
         self.better_since = better.clone().map(since).collect();
 
         let is_pinned = self.pinned.is_some_and(|(of, end)| of == term && now < end);
+        if leader.is_witness && !is_pinned {
+            let lasting = better.filter(|other| {
+                !other.is_witness && now >= self.better_since[&other.id] + WITNESS_PERSISTENCE
+            });
+            return lasting.min_by_key(|other| other.order()).cloned();
+        }
         if is_pinned || self.backoff.is_some_and(|(last, wait)| now < last + wait) {
             return None;
         }
@@ -155,6 +170,7 @@ mod tests {
     fn voter(slot: u16, priority: u32, round_trip_us: u64) -> Candidate {
         Candidate {
             id: node(slot),
+            is_witness: false,
             priority,
             round_trip: Some(Duration::from_micros(round_trip_us)),
             fitness: Fitness::Fit,
@@ -217,6 +233,22 @@ mod tests {
         assert_eq!(choice(voter(1, 50, 20_000), &[unmeasured(2)]), None);
         assert_eq!(choice(unmeasured(1), &[voter(2, 50, 300)]), None);
         assert_eq!(choice(voter(1, 10, 300), &[unmeasured(2)]), Some(2));
+    }
+
+    #[test]
+    fn a_witness_leads_only_while_no_other_node_can() {
+        let witness = Candidate {
+            is_witness: true,
+            ..voter(1, 100, 300)
+        };
+        let data = voter(2, 0, 20_000);
+        let healing = Candidate {
+            fitness: Fitness::Degraded,
+            ..data.clone()
+        };
+        assert_eq!(choice(witness.clone(), &[healing]), None);
+        assert_eq!(choice(data.clone(), std::slice::from_ref(&witness)), None);
+        assert_eq!(choice(witness, &[data]), Some(2));
     }
 
     #[test]
