@@ -1,7 +1,7 @@
 #!/usr/bin/env -S -u PWD -u OLDPWD /bin/bash
 # A sample cluster on this machine: three nodes and a mounted directory.
 #
-#   scripts/cluster.sh up [--data DIR] [--mount DIR] [--nodes 1|3|5|7]   build, start, mount; again: start stopped nodes
+#   scripts/cluster.sh up [--data DIR] [--mount DIR] [--nodes 1..32]     build, start, mount; again: start stopped nodes
 #   scripts/cluster.sh status                                            role and state of each node
 #   scripts/cluster.sh kill N | start N                                  kill -9 node N; start it again
 #   scripts/cluster.sh down [--keep]                                     stop and remove everything (--keep: keep the data)
@@ -41,7 +41,7 @@ mount_pids() { pgrep -f "^[^ ]*quorumfs-mount .* $mount( |\$)" || true; }
 mounted() { local at=${mount//\\/\\134}; at=${at// /\\040}; grep -qF -- " $at fuse.quorumfs " /proc/mounts; }
 field() { curl -s -m 2 "http://$(http "$1")/status" | tr -d ' \n' | sed -n "s/.*\"$2\":\"\{0,1\}\([^\",}]*\).*/\1/p"; }
 load() { [ -f "$settings" ] || fail "no sample cluster is running; start one with scripts/cluster.sh up"; . "$settings"; }
-node_number() { [[ ${1:-} =~ ^[1-9]$ ]] && [ "$1" -le "$nodes" ] || fail "give the number of a node, 1 to $nodes"; }
+node_number() { [[ ${1:-} =~ ^[1-9][0-9]?$ ]] && [ "$1" -le "$nodes" ] || fail "give the number of a node, 1 to $nodes"; }
 # Installs the package $2 if the command $1 is missing.
 need() {
   command -v "$1" >/dev/null && return
@@ -93,7 +93,7 @@ up() {
   is_root || need fusermount3 fuse3
   if [ ! -f "$settings" ]; then
     nodes=${given_nodes:-3}
-    [[ $nodes =~ ^[1357]$ ]] || fail "--nodes takes 1, 3, 5 or 7, not $nodes"
+    [[ $nodes =~ ^([1-9]|[12][0-9]|3[0-2])$ ]] || fail "--nodes takes a number from 1 to 32, not $nodes"
     data=$(cd "$called_from" && realpath -m "${given_data:-$state/data}")
     mount=$(cd "$called_from" && realpath -m "${given_mount:-$state/mnt}") made=()
     for directory in "$state" "$data" "$mount"; do [ -d "$directory" ] || { mkdir -p "$directory"; made=("$directory" "${made[@]}"); }; done

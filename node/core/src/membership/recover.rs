@@ -99,7 +99,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
         let count = with_own.filter(|id| voters.contains(id)).count();
         if count > voters.len() / 2 {
             bail!(
-                "{report}{count} of {} voters are alive including this node, which is a majority: nothing is lost, so start it as usual",
+                "{report}{count} of {} voters are alive once this node runs, which is a majority: nothing is lost, so start it as usual",
                 voters.len()
             );
         }

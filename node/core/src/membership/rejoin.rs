@@ -12,7 +12,7 @@ use quorumfs_proto::{ClusterId, Member};
 use quorumfs_wire as wire;
 use tracing::{error, warn};
 
-use crate::config::Config;
+use crate::config::{Config, MEMBERS_MAX};
 use crate::replication::rpc;
 use quorumfs_consensus::{Consensus, ConsensusError, SteppedDown};
 use quorumfs_transport::{Purpose, Transport};
@@ -27,8 +27,6 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(6);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum time between two log messages when the reason to wait changes.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of nodes contacted in one round.
-const ASKED_MAX: usize = 16;
 
 /// Why the node discards its state.
 #[derive(Debug, thiserror::Error)]
@@ -166,7 +164,7 @@ impl RejoinRequest<'_> {
         let mut asked = BTreeSet::from([self.config.grpc.clone()]);
         let mut refusals = Vec::new();
         while let Some(address) = to_ask.pop_front() {
-            if asked.len() > ASKED_MAX || !asked.insert(address.clone()) {
+            if asked.len() > MEMBERS_MAX || !asked.insert(address.clone()) {
                 continue;
             }
             match self.ask_one(&address).await {

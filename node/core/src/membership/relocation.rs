@@ -19,7 +19,7 @@ use quorumfs_consensus::Consensus;
 use quorumfs_transport::{MemberAddress, Transport};
 
 /// Maximum number of unverified addresses: one per member, with a margin for wrong ones.
-const CLAIMS_MAX: usize = 32;
+const CLAIMS_MAX: usize = crate::config::MEMBERS_MAX;
 
 /// The current addresses of the members.
 pub struct Relocations {
@@ -89,14 +89,18 @@ impl Relocations {
     /// Describes how this node's settings differ from the cluster's membership, and how to fix them. The difference is harmless as
     /// long as one configured address is correct.
     pub fn outdated_settings(&self) -> Option<String> {
-        let voters = self.consensus.voters();
+        let (configured, voters) = (self.configured.as_ref()?, self.consensus.voters());
         let mut recorded = self.consensus.members();
-        // Ignore learners, which might never become voters.
-        recorded.retain(|member| voters.contains(&member.id));
-        if !voters.contains(&self.own.id) {
+        let has_voter = |slot| voters.iter().any(|voter| voter.slot == slot);
+        recorded.retain(|member| voters.contains(&member.id) || !has_voter(member.id.slot));
+        if !recorded.iter().any(|member| member.id == self.own.id) {
             return None;
         }
-        outdated(self.configured.as_ref()?, &recorded)
+        let advice = outdated(configured, &recorded);
+        // A learner that joined later is no reason to edit the settings of every node.
+        recorded
+            .retain(|member| has_voter(member.id.slot) || usize::from(member.id.slot) <= configured.len());
+        outdated(configured, &recorded).and(advice)
     }
 
     /// Whether this node leads or follows, and no member is known or claims to be at a new address.

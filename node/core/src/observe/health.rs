@@ -447,10 +447,12 @@ impl HealthMonitor {
     /// Compares this node's clock with its peers'. Returns whether any comparison so far has covered a majority.
     fn compare_clocks(&self) -> bool {
         let (wall, now) = (SystemTime::now(), Instant::now());
-        let others: Vec<SystemTime> = self.clocks_of_others(now).into_values().collect();
-        // This node and half of its peers form a majority.
-        let members = self.consensus.members().len();
-        let is_majority = members > 0 && others.len() * 2 + 1 >= members;
+        let clocks = self.clocks_of_others(now);
+        // Commands wait for this comparison, so it must not need more nodes than they do.
+        let voters = self.consensus.voter_sets();
+        let is_majority = voters.iter().next().is_some()
+            && voters.is_quorum(|voter| *voter == self.own || clocks.contains_key(voter));
+        let others: Vec<SystemTime> = clocks.into_values().collect();
         if self.stamps.compare(wall, now, others) {
             match self.stamps.ahead() {
                 Some(ahead) => warn!(

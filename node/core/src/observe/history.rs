@@ -206,7 +206,7 @@ fn changes(before: &Situation, now: &Situation) -> Vec<(Severity, String)> {
                 Info,
                 format!("Node {slot} has fetched its data and is now a voter"),
             ),
-            Some(true) if !votes => add(Warning, format!("Node {slot} is no longer a voter")),
+            Some(true) if !votes => add(Info, format!("Node {slot} is no longer a voter")),
             Some(_) => {}
         }
     }

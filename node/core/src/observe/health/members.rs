@@ -21,6 +21,8 @@ use quorumfs_transport::Purpose;
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between rounds of status requests when `CALM_INTERVAL` does not apply.
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
+/// Lengthens that pause in a large cluster, where every node polls all others and some node is often down.
+const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(70);
 /// Time within which a working follower applies a committed entry.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 /// A node counts as healing once it has lacked chunks for this long. Chunks in transit are missing only briefly.
@@ -180,7 +182,10 @@ impl HealthMonitor {
     /// Returns the pause before the next round of status requests.
     pub(super) fn status_interval(&self) -> Duration {
         let is_calm = self.why_no_leader().is_none() && self.members().iter().all(NodeView::is_settled);
-        if is_calm { CALM_INTERVAL } else { TROUBLED_INTERVAL }
+        if is_calm {
+            return CALM_INTERVAL;
+        }
+        (INTERVAL_PER_MEMBER * self.consensus.members().len() as u32).clamp(TROUBLED_INTERVAL, CALM_INTERVAL)
     }
 
     /// Requests every member's status now, and confirms the leader if the reports leave doubt. Takes at most 4 s.
