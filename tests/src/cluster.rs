@@ -321,6 +321,19 @@ impl<'a> Cluster<'a> {
     /// Waits until the leader reports exactly these slots as voters, each once, and no other members.
     #[track_caller]
     pub fn wait_voters(&self, slots: &[usize], limit: Duration) {
+        self.wait_members(slots, &[], limit);
+    }
+
+    /// Waits until the leader reports exactly these voters and learners.
+    #[track_caller]
+    pub fn wait_members(&self, voters: &[usize], learners: &[usize], limit: Duration) {
+        let mut wanted = Vec::from_iter(
+            voters
+                .iter()
+                .chain(learners)
+                .map(|slot| (*slot, voters.contains(slot))),
+        );
+        wanted.sort_unstable();
         let start = Stopwatch::start();
         loop {
             let members = self.membership(self.leader());
@@ -328,13 +341,12 @@ impl<'a> Cluster<'a> {
                 let of = |member: &MemberView| (member.slot, member.voter);
                 members.iter().map(of).collect::<Vec<_>>()
             });
-            let wanted: Vec<(usize, bool)> = slots.iter().map(|slot| (*slot, true)).collect();
             if voters.as_ref() == Ok(&wanted) {
                 return;
             }
             assert!(
                 start.elapsed() < limit.max(HANG),
-                "not {slots:?} after {limit:?}: {members:?}"
+                "not {wanted:?} after {limit:?}: {members:?}"
             );
             std::thread::sleep(Duration::from_millis(50));
         }

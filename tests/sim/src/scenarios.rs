@@ -25,5 +25,6 @@ mod retention;
 mod sessions;
 mod stage;
 mod sweep;
+mod voters;
 mod webdav;
 mod year;

@@ -53,7 +53,7 @@ impl<'a> ClusterBuilder<'a> {
         }
     }
 
-    /// Sets the number of nodes: 1, 3 (the default), 5 or 7.
+    /// Sets the number of nodes (default: 3).
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.nodes = nodes;
         self
@@ -63,6 +63,11 @@ impl<'a> ClusterBuilder<'a> {
     pub fn founders(mut self, founders: usize) -> Self {
         self.founders = Some(founders);
         self
+    }
+
+    /// Bootstraps the cluster without a layout table, as earlier releases did.
+    pub fn hashed(self) -> Self {
+        self.arguments(&["--layout", "hashed"])
     }
 
     /// Sets a prefix for the names of data directories and logs, for tests with several clusters.

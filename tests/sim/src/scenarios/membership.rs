@@ -18,9 +18,22 @@ const CHANGE_LIMIT: Duration = Duration::from_secs(60);
 
 #[test]
 fn p7_one_three_five_three_nodes_under_load() {
-    let sandbox = stage("p7-grow");
+    grow_and_shrink("table");
+}
+
+#[test]
+fn p7_one_three_five_three_nodes_under_load_without_a_table() {
+    grow_and_shrink("hashed");
+}
+
+fn grow_and_shrink(layout: &str) {
+    let sandbox = stage(&format!("p7-grow-{layout}"));
     let mut random = Random::announced();
-    let cluster = Cluster::builder(&sandbox).nodes(5).founders(1).start();
+    let cluster = Cluster::builder(&sandbox)
+        .arguments(&["--layout", layout])
+        .nodes(5)
+        .founders(1)
+        .start();
     let mount = Mount::new(&cluster);
     let stop = AtomicBool::new(false);
     let first = random.number() % 1_000_000;
@@ -103,7 +116,7 @@ fn p7_one_three_five_three_nodes_under_load() {
 #[test]
 fn p7_a_node_takes_the_place_of_another() {
     let sandbox = stage("p7-replace");
-    let cluster = Cluster::builder(&sandbox).nodes(5).founders(3).start();
+    let cluster = Cluster::builder(&sandbox).hashed().nodes(5).founders(3).start();
     cluster
         .http(1)
         .post("/upload/letter", vec![7; 3 << 20])
@@ -180,7 +193,7 @@ fn a_mistyped_slot_does_not_evict_a_node_that_restarts() {
 fn p7_a_removal_that_takes_long_goes_on_by_itself() {
     let sandbox = stage("p7-removal");
     let mut random = Random::announced();
-    let cluster = Cluster::builder(&sandbox).nodes(5).start();
+    let cluster = Cluster::builder(&sandbox).hashed().nodes(5).start();
     let files = upload(&cluster, 1, "f", (0..30).map(|_| 300_000), &mut random);
     cluster.wait_at_rest();
     let (leader, followers) = cluster.roles();
@@ -256,7 +269,7 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
 fn p7_a_learner_leaves_at_once_though_a_voter_is_away() {
     let sandbox = stage("p7-learner");
     let mut random = Random::announced();
-    let cluster = Cluster::builder(&sandbox).nodes(4).founders(3).start();
+    let cluster = Cluster::builder(&sandbox).hashed().nodes(4).founders(3).start();
     upload(&cluster, 1, "f", (0..5).map(|_| 300_000), &mut random);
     cluster.start_node(4);
     let leader = cluster.leader();
@@ -278,7 +291,7 @@ fn p7_a_learner_leaves_at_once_though_a_voter_is_away() {
 #[test]
 fn changes_that_cannot_be_are_refused_in_words() {
     let sandbox = stage("p7-refused");
-    let cluster = Cluster::start(&sandbox);
+    let cluster = Cluster::builder(&sandbox).hashed().start();
     let refused = |path: &str, body: &str, status: u16, says: &str| {
         let reply = cluster.http(1).post(path, body).expect(&[status]);
         assert!(reply.text().contains(says), "{path} {body}: {}", reply.text());

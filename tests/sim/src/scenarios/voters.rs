@@ -1,0 +1,178 @@
+//! With a layout table, the cluster chooses its voters, and any single member can be added, lost or removed.
+
+use std::fs;
+use std::time::Duration;
+
+use quorumfs_tests::environment::wait_for;
+use quorumfs_tests::healing::{SeededFile, ask, assert_served, upload};
+use quorumfs_tests::{Cluster, Random};
+use serde_json::{Value, json};
+
+use super::stage::stage;
+
+const LIMIT: Duration = Duration::from_secs(180);
+
+fn some_files(cluster: &Cluster, folder: &str) -> Vec<SeededFile> {
+    let lengths = (0..12).map(|_| 150_000);
+    upload(
+        cluster,
+        cluster.leader(),
+        folder,
+        lengths,
+        &mut Random::announced(),
+    )
+}
+
+#[track_caller]
+fn remove(cluster: &Cluster, body: &Value, statuses: &[u16]) -> Value {
+    let http = cluster.http(cluster.leader());
+    http.post("/membership/remove", body.to_string())
+        .expect(statuses)
+        .json()
+}
+
+fn wipe(cluster: &Cluster, slot: usize) {
+    let before = cluster.incarnation(slot);
+    cluster.kill(slot);
+    fs::remove_dir_all(cluster.data_directory(slot)).expect("wipe the data directory");
+    cluster.start_node(slot);
+    wait_for("the new incarnation has the slot", LIMIT, || {
+        cluster.incarnation(slot).is_some_and(|now| Some(now) != before)
+    });
+}
+
+fn start_and_serve(nodes: usize) {
+    let sandbox = stage(&format!("voters-of-{nodes}"));
+    let cluster = Cluster::builder(&sandbox).nodes(nodes).start();
+    cluster.wait_members(&[1, 2, 3, 4, 5], &Vec::from_iter(6..=nodes), LIMIT);
+    let files = some_files(&cluster, "f");
+    assert_served(&cluster, nodes, &files);
+    wait_for("a learner finds the cluster healthy", LIMIT, || {
+        ask(&cluster, nodes, "/status")["health"]["state"] == "healthy"
+    });
+    assert_eq!(ask(&cluster, nodes, "/membership")["replica_count"], 3);
+    // Three voters can continue, although they are a minority of the members.
+    cluster.kill_all();
+    (1..=3).for_each(|slot| cluster.start_node(slot));
+    assert_served(&cluster, 1, &some_files(&cluster, "g"));
+}
+
+#[test]
+fn ten_nodes_start_together_and_five_vote() {
+    start_and_serve(10);
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn thirty_two_nodes_start_together_and_five_vote() {
+    start_and_serve(32);
+}
+
+#[test]
+fn p7_the_leader_is_removed_until_one_node_is_left() {
+    let sandbox = stage("voters-shrink");
+    let cluster = Cluster::builder(&sandbox).nodes(4).start();
+    let files = some_files(&cluster, "f");
+    for (left, voters, warning) in [
+        (3, 3, "null"),
+        (2, 1, "may fail falls from 1 to 0"),
+        (1, 1, "replicas falls from 2 to 1"),
+    ] {
+        let leader = cluster.leader();
+        let view = remove(&cluster, &json!({"slots": [leader]}), &[200, 202]);
+        assert!(view["warning"].to_string().contains(warning), "{view}");
+        wait_for("it has left", LIMIT, || {
+            let members = cluster.membership(cluster.leader()).unwrap_or_default();
+            members.len() == left && members.iter().filter(|member| member.voter).count() == voters
+        });
+        cluster.kill(leader);
+        assert_served(&cluster, cluster.leader(), &files);
+    }
+    let refusal = remove(&cluster, &json!({"slots": [cluster.leader()]}), &[409]);
+    assert!(
+        refusal.to_string().contains("no node that stores data"),
+        "{refusal}"
+    );
+}
+
+#[test]
+fn p7_all_voters_are_removed_in_favour_of_a_learner_that_lacks_data() {
+    let sandbox = stage("voters-all");
+    let cluster = Cluster::builder(&sandbox).nodes(4).start();
+    let files = some_files(&cluster, "f");
+    remove(&cluster, &json!({"slots": [1, 2, 3]}), &[200, 202]);
+    cluster.wait_voters(&[4], LIMIT);
+    (1..=3).for_each(|slot| cluster.kill(slot));
+    assert_served(&cluster, 4, &files);
+}
+
+#[test]
+fn p7_wiped_members_return_to_their_roles_and_a_dead_voter_is_replaced() {
+    let sandbox = stage("voters-wiped");
+    let cluster = Cluster::builder(&sandbox).nodes(4).start();
+    let files = some_files(&cluster, "f");
+    for slot in [4, 2] {
+        wipe(&cluster, slot);
+        cluster.wait_members(&[1, 2, 3], &[4], LIMIT);
+    }
+    cluster.kill(1);
+    remove(&cluster, &json!({"slots": [1]}), &[200, 202]);
+    cluster.wait_voters(&[2, 3, 4], LIMIT);
+    cluster.kill(3);
+    assert_served(&cluster, cluster.leader(), &files);
+}
+
+#[test]
+fn p7_a_removal_waits_for_the_last_replica_until_it_is_cancelled_or_the_loss_is_accepted() {
+    let sandbox = stage("voters-lost");
+    let cluster = Cluster::builder(&sandbox).nodes(2).start();
+    let files = some_files(&cluster, "f");
+    cluster.wait_at_rest();
+    let as_lost = json!({"slots": [2], "accept_loss": true});
+    assert!(
+        remove(&cluster, &as_lost, &[409])
+            .to_string()
+            .contains("is running")
+    );
+    let remove_last_holder = || {
+        cluster.kill_all();
+        fs::remove_dir_all(cluster.data_directory(1).join("content")).expect("lose the data");
+        cluster.start_node(1);
+        let view = remove(&cluster, &json!({"slots": [2]}), &[202]);
+        assert!(view["removal"].to_string().contains("--accept-loss"), "{view}");
+    };
+    let is_pending = || ask(&cluster, cluster.leader(), "/membership")["removal"].is_string();
+    remove_last_holder();
+    cluster.restart(1);
+    wait_for("the removal has survived the restart", LIMIT, is_pending);
+    remove(&cluster, &json!({"slots": [2], "cancel": true}), &[200]);
+    assert!(!is_pending());
+    cluster.start_node(2);
+    cluster.wait_ready();
+    cluster.wait_at_rest();
+    cluster.wait_members(&[1], &[2], LIMIT);
+    assert_served(&cluster, 1, &files);
+
+    remove_last_holder();
+    remove(&cluster, &as_lost, &[200]);
+    cluster.wait_voters(&[1], LIMIT);
+    assert_served(&cluster, 1, &some_files(&cluster, "g"));
+}
+
+#[test]
+fn a_witness_makes_two_nodes_tolerate_a_failure_and_hands_leadership_back() {
+    let sandbox = stage("voters-witness");
+    let builder = Cluster::builder(&sandbox).founders(2);
+    let cluster = builder.variable(3, "QUORUMFS_WITNESS", "true").start();
+    let mut files = some_files(&cluster, "f");
+    cluster.start_node(3);
+    cluster.wait_voters(&[1, 2, 3], LIMIT);
+    cluster.kill(1);
+    files.extend(some_files(&cluster, "g"));
+    // Only the witness has the complete log now.
+    cluster.kill(2);
+    cluster.start_node(1);
+    cluster.wait_log(3, "is_witness=true", LIMIT);
+    wait_for("the data node leads", LIMIT, || cluster.leader() == 1);
+    assert_served(&cluster, 1, &files);
+}
