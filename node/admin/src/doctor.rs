@@ -3,6 +3,7 @@
 //! The checks use the node's config file and the local system. They do not need a running cluster.
 
 mod certificate;
+mod disks;
 mod fuse;
 mod service_user;
 
@@ -165,8 +166,14 @@ fn node(found: &mut Examination, settings: &Settings) {
         }
     }
     match &settings.data {
-        Some(data) => disk(found, data),
+        Some(data) => disk(found, "data", data),
         None => found.note(Problem, "data", "no data directory is configured; set data"),
+    }
+    for (path, problem) in disks::check(settings) {
+        match problem {
+            Some(problem) => found.note(Problem, "disk", format!("{} {problem}", path.display())),
+            None => disk(found, "disk", &path),
+        }
     }
     match (&settings.tls_ca, &settings.tls_cert, &settings.tls_key) {
         (Some(authority), Some(certificate), Some(key)) => {
@@ -237,7 +244,7 @@ fn port(found: &mut Examination, what: &str, address: &str) {
     }
 }
 
-fn disk(found: &mut Examination, data: &Path) {
+fn disk(found: &mut Examination, subject: &str, data: &Path) {
     // The node creates its data directory, so check the nearest existing ancestor.
     let there = data
         .ancestors()
@@ -246,7 +253,7 @@ fn disk(found: &mut Examination, data: &Path) {
     let filesystem = match statfs(there) {
         Ok(filesystem) => filesystem,
         Err(errno) => {
-            return found.note(Problem, "data", format!("{}: {errno}", there.display()));
+            return found.note(Problem, subject, format!("{}: {errno}", there.display()));
         }
     };
     let free = filesystem.blocks_available() * filesystem.block_size() as u64;
@@ -272,7 +279,7 @@ fn disk(found: &mut Examination, data: &Path) {
     } else {
         (if free < FREE_BYTES_MIN { Notice } else { Good }, free_text)
     };
-    found.note(verdict, "data", text);
+    found.note(verdict, subject, text);
 }
 
 fn clock(found: &mut Examination) {

@@ -23,6 +23,8 @@ pub struct Settings {
     pub listen_grpc: Option<String>,
     pub listen_http: Option<String>,
     pub data: Option<PathBuf>,
+    #[serde(deserialize_with = "addresses")]
+    pub disk: Vec<String>,
     pub tls_ca: Option<PathBuf>,
     pub tls_cert: Option<PathBuf>,
     pub tls_key: Option<PathBuf>,
