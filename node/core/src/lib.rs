@@ -5,6 +5,7 @@
 //! - [`membership`] bootstraps the cluster and changes its members.
 //! - [`observe`] provides health, metrics and clocks.
 //! - [`replication`] places chunks and transfers them between nodes.
+//! - [`disks`] stores chunks on this node's disks.
 //!
 //! [`node::Node`] holds the components. The `quorumfs-node` crate builds them and exposes them over gRPC and HTTP. It is a separate
 //! crate so that it can compile while code is still being generated for this one.
@@ -12,7 +13,7 @@
 //! # Layers
 //!
 //! Each module imports only from those after it: [`node`], [`leader`], [`integrity`], [`membership`], [`observe`], [`replication`],
-//! [`config`], [`call_stream`], [`connection_info`], [`logging`], [`private_files`], [`rate`], [`disk_reads`], [`wall_clock`].
+//! [`disks`], [`config`], [`call_stream`], [`connection_info`], [`logging`], [`private_files`], [`rate`], [`disk_reads`], [`wall_clock`].
 //!
 //! # Log filters
 //!

@@ -18,7 +18,10 @@ const LATER: u8 = 99;
 type Change = fn(&Path);
 
 /// For each format, the expected error text and a function that gives a data directory a newer version of the format.
-const FORMATS: [(&str, Change); 8] = [
+const FORMATS: [(&str, Change); 9] = [
+    ("disks.toml has format version 99", |data| {
+        fs::write(data.join("disks.toml"), "version = 99\n").expect("write");
+    }),
     ("directory version 99", |data| {
         fs::write(
             data.join("identity.toml"),

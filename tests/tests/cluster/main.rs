@@ -16,6 +16,7 @@ mod deferred_leases;
 mod deferred_order;
 mod deferred_pauses;
 mod deferred_space;
+mod disks;
 mod documents;
 mod formats;
 mod full_relay;

@@ -1,1 +1,245 @@
-//! Tests of several chunk stores as one.
+//! Tests of several chunk stores as one. The stores share a filesystem here; the cluster tests use real disks.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use quorumfs_content::{ContentError, ContentOptions, ContentStore};
+use quorumfs_proto::{Chunk, ChunkId, ClusterId, SessionId};
+
+use super::admission::{Initialize, pool_of};
+use super::records::MARKER_FILE;
+use super::set::SMALL_BYTES;
+use super::watchdog::{HUNG_TICKS, Silence, Watchdog};
+use super::{DiskError, DiskState, Disks, Mover, Owner, Store};
+
+const GIB: u64 = 1 << 30;
+
+fn id(counter: u64) -> ChunkId {
+    ChunkId {
+        session: SessionId(7),
+        counter,
+    }
+}
+
+fn chunk(counter: u64, length: u32) -> Chunk {
+    Chunk::new(id(counter), vec![counter as u8; length as usize].into()).unwrap()
+}
+
+/// Returns a mover for three stores, home first, which appear to have this many GiB free of 100.
+fn three_stores(root: &Path, free_gib: [u64; 3]) -> (Mover, Vec<Arc<Store>>) {
+    let open = |name: &str| {
+        let options = ContentOptions {
+            segment_bytes: 2 << 20,
+            ..ContentOptions::default()
+        };
+        let opened = ContentStore::open(&root.join(name).join("content"), options);
+        std::fs::write(root.join(name).join(MARKER_FILE), "").unwrap();
+        opened.unwrap().0
+    };
+    let disks = Disks::single(open("home"));
+    for name in ["a", "b"] {
+        disks.attach(disks.new_store(&root.join(name), open(name)));
+    }
+    let stores = disks.stores();
+    for (store, free_gib) in stores.iter().zip(free_gib) {
+        let space = &mut store.observed.lock().space;
+        (space.capacity_bytes, space.space_bytes) = (100 * GIB, free_gib * GIB);
+    }
+    let mover = Mover {
+        disks: disks.clone(),
+        report_corrupt: Box::new(move |id, _| {
+            let disks = disks.clone();
+            Box::pin(async move { blocking(move || drop(disks.quarantine(id, None))).await })
+        }),
+    };
+    (mover, stores)
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    quorumfs_runtime::blocking(work).await.unwrap()
+}
+
+fn counts(stores: &[Arc<Store>]) -> Vec<u64> {
+    stores.iter().map(|store| store.content.counts().0).collect()
+}
+
+fn corrupt(store: &Store, id: ChunkId) {
+    let place = store.content.place(id).unwrap();
+    let file = std::fs::File::options().write(true).open(place.path).unwrap();
+    file.write_all_at(b"bad", place.position).unwrap();
+}
+
+#[tokio::test]
+async fn large_chunks_follow_the_free_space_and_small_ones_stay_at_home() {
+    let root = tempfile::tempdir().unwrap();
+    let (Mover { disks, .. }, stores) = three_stores(root.path(), [26, 25, 75]);
+    for counter in 0..100 {
+        disks.put(chunk(counter, SMALL_BYTES)).await.unwrap();
+    }
+    let large = counts(&stores);
+    assert!(large[0] < 6 && (12..38).contains(&large[1]), "{large:?}");
+    disks.put(chunk(100, 10)).await.unwrap();
+    assert!(disks.home().holds(id(100)));
+    stores[0].observed.lock().space.space_bytes = 24 * GIB;
+    disks.put(chunk(101, 10)).await.unwrap();
+    assert!(disks.holds(id(101)) && !disks.home().contains(id(101)));
+    assert_eq!(disks.ids_after(Some(id(9)), 20), Vec::from_iter((10..30).map(id)));
+}
+
+#[tokio::test]
+async fn the_mover_never_gives_up_a_good_copy_for_a_corrupt_one() {
+    for is_drain in [false, true] {
+        let root = tempfile::tempdir().unwrap();
+        let (mover, stores) = three_stores(root.path(), [20, 10, 90]);
+        for counter in 0..3 {
+            stores[1].put(chunk(counter, 100)).await.unwrap();
+            stores[2].put(chunk(counter, 100)).await.unwrap();
+        }
+        corrupt(&stores[1], id(1));
+        corrupt(&stores[2], id(2));
+        if is_drain {
+            stores[1].set_draining(true);
+            mover.drain(&stores[1]).await;
+            mover.drain(&stores[1]).await;
+            assert_eq!(counts(&stores), [0, 0, 3]);
+        } else {
+            mover.remove_all_duplicates(&mut None).await;
+            assert_eq!(counts(&stores), [0, 1, 2]);
+        }
+        for counter in 0..3 {
+            mover.disks.read_async(id(counter), 0, 100).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_source_is_kept_if_its_copy_has_gone_meanwhile() {
+    let root = tempfile::tempdir().unwrap();
+    let (Mover { disks, .. }, stores) = three_stores(root.path(), [50; 3]);
+    for store in &stores {
+        store.put(chunk(1, 100)).await.unwrap();
+        store.put(chunk(2, 100)).await.unwrap();
+    }
+    blocking(move || {
+        disks.discard(&[id(1)]).unwrap();
+        assert_eq!(counts(&stores), [1, 1, 1]);
+        disks.home().append(&chunk(1, 100)).unwrap();
+        stores[2].take_out("it has failed");
+        let moved = vec![(id(1), stores[1].clone()), (id(2), stores[2].clone())];
+        disks.drop_moved(&stores[0], moved).unwrap();
+        assert_eq!(counts(&stores)[0], 2);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_drain_without_space_says_so_and_continues_when_there_is_some() {
+    let root = tempfile::tempdir().unwrap();
+    let (mover, stores) = three_stores(root.path(), [0, 50, 0]);
+    stores[1].put(chunk(1, 100)).await.unwrap();
+    stores[1].set_draining(true);
+    mover.drain(&stores[1]).await;
+    assert!(mover.disks.list()[1].problem.as_ref().unwrap().contains("full"));
+    stores[2].observed.lock().space.space_bytes = GIB;
+    mover.drain(&stores[1]).await;
+    assert_eq!(mover.disks.list()[1].state, DiskState::Drained);
+    assert!(mover.disks.holds(id(1)));
+}
+
+#[tokio::test]
+async fn a_full_home_store_gives_up_its_large_chunks_first() {
+    let root = tempfile::tempdir().unwrap();
+    let (mover, stores) = three_stores(root.path(), [0, 50, 0]);
+    stores[0].observed.lock().space.capacity_bytes = 4 * u64::from(SMALL_BYTES);
+    stores[0].put(chunk(1, 100)).await.unwrap();
+    stores[0].put(chunk(2, SMALL_BYTES)).await.unwrap();
+    mover.relieve_home(&mut None).await;
+    assert_eq!(counts(&stores), [1, 1, 0]);
+    assert!(stores[1].content.holds(id(2)));
+}
+
+#[tokio::test]
+async fn hanging_reads_delay_only_their_disk_and_end_when_it_is_taken_out() {
+    let root = tempfile::tempdir().unwrap();
+    let (Mover { disks, .. }, stores) = three_stores(root.path(), [50; 3]);
+    stores[1].put(chunk(1, 100)).await.unwrap();
+    stores[2].put(chunk(2, 100)).await.unwrap();
+    let (mut releases, mut reads) = (Vec::new(), Vec::new());
+    for _ in 0..20 {
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let mut read = Box::pin(stores[1].read(move |_| Ok(released.recv())));
+        assert!(futures::poll!(&mut read).is_pending());
+        releases.push(release);
+        reads.push(read);
+    }
+    let mut waiting = Box::pin(disks.read_async(id(1), 0, 100));
+    assert!(futures::poll!(&mut waiting).is_pending());
+    disks.read_async(id(2), 0, 100).await.unwrap();
+    while !stores[1].reads.is_running() {
+        tokio::task::yield_now().await;
+    }
+    let (generation, mut watchdog) = (disks.generation(), Watchdog::new(stores[1].clone()));
+    for _ in 0..HUNG_TICKS {
+        assert!(disks.holds(id(1)));
+        watchdog.tick();
+    }
+    assert!(!disks.holds(id(1)) && generation.has_changed().unwrap());
+    assert!(matches!(waiting.await, Err(ContentError::NotFound { .. })));
+    assert!(futures::future::join_all(reads).await.iter().all(Result::is_err));
+    drop(releases);
+}
+
+#[test]
+fn slow_progress_and_idleness_are_not_silence() {
+    let mut silence = Silence::default();
+    let ticks = [(true, 0), (true, 0), (true, 1), (true, 1), (false, 1)];
+    assert_eq!(
+        ticks.map(|(is_waiting, progress)| silence.tick(is_waiting, progress)),
+        [1, 2, 0, 1, 0]
+    );
+}
+
+#[test]
+fn a_disk_is_accepted_only_by_its_node() {
+    let root = tempfile::tempdir().unwrap();
+    let owner = |cluster, slot, replaced| Owner {
+        cluster: ClusterId([cluster; 16]),
+        slot,
+        replaces: vec![ClusterId([replaced; 16])],
+        raise_version: Box::new(|| Ok(())),
+    };
+    let (path, none) = (root.path(), BTreeSet::new());
+    let unmarked = owner(1, 1, 0).examine(path, Initialize::Never, &none);
+    assert!(matches!(unmarked, Err(DiskError::Missing(_))));
+    let accepts =
+        |owner: Owner, ids: &BTreeSet<String>| owner.examine(path, Initialize::Anywhere, ids).is_ok();
+    assert!(accepts(owner(1, 1, 0), &none));
+    std::fs::create_dir_all(path.join("content/segment")).unwrap();
+    assert!(!accepts(owner(1, 1, 0), &none), "the chunks have no known owner");
+    let known = BTreeSet::from([owner(1, 1, 0).mark(path, None).unwrap()]);
+    assert!(accepts(owner(1, 1, 0), &none));
+    assert!(!accepts(owner(1, 2, 0), &known) && !accepts(owner(2, 1, 0), &none));
+    assert!(accepts(owner(2, 1, 1), &none), "the node was recovered");
+    assert!(
+        accepts(owner(2, 1, 0), &known),
+        "the node has joined a recovered cluster"
+    );
+    let marker = std::fs::read_to_string(path.join(MARKER_FILE)).unwrap();
+    std::fs::write(
+        path.join(MARKER_FILE),
+        marker.replace("version = 1", "version = 2"),
+    )
+    .unwrap();
+    assert!(!accepts(owner(1, 1, 0), &known));
+}
+
+#[test]
+fn subvolumes_and_datasets_belong_to_their_pool() {
+    let mounts =
+        "/dev/sda / btrfs rw\n/dev/sda /var btrfs rw\ntank/a /mnt/a\\040b zfs rw\ntank /tank zfs rw\n";
+    let pools =
+        ["/tanker", "/var/lib", "/mnt/a b/c", "/tank"].map(|path| pool_of(Path::new(path), mounts).unwrap());
+    assert_eq!(pools, ["/dev/sda", "/dev/sda", "tank", "tank"]);
+}

@@ -110,6 +110,13 @@ mod tests {
     }
 
     #[test]
+    fn only_an_administrator_changes_disks() {
+        for uri in ["/disks/add", "/disks/drain", "/disks/forget"] {
+            assert_eq!(of(Method::POST, uri), Requirement::Cluster(TokenScope::Admin));
+        }
+    }
+
+    #[test]
     fn each_endpoint_requires_what_it_can_do() {
         use TokenScope::{Admin, Read, Write};
         assert_eq!(of(Method::GET, "/"), Requirement::Nothing);
