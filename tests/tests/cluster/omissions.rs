@@ -154,7 +154,7 @@ fn a_purge_reports_data_with_too_many_clones() {
 source, clones = os.open("secret", os.O_RDONLY), os.open("clones", os.O_RDWR)
 size = os.copy_file_range(source, clones, 1000 << 10)
 while size < 1 << 35: size += os.copy_file_range(clones, clones, size, 0, size)'
-        mkdir .snapshots/one; truncate -s 0 secret; sync secret
+        mkdir .snapshots/one; rm secret
         fails 'too many clones' quorumfs snapshot purge secret --yes"#;
     shell(&cluster.script_in(mount.directory(), script));
 }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorumfs_consensus::Consensus;
-use quorumfs_metadata::{LogBody, MetadataStore};
+use quorumfs_metadata::{Freeing, LogBody, MetadataStore};
 use tracing::{debug, info, warn};
 
 use super::compaction::{Compactor, Immovable};
-use super::snapshots::SnapshotKeeper;
+use super::snapshots::{CLOSING_TIME_MAX, SnapshotKeeper};
 use super::write::WritePath;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,6 +80,7 @@ impl OmissionWorker {
         let Some(index) = self.metadata.view()?.purge_to_finish()? else {
             return Ok(());
         };
+        self.wait_for_deleted_files(index).await?;
         let mut pause = RETRY_PAUSE;
         while self.is_due(index)? {
             let obstacle = explain(&self.free_purged(index).await?);
@@ -91,6 +92,24 @@ impl OmissionWorker {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             pause = (pause * 2).min(RETRY_PAUSE_MAX);
+        }
+        Ok(())
+    }
+
+    /// Waits until the files that were deleted before the purge have released their chunks, except for files that stay open.
+    async fn wait_for_deleted_files(&self, index: u64) -> anyhow::Result<()> {
+        while self.is_due(index)? && self.metadata.view()?.is_removing_tree()? {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let (through, began) = (self.metadata.position().index, Instant::now());
+        while self.is_due(index)? {
+            let freeing = self.metadata.view()?.freeing(through)?;
+            if freeing == Freeing::Complete
+                || (freeing == Freeing::WhenClosed && began.elapsed() > CLOSING_TIME_MAX)
+            {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

@@ -32,6 +32,7 @@ use crate::integrity::sweep::Sweeper;
 use crate::observe::clock::{ClockMonitor, CommandClock, uptime};
 use crate::replication::space::SpaceMonitor;
 
+pub(super) use self::freeing::CLOSING_TIME_MAX;
 pub use super::retention::Protection;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

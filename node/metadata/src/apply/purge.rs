@@ -14,6 +14,7 @@ use quorumfs_proto::{ChunkId, FileKind, FsError, InodeNumber, Name, OperationRes
 use super::writer::RowWriter;
 use crate::command::Effects;
 use crate::fault::{Failure, StorageFault};
+use crate::limits::level;
 use crate::overlay::KeyRange;
 use crate::tables::{
     CopySources, DirentKey, Dirents, History, HistoryKey, InodeRecord, Inodes, OmissionKey, OmissionRecord,
@@ -174,6 +175,15 @@ impl RowWriter {
             }
         }
         Ok(())
+    }
+
+    /// Records a chunk that a deleted file has released but not freed. If the file was purged before it was reclaimed, its extents
+    /// never reach the history, so pruning does not find this chunk.
+    pub(super) fn note_reclaimed_chunk(&mut self, chunk: ChunkId) -> Result<(), StorageFault> {
+        if self.summary.feature_level < level::LAYOUT {
+            return Ok(());
+        }
+        self.note_purged_chunks(&[chunk], &[])
     }
 
     /// Applies [`crate::LogBody::FinishPurge`].

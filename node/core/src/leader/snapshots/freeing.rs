@@ -35,7 +35,8 @@ const RETURN_SILENCE_MAX: Duration = Duration::from_secs(15);
 const RELEASE_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The corresponding limit for deleted files that a mount holds. A mount that was busy when it was asked holds even closed files
 /// until its next keep-alive.
-const CLOSING_TIME_MAX: Duration = Duration::from_millis(KEEP_ALIVE_INTERVAL_MS + 1_000);
+pub(in crate::leader) const CLOSING_TIME_MAX: Duration =
+    Duration::from_millis(KEEP_ALIVE_INTERVAL_MS + 1_000);
 /// Deleted files that have been unreleased for this long are waiting for a silent session, which will respond or expire.
 const OVERDUE: Range<Duration> = Duration::from_secs(2)..Duration::from_millis(SESSION_TIMEOUT_MS + 15_000);
 /// The time that compaction needs to begin freeing the dead parts of chunks.
