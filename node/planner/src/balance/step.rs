@@ -1,0 +1,109 @@
+//! Chooses the groups that move next.
+//!
+//! Invariants: a step fits into the room of every receiver before any replica is deleted, and the groups that have lost the most
+//! replicas go first.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorumfs_proto::layout::{Group, GroupId, LayoutTable, Participation, Slot};
+
+use super::goal::Goal;
+
+/// Maximum number of groups in one step. It bounds the extra space, and the share of the writes that get an extra replica.
+pub const STEP_GROUPS_MAX: usize = 64;
+
+/// The circumstances that limit a step.
+#[derive(Clone, Debug, Default)]
+pub struct Conditions {
+    /// The number of groups that each member has room for. A member without an entry receives nothing.
+    pub room: BTreeMap<Slot, usize>,
+    /// The members that do not respond.
+    pub silent: BTreeSet<Slot>,
+    /// How often the move of each group has stalled. Such groups go last, so that they cannot hold up the others.
+    pub stalls: BTreeMap<GroupId, u32>,
+}
+
+impl Conditions {
+    /// Returns the members that cannot receive a group.
+    pub fn blocked(&self, table: &LayoutTable) -> BTreeSet<Slot> {
+        let slots = table.members.keys().copied();
+        slots
+            .filter(|slot| self.room.get(slot).is_none_or(|room| *room == 0))
+            .collect()
+    }
+}
+
+/// Returns the members that fetch chunks when `new` replaces `old`, each with the fraction of the group that it fetches.
+pub fn transfers(old: &Group, new: &Group) -> impl Iterator<Item = (Slot, f64)> {
+    let gains = new
+        .slots
+        .iter()
+        .map(|slot| (*slot, new.share(*slot) - old.share(*slot)));
+    gains.filter(|(_, gain)| *gain > 0.0)
+}
+
+/// Returns how many replicas the worst chunk of a group lacks, if members that are silent or out hold nothing.
+pub fn lost_replicas(table: &LayoutTable, goal: &Goal, silent: &BTreeSet<Slot>, group: &Group) -> usize {
+    let is_out = |slot| {
+        table
+            .members
+            .get(slot)
+            .is_some_and(|record| record.participation == Participation::Out)
+    };
+    let absent = group
+        .slots
+        .iter()
+        .filter(|slot| silent.contains(slot) || is_out(*slot));
+    goal.copies
+        .saturating_sub(usize::from(group.copies).saturating_sub(absent.count()))
+}
+
+/// Returns the next plan on the way to `target`. It is empty if nothing can move.
+pub fn next_step(
+    table: &LayoutTable,
+    goal: &Goal,
+    target: &[Group],
+    conditions: &Conditions,
+) -> BTreeMap<GroupId, Group> {
+    let mut moves = Vec::new();
+    let mut backlog = BTreeMap::<Slot, f64>::new();
+    for (id, (old, new)) in (0..)
+        .zip(table.groups.iter().zip(target))
+        .filter(|(_, (old, new))| old != new)
+    {
+        let lost = |group| lost_replicas(table, goal, &conditions.silent, group);
+        let danger = if lost(new) < lost(old) { lost(old) } else { 0 };
+        let mut places = Vec::new();
+        for (slot, gain) in transfers(old, new) {
+            let queued = backlog.entry(slot).or_default();
+            places.push((slot, *queued));
+            *queued += gain;
+        }
+        moves.push((
+            (conditions.stalls.get(&id), Reverse(danger)),
+            places,
+            id,
+            old,
+            new,
+        ));
+    }
+    // Each receiver gets the same fraction of its backlog, so that all links are busy until the end.
+    moves.sort_by_cached_key(|(urgency, places, ..)| {
+        let fractions = places
+            .iter()
+            .map(|(slot, place)| (place / backlog[slot] * 1e6) as u32);
+        (*urgency, fractions.max())
+    });
+    let mut room = BTreeMap::from_iter(conditions.room.iter().map(|(slot, room)| (*slot, *room as f64)));
+    let mut plan = BTreeMap::new();
+    for (_, _, id, old, new) in moves {
+        if plan.len() < STEP_GROUPS_MAX
+            && transfers(old, new).all(|(slot, gain)| room.get(&slot).is_some_and(|room| *room >= gain))
+        {
+            transfers(old, new).for_each(|(slot, gain)| *room.entry(slot).or_default() -= gain);
+            plan.insert(id, new.clone());
+        }
+    }
+    plan
+}
