@@ -50,6 +50,7 @@ use quorumfs_node_core::leader::leases::Leases;
 use quorumfs_node_core::leader::names::NamesInUse;
 use quorumfs_node_core::leader::omissions::OmissionWorker;
 use quorumfs_node_core::leader::read::ReadPath;
+use quorumfs_node_core::leader::rebalance::Rebalancer;
 use quorumfs_node_core::leader::rewrite::Rewriter;
 use quorumfs_node_core::leader::sessions::SessionTracker;
 use quorumfs_node_core::leader::snapshots::SnapshotKeeper;
@@ -390,6 +391,12 @@ async fn run_parts(
     let priority = config.leader_priority;
     let leadership = Leadership::new(priority, &consensus, &health, &peers, &membership_changes);
     tasks.supervise("leadership", leadership.clone(), Leadership::run);
+    let rebalancer = Rebalancer::new(
+        (&consensus, &metadata),
+        (&placement, &recovery, transport),
+        (&health, &membership_changes, &stamps),
+    );
+    tasks.supervise("rebalancer", rebalancer.clone(), Rebalancer::run);
     let sessions = SessionTracker::new(consensus.clone(), metadata.clone(), stamps.clone());
     let contradicted = node.clone();
     let auditor = Auditor::new(
@@ -529,6 +536,7 @@ async fn run_parts(
         leases,
         calls,
         membership_changes,
+        rebalancer,
         leadership,
         relocations,
         sessions,

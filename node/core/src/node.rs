@@ -18,6 +18,7 @@ use crate::leader::calls::LeaderCalls;
 use crate::leader::leadership::Leadership;
 use crate::leader::leases::Leases;
 use crate::leader::read::ReadPath;
+use crate::leader::rebalance::Rebalancer;
 use crate::leader::sessions::SessionTracker;
 use crate::leader::snapshots::SnapshotKeeper;
 use crate::leader::space_advice::space_advice;
@@ -101,6 +102,8 @@ pub struct Components {
     pub calls: LeaderCalls,
     /// Adds and removes members.
     pub membership_changes: Arc<MembershipChanges>,
+    /// Maintains the layout table.
+    pub rebalancer: Arc<Rebalancer>,
     /// Decides which node should lead.
     pub leadership: Arc<Leadership>,
     /// Finds members with new addresses.
@@ -207,6 +210,7 @@ impl Node {
             notices: open
                 .into_iter()
                 .chain(self.snapshot_recommendation())
+                .chain(parts.rebalancer.notices())
                 .chain(self.space_advice())
                 .chain(parts.snapshots.why_paused())
                 .chain(parts.snapshots.why_over_cap())

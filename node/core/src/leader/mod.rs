@@ -1,5 +1,5 @@
 //! The tasks of the leader: accepting data and commands, serving queries behind a barrier, maintaining sessions and their leases,
-//! compacting chunks, managing snapshots, and transferring leadership to a better node.
+//! compacting chunks, managing snapshots, rebalancing, and transferring leadership to a better node.
 //!
 //! Followers use this module to read chunks and to report the leader's address.
 
@@ -12,6 +12,7 @@ pub mod leases;
 pub mod names;
 pub mod omissions;
 pub mod read;
+pub mod rebalance;
 pub mod removals;
 mod retention;
 pub mod rewrite;

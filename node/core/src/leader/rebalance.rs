@@ -1,0 +1,290 @@
+//! The rebalancer: keeps the layout table in line with the members, and moves groups until it is balanced.
+//!
+//! Every node watches the members and derives the [`progress`]. The leader also maintains the members' [`records`] and carries out
+//! the [`steps`]. The decisions themselves are in [`quorumfs_planner`].
+//!
+//! Invariants: only this module plans and commits moves. Each proposal names the epoch that it was decided on, so a stale decision
+//! has no effect. The rebalancer deletes no replica, and in a balanced cluster it sends, logs and plans nothing.
+
+mod progress;
+mod records;
+mod steps;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorumfs_consensus::{Consensus, ProposeError};
+use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore};
+use quorumfs_planner::absence::{Absences, Presence};
+use quorumfs_planner::balance::{self, Conditions, Goal};
+use quorumfs_planner::voters;
+use quorumfs_proto::FsError;
+use quorumfs_proto::layout::{GROUP_COUNT, Group, LayoutChange, LayoutTable, Participation, Slot};
+use quorumfs_transport::Transport;
+use tokio::sync::Notify;
+use tracing::debug;
+
+use self::progress::Meter;
+use self::steps::Steps;
+use crate::membership::changes::{ChangeError, MembershipChanges};
+use crate::observe::clock::CommandClock;
+use crate::observe::health::{HealthMonitor, NodeSummary};
+use crate::replication::placement::Placement;
+use crate::replication::recovery::Recovery;
+use crate::replication::survey::Surveyor;
+
+pub use self::progress::RebalanceProgress;
+pub use self::records::MemberChange;
+
+/// Interval at which the members' reports are examined. Steps follow each other without this pause.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A step leaves one part in this many of each receiver's space free.
+const HEADROOM_PARTS: u64 = 10;
+
+/// Maintains the layout table.
+pub struct Rebalancer {
+    consensus: Consensus,
+    metadata: Arc<MetadataStore>,
+    recovery: Arc<Recovery>,
+    health: Arc<HealthMonitor>,
+    changes: Arc<MembershipChanges>,
+    stamps: Arc<CommandClock>,
+    surveyor: Surveyor,
+    wakeup: Notify,
+    // No two of these locks are held together.
+    absences: Mutex<Absences>,
+    outlook: Mutex<Option<Arc<Outlook>>>,
+    meter: Mutex<Meter>,
+}
+
+/// A table, and the groups that it would end up with if every member could receive.
+struct Outlook {
+    /// The applied table, except that the vacant slots are leaving.
+    table: Arc<LayoutTable>,
+    /// The slots that have a record but no member.
+    vacant: Vec<Slot>,
+    replicas: u8,
+    goal: Goal,
+    target: Vec<Group>,
+    /// The members that should hold nothing, but have no successor.
+    stranded: BTreeSet<Slot>,
+    /// Whether there is no plan, and the groups are the target.
+    is_at_rest: bool,
+}
+
+/// The latest report from the slot of each member; `None` if it is silent.
+type Reports = BTreeMap<Slot, Option<NodeSummary>>;
+
+/// Whether the leader has more to do immediately.
+enum Next {
+    Continue,
+    Wait,
+}
+
+impl Rebalancer {
+    /// Creates the rebalancer, which is idle until [`Rebalancer::run`].
+    pub fn new(
+        (consensus, metadata): (&Consensus, &Arc<MetadataStore>),
+        (placement, recovery, transport): (&Arc<Placement>, &Arc<Recovery>, &Arc<Transport>),
+        (health, changes, stamps): (&Arc<HealthMonitor>, &Arc<MembershipChanges>, &Arc<CommandClock>),
+    ) -> Arc<Rebalancer> {
+        Arc::new(Rebalancer {
+            consensus: consensus.clone(),
+            metadata: metadata.clone(),
+            recovery: recovery.clone(),
+            health: health.clone(),
+            changes: changes.clone(),
+            stamps: stamps.clone(),
+            surveyor: Surveyor::new(consensus.clone(), placement.clone(), transport.clone()),
+            wakeup: Notify::new(),
+            absences: Mutex::default(),
+            outlook: Mutex::default(),
+            meter: Mutex::default(),
+        })
+    }
+
+    /// Watches the members, and rebalances while this node leads; never returns.
+    pub async fn run(self: Arc<Self>) {
+        futures::future::join(self.watch(), self.lead()).await;
+    }
+
+    async fn watch(&self) {
+        loop {
+            let began = Instant::now();
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let is_led = self.health.why_no_leader().is_none();
+            self.observe(if is_led { began.elapsed() } else { Duration::ZERO });
+            // The estimate needs samples even while nobody asks for it.
+            self.progress();
+        }
+    }
+
+    fn observe(&self, led: Duration) {
+        let Some(table) = self.metadata.layout() else {
+            return;
+        };
+        let presence = |report: NodeSummary| Presence {
+            capacity_bytes: report.usable_bytes,
+            participates: report.not_participating.is_none(),
+            has_lost_disk: report.disks.iter().any(|disk| disk.is_lost()),
+            drains_disk: report.disks.iter().any(|disk| disk.state.starts_with("drain")),
+        };
+        let members = self
+            .reports()
+            .into_iter()
+            .map(|(slot, report)| (slot, report.map(presence)))
+            .collect();
+        self.absences.lock().observe(&table, &members, led);
+    }
+
+    async fn lead(&self) {
+        let mut steps = Steps::default();
+        loop {
+            if self.consensus.is_leader() {
+                match self.advance(&mut steps).await {
+                    Ok(Next::Continue) => continue,
+                    Ok(Next::Wait) => {}
+                    Err(error) => debug!(%error, "cannot change the layout table now"),
+                }
+            } else {
+                steps = Steps::default();
+            }
+            let _ = tokio::time::timeout(POLL_INTERVAL, self.wakeup.notified()).await;
+        }
+    }
+
+    /// Makes at most one change to the table.
+    async fn advance(&self, steps: &mut Steps) -> Result<Next, ChangeError> {
+        let Some(outlook) = self.outlook() else {
+            if !self.awaits_table() {
+                return Ok(Next::Wait);
+            }
+            return self.enable().await.map(|()| Next::Continue);
+        };
+        if let Some((slot, record)) = self.next_record(&outlook, steps.is_rebuilding(&outlook)) {
+            self.write_record(&outlook.table, slot, record).await?;
+            return Ok(Next::Continue);
+        }
+        if outlook.table.plan.is_empty() {
+            self.plan_step(&outlook, steps).await
+        } else {
+            self.follow_step(&outlook, steps).await
+        }
+    }
+
+    /// Returns the outlook for the applied table. It is computed only when its inputs have changed.
+    fn outlook(&self) -> Option<Arc<Outlook>> {
+        let mut table = self.metadata.layout()?;
+        let replicas = self.metadata.position_and_replicas().1.count;
+        let voters = Vec::from_iter(self.consensus.voters().iter().map(|voter| voter.slot));
+        let slots = table.members.keys().copied();
+        let vacant = Vec::from_iter(slots.filter(|slot| self.absences.lock().is_vacant(*slot)));
+        let mut cached = self.outlook.lock();
+        cached.take_if(|old| {
+            (old.table.epoch, old.replicas, &old.goal.voters, &old.vacant)
+                != (table.epoch, replicas, &voters, &vacant)
+        });
+        let outlook = cached.get_or_insert_with(|| {
+            for slot in &vacant {
+                Arc::make_mut(&mut table)
+                    .members
+                    .entry(*slot)
+                    .or_default()
+                    .participation = Participation::Leaving;
+            }
+            // The replicas must exist before the voters that need them.
+            let voter_count = voters.len().max(voters::wanted_count(&table, voters.len()));
+            let goal = Goal {
+                copies: balance::replica_count(&table, replicas, voter_count),
+                voters,
+            };
+            let target = balance::target(&table, &goal, &BTreeSet::new());
+            let holders = target.iter().flat_map(|group| &group.slots).copied();
+            let stranded = holders
+                .filter(|slot| !table.members[slot].takes_groups())
+                .collect();
+            let is_at_rest = table.plan.is_empty() && target == table.groups;
+            Arc::new(Outlook {
+                table,
+                vacant,
+                replicas,
+                goal,
+                target,
+                stranded,
+                is_at_rest,
+            })
+        });
+        Some(outlook.clone())
+    }
+
+    fn reports(&self) -> Reports {
+        let mut reports = Reports::new();
+        for member in self.health.members() {
+            // A slot has two members while a voter is replaced, and only the new one responds.
+            let known = reports.entry(member.slot).or_default();
+            *known = known.take().or(member.report);
+        }
+        reports
+    }
+
+    /// Returns the mean size of a group.
+    fn group_bytes(&self) -> f64 {
+        self.recovery.status().referenced_bytes as f64 / GROUP_COUNT as f64
+    }
+
+    /// Returns which members are silent, and how many groups the others have room for.
+    fn conditions(&self, table: &LayoutTable, reports: &Reports) -> Conditions {
+        let group_bytes = self.group_bytes().max(1.0);
+        let mut conditions = Conditions::default();
+        for slot in table.members.keys() {
+            match reports.get(slot).and_then(Option::as_ref) {
+                None => _ = conditions.silent.insert(*slot),
+                Some(report) if report.has_space && report.not_participating.is_none() => {
+                    // Other files on the same filesystem are not part of the member's space.
+                    let headroom =
+                        report.available_bytes.saturating_add(report.chunk_bytes_held) / HEADROOM_PARTS;
+                    let free = report
+                        .available_bytes
+                        .saturating_sub(headroom)
+                        .saturating_sub(report.bytes_missing);
+                    conditions
+                        .room
+                        .insert(*slot, ((free as f64 / group_bytes) as usize).min(GROUP_COUNT));
+                }
+                Some(_) => {}
+            }
+        }
+        conditions
+    }
+
+    /// Logs a change of the table whose epoch is `based_on`. Returns false if another change came first.
+    async fn propose(&self, based_on: u64, change: LayoutChange) -> Result<bool, ChangeError> {
+        let command = LogCommand {
+            stamp: self.stamps.stamp().await,
+            body: LogBody::ChangeLayout { based_on, change },
+        };
+        match self.consensus.propose(command).await {
+            Ok(ApplyResult::Outcome(Err(FsError::Stale))) => Ok(false),
+            Ok(ApplyResult::Outcome(Err(error))) => Err(ChangeError::Refused(format!(
+                "the layout table cannot be changed: {error}"
+            ))),
+            Ok(_) => {
+                self.wakeup.notify_one();
+                Ok(true)
+            }
+            Err(ProposeError::NotLeader { leader }) => Err(ChangeError::NotLeader(leader)),
+            Err(error) => Err(ChangeError::Unavailable(error.to_string())),
+        }
+    }
+}
+
+/// Whether a group or the plan names `slot`.
+fn has_groups(table: &LayoutTable, slot: Slot) -> bool {
+    table
+        .groups
+        .iter()
+        .chain(table.plan.values())
+        .any(|group| group.slots.contains(&slot))
+}

@@ -1,0 +1,238 @@
+//! Creates the layout table, and changes its settings and the members' records, automatically or for an administrator.
+//!
+//! Invariants: the first table describes the placement that the cluster already has. Whether a member is leaving is decided in
+//! [`crate::membership::changes`], never here. All operations are idempotent, and fail on a node that does not lead.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorumfs_proto::layout::{
+    Group, Layout, LayoutChange, LayoutSettings, LayoutTable, MemberRecord, Participation, Slot,
+};
+use quorumfs_proto::level;
+use tracing::{info, warn};
+
+use super::{Outlook, Rebalancer, has_groups};
+use crate::config::check_zone;
+use crate::membership::changes::ChangeError;
+use crate::observe::health::NodeSummary;
+
+/// An administrator's change of a member. Fields that are `None` stay as they are.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberChange {
+    /// The new zone; `Some(None)` makes the member a zone of its own.
+    pub zone: Option<Option<String>>,
+    /// The new weight; `Some(None)` makes it follow the capacity, and 0 makes the member a witness.
+    pub fixed_weight_bytes: Option<Option<u64>>,
+}
+
+impl Rebalancer {
+    /// Gives the cluster a layout table.
+    pub async fn enable(&self) -> Result<(), ChangeError> {
+        self.changes.must_lead()?;
+        if self.metadata.layout().is_some() {
+            return Ok(());
+        }
+        let view = self.metadata.view().map(|view| view.feature_level());
+        if view.map_err(|fault| ChangeError::Unavailable(fault.to_string()))? < level::LAYOUT {
+            return Err(ChangeError::Refused(
+                "not all members are known to support a layout table: upgrade and start all of them, then try again".to_string(),
+            ));
+        }
+        self.health.refresh().await;
+        let _turn = self.changes.turn().await;
+        if self.consensus.voter_sets().are_changing() {
+            return Err(ChangeError::Unavailable(
+                "the voters are changing; try again".to_string(),
+            ));
+        }
+        let reports = self.reports().into_iter();
+        let members =
+            BTreeMap::from_iter(reports.filter_map(|(slot, report)| Some((slot, first_record(&report?)?))));
+        let voters = self.consensus.voters();
+        let slots = Vec::from_iter(voters.iter().map(|voter| voter.slot));
+        if let Some(slot) = slots.iter().find(|slot| !members.contains_key(slot)) {
+            return Err(ChangeError::Unavailable(format!(
+                "node {slot} does not respond, so its size and zone are unknown: start it or replace it first"
+            )));
+        }
+        let copies = Layout::new(voters, self.metadata.position_and_replicas().1.count).copies();
+        let group = Group::hashed(slots, u8::try_from(copies).unwrap_or(u8::MAX));
+        if self.propose(0, LayoutChange::Begin { members, group }).await? {
+            info!("the cluster now places its data by a layout table");
+        }
+        Ok(())
+    }
+
+    /// Sets how long a member or a disk may be absent before its data is rebuilt. `None` means never.
+    pub async fn set_rebuild_after(&self, rebuild_after_s: Option<u32>) -> Result<(), ChangeError> {
+        if rebuild_after_s == Some(0) {
+            return Err(ChangeError::Refused(
+                "every restart would cause a rebuild: choose a time of at least one second".to_string(),
+            ));
+        }
+        let settings = LayoutSettings { rebuild_after_s };
+        loop {
+            let table = self.confirmed_table().await?;
+            if table.settings == settings
+                || self
+                    .propose(table.epoch, LayoutChange::SetSettings(settings))
+                    .await?
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Suspends rebuilding for the member during `duration`, even if it has begun. `None` ends the maintenance.
+    pub async fn set_maintenance(&self, slot: Slot, duration: Option<Duration>) -> Result<(), ChangeError> {
+        let seconds = duration.map(|duration| i64::try_from(duration.as_secs()).unwrap_or(i64::MAX));
+        let until_s = seconds.map(|seconds| self.stamps.now().seconds.saturating_add(seconds));
+        self.edit_record(slot, |_, record| {
+            record.maintenance_until_s = until_s;
+            if until_s.is_some() {
+                record.participation = Participation::In;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Changes the zone or the weight of a member.
+    pub async fn set_member(&self, slot: Slot, change: MemberChange) -> Result<(), ChangeError> {
+        self.edit_record(slot, |table, record| {
+            if let Some(zone) = &change.zone {
+                zone.as_deref().map(check_zone).transpose()?;
+                record.zone.clone_from(zone);
+            }
+            let others = table.members.iter().filter(|(other, record)| **other != slot && record.takes_groups());
+            if change.fixed_weight_bytes == Some(Some(0)) && !record.is_witness() && others.count() < 2 {
+                return Err(format!("node {slot} can become a witness only if two other members store the data: add a node first"));
+            }
+            record.fixed_weight_bytes = change.fixed_weight_bytes.unwrap_or(record.fixed_weight_bytes);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Whether the cluster was bootstrapped to have a table.
+    pub(super) fn awaits_table(&self) -> bool {
+        let mut reports = self.reports().into_values().flatten();
+        reports.any(|report| report.profile.is_some_and(|profile| profile.begins_table))
+    }
+
+    /// Returns the next record to add, change or remove.
+    pub(super) fn next_record(
+        &self,
+        outlook: &Outlook,
+        is_rebuilding: bool,
+    ) -> Option<(Slot, Option<MemberRecord>)> {
+        let (table, reports) = (&outlook.table, self.reports());
+        let mut joined = reports
+            .iter()
+            .filter(|(slot, _)| !table.members.contains_key(slot));
+        if let Some((slot, record)) =
+            joined.find_map(|(slot, report)| Some((*slot, first_record(report.as_ref()?)?)))
+        {
+            return Some((slot, Some(record)));
+        }
+        if let Some(slot) = outlook
+            .vacant
+            .iter()
+            .find(|slot| !reports.contains_key(slot) && !has_groups(table, **slot))
+        {
+            return Some((*slot, None));
+        }
+        let now_s = self.stamps.now().seconds;
+        let change = self
+            .absences
+            .lock()
+            .next_change(table, &outlook.goal, now_s, is_rebuilding);
+        change.map(|(slot, record)| (slot, Some(record)))
+    }
+
+    /// Logs a record. Returns false if the table has changed meanwhile.
+    pub(super) async fn write_record(
+        &self,
+        table: &LayoutTable,
+        slot: Slot,
+        record: Option<MemberRecord>,
+    ) -> Result<bool, ChangeError> {
+        let is_written = self
+            .propose(table.epoch, LayoutChange::SetMember(slot, record.clone()))
+            .await?;
+        if let Some(record) = record.filter(|_| is_written) {
+            let was_out = table
+                .members
+                .get(&slot)
+                .is_some_and(|old| old.participation == Participation::Out);
+            match (was_out, record.participation == Participation::Out) {
+                (false, true) => warn!(
+                    node = slot,
+                    "a node has been silent for too long; the other members take over its data and its vote"
+                ),
+                (true, false) => info!(node = slot, "a node is no longer out"),
+                _ => info!(
+                    node = slot,
+                    weight_bytes = record.weight_bytes(),
+                    zone = record.zone.as_deref(),
+                    maintenance = record.maintenance_until_s.is_some(),
+                    "the layout table has a new record of a node"
+                ),
+            }
+        }
+        Ok(is_written)
+    }
+
+    async fn edit_record(
+        &self,
+        slot: Slot,
+        edit: impl Fn(&LayoutTable, &mut MemberRecord) -> Result<(), String>,
+    ) -> Result<(), ChangeError> {
+        loop {
+            let table = self.confirmed_table().await?;
+            let Some(old) = table.members.get(&slot) else {
+                return Err(if self.reports().contains_key(&slot) {
+                    ChangeError::Unavailable(format!(
+                        "node {slot} has not reported its size yet: check that it runs, and try again"
+                    ))
+                } else {
+                    ChangeError::Refused(format!(
+                        "there is no member in slot {slot}: it was removed or never joined"
+                    ))
+                });
+            };
+            if old.participation == Participation::Leaving {
+                return Err(ChangeError::Refused(format!(
+                    "node {slot} is being removed: cancel the removal first"
+                )));
+            }
+            let mut new = old.clone();
+            edit(&table, &mut new).map_err(ChangeError::Refused)?;
+            if new == *old || self.write_record(&table, slot, Some(new)).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the table with all acknowledged changes.
+    async fn confirmed_table(&self) -> Result<Arc<LayoutTable>, ChangeError> {
+        self.changes.must_lead()?;
+        let confirmed = self.consensus.barrier().await;
+        confirmed.map_err(|error| ChangeError::Unavailable(error.to_string()))?;
+        self.metadata.layout().ok_or_else(|| {
+            if self.awaits_table() {
+                ChangeError::Unavailable("the cluster is creating its layout table; try again".to_string())
+            } else {
+                ChangeError::Refused(
+                    "the cluster has no layout table: run `quorumfs layout enable` first".to_string(),
+                )
+            }
+        })
+    }
+}
+
+fn first_record(report: &NodeSummary) -> Option<MemberRecord> {
+    Some(report.profile.as_ref()?.first_record(report.usable_bytes.max(1)))
+}
