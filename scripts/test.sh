@@ -186,6 +186,8 @@ rest() {
   step "lease model and import cycles"
   cargo nextest run --cargo-quiet -p quorumfs-leases-model -p quorumfs-structure
   simulate --count 5 --twice
+  simulate --hardware --count 3 --twice
+  simulate --hardware --count $((count / 6 + 1))
   step "simulation runs: waiting for the rest of $count"
   local status=0
   wait "$simulating" || status=$?
@@ -213,6 +215,7 @@ case $part in
       run "not $scenarios" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed"
       scenarios
       simulate --seed "$seed" --count 1000
+      simulate --hardware --seed "$seed" --count 1000
     done
     ;;
 esac

@@ -37,7 +37,7 @@ fn names(machines: &[Machine]) -> String {
     Vec::from_iter(machines.iter().map(|machine| machine.name())).join(" ")
 }
 
-fn cut() -> Link {
+pub fn cut() -> Link {
     Link {
         loss: 1.0,
         ..Link::default()
@@ -45,7 +45,7 @@ fn cut() -> Link {
 }
 
 /// Changes the links from some machines to others while `meanwhile` lasts.
-async fn with_links(from: &[Machine], to: &[Machine], link: Link, meanwhile: impl Future<Output = ()>) {
+pub async fn with_links(from: &[Machine], to: &[Machine], link: Link, meanwhile: impl Future<Output = ()>) {
     let pairs = || {
         from.iter().flat_map(|one| {
             to.iter()
@@ -59,11 +59,16 @@ async fn with_links(from: &[Machine], to: &[Machine], link: Link, meanwhile: imp
     pairs().for_each(|(one, other)| one.set_link(*other, Link::default()));
 }
 
-async fn both_ways(some: &[Machine], others: &[Machine], link: Link, meanwhile: impl Future<Output = ()>) {
+pub async fn both_ways(
+    some: &[Machine],
+    others: &[Machine],
+    link: Link,
+    meanwhile: impl Future<Output = ()>,
+) {
     with_links(some, others, link, with_links(others, some, link, meanwhile)).await;
 }
 
-async fn paused(machine: Machine, meanwhile: impl Future<Output = ()>) {
+pub async fn paused(machine: Machine, meanwhile: impl Future<Output = ()>) {
     tell_fault(format_args!("{} is paused", machine.name()));
     machine.set_paused(true);
     meanwhile.await;

@@ -2,14 +2,17 @@
 //!
 //! In a [`random_run`], the seed determines a [`plan`], the [`nodes`] and [`mounts`] start, and the workloads in [`programs`] run
 //! while [`faults`] are injected. The workloads and the [`checkers`] then verify the final state, and panic on a violation. Each
-//! run has its own process ([`seeds`]), whose output is its [`trace`]. With `--days`, a run is a [`year`] of use instead.
+//! run has its own process ([`seeds`]), whose output is its [`trace`]. With `--days`, a run is a [`year`] of use instead,
+//! and with `--hardware` it changes and destroys unequal [`hardware`].
 
 mod bursts;
 mod calls;
 mod checkers;
 mod content;
+mod cues;
 mod faults;
 mod files;
+mod hardware;
 mod linearizable;
 mod mounts;
 mod nodes;
@@ -47,6 +50,9 @@ struct Arguments {
     /// Simulate N days of use with snapshots on small disks, instead of a minute of dense faults
     #[arg(long, value_name = "N", conflicts_with_all = ["with", "no_deferring"])]
     days: Option<u32>,
+    /// Simulate changes and losses of members, disks and zones, instead of many workloads on equal nodes
+    #[arg(long, conflicts_with_all = ["days", "no_deferring"])]
+    hardware: bool,
     /// Print the faults and every trace line that contains TEXT: a path, a chunk, `node-2`, or '' for all lines
     #[arg(long, value_name = "TEXT")]
     trace: Option<String>,
@@ -75,6 +81,7 @@ fn main() -> ExitCode {
     trace::begin(arguments.log);
     quorumfs_machines::simulate(arguments.seed, move || match arguments.days {
         Some(days) => time::block_on(year::run(days)),
+        None if arguments.hardware => time::block_on(hardware::run(arguments.with)),
         None => time::block_on(random_run::run(arguments.with, arguments.no_deferring)),
     });
     ExitCode::SUCCESS

@@ -28,7 +28,9 @@ const ORDER_TIME: Duration = Duration::from_secs(15);
 pub struct Node {
     pub slot: usize,
     pub machine: Machine,
+    pub is_founder: bool,
     flags: String,
+    more_flags: Mutex<String>,
     /// Delivers SIGTERM to the node's current process.
     terminate: Mutex<Arc<Notify>>,
     /// The error with which its last process exited unexpectedly.
@@ -61,11 +63,17 @@ impl Node {
         let terminate = Arc::new(Notify::new());
         *self.terminate.lock() = terminate.clone();
         self.machine.start(move || {
-            let config = Settings::parse_from(self.flags.split_whitespace())
+            let flags = format!("{} {}", self.flags, self.more_flags.lock());
+            let config = Settings::parse_from(flags.split_whitespace())
                 .resolve()
                 .expect("valid settings");
             *self.failure.lock() = run_node(config, terminate).err();
         });
+    }
+
+    /// Replaces the flags that it gets from its next start on, in addition to the usual ones.
+    pub fn set_more_flags(&self, flags: &str) {
+        flags.clone_into(&mut self.more_flags.lock());
     }
 
     pub fn terminate(&self) {
@@ -87,8 +95,16 @@ pub struct Nodes {
 impl Nodes {
     /// Starts `count` initial members. All nodes get `more_flags`.
     pub fn start(count: usize, hardware: impl Fn() -> Hardware, more_flags: &str) -> Nodes {
+        let nodes = Nodes::prepare(SLOTS, count, hardware);
+        nodes.all.iter().for_each(|node| node.set_more_flags(more_flags));
+        nodes.set_members(nodes.all[..count].iter().collect());
+        nodes
+    }
+
+    /// Creates `slots` machines, of which the first `count` are for the initial members, and starts nothing.
+    pub fn prepare(slots: usize, count: usize, hardware: impl Fn() -> Hardware) -> Nodes {
         let machines =
-            Vec::from_iter((1..=SLOTS).map(|slot| Machine::new(&format!("node-{slot}"), hardware())));
+            Vec::from_iter((1..=slots).map(|slot| Machine::new(&format!("node-{slot}"), hardware())));
         let founders = Vec::from_iter(machines[..count].iter().map(grpc_address)).join(",");
         let node = |(slot, machine): (usize, Machine)| {
             let others = match slot <= count {
@@ -97,13 +113,15 @@ impl Nodes {
             };
             let flags = format!(
                 "quorumfs-node --slot {slot} {others} --data {DATA_DIRECTORY} --http {}:8000 --open --insecure-plaintext --ntp none \
-                 --usual-schedule false {more_flags}",
+                 --usual-schedule false",
                 machine.address()
             );
             Node {
                 slot,
                 machine,
+                is_founder: slot <= count,
                 flags,
+                more_flags: Mutex::default(),
                 terminate: Mutex::default(),
                 failure: Mutex::default(),
             }
@@ -114,13 +132,11 @@ impl Nodes {
             .no_proxy()
             .build()
             .expect("make a client");
-        let nodes = Nodes {
+        Nodes {
             all: Vec::from_iter((1..).zip(machines).map(node)).leak(),
             members: RefCell::default(),
             http,
-        };
-        nodes.set_members(nodes.all[..count].iter().collect());
-        nodes
+        }
     }
 
     pub fn addresses(&self) -> Vec<String> {
@@ -134,6 +150,26 @@ impl Nodes {
     pub fn set_members(&self, members: Vec<&'static Node>) {
         self.members.replace(members);
         self.revive_all();
+    }
+
+    /// Adds a node to the members and starts it, or only takes it off that list.
+    pub fn expect_running(&self, node: &'static Node, is_member: bool) {
+        self.members
+            .borrow_mut()
+            .retain(|member| member.slot != node.slot);
+        self.members.borrow_mut().extend(is_member.then_some(node));
+        self.revive(node);
+    }
+
+    /// Ends the trace with the state of the disks, for `--twice`.
+    pub fn tell_checksums(&self) {
+        for node in self.all {
+            tell(format_args!(
+                "the disks of node-{} have the checksum {:08x}",
+                node.slot,
+                node.machine.disk_checksum()
+            ));
+        }
     }
 
     /// Starts a member unless it is running.

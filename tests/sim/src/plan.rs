@@ -113,6 +113,8 @@ const SLOW_FLUSH_TIME: Duration = Duration::from_millis(60);
 #[derive(Debug)]
 pub struct Plan {
     pub founders: usize,
+    /// The value of `--layout`.
+    pub layout: &'static str,
     pub mounts: Vec<Durability>,
     /// The bandwidth of each mount's uplink, if it is limited.
     pub uplinks_mbit: Vec<Option<u64>>,
@@ -146,6 +148,7 @@ impl Plan {
         let (grave, _) = *grave.expect("the weights are positive");
         Plan {
             founders: one_of(&[3, 3, 3, 5]),
+            layout: one_of(&["table", "table", "hashed"]),
             uplinks_mbit: mounts.iter().map(uplink).collect(),
             has_slow_disks: !is_gentle && random_bool(0.1),
             mounts,

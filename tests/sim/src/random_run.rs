@@ -16,7 +16,7 @@ use crate::plan::{Fault, Plan, one_of};
 use crate::programs::Program;
 use crate::risk::EVICTION_TIME;
 use crate::time::{sleep_ms, sleep_up_to};
-use crate::trace::{tell, tell_fault};
+use crate::trace::tell_fault;
 use crate::{checkers, programs};
 
 /// Maximum pause of a call while one node fails (P6).
@@ -38,20 +38,17 @@ pub async fn run(words: Vec<String>, no_deferring: bool) {
         return;
     }
     tell_fault(told);
-    let flags = "--sweep-interval-s 2 --scrub-interval-s 10";
-    let nodes = Nodes::start(plan.founders, || plan.some_hardware(), flags);
+    let flags = format!(
+        "--sweep-interval-s 2 --scrub-interval-s 10 --layout {}",
+        plan.layout
+    );
+    let nodes = Nodes::start(plan.founders, || plan.some_hardware(), &flags);
     tokio::select! {
         outcome = Box::pin(course(plan, programs, &nodes)) => outcome.expect("a call succeeds in a whole cluster"),
         () = nodes.supervise(|fault| plan.has(fault)) => {}
         () = sleep_ms(RUN_MS_MAX) => panic!("P6: a call waits forever"),
     }
-    for node in nodes.all {
-        tell(format_args!(
-            "the disk of node-{} has the checksum {:08x}",
-            node.slot,
-            node.machine.disk_checksum()
-        ));
-    }
+    nodes.tell_checksums();
 }
 
 async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], nodes: &Nodes) -> Outcome {

@@ -53,11 +53,13 @@ pub fn run(arguments: &Arguments) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let program = std::env::args().next().unwrap_or_default();
-    let days = arguments
-        .days
-        .map_or_else(String::new, |days| format!(" --days {days}"));
+    let kind = match arguments.days {
+        Some(days) => format!(" --days {days}"),
+        None if arguments.hardware => " --hardware".to_owned(),
+        None => String::new(),
+    };
     say(&format!(
-        "`{program}{days} --seed SEED --trace ''` reproduces a run and prints its trace"
+        "`{program}{kind} --seed SEED --trace ''` reproduces a run and prints its trace"
     ));
     ExitCode::FAILURE
 }
@@ -110,6 +112,7 @@ fn run_one(seed: u64, arguments: &Arguments) -> Result<(String, Result<(), Strin
     ]);
     command.args(arguments.with.iter().map(|word| format!("--with={word}")));
     command.args(arguments.no_deferring.then_some("--no-deferring"));
+    command.args(arguments.hardware.then_some("--hardware"));
     command.args(arguments.days.map(|days| format!("--days={days}")));
     // Nodes take settings from the environment.
     command

@@ -20,7 +20,10 @@ static TELLS_ALL: AtomicBool = AtomicBool::new(true);
 pub fn begin(log: Targets) {
     let time: fn(&mut Writer<'_>) -> fmt::Result = |line| line.write_str(&when_and_where());
     let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(time);
-    tracing_subscriber::registry().with(log).with(lines).init();
+    tracing_subscriber::registry()
+        .with(lines.with_filter(log))
+        .with(crate::cues::layer())
+        .init();
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
         write_line(format_args!(

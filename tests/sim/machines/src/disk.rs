@@ -23,7 +23,7 @@ const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 type Page = Option<Arc<[u8; PAGE_BYTES]>>;
 type Names = BTreeMap<PathBuf, u64>;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Inode {
     /// Includes the file type bits.
     pub mode: u32,
@@ -67,6 +67,7 @@ pub enum Health {
     Hung,
 }
 
+#[derive(Clone)]
 pub struct Disk {
     pub health: Health,
     /// The threads that wait because it hangs.

@@ -80,13 +80,14 @@ impl Volume {
         &self.path
     }
 
-    /// Returns the same filesystem with another mount point, where it is not mounted yet.
-    pub fn at(&self, machine: Machine, path: impl AsRef<Path>) -> Volume {
-        Volume {
-            disk: self.disk,
-            machine,
-            path: path.as_ref().to_owned(),
-        }
+    /// Mounts a copy of it at `path` of `machine`.
+    pub fn copy_to(&self, machine: Machine, path: impl AsRef<Path>) -> Volume {
+        let copy = machine.add_volume(path, 0);
+        let mut world = call();
+        world.disks[copy.disk] = world.disks[self.disk].clone();
+        world.disks[copy.disk].blocked_threads.clear();
+        world.disks[copy.disk].health = Health::Working;
+        copy
     }
 
     /// Mounts it, or detaches it as `umount -l` does: open files keep working, and its path leads to the root filesystem.

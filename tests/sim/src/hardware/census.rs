@@ -1,0 +1,124 @@
+//! Finds the replicas on a simulated disk that would survive a power failure at this moment.
+//!
+//! It reads segments as `node/docs/format-chunk-store.md` describes them, and must not use the node's code or ask a node. Each file of a run
+//! is one chunk, which is known by the [value](crate::content) of its data.
+
+use std::collections::BTreeMap;
+
+use quorumfs_machines::{DurableFile, Volume};
+
+use crate::content;
+
+const PAGE_BYTES: u64 = 4096;
+const HEADER_BYTES: usize = 80;
+const ALIGNED_PAYLOAD_BYTES: u64 = 64 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Replica {
+    value: u32,
+    payload_offset: u64,
+}
+
+#[derive(Default)]
+struct Segment {
+    version: u64,
+    replicas: Vec<Replica>,
+}
+
+/// The intact, durable replicas on one disk.
+#[derive(Default)]
+pub struct Census {
+    /// Keyed by inode number.
+    segments: BTreeMap<u64, Segment>,
+}
+
+impl Census {
+    /// Reads the segments that have changed, and returns whether the replicas have.
+    pub fn update(&mut self, volume: &Volume) -> bool {
+        let (mut present, mut has_changed) = (Vec::new(), false);
+        let is_root = volume.path().parent().is_none();
+        volume.inspect(|file| {
+            let name = file.path.file_name().unwrap_or_default();
+            if !name.as_encoded_bytes().starts_with(b"segment-") {
+                return;
+            }
+            present.push(file.number);
+            let segment = self.segments.entry(file.number).or_default();
+            if segment.version != file.version() {
+                let replicas = scan(&file, &segment.replicas);
+                assert!(
+                    replicas.is_empty() || !is_root || file.path.starts_with(crate::nodes::DATA_DIRECTORY),
+                    "{} fills the root filesystem in place of an unmounted disk",
+                    file.path.display()
+                );
+                has_changed |= replicas != segment.replicas;
+                *segment = Segment {
+                    version: file.version(),
+                    replicas,
+                };
+            }
+        });
+        has_changed |= present.len() < self.segments.len();
+        self.segments.retain(|number, _| present.contains(number));
+        has_changed
+    }
+
+    pub fn values(&self) -> impl Iterator<Item = u32> {
+        let replicas = self.segments.values().flat_map(|segment| &segment.replicas);
+        replicas.map(|replica| replica.value)
+    }
+
+    /// Corrupts the replicas of `value`.
+    pub fn corrupt(&mut self, volume: &Volume, value: u32) {
+        for (number, segment) in &mut self.segments {
+            for replica in segment.replicas.extract_if(.., |replica| replica.value == value) {
+                volume.corrupt(*number, replica.payload_offset + 100);
+            }
+        }
+    }
+}
+
+fn number_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..].as_chunks().0[0])
+}
+
+/// Returns the replicas in a segment. The payloads of the `known` ones are not compared again.
+fn scan(file: &DurableFile<'_>, known: &[Replica]) -> Vec<Replica> {
+    let (mut replicas, mut next, mut header) = (Vec::new(), 0, [0; HEADER_BYTES]);
+    while let Some(start) = file.next_data(next) {
+        next = start + 8;
+        let is_record = file.read(start, &mut header) == HEADER_BYTES
+            && (header.starts_with(b"QFSlive1") || header.starts_with(b"QFSdead1"))
+            && u64::from(number_at(&header, 36)) * 8 == start;
+        if !is_record {
+            continue;
+        }
+        let length = u64::from(number_at(&header, 32));
+        let alignment = if length < ALIGNED_PAYLOAD_BYTES {
+            1
+        } else {
+            PAGE_BYTES
+        };
+        let payload_offset =
+            (start + HEADER_BYTES as u64 + 4 * length.div_ceil(PAGE_BYTES)).next_multiple_of(alignment);
+        next = (payload_offset + length).next_multiple_of(8);
+        let mut first = [0; 4];
+        file.read(payload_offset, &mut first);
+        let replica = Replica {
+            value: number_at(&first, 0),
+            payload_offset,
+        };
+        let is_intact = || {
+            let mut payload = vec![0; length as usize];
+            file.read(payload_offset, &mut payload);
+            length >= 8 && payload == content::of(replica.value, payload.len())
+        };
+        if header.starts_with(b"QFSlive1")
+            && file.is_durable(start..payload_offset + length)
+            && (known.contains(&replica) || is_intact())
+        {
+            replicas.push(replica);
+        }
+    }
+    replicas
+}

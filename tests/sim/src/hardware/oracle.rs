@@ -1,0 +1,269 @@
+//! Judges a run by what is on the disks: whether P2 holds at every moment, the cluster converges, and the status tells the truth.
+//!
+//! It must not use the product's rules, its table or its counts. It takes only Raft's members and voters from the nodes, and asks them
+//! whether they are still rebalancing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use quorumfs_machines::elapsed;
+use serde_json::Value;
+
+use super::site::{Acknowledged, Site, Slots, Status, View};
+use crate::time::{sleep_ms, wait_until};
+use crate::trace::tell_fault;
+
+const CENSUS_INTERVAL_MS: u64 = 10;
+/// The status relies on periodic probes, so it may be out of date for this long.
+const CLAIM_DELAY: Duration = Duration::from_secs(8);
+
+/// The replicas of one file at one moment.
+#[derive(Debug)]
+struct Holders {
+    file: Acknowledged,
+    living: Slots,
+    destroyed: Slots,
+}
+
+impl Holders {
+    /// Whether the data outlives the loss of any f members, and of any zone that the voters outlive.
+    fn suffice(&self, site: &Site, view: &View) -> bool {
+        let slots = &(&self.living & &view.members) | &self.destroyed;
+        let dies_with_zone = slots.first().is_some_and(|slot| {
+            let zone = site.zone_around(*slot);
+            slots.is_subset(&zone) && (&view.voters - &zone).len() > view.f
+        });
+        // A sole voter tolerates no loss at all.
+        let zones_count =
+            self.file.respects_zones && site.knows_zones.get() && !view.is_changing && view.f > 0;
+        slots.len() > view.f && !(zones_count && dies_with_zone)
+    }
+}
+
+/// Checks that every acknowledged file is durable on enough members at this moment (P2).
+pub async fn check_replicas(site: &Site) {
+    let (replicas, time) = (site.replicas_by_value(), elapsed());
+    site.needs_check.set(false);
+    let mut suspects = BTreeMap::new();
+    for (value, file) in site.files.borrow_mut().iter_mut() {
+        let destroyed = site.destroyed.borrow();
+        let holders = Holders {
+            file: *file,
+            living: replicas[value].iter().copied().collect(),
+            destroyed: destroyed
+                .range((*value, 0)..(*value + 1, 0))
+                .map(|(_, slot)| *slot)
+                .collect(),
+        };
+        if holders.suffice(site, &site.view.borrow()) {
+            file.may_be_in_log = false;
+        } else if !file.may_be_in_log {
+            suspects.insert(*value, holders);
+        }
+    }
+    if suspects.is_empty() {
+        return;
+    }
+    // The remembered view may be out of date. The replicas must suffice either for it or for the next one.
+    let view = site.wait_for_view().await;
+    for (value, holders) in suspects {
+        assert!(
+            holders.suffice(site, &view),
+            "P2: at {time:.3?}, /{value} has only {holders:?} under {view:?}"
+        );
+    }
+}
+
+pub async fn watch_replicas(site: &Site) {
+    loop {
+        sleep_ms(CENSUS_INTERVAL_MS).await;
+        site.take_census();
+        if site.needs_check.get() {
+            check_replicas(site).await;
+        }
+    }
+}
+
+/// Keeps the view current, so that a premature change of members is noticed before the data has followed.
+pub async fn watch_view(site: &Site) {
+    loop {
+        sleep_ms(50).await;
+        crate::cues::next(500).await;
+        if let Ok(node) = site.some_node()
+            && let Ok(view) = site.view_of(node).await
+            && view != site.view.clone().into_inner()
+        {
+            // Without a leader, the members do not change.
+            let _ = site.refresh_view().await;
+        }
+    }
+}
+
+/// Fails if a status claims to survive a failure that would stop the cluster or lose a file.
+fn check_claim(site: &Site, status: &Value) -> anyhow::Result<()> {
+    let claim = &status["health"]["survives"];
+    let count = |name: &str| {
+        claim[name]
+            .as_u64()
+            .with_context(|| format!("no {name} in {claim}"))
+    };
+    let failures = count("nodes")?.max(count("disks")?) as usize;
+    let added_disks = count("added_disks").unwrap_or(0) as usize;
+    let living = Slots::from_iter(site.members().map(|host| host.node.slot));
+    let named = site
+        .members()
+        .filter(|host| claim["zone"] == true && host.zone.get().is_some());
+    let zones = Vec::from_iter(named.map(|host| site.zone_around(host.node.slot)));
+    let keeps = |slots: &Slots, needed: usize| {
+        (failures == 0 || slots.len() >= needed + failures)
+            && zones.iter().all(|zone| (slots - zone).len() >= needed)
+    };
+    let view = site.view.borrow();
+    let voters = &view.voters & &living;
+    ensure!(
+        keeps(&voters, view.f + 1),
+        "the status claims {claim}, but the living voters are {voters:?} of {view:?}"
+    );
+    let replicas = site.replicas_by_value();
+    for (value, _) in site.files.borrow().iter().filter(|(_, file)| !file.may_be_in_log) {
+        let slots = Slots::from_iter(replicas[value].iter().copied());
+        ensure!(
+            keeps(&slots, 1) && (added_disks == 0 || slots.len() > added_disks),
+            "the status claims {claim}, but /{value} is on {slots:?}"
+        );
+    }
+    Ok(())
+}
+
+pub async fn watch_claims(site: &Site) {
+    let mut true_at = elapsed();
+    loop {
+        sleep_ms(1_000).await;
+        let Ok(node) = site.some_node() else { continue };
+        let status = site.nodes.get(node, "/status").await;
+        match status.map(|status| check_claim(site, &status)) {
+            Ok(Err(lie)) if !site.has_unnoticed_loss.get() => {
+                assert!(elapsed() < true_at + CLAIM_DELAY, "{lie}")
+            }
+            _ => true_at = elapsed(),
+        }
+    }
+}
+
+/// Returns the number of replicas that the manual promises.
+fn replicas_due(site: &Site) -> usize {
+    site.replicas
+        .get()
+        .max(site.view.borrow().f + 1)
+        .min(site.data_slots().len())
+}
+
+/// Fails unless every file has all its replicas on data members, in two zones if there are two.
+fn check_redundancy(site: &Site) -> anyhow::Result<()> {
+    let (replicas, data, due) = (site.replicas_by_value(), site.data_slots(), replicas_due(site));
+    let spans_zones = |slots: &Slots| {
+        slots
+            .iter()
+            .any(|slot| !slots.is_subset(&site.zone_around(*slot)))
+    };
+    let needs_zones = site.has_table.get() && due > 1 && spans_zones(&data);
+    for (value, _) in site.files.borrow().iter().filter(|(_, file)| !file.may_be_in_log) {
+        let slots = &Slots::from_iter(replicas[value].iter().copied()) & &data;
+        ensure!(
+            slots.len() >= due,
+            "/{value} is on {slots:?} instead of {due} members"
+        );
+        ensure!(
+            !needs_zones || spans_zones(&slots),
+            "/{value} is in one zone, on {slots:?}"
+        );
+    }
+    Ok(())
+}
+
+/// Fails unless the right nodes are members, and as many of them vote as the manual promises.
+fn check_members(site: &Site, view: &View) -> anyhow::Result<()> {
+    let living = Slots::from_iter(site.members().map(|host| host.node.slot));
+    let dead = Slots::from_iter(site.with_status(Status::Dead).map(|host| host.node.slot));
+    ensure!(
+        view.members == &living | &dead && !view.is_changing,
+        "the leader has {view:?}"
+    );
+    let f = ((living.len() - 1) / 2).min(site.data_slots().len() - 1).min(2);
+    // Three voters in three zones are better than five that depend on one zone.
+    let zones = BTreeSet::from_iter(
+        view.members
+            .iter()
+            .map(|slot| &site.zone_around(*slot) & &view.members),
+    );
+    let votes_spread: usize = zones.iter().map(|zone| zone.len().min(2)).sum();
+    let f = if zones.len() >= 3 && votes_spread < 5 {
+        f.min(1)
+    } else {
+        f
+    };
+    ensure!(view.f >= f, "too few of {living:?} vote: {view:?}");
+    ensure!(
+        view.voters.is_disjoint(&dead) || living.is_subset(&view.voters),
+        "no learner takes the vote of {dead:?}: {view:?}"
+    );
+    Ok(())
+}
+
+/// Waits until the cluster has restored its redundancy (P7). Destroyed replicas no longer count from then on.
+pub async fn wait_until_safe(site: &Site) {
+    wait_until("the cluster has converged (P7)", async || {
+        let node = site.some_node()?;
+        let layout = site.nodes.get(node, "/layout").await?;
+        ensure!(layout["enabled"] == site.has_table.get(), "{layout}");
+        ensure!(layout["rebalance"].is_null(), "{}", layout["rebalance"]);
+        check_members(site, &site.view_of(node).await?)?;
+        check_redundancy(site)?;
+        check_members(site, &site.refresh_view().await?)?;
+        for status in site.nodes.get_all("/status").await? {
+            let slot = &status["node"]["slot"];
+            ensure!(status["writable"] == true, "node-{slot}: {}", status["reason"]);
+            ensure!(
+                status["chunks"]["missing"] == 0,
+                "node-{slot} has {}",
+                status["chunks"]
+            );
+            let members = status["members"].as_array().context("no members")?;
+            ensure!(members.contains(&status["node"]), "node-{slot} has not joined");
+            check_claim(site, &status)?;
+        }
+        check_redundancy(site)
+    })
+    .await;
+    tell_fault("the cluster has converged");
+    site.destroyed.borrow_mut().clear();
+    site.knows_zones.set(site.has_table.get());
+    for file in site.files.borrow_mut().values_mut() {
+        file.respects_zones = site.has_table.get();
+    }
+}
+
+/// Waits until the disks hold nothing but the replicas that are due, and the status claims all that is true.
+pub async fn wait_until_tidy(site: &Site) {
+    wait_until("no excess replica is left (P7)", async || {
+        check_redundancy(site)?;
+        for (value, slots) in site.replicas_by_value() {
+            let is_live = site.files.borrow().contains_key(&value);
+            let due = if is_live { replicas_due(site) } else { 0 };
+            ensure!(
+                slots.len() == due,
+                "/{value} is on {slots:?} instead of {due} members"
+            );
+        }
+        let health = site.nodes.get(site.some_node()?, "/status").await?["health"].take();
+        let is_intact = site.with_status(Status::Dead).next().is_none();
+        ensure!(
+            !is_intact || health["survives"]["nodes"] == site.view.borrow().f,
+            "{health}"
+        );
+        Ok(())
+    })
+    .await;
+    crate::checkers::states_are_equal(&site.nodes).await;
+}

@@ -1,0 +1,94 @@
+//! Injects and heals the faults that destroy nothing durable. Each strikes right after a [step](crate::cues).
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorumfs_machines::{Health, Link, Machine};
+use rand::{random_bool, random_range};
+use serde_json::json;
+
+use super::plan::Outage;
+use super::site::{Host, Site, some_flush_time};
+use crate::cues;
+use crate::faults::{both_ways, cut, paused, with_links};
+use crate::plan::one_of;
+use crate::time::sleep_up_to;
+use crate::trace::tell_fault;
+
+/// A little less than the reserve of a home disk, so that the log still has space.
+const FULL_HOME_FREE_BYTES: u64 = 15 << 20;
+
+/// Sometimes lasts longer than an election, the removal of excess replicas, and the wait before a rebuild.
+async fn a_while() {
+    sleep_up_to(4_000).await;
+}
+
+pub async fn down(site: &Site, host: &Host, how: fn(Machine)) {
+    how(host.node.machine);
+    a_while().await;
+    site.nodes.revive(host.node);
+}
+
+/// Returns when the outage has ended.
+pub async fn strike(site: &Site, outage: Outage) {
+    let active = cues::some_steps().await;
+    if random_bool(0.5) {
+        sleep_up_to(30).await;
+    }
+    let witness = site.choose(|host| host.is_witness && outage == Outage::Full);
+    let host = witness.unwrap_or_else(|| site.victim(active));
+    let (victim, other) = (host.node.machine, site.victim(active).node.machine);
+    let all = Vec::from_iter(site.nodes.all.iter().map(|node| node.machine));
+    tell_fault(format_args!("{outage:?} at {}", victim.name()));
+    match outage {
+        Outage::Kill => down(site, host, Machine::kill).await,
+        Outage::PowerCut => down(site, host, Machine::cut_power).await,
+        Outage::Blackout => {
+            _ = join_all(site.members().map(|host| down(site, host, Machine::cut_power))).await
+        }
+        Outage::Pause => paused(victim, a_while()).await,
+        Outage::Isolation => both_ways(&[victim], &all, cut(), a_while()).await,
+        Outage::ZoneApart => {
+            let inside = Vec::from_iter(site.zone_around(host.node.slot).iter().map(|slot| all[slot - 1]));
+            let outside = Vec::from_iter(all.into_iter().filter(|machine| !inside.contains(machine)));
+            both_ways(&inside, &outside, cut(), a_while()).await;
+        }
+        Outage::CutPair => both_ways(&[victim], &[other], cut(), a_while()).await,
+        Outage::Lag => {
+            let link = Link {
+                delay: Duration::from_millis(one_of(&[100, 500, 2_000])),
+                ..Link::default()
+            };
+            with_links(&[other], &[victim], link, a_while()).await;
+        }
+        // A transfer is refused if no other voter is fit to lead.
+        Outage::Transfer => {
+            _ = site
+                .post(host.node, "/membership/transfer-leader", &json!({}))
+                .await
+        }
+        Outage::SlowFlushes => {
+            victim.set_flush_time(Duration::from_millis(random_range(50..700)));
+            a_while().await;
+            victim.set_flush_time(some_flush_time());
+        }
+        Outage::Stall => {
+            if let Some(volume) = host.some_disk() {
+                volume.set_health(Health::Hung);
+                a_while().await;
+                if !host.has_lost(&volume) {
+                    volume.set_health(Health::Working);
+                }
+            }
+        }
+        Outage::Full => {
+            site.had_full_disks.set(true);
+            let volumes = Vec::from_iter(host.disks.borrow().iter().map(|disk| disk.volume.clone()));
+            volumes.iter().for_each(|volume| volume.fill(Some(0)));
+            victim.fill_disk(Some(FULL_HOME_FREE_BYTES));
+            a_while().await;
+            volumes.iter().for_each(|volume| volume.fill(None));
+        }
+    }
+    tell_fault(format_args!("{outage:?} at {} is over", victim.name()));
+}

@@ -1,0 +1,221 @@
+//! The parameters of a run on unequal hardware, drawn from its seed before it starts.
+
+use rand::seq::IndexedRandom as _;
+use rand::{random_bool, random_range};
+
+use crate::plan::one_of;
+
+pub const ZONES: [&str; 3] = ["attic", "basement", "cellar"];
+const MEMBERS_MAX: usize = 7;
+
+/// What an administrator does. A change that does not suit the cluster is skipped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    Nothing,
+    /// A cluster with hashed placement gets a table.
+    Enable,
+    Join,
+    Remove,
+    /// One member joins while another is removed.
+    Swap,
+    /// A member's weight changes several times, so that groups move back and forth.
+    Reweigh,
+    Rezone,
+    /// The number of replicas changes.
+    Recount,
+    AddDisk,
+    /// A disk is drained, forgotten and taken away.
+    Drain,
+    /// Adding another member's disk, or a second directory on one filesystem, must be refused.
+    WrongDisk,
+}
+
+/// What is destroyed permanently. A loss that the guarantees do not cover is skipped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    DeadNode,
+    DeadZone,
+    /// The disk of the log and the metadata is replaced by an empty one.
+    NewHome,
+    FailedDisk,
+    /// Flushes fail for a while, and then the whole disk does.
+    FailedFlush,
+    HungDisk,
+    UnmountedDisk,
+    /// The files on a disk are deleted.
+    ErasedDisk,
+    /// A node is killed while it has a chunk on two disks, and one of the two is corrupted.
+    BadDuplicate,
+}
+
+/// A fault that ends by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    Kill,
+    PowerCut,
+    /// All nodes lose power.
+    Blackout,
+    Pause,
+    /// A node is partitioned from the other nodes, but not from the mount.
+    Isolation,
+    /// The same for a whole zone.
+    ZoneApart,
+    /// Two nodes do not reach each other.
+    CutPair,
+    /// The packets that a node receives from one other node are late.
+    Lag,
+    /// An administrator transfers leadership.
+    Transfer,
+    SlowFlushes,
+    /// A disk hangs, but not for long enough to be taken out.
+    Stall,
+    /// A node has no space for file data.
+    Full,
+}
+
+const CHANGES: [(Change, u32); 10] = [
+    (Change::Nothing, 2),
+    (Change::Join, 6),
+    (Change::Remove, 6),
+    (Change::Swap, 2),
+    (Change::Reweigh, 4),
+    (Change::Rezone, 2),
+    (Change::Recount, 1),
+    (Change::AddDisk, 1),
+    (Change::Drain, 4),
+    (Change::WrongDisk, 1),
+];
+/// A hung disk is rare because it takes a minute to be noticed.
+const LOSSES: [(Loss, u32); 8] = [
+    (Loss::DeadNode, 12),
+    (Loss::DeadZone, 10),
+    (Loss::NewHome, 10),
+    (Loss::FailedDisk, 4),
+    (Loss::FailedFlush, 4),
+    (Loss::HungDisk, 1),
+    (Loss::UnmountedDisk, 4),
+    (Loss::ErasedDisk, 3),
+];
+const OUTAGES: [(Outage, u32); 12] = [
+    (Outage::Kill, 3),
+    (Outage::PowerCut, 3),
+    (Outage::Blackout, 1),
+    (Outage::Pause, 2),
+    (Outage::Isolation, 2),
+    (Outage::ZoneApart, 2),
+    (Outage::CutPair, 1),
+    (Outage::Lag, 2),
+    (Outage::Transfer, 2),
+    (Outage::SlowFlushes, 2),
+    (Outage::Stall, 1),
+    (Outage::Full, 2),
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Weight {
+    Capacity,
+    Mib(u64),
+    Witness,
+}
+
+#[derive(Debug)]
+pub struct Equipment {
+    pub zone: Option<&'static str>,
+    pub weight: Weight,
+    /// The sizes of its disks other than the home disk.
+    pub disks_mib: Vec<u64>,
+}
+
+/// The events of a round overlap. The cluster has restored its redundancy before the next round starts.
+#[derive(Debug)]
+pub struct Round {
+    pub change: Change,
+    pub loss: Option<Loss>,
+    pub outages: Vec<Outage>,
+    pub rebuild_after_s: Option<u32>,
+}
+
+#[derive(Debug)]
+pub struct Plan {
+    pub founders: usize,
+    pub replicas: usize,
+    pub rounds: Vec<Round>,
+    /// The first files are written while the cluster is still forming.
+    pub starts_early: bool,
+    /// The run waits until all excess replicas are gone, which takes longer than the rest of it.
+    pub awaits_tidiness: bool,
+    /// In the end, all home disks are replaced at the same time.
+    pub loses_all_homes: bool,
+    /// The initial members, and then one machine for each round.
+    pub machines: Vec<Equipment>,
+}
+
+fn weighted<T: Copy>(all: &[(T, u32)]) -> T {
+    let chosen = all.choose_weighted(&mut rand::rng(), |(_, weight)| *weight);
+    chosen.expect("the weights are positive").0
+}
+
+impl Round {
+    fn draw(change: Change) -> Round {
+        let loss = if change == Change::Drain && random_bool(0.3) {
+            Some(Loss::BadDuplicate)
+        } else {
+            (change == Change::Nothing || random_bool(0.5)).then(|| weighted(&LOSSES))
+        };
+        Round {
+            change,
+            loss,
+            outages: (0..random_range(1..=3)).map(|_| weighted(&OUTAGES)).collect(),
+            rebuild_after_s: one_of(&[None, Some(1), Some(2)]),
+        }
+    }
+}
+
+impl Plan {
+    pub fn draw() -> Plan {
+        let is_hashed = random_bool(0.12);
+        let founders = if is_hashed {
+            weighted(&[(1, 1), (3, 5), (5, 4), (MEMBERS_MAX, 1)])
+        } else {
+            weighted(&[(1, 2), (2, 3), (3, 9), (4, 9), (5, 4), (6, 2), (MEMBERS_MAX, 1)])
+        };
+        let mut rounds = Vec::from_iter(is_hashed.then(|| Round::draw(Change::Enable)));
+        while rounds.is_empty() || (rounds.len() < 3 && random_bool(0.2)) {
+            rounds.push(Round::draw(weighted(&CHANGES)));
+        }
+        let zones = &ZONES[..one_of(&[0, 0, 2, 3, 3])];
+        let mut machines = Vec::from_iter((0..founders + rounds.len()).map(|_| {
+            Equipment {
+                zone: zones
+                    .choose(&mut rand::rng())
+                    .copied()
+                    .filter(|_| random_bool(0.9)),
+                weight: weighted(&[(Weight::Capacity, 8), (Weight::Mib(64), 1), (Weight::Mib(512), 1)]),
+                disks_mib: (0..one_of(&[0, 0, 1, 2]))
+                    .map(|_| one_of(&[64, 128, 512]))
+                    .collect(),
+            }
+        }));
+        // The initial members include a witness only if they have a table and two other members.
+        if random_bool(0.35) {
+            let first = if is_hashed || founders < 3 { founders } else { 0 };
+            let witness = &mut machines[random_range(first..=founders)];
+            witness.weight = Weight::Witness;
+            witness.disks_mib.clear();
+        }
+        Plan {
+            founders,
+            // Without a spare replica, every replica that is dropped too early violates P2.
+            replicas: one_of(&[2, 2, 3]),
+            rounds,
+            starts_early: random_bool(0.2),
+            awaits_tidiness: random_bool(0.25),
+            loses_all_homes: random_bool(0.03),
+            machines,
+        }
+    }
+
+    pub fn is_hashed(&self) -> bool {
+        self.rounds[0].change == Change::Enable
+    }
+}

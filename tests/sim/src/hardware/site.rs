@@ -1,0 +1,334 @@
+//! The true state of a run: its machines and disks, the files that were acknowledged, and what has been destroyed.
+//!
+//! Only the [`View`] comes from the nodes. No borrow is held across an await.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use quorumfs_machines::{Hardware, Machine, Volume};
+use rand::seq::{IteratorRandom as _, SliceRandom as _};
+use serde_json::Value;
+
+use super::census::Census;
+use super::plan::{Plan, Weight};
+use crate::cues;
+use crate::nodes::{Node, Nodes};
+use crate::plan::one_of;
+use crate::time::{sleep_ms, wait_until};
+
+pub type Slots = BTreeSet<usize>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Status {
+    Spare,
+    Member,
+    /// It has been destroyed, but not removed.
+    Dead,
+    Removed,
+}
+
+pub struct Disk {
+    pub volume: Volume,
+    pub census: Census,
+    pub is_lost: bool,
+}
+
+impl Disk {
+    fn new(volume: Volume) -> Disk {
+        Disk {
+            volume,
+            census: Census::default(),
+            is_lost: false,
+        }
+    }
+}
+
+pub struct Host {
+    pub node: &'static Node,
+    pub status: Cell<Status>,
+    pub zone: Cell<Option<&'static str>>,
+    pub is_witness: bool,
+    /// The home disk comes first.
+    pub disks: RefCell<Vec<Disk>>,
+    flags: String,
+}
+
+impl Host {
+    /// Mounts a new disk, and lists it in the settings for the node's next start.
+    pub fn plug_in(&self, mib: u64) -> Volume {
+        let path = format!("/mnt/{}", crate::content::unique());
+        let volume = self.node.machine.add_volume(path, mib << 20);
+        self.disks.borrow_mut().push(Disk::new(volume.clone()));
+        self.write_settings();
+        volume
+    }
+
+    pub fn write_settings(&self) {
+        let mut flags = vec![self.flags.clone()];
+        flags.extend(self.zone.get().map(|zone| format!("--zone {zone}")));
+        for disk in &self.disks.borrow()[1..] {
+            flags.push(format!("--disk {}", disk.volume.path().display()));
+        }
+        self.node.set_more_flags(&flags.join(" "));
+    }
+
+    /// Chooses a working disk other than the home disk.
+    pub fn some_disk(&self) -> Option<Volume> {
+        let disks = self.disks.borrow();
+        let working = disks[1..].iter().filter(|disk| !disk.is_lost);
+        working.choose(&mut rand::rng()).map(|disk| disk.volume.clone())
+    }
+
+    pub fn has_lost(&self, volume: &Volume) -> bool {
+        self.disks
+            .borrow()
+            .iter()
+            .any(|disk| disk.volume == *volume && disk.is_lost)
+    }
+}
+
+/// Raft's membership, as one node reports it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct View {
+    pub members: Slots,
+    /// During a change, these are the old and the new voters together.
+    pub voters: Slots,
+    /// The number of voters that may fail.
+    pub f: usize,
+    /// A slot has two incarnations, or there are two sets of voters.
+    pub is_changing: bool,
+}
+
+/// A file whose `close` has succeeded, and whose removal has not begun.
+#[derive(Clone, Copy, Debug)]
+pub struct Acknowledged {
+    /// Its data is inline, and has not been seen in enough chunk stores yet.
+    pub may_be_in_log: bool,
+    /// The cluster has known the present zones since the file was written, or has had time to adapt to them.
+    pub respects_zones: bool,
+}
+
+pub struct Site {
+    pub nodes: Nodes,
+    pub hosts: Vec<Host>,
+    pub view: RefCell<View>,
+    pub files: RefCell<BTreeMap<u32, Acknowledged>>,
+    /// The replicas that this round has destroyed, as value and slot. They count for P2, which promises nothing beyond f losses.
+    pub destroyed: RefCell<BTreeSet<(u32, usize)>>,
+    /// The disks, the files or the view have changed since the last check.
+    pub needs_check: Cell<bool>,
+    pub replicas: Cell<usize>,
+    pub has_table: Cell<bool>,
+    /// The cluster has a table with the true zones.
+    pub knows_zones: Cell<bool>,
+    /// A node cannot know yet that it has lost a disk.
+    pub has_unnoticed_loss: Cell<bool>,
+    pub had_full_disks: Cell<bool>,
+}
+
+pub fn some_flush_time() -> Duration {
+    Duration::from_micros(one_of(&[200, 2_000, 15_000]))
+}
+
+impl Site {
+    pub fn start(plan: &Plan) -> Site {
+        let nodes = Nodes::prepare(plan.machines.len(), plan.founders, || Hardware {
+            disk_bytes: one_of(&[160 << 20, 256 << 20]),
+            flush_time: some_flush_time(),
+            writes_directly: rand::random_bool(0.3),
+            clock_rate: rand::random_range(0.98..1.02),
+        });
+        let layout = if plan.is_hashed() { "hashed" } else { "table" };
+        let hosts = nodes.all.iter().zip(&plan.machines).map(|(node, equipment)| {
+            let weight = match equipment.weight {
+                Weight::Capacity => String::new(),
+                Weight::Mib(mib) => format!("--weight {mib}MiB"),
+                Weight::Witness => "--witness".to_owned(),
+            };
+            let is_founder = node.slot <= plan.founders;
+            let host = Host {
+                node,
+                status: Cell::new(if is_founder { Status::Member } else { Status::Spare }),
+                zone: Cell::new(equipment.zone),
+                is_witness: equipment.weight == Weight::Witness,
+                disks: RefCell::new(vec![Disk::new(node.machine.root_volume())]),
+                flags: format!("{weight} --layout {layout} --sweep-interval-s 2 --scrub-interval-s 10 --probe-interval-ms 1000"),
+            };
+            host.write_settings();
+            for mib in &equipment.disks_mib {
+                host.plug_in(*mib);
+            }
+            host
+        });
+        let site = Site {
+            hosts: hosts.collect(),
+            nodes,
+            view: RefCell::default(),
+            files: RefCell::default(),
+            destroyed: RefCell::default(),
+            needs_check: Cell::default(),
+            replicas: Cell::new(plan.replicas),
+            has_table: Cell::new(!plan.is_hashed()),
+            knows_zones: Cell::default(),
+            has_unnoticed_loss: Cell::default(),
+            had_full_disks: Cell::default(),
+        };
+        site.nodes
+            .set_members(site.members().map(|host| host.node).collect());
+        site
+    }
+
+    pub fn set_status(&self, host: &Host, status: Status) {
+        host.status.set(status);
+        if status != Status::Member {
+            host.node.machine.cut_power();
+        }
+        self.nodes.expect_running(host.node, status == Status::Member);
+    }
+
+    pub fn with_status(&self, status: Status) -> impl Iterator<Item = &Host> {
+        self.hosts.iter().filter(move |host| host.status.get() == status)
+    }
+
+    /// Returns the members that have not been destroyed.
+    pub fn members(&self) -> impl Iterator<Item = &Host> {
+        self.with_status(Status::Member)
+    }
+
+    pub fn data_slots(&self) -> Slots {
+        self.members()
+            .filter(|host| !host.is_witness)
+            .map(|host| host.node.slot)
+            .collect()
+    }
+
+    pub fn choose(&self, suits: impl Fn(&Host) -> bool) -> Option<&Host> {
+        self.members().filter(|host| suits(host)).choose(&mut rand::rng())
+    }
+
+    /// Chooses the victim of a fault, often the machine that has just taken a step.
+    pub fn victim(&self, active: Option<Machine>) -> &Host {
+        self.choose(|host| Some(host.node.machine) == active && rand::random_bool(0.5))
+            .or_else(|| self.choose(|_| true))
+            .expect("a member remains")
+    }
+
+    /// Returns the slots that fail together with `slot`.
+    pub fn zone_around(&self, slot: usize) -> Slots {
+        let zone = self.hosts[slot - 1].zone.get();
+        let others = self
+            .hosts
+            .iter()
+            .filter(|host| zone.is_some() && host.zone.get() == zone);
+        others.map(|host| host.node.slot).chain([slot]).collect()
+    }
+
+    pub fn addresses(&self) -> Vec<String> {
+        let mut addresses = self.nodes.addresses();
+        addresses.shuffle(&mut rand::rng());
+        addresses
+    }
+
+    pub fn take_census(&self) {
+        for host in &self.hosts {
+            for disk in host.disks.borrow_mut().iter_mut() {
+                if disk.census.update(&disk.volume) {
+                    self.needs_check.set(true);
+                    // Open files on an unmounted disk still take replicas.
+                    if disk.is_lost {
+                        self.write_off(host, disk);
+                    }
+                    if rand::random_bool(0.3) {
+                        cues::give(host.node.machine);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the slot of each replica on a working disk of a living member, by value.
+    pub fn replicas_by_value(&self) -> BTreeMap<u32, Vec<usize>> {
+        self.take_census();
+        let mut found = BTreeMap::from_iter(self.files.borrow().keys().map(|value| (*value, Vec::new())));
+        for host in self.members() {
+            for disk in host.disks.borrow().iter().filter(|disk| !disk.is_lost) {
+                for value in disk.census.values() {
+                    found.entry(value).or_default().push(host.node.slot);
+                }
+            }
+        }
+        found
+    }
+
+    /// Records the replicas on a disk that is about to be destroyed.
+    pub fn write_off(&self, host: &Host, disk: &mut Disk) {
+        disk.census.update(&disk.volume);
+        self.destroyed
+            .borrow_mut()
+            .extend(disk.census.values().map(|value| (value, host.node.slot)));
+    }
+
+    /// Returns a member that can respond.
+    pub fn some_node(&self) -> anyhow::Result<&'static Node> {
+        let host = self.choose(|host| host.node.machine.has_process() && !host.node.machine.is_paused());
+        Ok(host.context("no node runs")?.node)
+    }
+
+    /// Sends a request. A node that loses power never responds, so this waits only while the node runs.
+    pub async fn post(&self, node: &Node, path: &str, body: &Value) -> anyhow::Result<()> {
+        let ends = async {
+            while node.machine.has_process() {
+                sleep_ms(100).await;
+            }
+        };
+        tokio::select! {
+            answer = self.nodes.post(node, path, body) => answer.map(drop),
+            () = ends => anyhow::bail!("node-{} does not run", node.slot),
+        }
+    }
+
+    /// Repeats a request until it succeeds.
+    pub async fn order(&self, path: &str, body: &Value) {
+        wait_until(&format!("{path} accepts {body}"), async || {
+            self.post(self.some_node()?, path, body).await
+        })
+        .await;
+    }
+
+    pub async fn view_of(&self, node: &Node) -> anyhow::Result<View> {
+        let answer = self.nodes.get(node, "/membership").await?;
+        let all = answer["members"].as_array().context("no members")?;
+        let slot = |member: &Value| member["slot"].as_u64().map(|slot| slot as usize);
+        let members = Slots::from_iter(all.iter().filter_map(slot));
+        let voters = Slots::from_iter(
+            all.iter()
+                .filter(|member| member["voter"] == true)
+                .filter_map(slot),
+        );
+        let f = answer["failures_tolerated"].as_u64().context("no f")? as usize;
+        anyhow::ensure!(!voters.is_empty(), "node-{} knows no voters", node.slot);
+        Ok(View {
+            is_changing: members.len() < all.len() || voters.len() != 2 * f + 1,
+            members,
+            voters,
+            f,
+        })
+    }
+
+    /// Asks the leader for its view, and remembers it.
+    pub async fn refresh_view(&self) -> anyhow::Result<View> {
+        let (leader, _) = self.nodes.leader().await.context("nobody leads")?;
+        let view = self.view_of(leader).await?;
+        if self.view.replace(view.clone()) != view {
+            crate::trace::tell_fault(format_args!("node-{} leads with {view:?}", leader.slot));
+            self.needs_check.set(true);
+        }
+        Ok(view)
+    }
+
+    pub async fn wait_for_view(&self) -> View {
+        wait_until("a node leads (P6)", async || self.refresh_view().await).await
+    }
+}
