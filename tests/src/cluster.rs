@@ -401,7 +401,26 @@ impl<'a> Cluster<'a> {
         wait_for("the cluster has its feature level", READY_LIMIT, || {
             self.any_log_says("the feature level was raised")
         });
+        let node = self.node(1);
+        let mut settings = node
+            .environment
+            .iter()
+            .map(|(_, value)| value)
+            .chain(&node.arguments);
+        if !settings.any(|setting| setting.ends_with("hashed")) {
+            self.wait_first_layout();
+        }
         self.wait_at_rest();
+    }
+
+    /// Waits until a new cluster has spread its groups over all initial members, so that no data moves during the test.
+    #[track_caller]
+    fn wait_first_layout(&self) {
+        wait_for("the cluster has its first layout", READY_LIMIT, || {
+            let layout: serde_json::Value = self.http(self.leader()).get("/layout").json();
+            let members = layout["members"].as_array().map_or(0, Vec::len);
+            layout["enabled"] == true && members == self.founders && layout["rebalance"].is_null()
+        });
     }
 
     /// Waits until the running nodes have applied all committed entries and have every referenced chunk.
