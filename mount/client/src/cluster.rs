@@ -441,12 +441,14 @@ impl Cluster {
                     self.state.lock().nodes.mark_unreachable(&address);
                     self.note_problem(&address, problem);
                 }
-                Ok(answer) => match self.learn(&address, answer) {
-                    Err(problem) => self.note_problem(&address, problem),
-                    Ok((node, leader)) => {
+                Ok(answer) => match (answer.abstains, self.learn(&address, answer)) {
+                    (_, Err(problem)) => self.note_problem(&address, problem),
+                    (abstains, Ok((node, leader))) => {
                         match leader {
-                            None => self.note_problem(&address, String::from("the node knows no leader")),
-                            Some(_) => drop(self.state.lock().problems.remove(&address)),
+                            None if !abstains => {
+                                self.note_problem(&address, String::from("the node knows no leader"))
+                            }
+                            _ => drop(self.state.lock().problems.remove(&address)),
                         }
                         answers.add(node, leader);
                         if let Some(leader) = answers.early_leader() {

@@ -218,6 +218,7 @@ mod tests {
     fn answer(cluster: u8, node: u16, members: &[u16]) -> DiscoverResponse {
         DiscoverResponse {
             cluster_id: vec![cluster; 16].into(),
+            abstains: false,
             node: Some(member(node).into()),
             leader: Some(member(1).into()),
             members: members.iter().map(|slot| member(*slot).into()).collect(),

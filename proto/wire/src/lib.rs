@@ -9,6 +9,7 @@ pub mod calls;
 mod chunk;
 pub mod chunk_stream;
 mod codec;
+pub mod groups;
 mod member;
 mod statistics;
 

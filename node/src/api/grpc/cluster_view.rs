@@ -41,6 +41,7 @@ fn view_of(parts: &Components, allows_stand_ins: bool) -> ClusterView {
         voters: voters.map(|voter| (*voter).into()).collect(),
         replicas: parts.placement.replicas().into(),
         checks_allocations: true,
+        uses_groups: false,
         allows_stand_ins: allows_stand_ins && is_spread && parts.space.is_plentiful(),
     }
 }

@@ -212,13 +212,26 @@ impl FileSystem for FileSystemService {
                 node: own,
                 leader: None,
                 members: Vec::new(),
+                abstains: false,
             },
-            Some(parts) => wire::DiscoverResponse {
-                cluster_id: Bytes::copy_from_slice(&parts.cluster.0),
-                node: own,
-                leader: parts.consensus.leader().map(Into::into),
-                members: parts.consensus.members().into_iter().map(Into::into).collect(),
-            },
+            Some(parts) => {
+                // Clients follow the leader that most nodes name. Members without a vote could outnumber the voters, and keep naming a
+                // deposed leader for as long as they are partitioned from the new one.
+                let abstains = parts.placement.table().is_some()
+                    && !parts.consensus.is_leader()
+                    && !parts
+                        .consensus
+                        .voters_and_members()
+                        .0
+                        .contains(&parts.consensus.id());
+                wire::DiscoverResponse {
+                    cluster_id: Bytes::copy_from_slice(&parts.cluster.0),
+                    node: own,
+                    leader: parts.consensus.leader().filter(|_| !abstains).map(Into::into),
+                    members: parts.consensus.members().into_iter().map(Into::into).collect(),
+                    abstains,
+                }
+            }
         };
         Ok(Response::new(answer))
     }

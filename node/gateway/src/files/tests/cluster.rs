@@ -330,6 +330,7 @@ impl FileSystem for Service {
         let leaderless = self.0.leaderless.load(Ordering::SeqCst);
         Ok(Response::new(DiscoverResponse {
             cluster_id: vec![1; 16].into(),
+            abstains: false,
             node: Some(member.clone()),
             leader: (!leaderless).then(|| member.clone()),
             members: vec![member],
