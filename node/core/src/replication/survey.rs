@@ -67,7 +67,8 @@ impl Survey {
 /// The proof that all chunks have enough replicas for a set of voters. It must be kept until Raft has these voters.
 #[derive(Debug)]
 pub struct Secured {
-    _voters: Arc<BTreeSet<NodeId>>,
+    voters: Arc<BTreeSet<NodeId>>,
+    term: u64,
 }
 
 /// Makes surveys on the leader.
@@ -104,36 +105,42 @@ impl Surveyor {
         // The first check spares the writers a stricter rule and a pause while the second has no chance.
         let table = self.placement.table().ok_or("the cluster has no layout table")?;
         self.check_groups(&table, &slots).await?;
-        let voters = Arc::new(voters.clone());
+        let (voters, term) = (Arc::new(voters.clone()), self.consensus.term());
         self.placement.require_also(&voters);
         let checked = tokio::time::timeout(STRICT_TIMEOUT, self.check_after_commands(&slots)).await;
         checked.map_err(|_| "the members did not confirm their data in time")??;
-        Ok(Secured { _voters: voters })
+        let secured = Secured { voters, term };
+        self.recheck(&secured)?;
+        Ok(secured)
+    }
+
+    /// Checks that no other leader has admitted commands since `secured` was made, and that no group has too few holders now.
+    pub fn recheck(&self, secured: &Secured) -> Result<(), String> {
+        let voters = Vec::from_iter(secured.voters.iter().map(|voter| voter.slot));
+        let is_allowed = self
+            .placement
+            .table()
+            .is_some_and(|table| has_enough_holders(&table, &voters));
+        if self.consensus.term() != secured.term || !is_allowed {
+            return Err("the leader or the layout has just changed".into());
+        }
+        Ok(())
     }
 
     async fn check_after_commands(&self, voters: &[Slot]) -> Result<(), String> {
-        let (term, snapshot) = (self.consensus.term(), self.placement.snapshot());
-        let table = snapshot.table().ok_or("the cluster has no layout table")?;
+        let table = self.placement.table().ok_or("the cluster has no layout table")?;
         self.consensus.drain_proposals().await;
         // The barrier covers the commands of earlier leaders.
         self.consensus
             .barrier()
             .await
             .map_err(|error| error.to_string())?;
-        self.check_groups(table, voters).await?;
-        if self.consensus.term() != term || self.placement.snapshot().epoch != snapshot.epoch {
-            return Err("the leader or the layout has just changed".into());
-        }
-        Ok(())
+        self.check_groups(&table, voters).await
     }
 
     /// Returns as soon as the complete holders of each group are enough for `voters`.
     async fn check_groups(&self, table: &LayoutTable, voters: &[Slot]) -> Result<(), String> {
-        if !table
-            .groups
-            .iter()
-            .all(|group| is_group_durable(table, voters, group, |_| true))
-        {
+        if !has_enough_holders(table, voters) {
             return Err("some data has yet to be copied to other members".into());
         }
         let slots = table
@@ -197,4 +204,11 @@ impl Surveyor {
             groups,
         })
     }
+}
+
+fn has_enough_holders(table: &LayoutTable, voters: &[Slot]) -> bool {
+    table
+        .groups
+        .iter()
+        .all(|group| is_group_durable(table, voters, group, |_| true))
 }

@@ -135,7 +135,7 @@ impl MembershipChanges {
         if !groups_allow(table, current, &next) {
             return Err(too_few_replicas());
         }
-        let _secured = if needs_other_replicas(table, current, &next) {
+        let secured = if needs_other_replicas(table, current, &next) {
             Some(
                 self.surveyor
                     .secure(&next)
@@ -153,6 +153,9 @@ impl MembershipChanges {
         if self.consensus.voters() != *current || latest.is_none_or(|latest| latest.members != table.members)
         {
             return Err(ChangeError::Unavailable("the members have changed".to_string()));
+        }
+        if let Some(secured) = &secured {
+            self.surveyor.recheck(secured).map_err(ChangeError::Unavailable)?;
         }
         self.consensus
             .change_voters(next.clone(), FormerVoters::Stay)
