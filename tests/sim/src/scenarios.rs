@@ -6,6 +6,7 @@ mod chains;
 mod compaction;
 mod damage;
 mod failover;
+mod groups;
 mod health;
 mod incarnations;
 mod lan;

@@ -14,13 +14,13 @@ use super::stage::stage;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Half of the files are inlined in commands.
-fn lengths() -> impl Iterator<Item = u64> {
+pub fn lengths() -> impl Iterator<Item = u64> {
     (0..60).map(|n| if n % 2 == 0 { 300_000 } else { 9_000 })
 }
 
 /// Waits until each chunk is on exactly `copies` running nodes. Returns the number of chunks on each node.
 #[track_caller]
-fn wait_replicas(cluster: &Cluster, copies: u64) -> Vec<u64> {
+pub fn wait_replicas(cluster: &Cluster, copies: u64) -> Vec<u64> {
     let start = Instant::now();
     loop {
         cluster.wait_at_rest();
@@ -40,7 +40,7 @@ fn wait_replicas(cluster: &Cluster, copies: u64) -> Vec<u64> {
     }
 }
 
-fn set_replicas(cluster: &Cluster, slot: usize, replicas: u64) {
+pub fn set_replicas(cluster: &Cluster, slot: usize, replicas: u64) {
     let reply = cluster
         .http(slot)
         .post("/membership/replicas", format!(r#"{{"replicas": {replicas}}}"#))
