@@ -48,8 +48,11 @@ impl Protocol for Calls {
     async fn open(
         client: &mut FileSystemClient<Channel>,
         requests: ReceiverStream<CallRequest>,
+        cluster: &Cluster,
     ) -> Result<Response<Streaming<CallResponse>>, Status> {
-        client.calls(with_notices(requests)).await
+        let mut request = with_notices(requests);
+        cluster.nodes(|nodes| nodes.groups().announce(&mut request));
+        client.calls(request).await
     }
 
     fn take_report(report: &CallResponse, cluster: &Cluster) {
@@ -80,6 +83,10 @@ impl Protocol for Calls {
             link.cluster()
                 .checks_allocations
                 .store(view.checks_allocations, Ordering::Relaxed);
+            return true;
+        }
+        if let Some(update) = &response.groups {
+            link.cluster().nodes(|nodes| nodes.learn_groups(update));
             return true;
         }
         if response.keep_alive_now {

@@ -72,6 +72,8 @@ pub(crate) struct ChunkReader {
 enum ReadError {
     /// The node has no replica and could not fetch one.
     NotFound,
+    /// The node has no replica, and cannot reach all nodes that may have one.
+    Unreachable(String),
     /// The replica or the response is corrupt.
     Corrupt(String),
     /// The request is invalid; other nodes would refuse it too.
@@ -86,16 +88,19 @@ struct Round {
     nodes: usize,
     not_found: usize,
     corrupt: usize,
+    /// The explanation of a node that could not reach the holders.
+    unreachable: Option<String>,
 }
 
 impl Round {
     /// Returns the error for the caller, or `None` if another round makes sense after `elapsed`.
     fn error(&self, elapsed: Duration) -> Option<FsError> {
         let timed_out = elapsed >= Duration::from_millis(RETRY_MS_MAX);
-        // A chunk that f + 1 nodes hold cannot be missing on a majority.
+        // A chunk that f + 1 nodes hold cannot be missing on a majority. With placement groups, each of these nodes has
+        // also found that no file references the chunk, or that no member has it.
         if self.not_found > self.nodes / 2 || (timed_out && self.not_found > 0 && self.corrupt == 0) {
             Some(FsError::Stale)
-        } else if timed_out && self.corrupt > 0 {
+        } else if timed_out && (self.corrupt > 0 || self.unreachable.is_some()) {
             Some(FsError::Io)
         } else {
             None
@@ -127,7 +132,7 @@ impl ChunkReader {
     ///
     /// # Errors
     /// [`FsError::InvalidArgument`] if the range is out of bounds, [`FsError::Stale`] if the nodes do not have the chunk,
-    /// [`FsError::Io`] if all replicas that can be reached are corrupt.
+    /// [`FsError::Io`] if all replicas are corrupt or on nodes that are down.
     pub(crate) async fn get(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
         if offset.checked_add(length).is_none_or(|end| end > CHUNK_BYTES_MAX) {
             return Err(FsError::InvalidArgument);
@@ -154,9 +159,10 @@ impl ChunkReader {
         let (began, transfer) = (Instant::now(), self.cluster.downloads.begin(length as usize));
         let mut backoff = Backoff::new();
         let mut has_left_slow_node = false;
+        let mut unanswered_rounds = 0;
         loop {
             let mut round = Round::default();
-            let readers = self.readers_in_order(id);
+            let readers = self.readers_in_order(id, unanswered_rounds);
             for (place, reader) in readers.iter().enumerate() {
                 round.nodes += 1;
                 let fetched = tokio::select! {
@@ -177,6 +183,7 @@ impl ChunkReader {
                         return Ok(bytes);
                     }
                     Err(ReadError::NotFound) => round.not_found += 1,
+                    Err(ReadError::Unreachable(reason)) => round.unreachable = Some(reason),
                     Err(ReadError::Corrupt(reason)) => {
                         round.corrupt += 1;
                         tracing::warn!(chunk = %id, node = reader.address, reason, "a node returned a corrupt replica of a chunk; trying the next node");
@@ -192,16 +199,51 @@ impl ChunkReader {
                 }
             }
             if let Some(error) = round.error(began.elapsed()) {
+                if let (FsError::Io, Some(reason)) = (&error, round.unreachable) {
+                    tracing::warn!(chunk = %id, reason, "cannot read a chunk until one of its holders is back");
+                }
                 return Err(error);
             }
+            unanswered_rounds +=
+                usize::from(round.not_found + round.corrupt == 0 && round.unreachable.is_none());
             backoff.pause().await;
         }
     }
 
-    fn readers_in_order(&self, id: ChunkId) -> Vec<Arc<NodeReader>> {
-        let (addresses, holders) = self
-            .cluster
-            .nodes(|nodes| (nodes.addresses(), nodes.holders_of(id)));
+    /// Returns the nodes to try for chunk `id`, best first. With placement groups, these are its holders and a few other nodes, each
+    /// of which searches the whole cluster; `extra` raises their number.
+    fn readers_in_order(&self, id: ChunkId, extra: usize) -> Vec<Arc<NodeReader>> {
+        let mut readers = self.readers_by_health();
+        let holders = self.cluster.nodes(|nodes| {
+            let holders = nodes.holders_of(id);
+            if nodes.uses_groups() {
+                readers.sort_by_cached_key(|reader| {
+                    (
+                        !holders.contains(&reader.address),
+                        reader.has_failed(),
+                        !nodes.stores_data(&reader.address),
+                    )
+                });
+                // The other nodes are a majority, so that they can report a deleted chunk while its holders are down.
+                readers.truncate(2 * holders.len() + 1 + extra);
+            }
+            holders
+        });
+        let all = readers.clone();
+        // Any other node would have to fetch the chunk from a holder first.
+        readers.sort_by_cached_key(|reader| {
+            (
+                reader.has_failed(),
+                reader.is_outpaced(&all),
+                !holders.contains(&reader.address),
+            )
+        });
+        readers
+    }
+
+    /// Returns all nodes by their expected latency, with failed nodes last.
+    fn readers_by_health(&self) -> Vec<Arc<NodeReader>> {
+        let addresses = self.cluster.addresses();
         let now = Instant::now();
         let mut known = self.readers.lock();
         known.retain(|address, _| addresses.contains(address));
@@ -226,16 +268,7 @@ impl ChunkReader {
             .iter()
             .map(|reader| reader.health.lock().clone())
             .collect();
-        let mut order = sources::order(&healths, now);
-        // Any other node would have to fetch the chunk from a holder first.
-        order.sort_by_cached_key(|index| {
-            let reader = &readers[*index];
-            (
-                healths[*index].has_failed(),
-                reader.is_outpaced(&readers),
-                !holders.contains(&reader.address),
-            )
-        });
+        let order = sources::order(&healths, now);
         order.into_iter().map(|index| readers[index].clone()).collect()
     }
 }
@@ -327,6 +360,10 @@ impl NodeReader {
         requested_range(self.ask(request).await?, offset, length)
     }
 
+    fn has_failed(&self) -> bool {
+        self.health.lock().has_failed()
+    }
+
     fn may_have_files(&self) -> bool {
         let since = *self.without_files.lock();
         since.is_none_or(|since| since.elapsed() >= Duration::from_millis(FILES_RETRY_MS))
@@ -363,7 +400,12 @@ impl NodeReader {
         match &result {
             Ok(_) => self.health.lock().answered(now.duration_since(sent_at), now),
             Err(ReadError::Failed(_)) => self.health.lock().failed(now),
-            Err(ReadError::NotFound | ReadError::Corrupt(_) | ReadError::Invalid(_)) => {}
+            Err(
+                ReadError::NotFound
+                | ReadError::Unreachable(_)
+                | ReadError::Corrupt(_)
+                | ReadError::Invalid(_),
+            ) => {}
         }
         result
     }
@@ -428,6 +470,7 @@ fn good_reply(answer: GetChunkResponse) -> Result<GetChunkResponse, ReadError> {
     match answer.status() {
         ChunkStatus::Ok => Ok(answer),
         ChunkStatus::NotFound => Err(ReadError::NotFound),
+        ChunkStatus::Corrupt if answer.holders_unreachable => Err(ReadError::Unreachable(answer.detail)),
         ChunkStatus::Corrupt => Err(ReadError::Corrupt(answer.detail)),
         ChunkStatus::Invalid => Err(ReadError::Invalid(answer.detail)),
         status => {
@@ -503,6 +546,7 @@ mod tests {
             nodes,
             not_found,
             corrupt,
+            unreachable: None,
         };
         let (soon, late) = (Duration::ZERO, Duration::from_millis(RETRY_MS_MAX));
         assert_eq!(round(3, 3, 0).error(soon), Some(FsError::Stale));

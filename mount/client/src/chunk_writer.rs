@@ -1,4 +1,4 @@
-//! Stores chunks on f + 1 voters (P2): through the leader, or through a stand-in whose result the leader verifies.
+//! Stores chunks on f + 1 members (P2): through the leader, or through a stand-in whose result the leader verifies.
 //!
 //! Invariants: the bytes in flight are bounded by a window. A put is idempotent, because the chunk id identifies the data. A put
 //! succeeds only on a response from the leader. If a stand-in fails in any way, the chunk is put through the leader instead.
@@ -44,6 +44,7 @@ impl<const IS_BULK: bool> Protocol for Puts<IS_BULK> {
     async fn open(
         client: &mut FileSystemClient<Channel>,
         requests: ReceiverStream<PutChunkRequest>,
+        _: &Cluster,
     ) -> Result<Response<Streaming<PutChunkResponse>>, Status> {
         client.put_chunks(chunk_stream::request(requests)).await
     }
@@ -90,7 +91,7 @@ impl ChunkWriter {
         self.stand_ins.close();
     }
 
-    /// Returns when f + 1 voters hold `chunk`, however long that takes.
+    /// Returns when f + 1 members hold `chunk`, however long that takes.
     ///
     /// # Errors
     /// [`FsError::NoSpace`], [`FsError::InvalidArgument`] if the leader refuses the chunk, or [`FsError::Io`] if the client is

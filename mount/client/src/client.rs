@@ -326,7 +326,7 @@ impl Client {
         chunk
     }
 
-    /// Stores `chunk` in the cluster; returns when f + 1 voters have it on disk.
+    /// Stores `chunk` in the cluster; returns when f + 1 members have it on disk.
     ///
     /// # Errors
     /// [`FsError::NoSpace`] if they have no space and can free none, [`FsError::ChunkDead`] if the session of the chunk has ended,

@@ -59,6 +59,7 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     fn open(
         client: &mut FileSystemClient<Channel>,
         requests: ReceiverStream<Self::Request>,
+        cluster: &Cluster,
     ) -> impl Future<Output = Result<Response<Streaming<Self::Response>>, Status>> + Send;
 
     /// Completes `request` just before it is sent. `_greeted` is the session that the stream knows, 0 for none; it is
@@ -301,7 +302,7 @@ impl<P: Protocol> Stream<'_, P> {
             Ok(client) => client,
             Err(error) => return End::Broken(error.to_string()),
         };
-        let open = P::open(&mut client, calls.attach());
+        let open = P::open(&mut client, calls.attach(), cluster);
         let mut answers = match tokio::time::timeout(Duration::from_millis(OPEN_TIMEOUT_MS), open).await {
             Ok(Ok(answers)) => answers.into_inner(),
             Ok(Err(status)) => return End::Broken(describe(&status)),

@@ -5,7 +5,7 @@
 //!
 //! 1. [`Client::new_chunk`] assigns the data a chunk ID of this session. From then on the low-water mark of the session's
 //!    mutations stays at or below the chunk.
-//! 2. [`Client::put_chunk`] sends the chunk to the leader or a stand-in, and waits until the leader knows that f + 1 voters hold
+//! 2. [`Client::put_chunk`] sends the chunk to the leader or a stand-in, and waits until the leader knows that f + 1 members hold
 //!    it (P2).
 //! 3. [`Client::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it over the stream of calls
 //!    to the current leader. It retries with the same ID until there is a result (P4, P6). A new leader that does not know

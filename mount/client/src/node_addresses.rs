@@ -5,15 +5,17 @@
 //!
 //! This module does no I/O and reads no clock.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
-use quorumfs_proto::layout::Layout;
+use quorumfs_proto::layout::{Layout, LayoutTable, MemberRecord};
 use quorumfs_proto::{ChunkId, ClusterId, Member, NodeId};
-use quorumfs_wire::{ClusterView, DiscoverResponse, node_ids};
+use quorumfs_wire::groups::KnownGroups;
+use quorumfs_wire::{ClusterView, DiscoverResponse, GroupUpdate, node_ids};
 
-/// Maximum number of addresses that are used. A cluster has at most seven voters and few learners.
-const ADDRESSES_MAX: usize = 64;
+/// Maximum number of addresses that are used: two for each member of the largest cluster.
+const ADDRESSES_MAX: usize = 128;
 
 /// The addresses at which nodes are reached.
 #[derive(Debug, Default)]
@@ -25,6 +27,7 @@ pub(crate) struct NodeAddresses {
     reached: HashMap<NodeId, String>,
     /// The placement that a leader last reported. It is a hint: any node serves any chunk.
     layout: Option<Layout>,
+    groups: KnownGroups,
     allows_stand_ins: bool,
 }
 
@@ -85,18 +88,39 @@ impl NodeAddresses {
         }
     }
 
-    /// Returns the placement if it is known and has more nodes than replicas.
+    /// Returns the placement if it is known and chunks differ in their holders.
     pub(crate) fn spread_layout(&self) -> Option<&Layout> {
-        self.layout.as_ref().filter(|layout| !layout.is_everywhere())
+        self.layout.as_ref().filter(|layout| layout.is_spread())
+    }
+
+    /// Whether placement groups name the holders of chunks.
+    pub(crate) fn uses_groups(&self) -> bool {
+        self.layout
+            .as_ref()
+            .is_some_and(|layout| layout.table().is_some())
+    }
+
+    pub(crate) fn groups(&self) -> &KnownGroups {
+        &self.groups
+    }
+
+    /// Whether the node at `address` holds any chunks. A witness does not.
+    pub(crate) fn stores_data(&self, address: &str) -> bool {
+        let known = self.layout.as_ref().zip(self.member_at(address));
+        known.is_some_and(|(layout, member)| layout.nodes().contains(&member.id))
     }
 
     /// Returns the addresses of the nodes that should hold `chunk`, its first holder first. Empty if every node holds it, or if the
     /// placement is unknown.
     pub(crate) fn holders_of(&self, chunk: ChunkId) -> Vec<String> {
-        let Some(layout) = self.spread_layout() else {
+        let Some(layout) = self
+            .layout
+            .as_ref()
+            .filter(|layout| layout.is_spread() || self.uses_groups())
+        else {
             return Vec::new();
         };
-        let holders = layout.ranked(chunk).into_iter().take(layout.copies());
+        let holders = layout.ranked_holders(chunk).into_iter();
         let members = holders.filter_map(|holder| self.members.iter().find(|member| member.id == holder));
         members.map(|member| self.address_of(member)).collect()
     }
@@ -127,11 +151,35 @@ impl NodeAddresses {
         });
         self.members = members;
         let replicas = u8::try_from(view.replicas).unwrap_or(u8::MAX);
-        self.layout = Some(Layout::new(
-            node_ids(&view.voters).into_iter().collect(),
-            replicas,
-        ));
+        let nodes = BTreeSet::from_iter(node_ids(&view.voters));
+        self.layout = if view.uses_groups {
+            self.layout_of_groups(nodes)
+        } else {
+            Some(Layout::new(nodes, replicas))
+        };
         self.allows_stand_ins = view.allows_stand_ins;
+    }
+
+    /// Adopts the changes of placement groups that the leader has sent.
+    pub(crate) fn learn_groups(&mut self, update: &GroupUpdate) {
+        self.groups.apply(update);
+        if let Some(layout) = self.layout.take_if(|layout| layout.table().is_some()) {
+            self.layout = self.layout_of_groups(layout.nodes().clone());
+        }
+    }
+
+    fn layout_of_groups(&self, nodes: BTreeSet<NodeId>) -> Option<Layout> {
+        let groups = self.groups.groups();
+        let slots = BTreeSet::from_iter(groups.iter().flat_map(|group| &group.slots));
+        let table = LayoutTable {
+            members: slots
+                .into_iter()
+                .map(|slot| (*slot, MemberRecord::default()))
+                .collect(),
+            groups: groups.to_vec(),
+            ..LayoutTable::default()
+        };
+        table.is_valid().then(|| Layout::of_table(Arc::new(table), nodes))
     }
 
     /// Forgets that a node responded at `address`, because nothing responds there now.

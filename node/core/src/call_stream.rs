@@ -47,6 +47,8 @@ pub enum Notice {
     ChangedLocks(InodeNumber),
     /// The members or the placement have changed.
     Cluster(wire::ClusterView),
+    /// Placement groups have changed.
+    Groups(wire::GroupUpdate),
 }
 
 /// The receivers for a stream's unsolicited messages.

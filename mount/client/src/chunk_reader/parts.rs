@@ -1,6 +1,7 @@
 //! Reads many ranges of chunks with few requests.
 //!
 //! A batch tries the same sources as a single read. Each node is asked for the ranges that the nodes before it did not deliver.
+//! With placement groups, a node may hold few of the ranges, so the batch is split among their holders, which are asked concurrently.
 //!
 //! Invariants: every block is verified (P3). A batch never fails. Any range that it does not deliver, for example because a node is
 //! too old for batches, is read individually with [`ChunkReader::get`].
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorumfs_proto::FsError;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
@@ -73,26 +75,69 @@ impl ChunkReader {
         };
         let bytes = missing(batch).iter().map(|(part, _)| part.length as usize).sum();
         let transfer = self.cluster.downloads.begin(bytes);
-        let readers = self.readers_in_order(first);
+        if self.cluster.nodes(|nodes| nodes.uses_groups()) {
+            self.read_from_holders(batch).await;
+        } else {
+            self.read_in_turn(&self.readers_in_order(first, 0), batch).await;
+        }
+        if missing(batch).is_empty() {
+            transfer.complete();
+            permit.complete();
+        }
+    }
+
+    /// Requests each missing range of `batch` from its best holder.
+    async fn read_from_holders(&self, batch: &mut [Wanted]) {
+        let all = self.readers_by_health();
+        let mut readers = all.clone();
+        readers.sort_by_cached_key(|reader| (reader.has_failed(), reader.is_outpaced(&all)));
+        let mut shares = Vec::from_iter(readers.iter().map(|_| Vec::new()));
+        for wanted in missing(batch) {
+            let holders = self.cluster.nodes(|nodes| nodes.holders_of(wanted.0.chunk));
+            if let Some(best) = readers
+                .iter()
+                .position(|reader| holders.contains(&reader.address))
+            {
+                shares[best].push(wanted);
+            }
+        }
+        let mut reads = Vec::new();
+        for (reader, share) in readers.iter().zip(shares) {
+            if !share.is_empty() {
+                reads.push(self.read_share(reader, &all, share));
+            }
+        }
+        join_all(reads).await;
+    }
+
+    async fn read_share(&self, reader: &NodeReader, others: &[Arc<NodeReader>], share: Vec<&mut Wanted>) {
+        let mut batch: Vec<Wanted> = share.iter().map(|(part, _)| (*part, None)).collect();
+        self.read_from(reader, others, &mut batch).await;
+        for (wanted, read) in share.into_iter().zip(batch) {
+            *wanted = read;
+        }
+    }
+
+    async fn read_in_turn(&self, readers: &[Arc<NodeReader>], batch: &mut [Wanted]) {
         for (at, reader) in readers.iter().enumerate() {
-            if reader.health.lock().has_failed() {
-                continue;
-            }
-            let others = &readers[at + 1..];
-            let located = self
-                .request_missing(reader, others, batch, reader.may_have_files())
-                .await;
-            if located > 0 && self.files.read_parts(batch).await == 0 {
-                *reader.without_files.lock() = Some(Instant::now());
-            }
-            if located > 0 {
-                // If a replica is corrupt, this also makes the node notice and repair it.
-                self.request_missing(reader, others, batch, false).await;
-            }
-            if missing(batch).is_empty() {
-                transfer.complete();
-                return permit.complete();
-            }
+            self.read_from(reader, &readers[at + 1..], batch).await;
+        }
+    }
+
+    /// Reads the missing ranges of `batch` from one node, unless it has failed or one of `others` is much faster.
+    async fn read_from(&self, reader: &NodeReader, others: &[Arc<NodeReader>], batch: &mut [Wanted]) {
+        if reader.has_failed() {
+            return;
+        }
+        let located = self
+            .request_missing(reader, others, batch, reader.may_have_files())
+            .await;
+        if located > 0 && self.files.read_parts(batch).await == 0 {
+            *reader.without_files.lock() = Some(Instant::now());
+        }
+        if located > 0 {
+            // If a replica is corrupt, this also makes the node notice and repair it.
+            self.request_missing(reader, others, batch, false).await;
         }
     }
 

@@ -14,7 +14,8 @@ use quorumfs_leases::shown::ShownInodes;
 use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::query::Space;
 use quorumfs_proto::snapshot::{Schedule, SnapshotList};
-use quorumfs_proto::{ChunkId, ChunkRange, FsError, Query, Refusal, Reply};
+use quorumfs_proto::{ChunkId, ChunkRange, FsError, NodeId, Query, Refusal, Reply};
+use quorumfs_wire::{ChunkStatus, GetChunkResponse};
 use tokio::time::timeout;
 use tracing::{debug, error, warn};
 
@@ -22,6 +23,8 @@ use crate::disk_reads::DiskReads;
 use crate::disks::Disks;
 use crate::integrity::repair::Repair;
 use crate::replication::PeerChunks;
+use crate::replication::messages::{get_error, get_response};
+use crate::replication::peers::FetchError;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
@@ -121,21 +124,67 @@ impl ReadPath {
         }
     }
 
-    /// Reads a range of a chunk, widened to whole blocks; from a peer if this node cannot.
-    ///
-    /// # Errors
-    /// [`ContentError`] if no node can deliver it.
-    pub async fn chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<ChunkRange, ContentError> {
+    /// Serves a client's read of a range of a chunk, widened to whole blocks; from a peer if this node cannot.
+    pub async fn chunk(&self, id: ChunkId, offset: u32, length: u32) -> GetChunkResponse {
         self.peers.note_foreground_work(length as usize);
-        self.chunk_in_background(id, offset, length).await
+        let mut responded = Vec::new();
+        let result = self.read_anywhere(id, offset, length, &mut responded).await;
+        // With a table, most members lack any given chunk, and clients take a majority of `NotFound` for a deleted chunk.
+        if matches!(result, Err(ContentError::NotFound { .. }))
+            && self.placement.table().is_some()
+            && self.is_referenced(id)
+            && let Some(response) = self.inconclusive_response(&responded)
+        {
+            return response;
+        }
+        get_response(result)
     }
 
-    /// Like [`ReadPath::chunk`], but other work does not yield to it.
+    /// Returns the response to a read whose search failed, unless all peers have `responded` that they lack the chunk.
+    fn inconclusive_response(&self, responded: &[(NodeId, FetchError)]) -> Option<GetChunkResponse> {
+        let (voters, members) = self.consensus.voters_and_members();
+        let is_reached =
+            |node: &NodeId| *node == self.consensus.id() || responded.iter().any(|(peer, _)| peer == node);
+        let unreached = Vec::from_iter(
+            members
+                .iter()
+                .filter(|node| !is_reached(node))
+                .map(|node| node.slot),
+        );
+        let detail = format!("the chunk may be on the nodes {unreached:?}, which cannot be reached");
+        if !voters.is_quorum(is_reached) {
+            // Without a quorum, calls wait instead of failing (P6).
+            return Some(get_error(ChunkStatus::Unavailable, detail));
+        }
+        if let Some((_, error)) = responded
+            .iter()
+            .find(|(_, error)| matches!(error, FetchError::Corrupt { .. }))
+        {
+            return Some(get_error(ChunkStatus::Corrupt, error.to_string()));
+        }
+        (!unreached.is_empty()).then(|| GetChunkResponse {
+            holders_unreachable: true,
+            ..get_error(ChunkStatus::Corrupt, detail)
+        })
+    }
+
+    /// Reads like [`ReadPath::chunk`], but other work does not yield to it.
     pub(super) async fn chunk_in_background(
         &self,
         id: ChunkId,
         offset: u32,
         length: u32,
+    ) -> Result<ChunkRange, ContentError> {
+        self.read_anywhere(id, offset, length, &mut Vec::new()).await
+    }
+
+    /// Reads a range from this node or a peer, and adds the peers that report a missing or corrupt replica to `responded`.
+    async fn read_anywhere(
+        &self,
+        id: ChunkId,
+        offset: u32,
+        length: u32,
+        responded: &mut Vec<(NodeId, FetchError)>,
     ) -> Result<ChunkRange, ContentError> {
         let own = self.content.read_async(id, offset, length).await;
         let reason = match own {
@@ -151,7 +200,7 @@ impl ReadPath {
             }
             _ => return Err(reason),
         }
-        let found = self.fetch_from_peers(id, offset, length).await;
+        let found = self.fetch_from_peers(id, offset, length, responded).await;
         match &found {
             // Only a chunk that exists elsewhere is worth recovering; a chunk that no node has may be dead.
             Some(_) => {
@@ -173,7 +222,13 @@ impl ReadPath {
         !matches!(view.and_then(|view| view.chunk(id)), Ok(None))
     }
 
-    async fn fetch_from_peers(&self, id: ChunkId, offset: u32, length: u32) -> Option<ChunkRange> {
+    async fn fetch_from_peers(
+        &self,
+        id: ChunkId,
+        offset: u32,
+        length: u32,
+        responded: &mut Vec<(NodeId, FetchError)>,
+    ) -> Option<ChunkRange> {
         let (order, mut asked) = (self.placement.fetch_order(id), FuturesUnordered::new());
         let mut members = order.iter();
         let is_referenced = self.is_referenced(id);
@@ -194,6 +249,9 @@ impl ReadPath {
                     Ok(Some(Ok(range))) => return Some(range),
                     Ok(Some(Err(error))) => {
                         debug!(chunk = %id, %error, "a peer could not serve a chunk");
+                        if let FetchError::NotFound { peer } | FetchError::Corrupt { peer, .. } = &error {
+                            responded.push((*peer, error.clone()));
+                        }
                         true
                     }
                     Ok(None) => return None,

@@ -41,7 +41,7 @@ pub(super) async fn get_parts(read_path: &ReadPath, request: &GetChunkRequest) -
     {
         // The read path diagnoses the error and starts the repair. That takes time, so the response ends here.
         parts.truncate(at);
-        parts.push(get_response(read_path.chunk(id, offset, length).await));
+        parts.push(read_path.chunk(id, offset, length).await);
     }
     GetChunkResponse {
         status: ChunkStatus::Ok.into(),

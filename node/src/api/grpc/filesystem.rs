@@ -29,9 +29,7 @@ use quorumfs_node_core::connection_info::{connection_of, reports_for, role_of_cl
 use quorumfs_node_core::leader::write::PutError;
 use quorumfs_node_core::node::{Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::kinds::OperationKind;
-use quorumfs_node_core::replication::messages::{
-    get_error, get_response, place_response, put_status, requested_range,
-};
+use quorumfs_node_core::replication::messages::{get_error, place_response, put_status, requested_range};
 
 /// Maximum number of concurrent calls per stream. It exceeds the number that a client keeps in flight, so that the return of a lease,
 /// which other clients may be waiting for, never queues behind blocked calls.
@@ -91,6 +89,7 @@ impl FileSystem for FileSystemService {
             quorumfs_runtime::spawn(cluster_view::publish(
                 node.clone(),
                 self.allows_stand_ins,
+                wire::groups::announced_digest(&request),
                 stream.notices(),
             ));
         }
@@ -122,6 +121,10 @@ impl FileSystem for FileSystemService {
             },
             Notice::Cluster(view) => wire::CallResponse {
                 cluster: Some(view),
+                ..wire::CallResponse::default()
+            },
+            Notice::Groups(update) => wire::CallResponse {
+                groups: Some(update),
                 ..wire::CallResponse::default()
             },
             Notice::ChangedLocks(inode) => wire::CallResponse {
@@ -272,7 +275,7 @@ async fn get_chunk(node: &Node, request: &wire::GetChunkRequest) -> wire::GetChu
             return place_response(place);
         }
     }
-    get_response(parts.read_path.chunk(id, offset, length).await)
+    parts.read_path.chunk(id, offset, length).await
 }
 
 async fn put_chunk(node: &Node, request: wire::PutChunkRequest) -> wire::PutChunkResponse {
