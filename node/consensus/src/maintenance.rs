@@ -80,6 +80,11 @@ impl Consensus {
         }
     }
 
+    /// Returns the space that even an empty log occupies: the current file and the reserve.
+    pub fn empty_log_bytes(&self) -> u64 {
+        2 * self.0.options.wal.file_bytes
+    }
+
     /// Whether enough of the metadata reserve is left for restores.
     pub fn has_metadata_reserve(&self) -> bool {
         self.0.has_metadata_reserve.load(Ordering::Relaxed)

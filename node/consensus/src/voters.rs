@@ -39,16 +39,7 @@ impl VoterSets {
 
     /// Returns how many voters can fail, in the worst case, without losing the quorum.
     pub fn failures_tolerated(&self) -> usize {
-        self.spare(|_| true)
-    }
-
-    /// Returns how many more voters can fail, in the worst case, without losing the quorum. Only voters for which `counts` is true
-    /// are considered available. Also returns 0 if they are not a quorum.
-    pub fn spare(&self, counts: impl Fn(&NodeId) -> bool) -> usize {
-        let each = self.0.iter().map(|voters| {
-            let counted = voters.iter().filter(|voter| counts(voter)).count();
-            counted.saturating_sub(voters.len() / 2 + 1)
-        });
+        let each = self.0.iter().map(|voters| voters.len().saturating_sub(1) / 2);
         each.min().unwrap_or(0)
     }
 

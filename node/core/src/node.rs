@@ -28,7 +28,7 @@ use crate::membership::changes::MembershipChanges;
 use crate::membership::first_layout::OwnProfile;
 use crate::membership::identity::{DataDirectory, Membership};
 use crate::membership::relocation::Relocations;
-use crate::observe::cluster_health::{ClusterHealth, Facts, Obstacle, assess};
+use crate::observe::cluster_health::{ClusterHealth, Facts, Hardware, Obstacle, assess};
 use crate::observe::health::{HealthMonitor, POLLING_TASK};
 use crate::observe::history::History;
 use crate::observe::metrics::Metrics;
@@ -203,6 +203,12 @@ impl Node {
             obstacle,
             members: parts.health.members(),
             voters: parts.consensus.voter_sets(),
+            hardware: Some(Hardware {
+                quorum: parts.placement.quorum(),
+                spread: parts.space.spread(),
+                space: parts.space.figures(),
+                supports_table: parts.placement.feature_level() >= quorumfs_proto::level::LAYOUT,
+            }),
             lost_chunks: parts.recovery.status().lost_chunks,
             recovered_incidents: parts.recovered_incidents(),
             warnings: of_members.into_iter().chain(health.partitions).collect(),
@@ -257,8 +263,7 @@ impl Node {
         if let Some(reason) = parts.health.why_no_leader() {
             return Some(Obstacle::NoLeader(reason));
         }
-        if !parts.space.quorum_has_space() {
-            let reason = "the disks of too many nodes are full: no quorum has free space";
+        if let Some(reason) = parts.space.why_full() {
             return Some(Obstacle::Full(reason.to_string()));
         }
         // A follower with a full disk does not prevent writes.

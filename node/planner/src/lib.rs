@@ -2,6 +2,9 @@
 
 pub mod absence;
 pub mod balance;
+pub mod capacity;
 pub mod departure;
 pub mod quorum;
+pub mod spread;
+pub mod survival;
 pub mod voters;

@@ -391,10 +391,14 @@ impl Compactor {
     }
 
     /// Returns the space that a plan may occupy temporarily. The last tenth is left alone, so that compaction never causes snapshots
-    /// to be deleted or writes to fail.
+    /// to be deleted or writes to fail. Nor may rewritten data end up with fewer replicas.
     fn spare_bytes(&self) -> u64 {
-        let (capacity_bytes, free_bytes) = self.read_path.space.cluster_bytes();
-        (free_bytes.saturating_sub(capacity_bytes / 10) / 2).min(SPARE_BYTES_MAX)
+        let space = self.read_path.space.figures();
+        (space
+            .fully_replicated_bytes
+            .saturating_sub(space.capacity_bytes / 10)
+            / 2)
+        .min(SPARE_BYTES_MAX)
     }
 
     fn view(&self) -> Result<View, String> {

@@ -231,7 +231,8 @@ impl SnapshotKeeper {
     /// snapshots to be deleted.
     pub fn is_short_of_space(&self) -> bool {
         let (capacity_bytes, free_bytes) = self.space.quorum_bytes();
-        free_bytes < capacity_bytes / FREE_PART_MIN || !self.space.quorum_has_space()
+        free_bytes < capacity_bytes / FREE_PART_MIN
+            || !(self.space.quorum_has_space() || self.space.is_bound_elsewhere())
     }
 
     /// Returns for how long this node has led, if it does.

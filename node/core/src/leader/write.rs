@@ -153,7 +153,7 @@ impl WritePath {
     /// # Errors
     /// [`PutError`]; the client then sends the chunk to the leader.
     pub async fn stand_in(&self, chunk: Chunk) -> Result<BTreeSet<NodeId>, PutError> {
-        if !self.space.own().has_space || !self.space.quorum_has_space() {
+        if !self.space.own().has_space() || !self.space.quorum_has_space() {
             return Err(PutError::NoSpace);
         }
         self.replicate(chunk, Head::StandIn).await

@@ -5,6 +5,8 @@
 //!
 //! This module does no I/O: the caller collects the [`Facts`].
 
+mod hardware;
+
 use bytesize::ByteSize;
 use quorumfs_proto::NodeId;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
@@ -14,6 +16,8 @@ use utoipa::ToSchema;
 use super::health::{NodeSummary, NodeView};
 use crate::replication::rpc::without_errno;
 use quorumfs_consensus::VoterSets;
+
+pub use self::hardware::{Hardware, Survival};
 
 const NO_MAJORITY_REMEDY: &str = "there is no majority: start the unreachable nodes or repair the network; \
     if a majority is permanently lost, see `quorumfs-node recover --help`";
@@ -44,6 +48,8 @@ pub struct ClusterHealth {
     pub notices: Vec<String>,
     /// Number of additional nodes that the cluster can lose, regardless of which ones fail.
     pub may_fail: usize,
+    /// The failures of disks, nodes and zones that the cluster survives now.
+    pub survives: Survival,
     /// Whether this node was removed, in which case its view of the cluster is out of date.
     pub removed: bool,
 }
@@ -72,6 +78,8 @@ pub struct Facts {
     pub members: Vec<NodeView>,
     /// The voters.
     pub voters: VoterSets,
+    /// The layout and the space; `None` while the node is starting.
+    pub hardware: Option<Hardware>,
     /// Chunks of which no node has an intact replica.
     pub lost_chunks: u64,
     /// Entries of the recovery directory: one for each incident in which a mount stored files there.
@@ -106,12 +114,16 @@ pub fn assess(mut facts: Facts) -> ClusterHealth {
         };
     }
     facts.members.retain(|member| !member.replaced);
-    let may_fail = match facts.obstacle {
-        None | Some(Obstacle::Full(_)) => facts
-            .voters
-            .spare(|id| facts.member(id).is_some_and(NodeView::participates)),
-        Some(_) => 0,
+    let working: &[NodeView] = match facts.obstacle {
+        None | Some(Obstacle::Full(_)) => &facts.members,
+        Some(_) => &[],
     };
+    let survives = facts
+        .hardware
+        .as_ref()
+        .map(|hardware| hardware.survival(working))
+        .unwrap_or_default();
+    let may_fail = survives.nodes;
     let reasons = facts.reasons();
     let state = match (&facts.obstacle, reasons.is_empty()) {
         (Some(_), _) => ClusterState::Unavailable,
@@ -122,8 +134,9 @@ pub fn assess(mut facts: Facts) -> ClusterHealth {
         state,
         sentence: format!("{state:?}: {}.", facts.summary(may_fail)),
         reasons: reasons.iter().map(|reason| without_errno(reason)).collect(),
-        notices: facts.into_notices(),
+        notices: facts.notices(),
         may_fail,
+        survives,
         removed,
     }
 }
@@ -131,6 +144,17 @@ pub fn assess(mut facts: Facts) -> ClusterHealth {
 impl Facts {
     fn member(&self, id: &NodeId) -> Option<&NodeView> {
         self.members.iter().find(|member| member.id == *id)
+    }
+
+    fn has_table(&self) -> bool {
+        self.hardware
+            .as_ref()
+            .is_some_and(|hardware| hardware.quorum.table.is_some())
+    }
+
+    /// Whether the cluster has two members, of which a layout table lets only one vote.
+    fn is_pair(&self) -> bool {
+        self.has_table() && self.members.len() == 2
     }
 
     /// Whether there is no leader because too few voters are reachable.
@@ -182,7 +206,7 @@ impl Facts {
             ));
         }
         reasons.extend(self.warnings.iter().cloned());
-        if self.voters.iter().count() == 1 && self.members.len() > 1 {
+        if self.voters.iter().count() == 1 && self.members.len() > 1 && !self.is_pair() {
             reasons.push("only one node is a voter: three are needed to tolerate a failure".to_string());
         }
         // Without a leader no node participates, and the first reason already says so.
@@ -201,10 +225,16 @@ impl Facts {
                     .map(|problem| format!("node {slot} is unreachable: {problem}")),
             );
             let Some(report) = report else { continue };
-            if let Some(why) = report.not_participating.as_ref().filter(|_| *voter && has_leader) {
+            let is_full_member = *voter || self.has_table();
+            if let Some(why) = report
+                .not_participating
+                .as_ref()
+                .filter(|_| is_full_member && has_leader)
+            {
                 reasons.push(format!("node {slot} is not participating: {why}"));
             }
-            if report.is_healing() || (!voter && report.chunks_missing > 0) {
+            let lacks_chunks = report.is_healing() || (!is_full_member && report.chunks_missing > 0);
+            if lacks_chunks && !report.is_too_full_to_heal() {
                 reasons.push(format!("node {slot} {}", healing(report)));
             }
             if !voter && self.voters.iter().any(|earlier| earlier.slot == *slot) {
@@ -213,21 +243,31 @@ impl Facts {
                 ));
             }
             reasons.extend(report.expiring_certificates.iter().cloned());
-            if !report.has_space {
-                reasons.push(format!("the disk of node {slot} is full"));
-            }
+            reasons.extend(hardware::disk_problems(*slot, report));
+        }
+        // A shortage only explains the full or unreachable nodes above.
+        if let (None, Some(hardware), false) = (&self.obstacle, &self.hardware, reasons.is_empty()) {
+            reasons.extend(hardware.shortage(&self.members));
         }
         reasons.extend(self.lacks_majority().then(|| NO_MAJORITY_REMEDY.to_string()));
         reasons
     }
 
-    fn into_notices(self) -> Vec<String> {
+    fn notices(&self) -> Vec<String> {
         // Recovered files must not degrade the state: the cluster works, and a rolling upgrade waits until it is healthy.
         let mut notices = Vec::from_iter(recovered_files(self.recovered_incidents));
-        notices.extend(self.notices);
+        notices.extend(self.notices.iter().cloned());
+        notices.extend(
+            self.hardware
+                .iter()
+                .filter_map(|hardware| hardware.recommendation(&self.members)),
+        );
+        if self.is_pair() {
+            notices.push("two nodes cannot tolerate a failure: add a third, which can be a small machine with `--witness`".to_string());
+        }
         for NodeView { slot, report, .. } in &self.members {
             let Some(report) = report else { continue };
-            if self.voters.iter().all(|voter| voter.slot != *slot) {
+            if !self.has_table() && self.voters.iter().all(|voter| voter.slot != *slot) {
                 notices.push(format!(
                     "node {slot} is new; it becomes a voter once it has fetched its data, provided that the number of voters stays odd"
                 ));
@@ -280,8 +320,14 @@ fn chunks(count: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use quorumfs_planner::quorum::ContentQuorum;
+    use quorumfs_planner::spread::Spread;
+
     use super::*;
     use crate::numbered::node;
+    use crate::observe::health::DiskSummary;
 
     /// Creates one voter per letter: `p` participates, `a` responds but does not participate, and `s` is silent.
     fn facts(letters: &str) -> Facts {
@@ -294,13 +340,26 @@ mod tests {
             replaced: false,
             report: (letter != 's').then(|| NodeSummary {
                 has_space: true,
+                has_content_space: true,
+                usable_bytes: 1000,
                 not_participating: (letter == 'a').then(|| "damaged".to_string()),
                 ..NodeSummary::default()
             }),
             problem: (letter == 's').then(|| "refused".to_string()),
         };
         let members: Vec<NodeView> = (1..).zip(letters.chars()).map(member).collect();
+        let ids = || members.iter().map(|member| member.id);
         Facts {
+            hardware: Some(Hardware {
+                quorum: ContentQuorum {
+                    voter_sets: vec![ids().collect()],
+                    members: ids().collect(),
+                    table: None,
+                },
+                spread: Arc::new(Spread::hashed(ids().map(|id| id.slot), 3)),
+                space: Default::default(),
+                supports_table: true,
+            }),
             voters: [members.iter().map(|member| member.id).collect()]
                 .into_iter()
                 .collect(),
@@ -342,6 +401,7 @@ mod tests {
     fn a_node_that_is_rebuilt_counts_once_and_not_yet() {
         let mut facts = facts("ppsp");
         facts.voters = self::facts("pps").voters;
+        facts.hardware = self::facts("pps").hardware;
         facts.members[2].replaced = true;
         (facts.members[3].slot, facts.members[3].voter) = (3, false);
         let health = assess(facts);
@@ -421,6 +481,42 @@ mod tests {
             matches!(&health.notices[..], [one] if one.contains("/quorumfs-recovered") && one.contains("2 incidents")),
             "{health:?}"
         );
+    }
+
+    #[test]
+    fn a_full_node_is_not_healing_and_a_table_is_recommended() {
+        let mut facts = facts("ppppp");
+        facts.members[1].report = Some(NodeSummary {
+            usable_bytes: 300,
+            chunks_missing: 3,
+            bytes_missing: 3 << 20,
+            catches_up_since: Some(std::time::Instant::now()),
+            ..NodeSummary::default()
+        });
+        let health = assess(facts);
+        assert_eq!(
+            health.reasons,
+            [
+                "the disk of node 2 is full, so 3.0 MiB of its data stay on other nodes until it has more space"
+            ]
+        );
+        assert_eq!(health.may_fail, 1);
+        assert!(health.notices[0].contains("unequal disks"), "{health:?}");
+    }
+
+    #[test]
+    fn a_lost_disk_is_named() {
+        let mut facts = facts("ppp");
+        let lost = DiskSummary {
+            path: "/b".into(),
+            state: "missing".into(),
+            problem: Some("mount it".into()),
+            ..DiskSummary::default()
+        };
+        facts.members[1].report.as_mut().unwrap().disks = vec![DiskSummary::default(), lost];
+        let health = assess(facts);
+        assert_eq!(health.reasons, ["the disk /b of node 2 is missing: mount it"]);
+        assert_eq!(health.survives.added_disks, Some(1));
     }
 
     #[test]

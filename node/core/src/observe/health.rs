@@ -11,6 +11,7 @@
 //!
 //! Readers get the latest results and never wait for the network. Elections do not depend on this module.
 
+mod disks;
 mod encoding;
 mod members;
 pub mod merged;
@@ -40,6 +41,7 @@ use quorumfs_consensus::Consensus;
 use quorumfs_runtime::Tasks;
 use quorumfs_transport::{Purpose, Transport};
 
+pub use self::disks::DiskSummary;
 pub use self::members::{NodeSummary, NodeView};
 pub use self::report::HealthReport;
 

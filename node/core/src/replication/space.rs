@@ -1,17 +1,18 @@
-//! Tracks the nodes' free disk space. The leader rejects writes with ENOSPC if fewer than f + 1 voters have space.
+//! Tracks the nodes' free disk space. The leader rejects writes with ENOSPC if too few nodes have space for the log or for the data.
 //!
-//! Each node checks its own disk, for both chunks and the log. The leader also polls its peers. If its own disk is full while a
-//! quorum has space, it transfers leadership, because it could not log writes that the others can store. A follower takes the
-//! cluster's free space from the leader's report.
+//! Each node checks its own disks. The leader also polls its peers. If it is full itself while enough others have space, it
+//! transfers leadership, because it could not log writes that the others can store. A follower learns from the leader whether the
+//! cluster is full, and computes the free space from the reports that the health monitor fetches.
 //!
 //! Space reserved by fallocate(2) is not free: only writes to the reserved ranges may use it.
 //!
-//! A voter without a recent report counts as full, so with one of three nodes down and another full, writes fail with ENOSPC. This
-//! applies only while a quorum is reachable; without one, calls wait instead (P6). During a leader's first seconds, voters that have
+//! A node without a recent report counts as full, so with one of three nodes down and another full, writes fail with ENOSPC. This
+//! applies only while a quorum is reachable; without one, calls wait instead (P6). During a leader's first seconds, nodes that have
 //! not reported yet count as having space.
 
 mod demand;
-mod quorum;
+mod figures;
+mod reports;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -25,58 +26,40 @@ use quorumfs_proto::{Command, InodeNumber, Member, NodeId, Operation, SessionId}
 use quorumfs_wire as wire;
 use tracing::{info, warn};
 
-use self::quorum::{QuorumSpace, quorum_space};
-use super::placement::Placement;
+use self::reports::{QuorumSpace, Reports};
+use super::placement::{Placement, PlacementSnapshot};
 use super::recovery::Recovery;
-use crate::disks::Disks;
+use crate::disks::{DiskState, Disks};
+use quorumfs_blocks::disk::DiskSpace;
+use quorumfs_blocks::disk::reserve::Reserve;
 use quorumfs_consensus::Consensus;
+use quorumfs_content::ContentOptions;
 use quorumfs_metadata::MetadataStore;
+use quorumfs_planner::spread::Spread;
 use quorumfs_transport::{Peer, Purpose, Transport};
 
 pub use self::demand::{Demand, Outlook, Waiter};
+pub use self::figures::ClusterSpace;
+pub use self::reports::NodeSpace;
 
 /// Interval at which the local disk is checked and peers are polled.
 const CHECK_INTERVAL_MS: u64 = 500;
-/// While the cluster is idle and every node has this much free space, a node is polled only when its report reaches this age. The
+/// While the cluster is idle and every holder has this much free space, a node is polled only when its report reaches this age. The
 /// health monitor usually fetches a new report before then.
 const IDLE_AVAILABLE_BYTES_MIN: u64 = 1 << 30;
 const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(2_500);
 /// Time for which a report is valid, and for which a new leader waits for reports.
 const REPLY_AGE_MS_MAX: u64 = 5_000;
+/// Time for which a report is valid on a follower, unless a later request fails. Large clusters exchange reports less often.
+const FOLLOWER_REPORT_AGE_MAX: Duration = Duration::from_secs(30);
+/// Time after which unchanged reports are evaluated again, because they expire and the layout changes.
+const EVALUATION_AGE_MAX: Duration = Duration::from_millis(100);
 /// Free space for data, above the reserve for deletes, below which a node is full.
 const SPACE_BYTES_MIN: u64 = 4 << 20;
-/// Headroom beyond the reserved space, for growth of the log and the metadata.
-const OTHER_GROWTH_BYTES: u64 = 80 << 20;
 /// The bytes that one client can send to stand-ins before the leader hears of them: its window of puts.
 const UNADMITTED_BYTES_MAX: u64 = 32 << 20;
 /// Free space above which a full node accepts data again. It exceeds [`SPACE_BYTES_MIN`], so that the state does not flap.
 const RESUME_BYTES: u64 = 16 << 20;
-
-/// Disk space of one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodeSpace {
-    /// The value of this leader's `accepted_bytes` counter when it requested the report.
-    accepted_before: u64,
-    /// Size of the filesystem with the data directory.
-    pub capacity_bytes: u64,
-    /// Bytes available for data.
-    pub available_bytes: u64,
-    /// Whether the node accepts data and log entries.
-    pub has_space: bool,
-    /// Whether the node accepts the log entries of restores.
-    pub has_metadata_reserve: bool,
-}
-
-impl NodeSpace {
-    /// Whether the node can accept data and still keep `kept_free_bytes` free. `accepted_bytes` accounts for data written since the
-    /// report.
-    fn has_more_than(&self, kept_free_bytes: u64, accepted_bytes: u64) -> bool {
-        let since = accepted_bytes.saturating_sub(self.accepted_before);
-        // Allow one sixteenth for the storage overhead of chunks.
-        let needed = kept_free_bytes + kept_free_bytes / 16 + since + OTHER_GROWTH_BYTES;
-        self.has_space && (kept_free_bytes == 0 || self.available_bytes >= needed)
-    }
-}
 
 /// A report of a leader.
 #[derive(Debug)]
@@ -84,8 +67,6 @@ struct LeaderReport {
     leader: NodeId,
     at: Instant,
     is_full: bool,
-    /// Empty if the leader runs an older version.
-    available_bytes_of_all: Vec<u64>,
 }
 
 /// Tracks the free space of this node and the cluster.
@@ -104,6 +85,10 @@ pub struct SpaceMonitor {
     /// Bytes of data that this node has accepted as leader since its start.
     accepted_bytes: AtomicU64,
     peers: Mutex<HashMap<NodeId, (Instant, NodeSpace)>>,
+    /// The last evaluation of `own` and `peers`. It is locked before them, and cleared after they change.
+    evaluation: Mutex<Option<(Instant, Arc<Reports>)>>,
+    /// The summary of the layout, and the placement from which it was made.
+    spread: Mutex<Option<(Arc<PlacementSnapshot>, Arc<Spread>)>>,
     /// When this node began to poll its peers as leader.
     leading_since: Mutex<Option<Instant>>,
     /// The last report of a leader, on a follower.
@@ -123,11 +108,10 @@ impl SpaceMonitor {
         recovery: Arc<Recovery>,
     ) -> Arc<SpaceMonitor> {
         let own = Mutex::new(NodeSpace {
-            accepted_before: 0,
-            capacity_bytes: 0,
-            available_bytes: 0,
-            has_space: true,
+            has_content_space: true,
+            has_log_space: true,
             has_metadata_reserve: true,
+            ..NodeSpace::default()
         });
         let monitor = SpaceMonitor {
             demand: Demand::default(),
@@ -141,6 +125,8 @@ impl SpaceMonitor {
             accepted_bytes: AtomicU64::new(0),
             own,
             peers: Mutex::new(HashMap::new()),
+            evaluation: Mutex::new(None),
+            spread: Mutex::new(None),
             leading_since: Mutex::new(None),
             leader_report: Mutex::new(None),
             asked: tokio::sync::Notify::new(),
@@ -156,8 +142,9 @@ impl SpaceMonitor {
             self.check_own_disk();
             let now = (self.metadata.position().index, self.own());
             let is_idle = before.replace(now) == Some(now)
-                && self.available_bytes_of_all()[0]
-                    >= IDLE_AVAILABLE_BYTES_MIN.saturating_add(self.reserved_bytes());
+                && self
+                    .reports()
+                    .holders_keep_free(IDLE_AVAILABLE_BYTES_MIN, self.reserved_bytes(), 0);
             let age_max = if is_idle {
                 IDLE_REPORT_AGE_MAX
             } else {
@@ -171,7 +158,9 @@ impl SpaceMonitor {
                 *self.leading_since.lock() = None;
                 self.ask_leader(age_max).await;
             }
-            self.peers.lock().retain(|_, (at, _)| is_fresh(*at));
+            self.peers
+                .lock()
+                .retain(|_, (at, _)| at.elapsed() < FOLLOWER_REPORT_AGE_MAX);
             tokio::select! {
                 biased;
                 () = self.asked.notified(), if is_idle => before = None,
@@ -193,13 +182,38 @@ impl SpaceMonitor {
         *self.own.lock()
     }
 
+    /// Returns how much file data this node's disks could hold if they were empty.
+    pub fn own_usable_bytes(&self) -> u64 {
+        let active = self
+            .content
+            .list()
+            .into_iter()
+            .filter(|disk| disk.state == DiskState::Active);
+        let reserve_bytes: u64 = active.map(|disk| reserve_of(disk.capacity_bytes)).sum();
+        let kept_bytes = reserve_bytes + self.consensus.empty_log_bytes();
+        self.own()
+            .capacity_bytes
+            .saturating_sub(kept_bytes)
+            .max(SPACE_BYTES_MIN)
+    }
+
+    /// Records that a status request to `node`, sent at `asked`, has failed. A leader lets reports expire instead, so that a brief
+    /// interruption fails no write.
+    pub fn note_silent(&self, node: NodeId, asked: Instant) {
+        if !self.consensus.is_leader() {
+            self.peers.lock().retain(|id, (at, _)| *id != node || *at > asked);
+            *self.evaluation.lock() = None;
+        }
+    }
+
     /// Records that the disk of `node` refused a write: it counts as full until the next report.
     pub fn note_disk_full(&self, node: NodeId) {
         if node == self.consensus.id() {
-            self.own.lock().has_space = false;
+            self.own.lock().has_content_space = false;
         } else if let Some((_, space)) = self.peers.lock().get_mut(&node) {
-            space.has_space = false;
+            space.has_content_space = false;
         }
+        *self.evaluation.lock() = None;
     }
 
     /// Records that `bytes` of data are being written to the disks.
@@ -214,38 +228,53 @@ impl SpaceMonitor {
 
     /// Returns `false` if a quorum is reachable but too few nodes have space even for a restore.
     pub fn quorum_has_metadata_reserve(&self) -> bool {
-        self.quorum_space_by(|space| space.has_metadata_reserve) != QuorumSpace::Full
+        self.decide(|reports| reports.for_log(|space| space.has_metadata_reserve)) != QuorumSpace::Full
     }
 
     /// Whether the write-back queues of all sessions would still fit after reserving another `reserved_bytes`.
     ///
-    /// Every reporting voter must have the space, not just a quorum, so that the queues still fit if a node fails.
+    /// Every reporting holder and witness must have the space, not just a quorum, so that the queues still fit if a node fails.
     pub fn has_space_for_write_back(&self, reserved_bytes: u64) -> bool {
-        let sessions = self.metadata.view().map_or(0, |view| view.living_count());
-        let kept_free_bytes = self.reserved_bytes() + sessions as u64 * QUEUE_BYTES_MAX;
-        let kept_free_bytes = kept_free_bytes.saturating_add(reserved_bytes).min(u64::MAX / 2);
-        let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
-        let voter_sets = self.consensus.voter_sets();
-        let mut reports = self.recent_reports().chain([(self.consensus.id(), self.own())]);
-        reports.all(|(id, space)| {
-            !voter_sets.contains(&id) || space.has_more_than(kept_free_bytes, accepted_bytes)
-        })
+        let (reports, queue_bytes) = (self.reports(), self.sessions() * QUEUE_BYTES_MAX);
+        let reserved_bytes = self.reserved_bytes().saturating_add(reserved_bytes);
+        reports.holders_keep_free(queue_bytes, reserved_bytes, self.accepted_bytes())
+            && reports.witnesses_keep_free(queue_bytes, self.accepted_bytes())
     }
 
-    /// Whether every voter has enough space for chunks to be stored before the leader has admitted them.
+    /// Whether every node that receives chunks has enough space to store them before the leader has admitted them.
     pub fn is_plentiful(&self) -> bool {
-        let sessions = self.metadata.view().map_or(0, |view| view.living_count());
-        self.has_space_for_write_back(sessions as u64 * UNADMITTED_BYTES_MAX)
+        let (reports, bytes) = (
+            self.reports(),
+            self.sessions() * (QUEUE_BYTES_MAX + UNADMITTED_BYTES_MAX),
+        );
+        reports.holders_keep_free(bytes, self.reserved_bytes(), self.accepted_bytes())
+            && (!reports.forecast.needs_witness || reports.witnesses_keep_free(bytes, self.accepted_bytes()))
     }
 
     /// Returns `false` if a quorum is reachable but too few nodes have `bytes` free, counting reserved space as free.
     pub fn quorum_keeps_free(&self, bytes: u64) -> bool {
-        let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
-        let has_space = |space: &NodeSpace| {
-            let since = accepted_bytes.saturating_sub(space.accepted_before);
-            space.has_space && (bytes == 0 || space.available_bytes >= bytes + since)
-        };
-        self.quorum_space_by(has_space) != QuorumSpace::Full
+        self.decide(|reports| reports.keeping_free(bytes, self.accepted_bytes())) != QuorumSpace::Full
+    }
+
+    /// Whether writes are limited by disks that hold no old file data, so that deleting snapshots would not help.
+    pub fn is_bound_elsewhere(&self) -> bool {
+        let reports = self.reports();
+        reports.is_bound_by_witness() || reports.is_bound_by_log()
+    }
+
+    /// Returns why writes fail with ENOSPC, if they do.
+    pub fn why_full(&self) -> Option<&'static str> {
+        (!self.quorum_has_space()).then(|| {
+            let reports = self.reports();
+if reports.is_bound_by_witness() {
+                "a data node is unreachable, and the witness that stores new data in its place is full: \
+                 start that node, or give the witness more space"
+            } else if reports.is_bound_by_log() {
+"the disks with the log and the metadata of too many voters are full: free space beside their data directories"
+} else {
+                "the disks of too many nodes are full: no quorum has free space"
+            }
+        })
     }
 
     /// Whether `session` belongs to the leader's background work.
@@ -312,178 +341,134 @@ impl SpaceMonitor {
             && self.quorum_space_now(0) != QuorumSpace::Full
     }
 
-    /// Returns the number of bytes that `fallocate` has reserved on each node.
+    /// Returns the bytes of file data that `fallocate` has reserved.
     fn reserved_bytes(&self) -> u64 {
         // The error can be ignored, because corrupt metadata stops the node.
-        let bytes = self.metadata.view().map_or(0, |view| view.reserved_bytes());
-        if bytes == 0 {
-            return 0;
+        self.metadata.view().map_or(0, |view| view.reserved_bytes())
+    }
+
+    fn sessions(&self) -> u64 {
+        self.metadata.view().map_or(0, |view| view.living_count() as u64)
+    }
+
+    fn accepted_bytes(&self) -> u64 {
+        self.accepted_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Evaluates the reports, treating `reserved_bytes` of the cluster's space as unavailable.
+    fn quorum_space_now(&self, reserved_bytes: u64) -> QuorumSpace {
+        self.decide(|reports| reports.beyond_reserved(reserved_bytes, self.accepted_bytes()))
+    }
+
+    fn decide(&self, as_leader: impl FnOnce(&Reports) -> QuorumSpace) -> QuorumSpace {
+        if self.consensus.is_leader() {
+            return as_leader(&self.reports());
         }
-        let (nodes, copies) = self.nodes_and_replicas();
-        (u128::from(bytes) * u128::from(copies) / u128::from(nodes)) as u64
-    }
-
-    fn nodes_and_replicas(&self) -> (u64, u64) {
-        let snapshot = self.placement.snapshot();
-        snapshot.newest().map_or((1, 1), |layout| {
-            (layout.nodes().len() as u64, layout.copies() as u64)
-        })
-    }
-
-    /// Evaluates the reports, treating `kept_free_bytes` on each node as unavailable.
-    fn quorum_space_now(&self, kept_free_bytes: u64) -> QuorumSpace {
-        let accepted_bytes = self.accepted_bytes.load(Ordering::Relaxed);
-        self.quorum_space_by(|space| space.has_more_than(kept_free_bytes, accepted_bytes))
-    }
-
-    fn quorum_space_by(&self, has_space: impl Fn(&NodeSpace) -> bool) -> QuorumSpace {
-        if !self.consensus.is_leader() {
-            let leader = self.consensus.leader().map(|member| member.id);
-            let report = self.leader_report.lock();
-            return match report
-                .as_ref()
-                .filter(|report| Some(report.leader) == leader && is_fresh(report.at))
-            {
-                Some(report) if report.is_full => QuorumSpace::Full,
-                _ => QuorumSpace::Unknown,
-            };
+        let leader = self.consensus.leader().map(|member| member.id);
+        match &*self.leader_report.lock() {
+            Some(report) if report.is_full && Some(report.leader) == leader && is_fresh(report.at) => {
+                QuorumSpace::Full
+            }
+            _ => QuorumSpace::Unknown,
         }
-        let voter_sets = self.consensus.voter_sets();
-        let mut reports: BTreeMap<NodeId, bool> = self
-            .recent_reports()
-            .map(|(id, space)| (id, has_space(&space)))
-            .collect();
-        reports.insert(self.consensus.id(), has_space(&self.own()));
-        if self.leading_since.lock().is_none_or(is_fresh) {
-            for voter in voter_sets.iter() {
-                reports.entry(*voter).or_insert(true);
+    }
+
+    /// Returns the reports that have not expired, including this node's.
+    fn reports(&self) -> Arc<Reports> {
+        let is_leader = self.consensus.is_leader();
+        let is_new_leader = is_leader && self.leading_since.lock().is_none_or(is_fresh);
+        let mut evaluation = self.evaluation.lock();
+        // A new leader must not decide on what it concluded as a follower.
+        if let Some((at, reports)) = &*evaluation
+            && at.elapsed() < EVALUATION_AGE_MAX
+            && reports.is_new_leader == is_new_leader
+        {
+            return Arc::clone(reports);
+        }
+        let quorum = self.placement.quorum();
+        let mut nodes = BTreeMap::from([(self.consensus.id(), self.own())]);
+        for (id, (at, space)) in self.peers.lock().iter() {
+            if quorum.members.contains(id) && (!is_leader || is_fresh(*at)) {
+                nodes.insert(*id, *space);
             }
         }
-        quorum_space(&voter_sets, &reports)
+        let reports = Arc::new(Reports::new(quorum, self.spread(), nodes, is_new_leader));
+        *evaluation = Some((Instant::now(), Arc::clone(&reports)));
+        reports
     }
 
-    /// Returns the reports of other nodes that have not expired.
-    fn recent_reports(&self) -> impl Iterator<Item = (NodeId, NodeSpace)> {
-        let peers = self.peers.lock();
-        let fresh = peers.iter().filter(|(_, (at, _))| is_fresh(*at));
-        let fresh: Vec<(NodeId, NodeSpace)> = fresh.map(|(id, (_, space))| (*id, *space)).collect();
-        fresh.into_iter()
+    /// Returns the summary of the current layout.
+    pub fn spread(&self) -> Arc<Spread> {
+        let snapshot = self.placement.snapshot();
+        let mut known = self.spread.lock();
+        known.take_if(|(of, _)| !Arc::ptr_eq(of, &snapshot));
+        let (_, spread) = known.get_or_insert_with(|| {
+            let spread = snapshot.newest().map(|layout| match layout.table() {
+                Some(table) => Spread::of_groups(&table.groups),
+                None => Spread::hashed(layout.nodes().iter().map(|node| node.slot), layout.copies()),
+            });
+            (snapshot, Arc::new(spread.unwrap_or_default()))
+        });
+        Arc::clone(spread)
     }
 
-    /// Returns the cluster's usable capacity and free space, in bytes. Free space is that of the fullest node, times the number of
-    /// nodes, divided by the number of replicas. Capacity is the free space plus the space that the cluster uses, and excludes
-    /// unrelated files on the same disks.
-    pub fn cluster_bytes(&self) -> (u64, u64) {
-        self.bytes_of_emptiest(usize::MAX)
-    }
-
-    /// Like [`SpaceMonitor::cluster_bytes`], but for the majority with the most free space, which is all that writes need.
-    pub fn quorum_bytes(&self) -> (u64, u64) {
-        self.bytes_of_emptiest(self.nodes_and_replicas().0 as usize / 2 + 1)
-    }
-
-    /// Like [`SpaceMonitor::cluster_bytes`], but counts the space of unprotected snapshots as free, because writes can have it.
-    pub fn usable_bytes(&self) -> (u64, u64) {
-        let (capacity_bytes, free_bytes) = self.cluster_bytes();
-        (
-            capacity_bytes,
-            capacity_bytes.min(free_bytes + self.reclaimable_bytes.load(Ordering::Relaxed)),
-        )
-    }
-
-    /// Records how many bytes only unprotected snapshots retain.
-    pub fn set_reclaimable(&self, bytes: u64) {
-        self.reclaimable_bytes.store(bytes, Ordering::Relaxed);
-    }
-
-    /// Returns a number that grows by the space that is freed, even if writes take that space immediately.
-    pub fn supplied_bytes(&self) -> u64 {
-        let reserved_bytes = self.metadata.view().map_or(0, |view| view.reserved_bytes());
-        self.quorum_bytes()
-            .1
-            .saturating_add(reserved_bytes)
-            .saturating_add(self.own().accepted_before)
-    }
-
-    /// Returns the available bytes of each node that reports to the leader, in ascending order. Without a leader, the list has at
-    /// least this node.
+    /// Returns the available bytes of each reporting node in ascending order, while followers of older releases may need them.
     pub fn available_bytes_of_all(&self) -> Vec<u64> {
-        if !self.consensus.is_leader()
-            && let Some(report) = &*self.leader_report.lock()
-            && is_fresh(report.at)
-            && !report.available_bytes_of_all.is_empty()
-        {
-            return report.available_bytes_of_all.clone();
+        if self.placement.feature_level() >= quorumfs_proto::level::LAYOUT {
+            return Vec::new();
         }
-        let spaces = self.recent_reports().map(|(_, space)| space).chain([self.own()]);
-        let mut all = Vec::from_iter(spaces.map(|space| space.available_bytes));
+        let mut all = Vec::from_iter(self.reports().nodes.values().map(|space| space.available_bytes));
         all.sort_unstable();
         all
     }
 
-    fn bytes_of_emptiest(&self, count: usize) -> (u64, u64) {
-        let (nodes, copies) = self.nodes_and_replicas();
-        let of_cluster = |bytes: u64| (u128::from(bytes) * u128::from(nodes) / u128::from(copies)) as u64;
-        let all = self.available_bytes_of_all();
-        let available = all[all.len().saturating_sub(count)];
-        // Chunks that this node has yet to fetch already use space on its peers.
-        let used = self.content.counts().1 + self.recovery.missing_bytes();
-        let free = available.saturating_sub(self.reserved_bytes());
-        (of_cluster(used) + of_cluster(available), of_cluster(free))
-    }
-
     fn check_own_disk(&self) {
-        let accepted_before = self.accepted_bytes.load(Ordering::Relaxed);
-        match self.content.space() {
-            Ok(space) => {
-                let mut own = self.own.lock();
-                let needed = if own.has_space {
-                    SPACE_BYTES_MIN
-                } else {
-                    RESUME_BYTES
-                };
-                let has_space = space.space_bytes >= needed && self.consensus.has_room();
-                if own.has_space && !has_space {
-                    warn!(
-                        available_bytes = space.space_bytes,
-                        "the disk is full; only changes that free space are accepted"
-                    );
-                } else if !own.has_space && has_space {
-                    info!(
-                        available_bytes = space.space_bytes,
-                        "the disk has free space again"
-                    );
-                }
-                *own = NodeSpace {
-                    accepted_before,
-                    capacity_bytes: space.capacity_bytes,
-                    available_bytes: space.space_bytes,
-                    has_space,
-                    has_metadata_reserve: self.consensus.has_metadata_reserve(),
-                };
+        let accepted_before = self.accepted_bytes();
+        let (space, home) = match (self.content.space(), self.content.home().space()) {
+            (Ok(space), Ok(home)) => (space, home),
+            (Err(error), _) | (_, Err(error)) => {
+                warn!(%error, "cannot determine the free disk space");
+                return;
             }
-            Err(error) => warn!(%error, "cannot determine the free disk space"),
+        };
+        let (before, available_bytes) = (self.own(), space.space_bytes);
+        let needed = |had_space| if had_space { SPACE_BYTES_MIN } else { RESUME_BYTES };
+        let has_content_space = available_bytes >= needed(before.has_content_space);
+        // Inline data must leave the log for the home store, however much space the other disks have.
+        let is_only_home_full = has_content_space
+            && space.capacity_bytes > home.capacity_bytes
+            && home.space_bytes < needed(before.has_log_space);
+        let now = NodeSpace {
+            accepted_before,
+            capacity_bytes: space.capacity_bytes,
+            available_bytes,
+            stored_bytes: self.content.counts().1,
+            has_content_space,
+            has_log_space: self.consensus.has_room() && !is_only_home_full,
+            has_metadata_reserve: self.consensus.has_metadata_reserve(),
+        };
+        if before.has_space() && !now.has_space() {
+            warn!(
+                available_bytes,
+                "the disk is full; only changes that free space are accepted"
+            );
+        } else if !before.has_space() && now.has_space() {
+            info!(available_bytes, "the disk has free space again");
         }
+        *self.own.lock() = now;
+        *self.evaluation.lock() = None;
     }
 
     async fn transfer_leadership_if_full(&self) {
-        if self.own().has_space || self.quorum_space_now(0) != QuorumSpace::Available {
+        let own = self.own();
+        if own.has_space() || self.quorum_space_now(0) != QuorumSpace::Available {
             return;
         }
-        let voter_sets = self.consensus.voter_sets();
-        let mut with_space: Vec<(NodeId, NodeSpace)> = self
-            .recent_reports()
-            .filter(|(id, space)| space.has_space && voter_sets.contains(id))
-            .collect();
-        with_space.sort_by_key(|(_, space)| std::cmp::Reverse(space.available_bytes));
-        if with_space.is_empty() {
+        let better = self.reports().better_leaders(&own);
+        if better.is_empty() {
             return;
         }
-        match self
-            .consensus
-            .transfer_to_any(with_space.into_iter().map(|(id, _)| id))
-            .await
-        {
+        match self.consensus.transfer_to_any(better).await {
             Ok(to) => info!(
                 to = to.slot,
                 "the disk of this node is full; transferring leadership"
@@ -500,7 +485,7 @@ impl SpaceMonitor {
             self.peers
                 .lock()
                 .get(&id)
-                .is_some_and(|(at, space)| space.has_space && at.elapsed() < age_max)
+                .is_some_and(|(at, space)| space.has_space() && at.elapsed() < age_max)
         };
         let mut members = self.consensus.members();
         members.retain(|member| member.id != self.consensus.id() && !has_report(member.id));
@@ -534,37 +519,50 @@ impl SpaceMonitor {
         mut peer: Peer,
         request: wire::NodeStatusRequest,
     ) -> Result<wire::NodeStatusResponse, tonic::Status> {
-        let accepted_before = self.accepted_bytes.load(Ordering::Relaxed);
+        let accepted_before = self.accepted_bytes();
         // Polls may overlap, and an older report must not replace a newer one.
         let at = Instant::now();
         let status = peer.node_status(request).await?.into_inner();
         if node == self.consensus.id() {
             return Ok(status);
         }
-        if self.consensus.is_leader() {
-            let space = NodeSpace {
-                accepted_before,
-                capacity_bytes: status.capacity_bytes,
-                available_bytes: status.available_bytes,
-                has_space: status.has_room,
-                has_metadata_reserve: status.has_metadata_reserve,
-            };
+        let space = NodeSpace {
+            accepted_before,
+            capacity_bytes: status.capacity_bytes,
+            available_bytes: status.available_bytes,
+            stored_bytes: status.chunk_bytes_held,
+            has_content_space: status.has_room || status.has_only_content_space,
+            has_log_space: status.has_room || status.has_only_log_space,
+            has_metadata_reserve: status.has_metadata_reserve,
+        };
+        {
             let mut peers = self.peers.lock();
             if peers.get(&node).is_none_or(|(known, _)| *known <= at) {
                 peers.insert(node, (at, space));
             }
-        } else if self.consensus.leader().is_some_and(|leader| leader.id == node) {
+        }
+        *self.evaluation.lock() = None;
+        if self.consensus.leader().is_some_and(|leader| leader.id == node) {
             let mut report = self.leader_report.lock();
             report.take_if(|known| known.at <= at);
             report.get_or_insert(LeaderReport {
                 leader: node,
                 at,
                 is_full: status.cluster_full,
-                available_bytes_of_all: status.available_bytes_of_all.clone(),
             });
         }
         Ok(status)
     }
+}
+
+/// Returns the bytes that new data leaves free on a disk of `capacity_bytes`.
+fn reserve_of(capacity_bytes: u64) -> u64 {
+    let empty = DiskSpace {
+        capacity_bytes,
+        available_bytes: capacity_bytes,
+        is_under_quota: false,
+    };
+    Reserve::of(&empty, ContentOptions::default().reserve_bytes).after_writes
 }
 
 fn is_fresh(at: Instant) -> bool {

@@ -498,7 +498,10 @@ impl Peer for PeerService {
         let brief = wire::NodeStatusResponse {
             capacity_bytes: space.capacity_bytes,
             available_bytes: space.available_bytes,
-            has_room: space.has_space,
+            has_room: space.has_space(),
+            has_only_content_space: space.has_content_space && !space.has_log_space,
+            has_only_log_space: space.has_log_space && !space.has_content_space,
+            chunk_bytes_held: space.stored_bytes,
             has_metadata_reserve: space.has_metadata_reserve,
             available_bytes_of_all: parts.space.available_bytes_of_all(),
             cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_space(),
@@ -520,6 +523,8 @@ impl Peer for PeerService {
         let (now, indicators) = (reading.throughput, reading.indicators);
         Ok(Response::new(wire::NodeStatusResponse {
             slow_links: slow_links(reading.slot, &reading.links, &reading.mounts),
+            usable_bytes: parts.space.own_usable_bytes(),
+            disks: parts.content.list().into_iter().map(Into::into).collect(),
             chunks_held: reading.content.chunks,
             chunk_bytes_held: reading.content.bytes,
             chunks_missing: indicators.missing_chunks,

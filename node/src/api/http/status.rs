@@ -10,6 +10,7 @@ use quorumfs_node_core::leader::snapshots::SnapshotUse;
 use quorumfs_node_core::node::{Components, Node, OPEN_WARNING};
 use quorumfs_node_core::observe::clock::ClockReport;
 use quorumfs_node_core::observe::cluster_health::ClusterHealth;
+use quorumfs_node_core::replication::space::ClusterSpace;
 use quorumfs_node_gateway::files::StatusClient;
 use quorumfs_node_gateway::files::StatusCopy;
 use quorumfs_runtime::TaskReport;
@@ -78,24 +79,15 @@ pub struct StatusContent {
     puts: u64,
 }
 
-/// The disk of the data directory.
+/// The node's disks, taken together.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct StatusSpace {
-    /// The disk's capacity, in bytes.
+    /// The disks' capacity, in bytes.
     capacity_bytes: u64,
     /// Bytes available for data.
     available_bytes: u64,
     /// Whether the node accepts data and log entries.
     has_space: bool,
-}
-
-/// The space of the whole cluster.
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
-pub struct StatusClusterSpace {
-    /// Used plus free space, in bytes.
-    capacity_bytes: u64,
-    /// Bytes available for new file data.
-    available_bytes: u64,
 }
 
 /// The status of a node. A node that is still starting reports null for what it does not know.
@@ -139,10 +131,10 @@ pub struct StatusReport {
     wal: Option<StatusLog>,
     /// The chunk store of this node.
     content: Option<StatusContent>,
-    /// The disk of the data directory.
+    /// The node's disks, taken together.
     space: Option<StatusSpace>,
     /// The usable space of the cluster, after accounting for replication.
-    cluster_space: Option<StatusClusterSpace>,
+    cluster_space: Option<ClusterSpace>,
     /// The number of snapshots, and the space that only they use.
     snapshots: Option<SnapshotUse>,
     /// How much space snapshots hold and how to free it; null unless space is low.
@@ -214,7 +206,6 @@ pub fn status(node: &Node) -> StatusReport {
     let space = parts.space.own();
     let recovery = parts.recovery.status();
     let content = parts.content.flush_counts();
-    let (capacity_bytes, available_bytes) = parts.space.cluster_bytes();
     StatusReport {
         cluster_id: Some(parts.cluster.to_string()),
         role: consensus.role.into(),
@@ -245,12 +236,9 @@ pub fn status(node: &Node) -> StatusReport {
         space: Some(StatusSpace {
             capacity_bytes: space.capacity_bytes,
             available_bytes: space.available_bytes,
-            has_space: space.has_space,
+            has_space: space.has_space(),
         }),
-        cluster_space: Some(StatusClusterSpace {
-            capacity_bytes,
-            available_bytes,
-        }),
+        cluster_space: Some(parts.space.figures()),
         snapshots: Some(parts.snapshots.in_use()),
         sessions: parts.living_sessions().ok(),
         clock: Some(parts.health.clock().report()),

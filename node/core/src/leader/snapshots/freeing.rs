@@ -223,7 +223,8 @@ impl SnapshotKeeper {
     }
 
     async fn select_for_space(&self, ages: Ages) -> anyhow::Result<BTreeSet<SnapshotId>> {
-        if self.deletable(&self.retention()?, ages).is_empty() {
+        let is_in_vain = self.space.is_bound_elsewhere() && !self.is_short_of_space();
+        if is_in_vain || self.deletable(&self.retention()?, ages).is_empty() {
             return Ok(BTreeSet::new());
         }
         let demand = &self.space.demand;

@@ -12,6 +12,7 @@ use quorumfs_proto::{Member, NodeId};
 use quorumfs_wire as wire;
 use serde::Serialize;
 
+use super::disks::DiskSummary;
 use super::{HealthMonitor, REQUEST_TIMEOUT};
 use crate::config::Profile;
 use crate::replication::rpc;
@@ -58,12 +59,20 @@ pub struct NodeView {
 /// The report of a node about itself.
 #[derive(Clone, Debug, Default, Serialize, utoipa::ToSchema)]
 pub struct NodeSummary {
-    /// Capacity of the node's disk, in bytes.
+    /// Total size of the node's disks that accept file data, in bytes.
     pub capacity_bytes: u64,
+    /// The file data that these disks could hold if they were empty, in bytes.
+    pub usable_bytes: u64,
     /// Bytes available for data.
     pub available_bytes: u64,
     /// Whether the node accepts data and log entries.
     pub has_space: bool,
+    /// Whether the node accepts file data.
+    pub has_content_space: bool,
+    /// Whether the node accepts log entries.
+    pub has_log_space: bool,
+    /// The node's disks; empty if it runs an older release.
+    pub disks: Vec<DiskSummary>,
     /// Chunks of data on the node's disk.
     pub chunks_held: u64,
     /// Sum of their lengths, in bytes.
@@ -110,7 +119,7 @@ pub struct NodeSummary {
     /// Start of the current run of reports with missing chunks.
     #[serde(skip)]
     pub lacks_since: Option<Instant>,
-    /// When the node returned from an outage or restart. Cleared once it has caught up.
+    /// When the node returned from an outage or restart, or lost a disk. Cleared once it has caught up.
     #[serde(skip)]
     pub catches_up_since: Option<Instant>,
     /// Time since the node started, in milliseconds.
@@ -139,6 +148,11 @@ impl NodeView {
 }
 
 impl NodeSummary {
+    /// Whether the node lacks chunks for which it has no space.
+    pub fn is_too_full_to_heal(&self) -> bool {
+        !self.has_content_space && self.chunks_missing > 0
+    }
+
     /// Whether the node lacks chunks that are not in transit, or has just returned and might lack some.
     pub fn is_healing(&self) -> bool {
         self.catches_up_since.is_some()
@@ -150,6 +164,15 @@ impl NodeSummary {
 
 /// Returns [`NodeSummary::catches_up_since`] for a node that reports `status`; `previous` is its report in the round before.
 fn catches_up_since(previous: Option<&NodeSummary>, status: &wire::NodeStatusResponse) -> Option<Instant> {
+    let lost_disks = status
+        .disks
+        .iter()
+        .cloned()
+        .map(DiskSummary::from)
+        .filter(DiskSummary::is_lost)
+        .count();
+    let previous =
+        previous.filter(|previous| previous.disks.iter().filter(|disk| disk.is_lost()).count() >= lost_disks);
     let since = match previous {
         Some(previous) if previous.not_participating.is_none() && previous.uptime_ms <= status.uptime_ms => {
             previous.catches_up_since?
@@ -299,6 +322,7 @@ impl HealthMonitor {
             .and_then(|peer| peer.report().cloned());
         let lacked = previous.as_ref().and_then(|said| said.lacks_since);
         let peer = self.transport.member(member, Purpose::Control);
+        let asked = Instant::now();
         let status = rpc::call(peer, REQUEST_TIMEOUT, |peer| async move {
             let request = wire::NodeStatusRequest { brief: false };
             self.space
@@ -306,7 +330,8 @@ impl HealthMonitor {
                 .await
                 .map(tonic::Response::new)
         })
-        .await?;
+        .await
+        .inspect_err(|_| self.space.note_silent(member.id, asked))?;
         let catches_up_since = catches_up_since(previous.as_ref(), &status);
         let not_participating = match status.aside {
             Some(reason) => Some(reason).filter(|reason| !reason.is_empty()),
@@ -318,6 +343,14 @@ impl HealthMonitor {
             capacity_bytes: status.capacity_bytes,
             available_bytes: status.available_bytes,
             has_space: status.has_room,
+            has_content_space: status.has_room || status.has_only_content_space,
+            has_log_space: status.has_room || status.has_only_log_space,
+            usable_bytes: if status.usable_bytes == 0 {
+                status.capacity_bytes
+            } else {
+                status.usable_bytes
+            },
+            disks: status.disks.into_iter().map(DiskSummary::from).collect(),
             chunks_held: status.chunks_held,
             chunk_bytes_held: status.chunk_bytes_held,
             chunks_missing: status.chunks_missing,

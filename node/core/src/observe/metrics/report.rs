@@ -388,7 +388,7 @@ impl MetricsReport {
             space: SpaceReport {
                 capacity_bytes: own.capacity_bytes,
                 available_bytes: own.available_bytes,
-                has_space: own.has_space,
+                has_space: own.has_space(),
                 cluster_available_bytes: sources.space.cluster_bytes().1,
             },
             mounts,

@@ -124,9 +124,11 @@ impl Recovery {
             && !self.walking.load(Ordering::Acquire)
     }
 
-    /// Returns the bytes of the chunks that this node should hold and lacks.
-    pub fn missing_bytes(&self) -> u64 {
-        self.ledger.lock().missing().bytes
+    /// Returns the bytes of the chunks that files and snapshots refer to; 0 until they have been counted.
+    pub fn referenced_bytes(&self) -> u64 {
+        let now = self.metadata.view().ok().map(|view| view.named_change());
+        now.and_then(|now| self.ledger.lock().named(now))
+            .map_or(0, |named| named.bytes)
     }
 
     /// Returns the status. The cost does not depend on the amount of data.

@@ -1,0 +1,60 @@
+//! The disks in a member's status report, and their encoding.
+
+use quorumfs_wire as wire;
+use serde::Serialize;
+
+use crate::disks::{DiskState, DiskStatus};
+
+/// One disk of a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub struct DiskSummary {
+    /// The disk's directory on the member's machine.
+    pub path: String,
+    /// Whether this is the data directory, which also has the log and the metadata.
+    pub home: bool,
+    /// One of `active`, `opening`, `draining`, `drained`, `missing` and `failed`.
+    pub state: String,
+    /// The cause and the remedy, if the disk is lost or cannot be drained.
+    pub problem: Option<String>,
+    /// Size of the filesystem, in bytes; 0 if the disk is not in use.
+    pub capacity_bytes: u64,
+    /// Bytes available for file data.
+    pub available_bytes: u64,
+    /// Bytes of the replicas on the disk.
+    pub stored_bytes: u64,
+}
+
+impl DiskSummary {
+    /// Whether the member has lost the disk's chunks.
+    pub fn is_lost(&self) -> bool {
+        self.state == DiskState::Missing.name() || self.state == DiskState::Failed.name()
+    }
+}
+
+impl From<DiskStatus> for wire::MemberDisk {
+    fn from(disk: DiskStatus) -> wire::MemberDisk {
+        wire::MemberDisk {
+            path: disk.path.display().to_string(),
+            home: disk.is_home,
+            state: disk.state.name().to_string(),
+            problem: disk.problem,
+            capacity_bytes: disk.capacity_bytes,
+            available_bytes: disk.free_bytes,
+            stored_bytes: disk.used_bytes,
+        }
+    }
+}
+
+impl From<wire::MemberDisk> for DiskSummary {
+    fn from(disk: wire::MemberDisk) -> DiskSummary {
+        DiskSummary {
+            path: disk.path,
+            home: disk.home,
+            state: disk.state,
+            problem: disk.problem,
+            capacity_bytes: disk.capacity_bytes,
+            available_bytes: disk.available_bytes,
+            stored_bytes: disk.stored_bytes,
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! Decides from the reports of the nodes whether writes fit. Does no I/O.
+//!
+//! A write needs space for the log on a majority of the voters, and space for file data on enough members for P2. These can be
+//! different nodes. No decision here visits the groups of the layout.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorumfs_planner::capacity::{Forecast, MemberSpace, forecast};
+use quorumfs_planner::quorum::ContentQuorum;
+use quorumfs_planner::spread::Spread;
+use quorumfs_proto::NodeId;
+
+/// Headroom beyond the reserved space, for growth of the log and the metadata.
+const OTHER_GROWTH_BYTES: u64 = 80 << 20;
+/// Free space for file data that the log would not lack if it were on the same disks.
+const AMPLE_BYTES: u64 = 1 << 30;
+
+/// Disk space of one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeSpace {
+    /// The value of this node's `accepted_bytes` counter when it requested the report.
+    pub(super) accepted_before: u64,
+    /// Total size of the disks that accept file data.
+    pub capacity_bytes: u64,
+    /// Bytes available for file data.
+    pub available_bytes: u64,
+    /// Bytes of the node's replicas.
+    pub stored_bytes: u64,
+    /// Whether the node accepts file data.
+    pub has_content_space: bool,
+    /// Whether the node accepts log entries.
+    pub has_log_space: bool,
+    /// Whether the node accepts the log entries of restores.
+    pub has_metadata_reserve: bool,
+}
+
+impl NodeSpace {
+    /// Whether the node accepts both file data and log entries.
+    pub fn has_space(&self) -> bool {
+        self.has_content_space && self.has_log_space
+    }
+
+    /// Whether the node can accept data and still keep `bytes` free. `accepted_bytes` accounts for data written since the report.
+    fn keeps_free(&self, bytes: u64, accepted_bytes: u64) -> bool {
+        let since = accepted_bytes.saturating_sub(self.accepted_before);
+        self.has_content_space && (bytes == 0 || self.available_bytes >= bytes.saturating_add(since))
+    }
+}
+
+/// Returns the free space that guarantees `bytes` of future writes.
+fn with_headroom(bytes: u64) -> u64 {
+    // Allow one sixteenth for the storage overhead of chunks.
+    if bytes == 0 {
+        0
+    } else {
+        bytes.saturating_add(bytes / 16 + OTHER_GROWTH_BYTES)
+    }
+}
+
+/// Whether enough nodes have free space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum QuorumSpace {
+    /// Enough nodes have space.
+    Available,
+    /// Enough nodes are reachable, and too few of them have space.
+    Full,
+    /// Too few nodes are reachable.
+    Unknown,
+}
+
+/// The recent reports of the members, and the layout to which they apply.
+pub(super) struct Reports {
+    quorum: ContentQuorum,
+    spread: Arc<Spread>,
+    pub nodes: BTreeMap<NodeId, NodeSpace>,
+    pub is_new_leader: bool,
+    /// Whether some members have not reported to this new leader yet, and count as having space.
+    awaits_more: bool,
+    pub forecast: Forecast,
+}
+
+impl Reports {
+    pub fn new(
+        quorum: ContentQuorum,
+        spread: Arc<Spread>,
+        nodes: BTreeMap<NodeId, NodeSpace>,
+        is_new_leader: bool,
+    ) -> Reports {
+        let member_space = |space: &NodeSpace| MemberSpace {
+            free_bytes: space.available_bytes,
+            stored_bytes: space.stored_bytes,
+            is_full: !space.has_content_space,
+        };
+        let spaces = nodes
+            .iter()
+            .map(|(id, space)| (*id, member_space(space)))
+            .collect();
+        let mut reports = Reports {
+            forecast: forecast(&quorum, &spread, &spaces),
+            awaits_more: is_new_leader && quorum.members.iter().any(|id| !nodes.contains_key(id)),
+            quorum,
+            spread,
+            nodes,
+            is_new_leader,
+        };
+        if reports.lacks_log_space() {
+            (reports.forecast.replicated_bytes, reports.forecast.writable_bytes) = (0, 0);
+        }
+        reports
+    }
+
+    /// Decides on a write that must leave the cluster's `reserved_bytes` alone.
+    pub fn beyond_reserved(&self, reserved_bytes: u64, accepted_bytes: u64) -> QuorumSpace {
+        // A small member may have less than its share of the reservations, which the others must then keep free too.
+        let fit_in_total = self.awaits_more || self.forecast.data_bytes >= with_headroom(reserved_bytes);
+        self.decide(|id, space| {
+            fit_in_total && space.keeps_free(with_headroom(self.share_of(id, reserved_bytes)), accepted_bytes)
+        })
+    }
+
+    /// Decides on a write that must leave `bytes` free on each node that it needs.
+    pub fn keeping_free(&self, bytes: u64, accepted_bytes: u64) -> QuorumSpace {
+        self.decide(|_, space| space.keeps_free(bytes, accepted_bytes))
+    }
+
+    /// Decides on a command that needs only the log.
+    pub fn for_log(&self, has_space: impl Fn(&NodeSpace) -> bool) -> QuorumSpace {
+        if self.is_majority(|id| self.nodes.get(id).map_or(self.awaits_more, &has_space)) {
+            QuorumSpace::Available
+        } else if self.is_majority(|id| self.is_reachable(id)) {
+            QuorumSpace::Full
+        } else {
+            QuorumSpace::Unknown
+        }
+    }
+
+    /// Whether the home disks of too many voters are full.
+    fn lacks_log_space(&self) -> bool {
+        self.for_log(|space| space.has_log_space) == QuorumSpace::Full
+    }
+
+    /// Whether each reporting holder has `bytes` free beyond its share of the cluster's `reserved_bytes`.
+    pub fn holders_keep_free(&self, bytes: u64, reserved_bytes: u64, accepted_bytes: u64) -> bool {
+        let mut holders = self
+            .nodes
+            .iter()
+            .filter(|(id, _)| self.spread.share(id.slot) > 0.0);
+        holders.all(|(id, space)| {
+            let bytes = bytes.saturating_add(self.share_of(id, reserved_bytes));
+            space.has_log_space && space.keeps_free(with_headroom(bytes), accepted_bytes)
+        })
+    }
+
+    /// Whether each reporting witness could take `bytes`.
+    pub fn witnesses_keep_free(&self, bytes: u64, accepted_bytes: u64) -> bool {
+        // Recent writes have reached a witness only if it is standing in.
+        let accepted_bytes = if self.forecast.needs_witness {
+            accepted_bytes
+        } else {
+            0
+        };
+        let mut witnesses = self.nodes.iter().filter(|(id, _)| self.is_witness(id));
+        witnesses.all(|(_, space)| space.has_log_space && space.keeps_free(bytes, accepted_bytes))
+    }
+
+    /// Whether writes depend on a witness, and no data member is full.
+    pub fn is_bound_by_witness(&self) -> bool {
+        self.forecast.needs_witness
+            && self
+                .nodes
+                .iter()
+                .all(|(id, space)| space.has_space() || self.is_witness(id))
+    }
+
+    /// Whether the home disks are full although other disks have space for file data.
+    pub fn is_bound_by_log(&self) -> bool {
+        self.forecast.data_bytes >= AMPLE_BYTES && self.lacks_log_space()
+    }
+
+    /// Returns the voters that should lead in place of a leader with `own` space, best first.
+    pub fn better_leaders(&self, own: &NodeSpace) -> Vec<NodeId> {
+        let is_ideal = |id: &NodeId, space: &NodeSpace| space.has_space() && !self.is_witness(id);
+        let mut better = Vec::from_iter(self.nodes.iter().filter(|(id, space)| {
+            self.quorum.voter_sets.iter().any(|voters| voters.contains(id))
+                && (is_ideal(id, space) || (space.has_log_space && !own.has_log_space))
+        }));
+        better.sort_by_key(|(id, space)| std::cmp::Reverse((is_ideal(id, space), space.available_bytes)));
+        better.into_iter().map(|(id, _)| *id).collect()
+    }
+
+    fn decide(&self, takes_data: impl Fn(&NodeId, &NodeSpace) -> bool) -> QuorumSpace {
+        let takes_data = |id: &NodeId| {
+            self.nodes
+                .get(id)
+                .map_or(self.awaits_more, |space| takes_data(id, space))
+        };
+        let log = self.for_log(|space| space.has_log_space);
+        if log != QuorumSpace::Available || self.quorum.is_enough(takes_data) {
+            log
+        } else if self.quorum.is_enough(|id| self.is_reachable(id)) {
+            QuorumSpace::Full
+        } else {
+            QuorumSpace::Unknown
+        }
+    }
+
+    fn is_majority(&self, counts: impl Fn(&NodeId) -> bool) -> bool {
+        let mut sets = self.quorum.voter_sets.iter();
+        sets.all(|voters| voters.iter().filter(|id| counts(id)).count() > voters.len() / 2)
+    }
+
+    fn is_reachable(&self, id: &NodeId) -> bool {
+        self.awaits_more || self.nodes.contains_key(id)
+    }
+
+    fn is_witness(&self, id: &NodeId) -> bool {
+        let record = self
+            .quorum
+            .table
+            .as_ref()
+            .and_then(|table| table.members.get(&id.slot));
+        record.is_some_and(|record| record.is_witness())
+    }
+
+    fn share_of(&self, id: &NodeId, bytes: u64) -> u64 {
+        (bytes as f64 * self.spread.share(id.slot)) as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorumfs_proto::layout::{LayoutTable, MemberRecord};
+
+    use super::QuorumSpace::{Available, Full, Unknown};
+    use super::*;
+    use crate::numbered::{node, nodes};
+
+    /// Each letter is a member: `r` has 1 GiB, `t` has 50 MiB, `f` is full, `c` has space only for content, `l` has space only for
+    /// the log, and `s` is silent. With `holders`, the cluster has a table in which the members after that slot are witnesses.
+    fn reports(letters: &str, voter_sets: &[&[u16]], holders: Option<u16>) -> Reports {
+        let count = letters.len() as u16;
+        let space = |letter| NodeSpace {
+            available_bytes: match letter {
+                'r' | 'c' => 1 << 30,
+                't' => 50 << 20,
+                _ => 0,
+            },
+            has_content_space: "rtc".contains(letter),
+            has_log_space: "rtl".contains(letter),
+            ..NodeSpace::default()
+        };
+        let record = |slot| MemberRecord {
+            fixed_weight_bytes: (Some(slot) > holders).then_some(0),
+            ..MemberRecord::default()
+        };
+        let table = LayoutTable {
+            members: (1..=count).map(|slot| (slot, record(slot))).collect(),
+            ..LayoutTable::default()
+        };
+        let quorum = ContentQuorum {
+            voter_sets: voter_sets.iter().map(|slots| nodes(slots)).collect(),
+            members: (1..=count).map(node).collect(),
+            table: holders.map(|_| Arc::new(table)),
+        };
+        let holders = holders.unwrap_or(count);
+        let spread = Arc::new(Spread::hashed(1..=holders, holders.min(3).into()));
+        let reporting = (1..).zip(letters.chars()).filter(|(_, letter)| *letter != 's');
+        Reports::new(
+            quorum,
+            spread,
+            reporting
+                .map(|(slot, letter)| (node(slot), space(letter)))
+                .collect(),
+            false,
+        )
+    }
+
+    const THREE: &[&[u16]] = &[&[1, 2, 3]];
+    const FIVE: &[&[u16]] = &[&[1, 2, 3, 4, 5]];
+    const JOINT: &[&[u16]] = &[&[1, 2, 3], &[1, 4, 5]];
+
+    #[test]
+    fn writes_need_the_log_on_a_majority_and_their_data_on_enough_members() {
+        for (letters, voters, holders, expected) in [
+            ("rrf", THREE, None, Available),
+            ("rsr", THREE, None, Available),
+            ("rff", THREE, None, Full),
+            ("rfs", THREE, None, Full),
+            ("rss", THREE, None, Unknown),
+            ("fss", THREE, None, Unknown),
+            ("rrfss", FIVE, None, Full),
+            ("rrrfs", FIVE, None, Available),
+            ("rfsss", FIVE, None, Unknown),
+            ("rrsrs", JOINT, None, Available),
+            ("rrsfs", JOINT, None, Full),
+            ("rrrss", JOINT, None, Unknown),
+            ("rllr", THREE, None, Full),
+            ("rllr", THREE, Some(4), Available),
+            ("rccr", THREE, Some(4), Full),
+            ("rrf", THREE, Some(2), Available),
+            ("rst", THREE, Some(2), Available),
+            ("rsl", THREE, Some(2), Full),
+        ] {
+            let reports = reports(letters, voters, holders);
+            assert_eq!(reports.beyond_reserved(0, 0), expected, "{letters}");
+            if expected != Unknown {
+                assert_eq!(
+                    reports.forecast.available_bytes(0) == 0,
+                    expected == Full,
+                    "df of {letters}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_witness_needs_space_for_the_queues_but_not_for_reservations() {
+        let pair = |letters| reports(letters, THREE, Some(2));
+        assert!(pair("rrt").holders_keep_free(200 << 20, 0, 0));
+        assert!(pair("rrt").witnesses_keep_free(32 << 20, 100 << 20));
+        assert!(!pair("rst").witnesses_keep_free(32 << 20, 100 << 20));
+        assert_eq!(pair("rst").beyond_reserved(500 << 20, 0), Available);
+        assert_eq!(pair("rtt").beyond_reserved(500 << 20, 0), Full);
+        assert_eq!(
+            ["rsf", "fsf", "rff"].map(|letters| pair(letters).is_bound_by_witness()),
+            [true, false, false]
+        );
+    }
+
+    #[test]
+    fn a_witness_takes_over_only_from_a_leader_that_cannot_log() {
+        for (letters, better) in [("lrr", vec![node(2)]), ("ftr", vec![node(2), node(3)])] {
+            let reports = reports(letters, THREE, Some(2));
+            assert_eq!(reports.better_leaders(&reports.nodes[&node(1)]), better);
+        }
+    }
+}
