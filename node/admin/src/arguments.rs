@@ -1,9 +1,11 @@
 //! The command-line arguments. Clap turns the doc comments in this file into `--help` and the man pages.
 
 mod disk;
+mod members;
 mod snapshot_protection;
 
 pub use disk::DiskAction;
+pub use members::{LayoutAction, MembersAction};
 pub use snapshot_protection::{LockArgs, SettingsChanges};
 
 use std::path::PathBuf;
@@ -84,6 +86,11 @@ pub enum Command {
     Members {
         #[command(subcommand)]
         action: Option<MembersAction>,
+    },
+    /// Show the nodes' zones, weights and shares of the data (the default), or change how data is placed.
+    Layout {
+        #[command(subcommand)]
+        action: Option<LayoutAction>,
     },
     /// List one node's disks (the default), or add, drain or forget a disk.
     Disk {
@@ -398,39 +405,6 @@ fn seconds(text: &str) -> Result<f64, String> {
         .ok()
         .filter(|seconds| (0.1..=3600.0).contains(seconds));
     seconds.ok_or_else(|| String::from("expected a number from 0.1 to 3600"))
-}
-
-#[derive(Debug, Subcommand)]
-pub enum MembersAction {
-    /// Add a node that is waiting to join.
-    Add {
-        /// The node's gRPC address.
-        #[arg(value_name = "HOST:PORT")]
-        address: String,
-    },
-    /// Remove nodes, after re-replicating their data to the remaining ones.
-    Remove {
-        /// Node IDs (slots).
-        #[arg(required = true)]
-        slots: Vec<u16>,
-        /// Cancel the removal of these nodes, which has not finished yet.
-        #[arg(long)]
-        cancel: bool,
-        /// The nodes are permanently lost: remove them now, even if some data has no other replica.
-        #[arg(long, conflicts_with = "cancel")]
-        accept_loss: bool,
-    },
-    /// Set the number of replicas of file data.
-    Replicas {
-        /// Number of replicas. The effective number is at least a majority of the voters, and at most all of them.
-        #[arg(value_parser = clap::value_parser!(u8).range(1..=9))]
-        count: u8,
-    },
-    /// Transfer leadership to another node. Automatic transfers for priority or latency then pause for an hour.
-    TransferLeader {
-        /// Node ID (slot) of the new leader; defaults to the most suitable other voter.
-        slot: Option<u16>,
-    },
 }
 
 #[derive(Debug, Subcommand)]

@@ -19,7 +19,7 @@ use crate::output::say;
 use crate::settings::DEFAULT_FILE;
 
 /// The endpoints to query on each node, and their file names in the archive.
-const REPORTS: [(&str, &str); 8] = [
+const REPORTS: [(&str, &str); 9] = [
     ("/status", "status.json"),
     ("/health/status", "health.json"),
     ("/membership", "membership.json"),
@@ -28,6 +28,8 @@ const REPORTS: [(&str, &str); 8] = [
     ("/repair/audit", "audit.json"),
     ("/metrics?format=json", "metrics.json"),
     ("/metrics/tradeoffs", "tradeoffs.json"),
+    // This comes last, because older nodes reject it.
+    ("/layout", "layout.json"),
 ];
 
 /// The local commands whose output is collected.

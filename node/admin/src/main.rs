@@ -15,6 +15,7 @@ mod disk;
 mod doctor;
 mod durability;
 mod files;
+mod layout;
 mod listing;
 mod local_paths;
 mod local_time;
@@ -85,6 +86,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     match &arguments.command {
         Command::Status => return status::show(&node()?, json),
         Command::Members { action } => members::run(&node()?, action.as_ref(), json)?,
+        Command::Layout { action } => layout::run(&node()?, action.as_ref(), json)?,
         Command::Disk { action } => disk::run(arguments, action.as_ref())?,
         Command::Quota { action } => quota::run(&node()?, action, json)?,
         Command::Durability(change) => durability::run(&node()?, change, json)?,

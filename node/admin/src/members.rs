@@ -6,6 +6,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::arguments::MembersAction;
+use crate::layout;
 use crate::node::Node;
 use crate::output::say;
 
@@ -46,6 +47,25 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
             ..
         }) => change("/membership/remove", json!({"slots": slots, "accept_loss": true}))?,
         Some(MembersAction::Remove { slots, .. }) => change("/membership/remove", json!({"slots": slots}))?,
+        Some(MembersAction::Set {
+            slot,
+            zone,
+            no_zone,
+            weight,
+        }) => {
+            let mut body = json!({"slot": slot});
+            if zone.is_some() || *no_zone {
+                body["zone"] = json!(zone);
+            }
+            if let Some(weight) = weight {
+                body["weight_bytes"] = json!(weight.0);
+            }
+            return layout::change(node, "/membership/set", &body, json);
+        }
+        Some(MembersAction::Maintenance { slot, seconds, end }) => {
+            let body = json!({"slot": slot, "seconds": if *end { 0 } else { *seconds }});
+            return layout::change(node, "/membership/maintenance", &body, json);
+        }
         Some(MembersAction::Replicas { count }) => {
             change("/membership/replicas", json!({"replicas": count}))?
         }
@@ -75,7 +95,7 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
     say!("{:<5} {:<8} {:<28} HTTP", "NODE", "VOTER", "GRPC");
     for member in &shown.members {
         let (slot, grpc, http) = (member.slot, &member.grpc_address, &member.http_address);
-        let votes = if member.voter { "yes" } else { "not yet" };
+        let votes = if member.voter { "yes" } else { "no" };
         say!("{slot:<5} {votes:<8} {grpc:<28} {http}");
     }
     say!(

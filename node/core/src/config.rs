@@ -25,7 +25,7 @@ use self::profile::{LayoutKind, Weight};
 use quorumfs_runtime::tls::{IdentityFiles, TlsFiles};
 use quorumfs_transport::ClusterSecret;
 
-pub use self::profile::{Profile, check_zone};
+pub use self::profile::{Profile, check_weight, check_zone};
 pub use self::recover::RecoverSettings;
 
 /// Maximum number of members. The leader sends its log to each, and each polls all others.

@@ -33,7 +33,7 @@ impl FromStr for Weight {
 
     fn from_str(text: &str) -> Result<Weight, String> {
         match text.parse() {
-            Ok(ByteSize(bytes @ (0 | WEIGHT_BYTES_MIN..=WEIGHT_BYTES_MAX))) => Ok(Weight(bytes)),
+            Ok(ByteSize(bytes)) if check_weight(bytes).is_ok() => Ok(Weight(bytes)),
             _ => Err(format!(
                 "{text:?} is not a size from 1MB to 64PiB, such as 500GB or 2TiB"
             )),
@@ -46,6 +46,16 @@ impl TryFrom<String> for Weight {
 
     fn try_from(text: String) -> Result<Weight, String> {
         text.parse()
+    }
+}
+
+/// Checks a weight.
+pub fn check_weight(bytes: u64) -> Result<(), String> {
+    match bytes {
+        0 | WEIGHT_BYTES_MIN..=WEIGHT_BYTES_MAX => Ok(()),
+        _ => Err(format!(
+            "a weight of {bytes} bytes is out of range: use a size from 1MB to 64PiB, or 0 for a witness"
+        )),
     }
 }
 

@@ -5,6 +5,7 @@
 //! refused.
 
 mod chunks;
+mod layout;
 
 use std::sync::Arc;
 
@@ -307,6 +308,16 @@ impl Peer for PeerService {
             not_leader: leader.is_some(),
             leader: leader.unwrap_or_default(),
         }))
+    }
+
+    async fn change_layout(
+        &self,
+        request: Request<wire::ChangeLayoutRequest>,
+    ) -> Rpc<wire::ChangeLayoutResponse> {
+        let parts = self.admit(&request)?;
+        let result = layout::change(&parts.rebalancer, request.into_inner()).await;
+        let not_leader = result.err().map(leader_or_status).transpose()?.is_some();
+        Ok(Response::new(wire::ChangeLayoutResponse { not_leader }))
     }
 
     async fn move_leadership(

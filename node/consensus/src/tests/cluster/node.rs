@@ -176,6 +176,12 @@ impl Peer for Service {
     ) -> Result<Response<wire::SetReplicasResponse>, Status> {
         elsewhere()
     }
+    async fn change_layout(
+        &self,
+        _: Request<wire::ChangeLayoutRequest>,
+    ) -> Result<Response<wire::ChangeLayoutResponse>, Status> {
+        elsewhere()
+    }
     async fn set_token(
         &self,
         _: Request<wire::SetTokenRequest>,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorumfs_planner::balance::{Conditions, lost_replicas, transfers};
-use quorumfs_proto::layout::{Group, GroupId, Participation, Slot};
+use quorumfs_proto::layout::{Group, GroupId, MemberRecord, Participation, Slot};
 use serde::Serialize;
 
 use super::{Outlook, Rebalancer, Reports, has_groups};
@@ -137,18 +137,24 @@ impl Rebalancer {
         Some(progress)
     }
 
+    /// Returns the remaining seconds of a member's maintenance.
+    pub fn maintenance_s(&self, record: &MemberRecord) -> Option<u64> {
+        let (until_s, now_s) = (record.maintenance_until_s?, self.stamps.now().seconds);
+        (until_s > now_s).then(|| until_s.abs_diff(now_s))
+    }
+
     /// Returns a sentence for each member that is silent, out or in maintenance, about what happens to its data.
     pub fn notices(&self) -> Vec<String> {
         let Some(outlook) = self.outlook() else {
             return Vec::new();
         };
-        let (table, now_s) = (&outlook.table, self.stamps.now().seconds);
+        let table = &outlook.table;
         let notices = table.members.iter().filter_map(|(&slot, record)| {
             let silence = self.absences.lock().silence(slot);
-            if let Some(until_s) = record.maintenance_until_s.filter(|until_s| *until_s > now_s) {
+            if let Some(seconds) = self.maintenance_s(record) {
                 return Some(format!(
                     "node {slot} is in maintenance for another {}; end it with `quorumfs members maintenance {slot} --end`",
-                    in_words(until_s.abs_diff(now_s))
+                    in_words(seconds)
                 ));
             }
             Some(match (record.participation, table.settings.rebuild_after_s) {

@@ -11,9 +11,11 @@ use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, Me
 use quorumfs_measure::HistogramSnapshot;
 
 use super::compaction::CompactionReport;
+use super::hardware::HardwareReport;
 use super::links::LinkRow;
 use super::report::{ClusterIndicators, HttpRow, MetricsReport, OperationRow, ReplicationReport};
 use crate::observe::cluster_health::ClusterState;
+use crate::observe::health::DiskSummary;
 
 const NANOS_PER_SECOND: f64 = 1e9;
 
@@ -64,6 +66,9 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     compaction(&mut families, &report.compaction);
     links(&mut families, &report.links);
     node(&mut families, report);
+    if let Some(report) = &report.hardware {
+        hardware(&mut families, report);
+    }
     report.indicators.add_to(&mut families);
     let failures = report
         .tasks
@@ -248,6 +253,43 @@ fn http(families: &mut Families, rows: &[HttpRow]) {
     }
     table! { families.add_histogram:
         "quorumfs_http_request_duration_seconds" "Time from the head of a request to the end of its response." durations,
+    }
+}
+
+fn hardware(families: &mut Families, report: &HardwareReport) {
+    let (space, survives, rebalance) = (report.cluster_space, &report.survives, report.rebalance);
+    let disks = |value: fn(&DiskSummary) -> u64| {
+        let disks = report.disks.iter();
+        disks
+            .map(|disk| gauge(&[("path", &disk.path)], value(disk) as f64))
+            .collect()
+    };
+    let if_known = |value: Option<u64>| Vec::from_iter(value.map(|value| gauge(&[], value as f64)));
+    let weight = gauge(
+        &[("zone", report.zone.as_deref().unwrap_or_default())],
+        report.weight_bytes as f64,
+    );
+    table! { families.add_gauges:
+        "quorumfs_disk_lost" "1 if this disk has failed or is missing, else 0." disks(|disk| disk.is_lost().into()),
+        "quorumfs_disk_capacity_bytes" "Size of the disk's filesystem." disks(|disk| disk.capacity_bytes),
+        "quorumfs_disk_available_bytes" "Bytes of file data that the disk still accepts." disks(|disk| disk.available_bytes),
+        "quorumfs_disk_stored_bytes" "Bytes of the replicas on the disk." disks(|disk| disk.stored_bytes),
+        "quorumfs_weight_bytes" "This node's weight in the layout table." vec![weight],
+        "quorumfs_witness_available_bytes" "Bytes that witnesses can still take in place of an absent node." if_known(space.witness_available_bytes),
+        "quorumfs_rebalance_remaining_seconds" "Estimated time until the rebalance ends." if_known(rebalance.seconds_to_go),
+    }
+    table! { families.add_gauge:
+        "quorumfs_cluster_capacity_bytes" "Used plus free space of the filesystem, as in df." space.capacity_bytes as f64,
+        "quorumfs_cluster_available_bytes" "Free space of the filesystem, as in quorumfs status." space.available_bytes as f64,
+        "quorumfs_cluster_fully_replicated_bytes" "Bytes that still fit with all their replicas." space.fully_replicated_bytes as f64,
+        "quorumfs_witness_needed" "1 if writes depend on the space of a witness, else 0." f64::from(space.needs_witness),
+        "quorumfs_disks_may_fail" "Additional disks that the cluster can lose." survives.disks as f64,
+        "quorumfs_zone_may_fail" "1 if the cluster has zones and can lose any one of them, else 0." f64::from(survives.zone == Some(true)),
+        "quorumfs_members_out" "Members whose data goes to other members until they return." report.members_out as f64,
+        "quorumfs_members_in_maintenance" "Members whose absence causes no rebuild." report.members_in_maintenance as f64,
+        "quorumfs_rebalance_remaining_groups" "Placement groups that are not on their final holders." rebalance.groups_to_move as f64,
+        "quorumfs_rebalance_remaining_bytes" "Estimated bytes that the rebalance has yet to copy." rebalance.bytes_to_move as f64,
+        "quorumfs_rebalance_waiting" "1 if a rebalance cannot continue, else 0." f64::from(rebalance.waiting),
     }
 }
 

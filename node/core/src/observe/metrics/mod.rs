@@ -10,6 +10,7 @@
 
 pub mod compaction;
 pub mod exposition;
+pub mod hardware;
 pub mod kinds;
 pub mod links;
 pub mod memory;

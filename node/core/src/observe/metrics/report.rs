@@ -8,6 +8,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::compaction::CompactionReport;
+use super::hardware::HardwareReport;
 use super::kinds::{Endpoint, OperationKind, Origin, RefusalKind};
 use super::links::{self, LinkRow};
 use super::memory::MemoryReport;
@@ -60,6 +61,8 @@ pub struct MetricsReport {
     pub caches: CachesReport,
     /// Space on this node's disk and in the cluster.
     pub space: SpaceReport,
+    /// Disks, zones and rebalancing. Only `GET /metrics` gathers them.
+    pub hardware: Option<HardwareReport>,
     /// The reports of the mounts; only the leader receives them.
     pub mounts: Vec<MountRow>,
     /// Key health indicators.
@@ -391,6 +394,7 @@ impl MetricsReport {
                 has_space: own.has_space(),
                 cluster_available_bytes: sources.space.cluster_bytes().1,
             },
+            hardware: None,
             mounts,
             indicators,
             tasks: sources.tasks.to_vec(),

@@ -231,6 +231,12 @@ impl Peer for TestPeer {
     ) -> Result<Response<wire::SetReplicasResponse>, Status> {
         unimplemented()
     }
+    async fn change_layout(
+        &self,
+        _: Request<wire::ChangeLayoutRequest>,
+    ) -> Result<Response<wire::ChangeLayoutResponse>, Status> {
+        unimplemented()
+    }
     async fn set_token(
         &self,
         _: Request<wire::SetTokenRequest>,

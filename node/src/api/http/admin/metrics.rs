@@ -13,6 +13,7 @@ use quorumfs_proto::limits::INLINE_BYTES_MAX;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use super::layout_view::hardware_report;
 use super::parts;
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::observe::metrics::exposition;
@@ -96,7 +97,10 @@ pub(super) async fn metrics(
     let Query(query) =
         query.map_err(|error| ApiError::bad_request("invalid_parameter", error.body_text()))?;
     let format = Format::select(&query, &headers)?;
-    let report = reading(&node)?;
+    let report = MetricsReport {
+        hardware: Some(hardware_report(&node, parts(&node)?)),
+        ..reading(&node)?
+    };
     let mut response = match format {
         Format::Json => Json(report).into_response(),
         Format::Prometheus => {

@@ -7,6 +7,8 @@ mod disks;
 mod health;
 mod history;
 mod internal;
+mod layout;
+mod layout_view;
 mod leadership;
 mod membership;
 mod metrics;
@@ -41,6 +43,7 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
         .merge(disks::routes())
         .merge(health::routes())
         .merge(history::routes())
+        .merge(layout::routes())
         .merge(leadership::routes())
         .merge(membership::routes())
         .merge(metrics::routes())
