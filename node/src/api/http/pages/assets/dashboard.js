@@ -2,6 +2,7 @@
 
 import { html, useEffect, useRef, useState } from './preact.js';
 import { MajorityAdvice, Message, UsageBar, hasMajority } from './health.js';
+import { Disks, MaintenanceDialog, Rebalance, Tags, isLost, survivalFacts } from './layout.js';
 import { Dialog, FormDialog } from './widgets.js';
 import { bytes, call, capitalized, counted, duration, explained, get, micros, number, post, time } from './node.js';
 
@@ -19,8 +20,8 @@ function useReports() {
     const ask = path => get(path, { signal: AbortSignal.timeout(SILENCE_MS_MAX) });
     const refresh = async () => {
       try {
-        const others = ['/nodes', '/health/status', '/recovery/status', '/repair/status'].map(path => ask(path).catch(() => null));
-        const [nodes, health, recovery, repair] = await Promise.all(others);
+        const others = ['/nodes', '/health/status', '/recovery/status', '/repair/status', '/layout'].map(path => ask(path).catch(() => null));
+        const [nodes, health, recovery, repair, layout] = await Promise.all(others);
         // `/status` works even when the others fail. It is requested last so that its health summary matches the nodes shown.
         const status = await ask('/status');
         if (Date.now() - historyAt > HISTORY_MS) {
@@ -28,7 +29,7 @@ function useReports() {
           historyAt = Date.now();
         }
         silentSince = null;
-        setReports({ status, nodes, health, recovery, repair, history });
+        setReports({ status, nodes, health, recovery, repair, layout, history });
       } catch (error) {
         if (error.status !== 401) {
           silentSince ??= Date.now();
@@ -65,21 +66,26 @@ function HealthBanner(reports) {
 
 const Facts = ({ rows }) => html`<dl>${rows.filter(Boolean).map(([name, value, isBad]) => html`<dt>${name}</dt><dd class=${isBad && 'bad'}>${value}</dd>`)}</dl>`;
 
-function Node({ node, own, health, onRemove }) {
+/** `member` is the node's entry in the layout, if the cluster has a layout table. */
+function Node({ node, member, own, health, onRemove, onMaintain }) {
   const { report } = node, peer = health?.peers?.find(peer => peer.slot === node.slot);
-  const level = !report ? 'bad' : report.not_participating || report.chunks_missing || !report.has_space || !node.voter ? 'warn' : 'good';
+  const isJoining = !node.voter && !member;
+  const level = !report ? 'bad' : report.not_participating || report.chunks_missing || !report.has_space || report.disks.some(isLost) || isJoining ? 'warn' : 'good';
   const isOwn = node.slot === own;
   return html`<article class=${level}>
-    <h3>Node ${node.slot}${node.leader && report && !report.not_participating && html` <span class="tag lead">leader</span>`}${!node.voter && html` <span class="tag">joining</span>`}${report?.not_participating && html` <span class="tag" title=${report.not_participating}>not participating</span>`}${isOwn && html` <span class="tag">this node</span>`}</h3>
-    <p class="soft">${isOwn ? node.http_address : html`<a href=${`${location.protocol}//${node.http_address}/`}>${node.http_address}</a>`}</p>
+    <h3>Node ${node.slot}${node.leader && report && !report.not_participating && html` <span class="tag lead">leader</span>`}${isJoining && html` <span class="tag">joining</span>`}${member && html`<${Tags} member=${member} />`}${report?.not_participating && html` <span class="tag" title=${report.not_participating}>not participating</span>`}${isOwn && html` <span class="tag">this node</span>`}</h3>
+    <p class="soft">${isOwn ? node.http_address : html`<a href=${`${location.protocol}//${node.http_address}/`}>${node.http_address}</a>`}${member?.zone && html` in zone <bdi>${member.zone}</bdi>`}</p>
     ${report ? html`<${Facts} rows=${[
         ['Data stored', bytes(report.chunk_bytes_held)],
+        member && !member.witness && ['Share of the data', `${Math.round(100 * member.share)}%`],
+        member?.fixed_weight && !member.witness && ['Weight', bytes(member.weight_bytes)],
         report.chunks_missing > 0 && ['Missing', healing(report), true],
         ['Free space', bytes(report.available_bytes), !report.has_space],
         peer && ['Response time', micros(peer.response.mean_us)],
         ['Version', report.version || 'unknown']]} />
-      <${UsageBar} label="Whole disk" space=${report} />`
+      ${report.disks.length > 1 ? html`<${Disks} disks=${report.disks} />` : html`<${UsageBar} label="Whole disk" space=${report} />`}`
     : html`<p class="bad">Unreachable: <${Message} text=${node.problem ?? 'no response'} /></p>`}
+    ${member && member.state !== 'leaving' && onMaintain && html`<button class="plain" onClick=${() => onMaintain(member)}>${member.maintenance_s ? 'End maintenance' : 'Begin maintenance'}</button>`}
     ${!isOwn && onRemove && html`<button class="plain" onClick=${() => onRemove(node)}>Remove</button>`}</article>`;
 }
 
@@ -152,7 +158,7 @@ function Actions({ removes, onClose }) {
   const close = () => { setAsks(null); onClose(); };
   const remove = async () => {
     const view = await post('/membership/remove', { slots: [removes.slot] });
-    setNote(view.removal || `Node ${removes.slot} was removed.`);
+    setNote([view.removal || `node ${removes.slot} was removed`, view.warning].filter(Boolean).map(text => `${capitalized(text)}.`).join(' '));
   };
   return html`<section><h2>Maintenance</h2>
     <div class="row"><button onClick=${() => setAsks('verify')}>Verify a file</button><button onClick=${() => setAsks('sync')}>Check for missing data</button><button onClick=${() => setAsks('audit')}>Audit metadata</button></div>
@@ -165,13 +171,13 @@ function Actions({ removes, onClose }) {
       action=${async () => { await call('POST', '/repair/audit'); setNote('The metadata audit has started.'); }}>
       <p>All nodes compute a digest of their metadata. A node whose digest differs from the majority's rebuilds its metadata from its peers.</p></${FormDialog}>`}
     ${removes && html`<${FormDialog} title=${`Remove node ${removes.slot}?`} verb="Remove" danger action=${remove} onClose=${close}>
-      <p>The other nodes first fetch the replicas that they take over. Node ${removes.slot} then leaves the cluster and can be shut down.</p></${FormDialog}>`}
+      <p>The other nodes first fetch the replicas that they take over. Node ${removes.slot} then leaves the cluster and can be shut down. A smaller cluster may keep fewer replicas and survive fewer failures.</p></${FormDialog}>`}
   </section>`;
 }
 
 export function Dashboard() {
-  const reports = useReports(), [removes, setRemoves] = useState(null);
-  const { status, nodes, health, recovery, repair, history, silentSince, problem } = reports;
+  const reports = useReports(), [removes, setRemoves] = useState(null), [maintains, setMaintains] = useState(null);
+  const { status, nodes, health, recovery, repair, layout, history, silentSince, problem } = reports;
   useEffect(() => { document.title = 'QuorumFS'; }, []);
   if (!status) return html`<main><section class=${`banner ${problem && 'bad'}`} role="status">${problem || 'Loading…'}</section></main>`;
   if (status.health.removed) return html`<main><${HealthBanner} ...${reports} />${history && html`<${Events} history=${history} />`}</main>`;
@@ -179,16 +185,21 @@ export function Dashboard() {
   // Mounts report only to the leader.
   const leader = nodes?.find(node => node.leader)?.report, mounts = leader && !leader.not_participating ? leader.mounts : null;
   const lacksMajority = status.health.state === 'unavailable' && nodes?.some(node => node.voter) && !hasMajority(nodes);
-  const canRemove = leader && !leader.not_participating && !lacksMajority && !silentSince;
+  const canChange = leader && !leader.not_participating && !lacksMajority && !silentSince;
   return html`<main class=${silentSince && 'silent'}>
     <${HealthBanner} ...${reports} />
     ${lacksMajority && html`<${MajorityAdvice} nodes=${nodes} />`}
-    ${nodes && html`<section><h2>Nodes</h2><div class="nodes">${nodes.filter(node => !node.replaced).map(node => html`<${Node} key=${node.slot} node=${node} own=${status.node.slot} health=${health} onRemove=${canRemove && setRemoves} />`)}</div></section>`}
+    ${layout?.rebalance && html`<${Rebalance} progress=${layout.rebalance} />`}
+    ${maintains && html`<${MaintenanceDialog} member=${maintains} onClose=${() => setMaintains(null)} />`}
+    ${nodes && html`<section><h2>Nodes</h2><div class="nodes">${nodes.filter(node => !node.replaced).map(node => html`<${Node} key=${node.slot} node=${node} own=${status.node.slot} health=${health}
+      member=${layout?.members.find(member => member.slot === node.slot)} onRemove=${canChange && setRemoves} onMaintain=${canChange && setMaintains} />`)}</div></section>`}
     <div class="columns">
       <section><h2>Capacity</h2>
         ${space ? html`<p class="large">${bytes(space.capacity_bytes - space.available_bytes)} <span class="soft">used, ${bytes(space.available_bytes)} free</span></p><${UsageBar} label="Cluster" space=${space} />` : html`<p class="soft">Not known yet.</p>`}
         ${status.snapshots?.count > 0 && html`<p class="soft">Includes ${bytes(status.snapshots.kept_bytes)} retained by ${counted(status.snapshots.count, 'snapshot')}</p>`}
-        ${recovery && html`<${Facts} rows=${[['Files and directories', number(recovery.total_files)], ['Replicas per chunk', number(recovery.replica_count)]]} />`}</section>
+        ${recovery && html`<${Facts} rows=${[['Files and directories', number(recovery.total_files)], ['Replicas per chunk', number(recovery.replica_count)],
+          space?.witness_available_bytes != null && ['Free on witnesses', bytes(space.witness_available_bytes), space.needs_witness],
+          ...survivalFacts(status.health.survives)]} />`}</section>
       <section><h2>Mounts</h2>
         ${mounts?.length ? html`<ul class="mounts">${mounts.map(mount => html`<li>${mount.replace(/^mount on /, '')}</li>`)}</ul>` : html`<p class="soft">${mounts ? 'The filesystem is not mounted anywhere.' : 'Not known without a leader.'}</p>`}</section>
       <section><h2>Data on this node</h2>
@@ -201,6 +212,6 @@ export function Dashboard() {
     </div>
     ${history && html`<div class="columns">${PLOTS.map(plot => html`<${Plot} plot=${plot} history=${history} />`)}</div><${Events} history=${history} />`}
     <${Actions} removes=${removes} onClose=${() => setRemoves(null)} />
-    <footer>This is node ${status.node.slot}, version ${status.version}. API: <a href="/status">status</a> · <a href="/nodes">nodes</a> · <a href="/health/status">health</a> · <a href="/recovery/status">recovery</a> · <a href="/repair/status">repair</a> · <a href="/metrics">metrics</a> · <a href="/metrics/tradeoffs">trade-offs</a> · <a href="/openapi.json">OpenAPI</a></footer>
+    <footer>This is node ${status.node.slot}, version ${status.version}. API: <a href="/status">status</a> · <a href="/nodes">nodes</a> · <a href="/layout">layout</a> · <a href="/health/status">health</a> · <a href="/recovery/status">recovery</a> · <a href="/repair/status">repair</a> · <a href="/metrics">metrics</a> · <a href="/metrics/tradeoffs">trade-offs</a> · <a href="/openapi.json">OpenAPI</a></footer>
   </main>`;
 }
