@@ -2,12 +2,16 @@
 //!
 //! The node assesses the cluster's health. This module only formats the result, unless the node is too old to provide one.
 
+mod hardware;
+
 use std::process::ExitCode;
 
 use bytesize::ByteSize;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use self::hardware::{Disk, Survival};
+use crate::layout::Rebalance;
 use crate::node::Node;
 use crate::output::{printable, say};
 use crate::{ATTENTION, FAILED};
@@ -36,6 +40,8 @@ struct Report {
     version: String,
     /// The reason why the member is not participating in consensus, if it is not.
     aside: Option<String>,
+    #[serde(default)]
+    disks: Vec<Disk>,
 }
 
 /// The part of `GET /status` that is shown.
@@ -44,7 +50,8 @@ struct NodeStatus {
     judgement: Option<ClusterHealth>,
     writable: bool,
     reason: Option<String>,
-    cluster_space: Option<Space>,
+    #[serde(default)]
+    cluster_space: Value,
     #[serde(default)]
     snapshots: Value,
 }
@@ -62,6 +69,8 @@ struct ClusterHealth {
     reasons: Vec<String>,
     notices: Vec<String>,
     removed: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    survives: Option<Survival>,
 }
 
 /// Serialized under the older names, which nodes of every release send.
@@ -112,6 +121,7 @@ impl ClusterHealth {
                 "the node runs an older version than this tool; upgrade the node to see how many node failures the cluster tolerates".to_string(),
             ],
             removed: false,
+survives: None,
         }
     }
 }
@@ -119,7 +129,9 @@ impl ClusterHealth {
 /// The reports from which the status is printed.
 pub struct Status {
     summary: ClusterHealth,
-    space: Option<Space>,
+    space: Value,
+    /// The response of `GET /layout`; null for an older node.
+    layout: Value,
     snapshots: Value,
     nodes: Value,
     members: Vec<Member>,
@@ -137,8 +149,8 @@ impl Status {
         let nodes: Value = node.get("/nodes").unwrap_or_else(|_| json!([]));
         let members: Vec<Member> = Deserialize::deserialize(&nodes)?;
         let mut own: NodeStatus = node.get("/status")?;
-        let [health, recovery]: [Value; 2] =
-            ["/health/status", "/recovery/status"].map(|path| node.get(path).unwrap_or_default());
+        let [health, recovery, layout]: [Value; 3] =
+            ["/health/status", "/recovery/status", "/layout"].map(|path| node.get(path).unwrap_or_default());
         let repair = match recovery["lost_chunks"].as_u64() {
             Some(1..) => node.get("/repair/status").unwrap_or_default(),
             _ => Value::Null,
@@ -150,6 +162,7 @@ impl Status {
                 .take()
                 .unwrap_or_else(|| ClusterHealth::of_older_node(&own, &members, &health, &recovery)),
             space: own.cluster_space,
+            layout,
             snapshots: own.snapshots,
             nodes,
             members,
@@ -174,10 +187,31 @@ impl Status {
         if !summary.removed && !self.members.is_empty() {
             lines.push(row(["NODE", "ROLE", "HTTP", "DATA", "FREE", "OPS/S", "VERSION"]));
             let members = self.members.iter().filter(|member| !member.replaced);
-            lines.extend(members.map(Member::row));
+            for member in members {
+                lines.push(member.row(&self.layout));
+                let disks = member
+                    .says
+                    .iter()
+                    .map(|says| &says.disks)
+                    .filter(|disks| disks.len() > 1);
+                lines.extend(disks.flatten().map(|disk| {
+                    let [stored, free] = disk.bytes().map(|bytes| bytes.map(size).unwrap_or_default());
+                    row(["", disk.label(), &printable(&disk.path), &stored, &free, "", ""])
+                }));
+            }
             lines.push(String::new());
             lines.extend(self.space_line());
             lines.extend(self.snapshots_line());
+            let witness_bytes = self.space["witness_available_bytes"].as_u64();
+            lines.extend(witness_bytes.map(|bytes| {
+                format!(
+                    "witness: can take {} of new data while a data node is down",
+                    size(bytes)
+                )
+            }));
+            lines.extend(summary.survives.as_ref().map(Survival::line));
+            let rebalance = Rebalance::deserialize(&self.layout["rebalance"]).ok();
+            lines.extend(rebalance.map(|rebalance| format!("rebalance: {rebalance}")));
             // Only the leader knows all mounts.
             let leader = self.members.iter().filter(|member| member.leader);
             let reports = leader.flat_map(|leader| &leader.says);
@@ -228,7 +262,7 @@ impl Status {
         let Space {
             capacity_bytes,
             available_bytes,
-        } = *self.space.as_ref()?;
+        } = Space::deserialize(&self.space).ok()?;
         let (files, copies) = (self.recovery["total_files"].as_u64()?, &self.recovery["copies"]);
         Some(format!(
             "{} used, {} free; files and directories: {files}; replicas: {copies}",
@@ -239,16 +273,21 @@ impl Status {
 }
 
 impl Member {
-    fn row(&self) -> String {
+    fn row(&self, layout: &Value) -> String {
         let slot = self.slot.to_string();
         let Some(says) = &self.says else {
             return row([&slot, "unreachable", &self.http_address, "", "", "", ""]);
         };
-        let role = match (self.voter, &says.aside, self.leader) {
-            (false, ..) => "joining",
-            (true, Some(_), _) => "inactive",
-            (true, None, true) => "leader",
-            (true, None, false) => "follower",
+        let mut records = layout["members"].as_array().into_iter().flatten();
+        let record = records.find(|record| layout["enabled"] == true && record["slot"] == self.slot);
+        let role = match record {
+            None if !self.voter => "joining",
+            _ if says.aside.is_some() => "inactive",
+            _ if self.leader => "leader",
+            Some(record) if record["state"] == "leaving" => "leaving",
+            Some(record) if record["witness"] == true => "witness",
+            _ if self.voter => "follower",
+            _ => "non-voter",
         };
         let calls = format!("{:.0}", says.operations_per_s);
         row([
@@ -281,6 +320,8 @@ pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
             "health": status.health,
             "recovery": status.recovery,
             "snapshots": status.snapshots,
+            "cluster_space": status.space,
+            "layout": status.layout,
             "lost_files": status.repair["unrepairable_files"],
         });
         say!("{report}");
@@ -335,7 +376,8 @@ mod tests {
             repair: Value::Null,
             snapshots: Value::Null,
             summary,
-            space: None,
+            space: Value::Null,
+            layout: Value::Null,
             nodes,
             members,
             health: Value::Null,
