@@ -55,5 +55,6 @@ mod snapshots;
 mod sync_options;
 mod tls;
 mod undo;
+mod unequal_disks;
 mod upgrades;
 mod webdav;

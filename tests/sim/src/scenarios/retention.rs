@@ -8,6 +8,7 @@ use quorumfs_proto::snapshot::{Schedule, SettingsChange, SnapshotAction, Snapsho
 use quorumfs_proto::{FsError, Name};
 use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::healing::{ask, number};
 
 use super::mount::Mount;
 use super::stage::{machine_of, stage};
@@ -221,4 +222,52 @@ fn without_ntp_a_wrong_date_costs_no_protected_snapshot_on_a_full_disk() {
     sleep(Duration::from_secs(80));
     assert_eq!(mount.write("new", "x"), Err(FsError::NoSpace));
     assert_eq!(snapshots(&mount), ["a", "b"]);
+}
+
+#[test]
+fn a_small_witness_limits_writes_only_while_it_stands_in_and_costs_no_snapshot() {
+    let sandbox = stage("retention-witness");
+    let card = sandbox.path("card");
+    let cluster = Cluster::builder(&sandbox)
+        .variable(3, "QUORUMFS_WITNESS", "true")
+        .data_directory(3, card.join("data"))
+        .build();
+    machine_of(&cluster, 3).add_volume(&card, 64 << 20);
+    cluster.start_all();
+    cluster.wait_ready();
+    let status = || ask(&cluster, 1, "/status");
+    let space = |field| number(&status()["cluster_space"], field);
+    let is_ample = || space("available_bytes") > 1 << 30 && status()["health"]["state"] == "healthy";
+    wait_for("the witness does not bound the free space", HANG, is_ample);
+    let mount = Mount::new(&cluster);
+    make_history(&mount, &[("a", 0), ("b", 12)]);
+    sleep(Duration::from_secs(10));
+
+    cluster.kill(2);
+    wait_for("the status names the witness", HANG, || {
+        status()["health"]["reasons"]
+            .to_string()
+            .contains("a witness stores new data")
+    });
+    let offered_mib = space("witness_available_bytes") >> 20;
+    assert_eq!(space("available_bytes") >> 20, offered_mib);
+    let write = |number: u64| mount.write(number, vec![1; 1 << 20]);
+    let stored_mib = (0..64).take_while(|number| write(*number).is_ok()).count() as u64;
+    assert!(
+        offered_mib > 10 && stored_mib.abs_diff(offered_mib) <= 5,
+        "{stored_mib} of {offered_mib} MiB"
+    );
+    sleep(Duration::from_secs(20));
+    assert_eq!(write(64), Err(FsError::NoSpace));
+    assert_eq!(space("available_bytes"), 0);
+    assert!(
+        status()["reason"]
+            .to_string()
+            .contains("give the witness more space")
+    );
+    assert_eq!(snapshots(&mount), ["a", "b"]);
+
+    cluster.start_node(2);
+    wait_for("the witness has space again", 4 * HANG, is_ample);
+    write(65).expect("write");
 }

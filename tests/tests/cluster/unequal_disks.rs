@@ -1,0 +1,84 @@
+//! Honest space: `df` predicts what fits on unequal disks, with and without a layout table.
+
+use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::healing::{ask, number};
+use quorumfs_tests::posix::{self, write_synced};
+use quorumfs_tests::{Cluster, Random, Sandbox};
+
+/// The space for file data on each node, in the proportions of disks of 0.3, 0.3, 1, 1 and 2 GB.
+const MEBIBYTES: [u64; 5] = [48, 48, 160, 160, 320];
+/// What the empty log, the metadata and the reserve take of such a disk.
+const OVERHEAD_MEBIBYTES: u64 = 41;
+/// The largest node can hold only one replica of each chunk, so the others must hold two.
+const ALLOWED_MEBIBYTES: u64 = (48 + 48 + 160 + 160) / 2;
+
+fn start(sandbox: &Sandbox, has_table: bool) -> Cluster<'_> {
+    let mut builder = Cluster::builder(sandbox).nodes(5);
+    for (slot, size) in (1..).zip(MEBIBYTES) {
+        let disk = sandbox.small_disk(&format!("disk-{slot}"), size + OVERHEAD_MEBIBYTES);
+        builder = builder.data_directory(slot, disk);
+    }
+    if has_table { builder } else { builder.hashed() }.start()
+}
+
+/// Writes until ENOSPC, and checks `df` on the way. Returns the mebibytes that `df` offered at first, and those that fit.
+fn fill(cluster: &Cluster, status_at_two_thirds: &str) -> (u64, u64) {
+    let mount = cluster.mount();
+    let df = || {
+        let space = nix::sys::statvfs::statvfs(mount.directory()).expect("statvfs");
+        let mebibytes = |blocks: u64| (blocks * space.fragment_size()) >> 20;
+        (
+            mebibytes(space.blocks() - space.blocks_free()),
+            mebibytes(space.blocks_available()),
+        )
+    };
+    cluster.wait_status(cluster.leader(), "Healthy: 5 of 5");
+    let (offered, content, mut stored) = (df().1, Random::announced().bytes(2 << 20), 0);
+    let is_near = |one: u64, other: u64| one.abs_diff(other) <= offered / 10;
+    loop {
+        let written = write_synced(&mount.path(stored.to_string()), &content);
+        if written.is_err() {
+            assert_eq!(posix::errno(written), libc::ENOSPC);
+            break;
+        }
+        stored += 2;
+        if stored == 140 {
+            cluster.wait_status(5, status_at_two_thirds);
+            wait_for("df shows what is stored and what is left", HANG, || {
+                let (used, free) = df();
+                is_near(used, stored) && is_near(free, offered - stored)
+            });
+        }
+    }
+    wait_for("df shows no free space", HANG, || df().1 == 0);
+    assert!(
+        is_near(offered, stored),
+        "df offered {offered} MiB, and {stored} MiB fit"
+    );
+    let held_bytes = |slot| number(&ask(cluster, slot, "/status")["chunks"], "bytes");
+    assert!(cluster.slots().map(held_bytes).sum::<u64>() >= 3 * (stored << 20));
+    wait_for("no full node is healing", HANG, || {
+        !cluster.wait_status(5, "is full").1.contains("healing")
+    });
+    eprintln!("df offered {offered} MiB, and {stored} of {ALLOWED_MEBIBYTES} MiB fit");
+    (offered, stored)
+}
+
+#[test]
+fn unequal_disks_take_nine_tenths_of_what_three_replicas_allow() {
+    let sandbox = Sandbox::heavy("unequal-table");
+    let (offered, stored) = fill(&start(&sandbox, true), "Healthy");
+    assert!(stored * 10 >= ALLOWED_MEBIBYTES * 9, "{stored} MiB fit");
+    assert!(
+        offered.abs_diff(ALLOWED_MEBIBYTES) <= ALLOWED_MEBIBYTES / 10,
+        "df offered {offered} MiB"
+    );
+}
+
+#[test]
+fn a_cluster_without_a_table_predicts_what_fits_and_recommends_one() {
+    let sandbox = Sandbox::heavy("unequal-hashed");
+    let cluster = start(&sandbox, false);
+    cluster.wait_status(1, "in proportion to their sizes: run `quorumfs layout enable`");
+    fill(&cluster, "of its data stay on other nodes");
+}
