@@ -271,6 +271,7 @@ impl Rebalancer {
                 "the layout table cannot be changed: {error}"
             ))),
             Ok(_) => {
+                debug!(based_on, "the layout table has changed");
                 self.wakeup.notify_one();
                 Ok(true)
             }
