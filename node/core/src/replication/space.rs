@@ -239,6 +239,7 @@ impl SpaceMonitor {
         let reserved_bytes = self.reserved_bytes().saturating_add(reserved_bytes);
         reports.holders_keep_free(queue_bytes, reserved_bytes, self.accepted_bytes())
             && reports.witnesses_keep_free(queue_bytes, self.accepted_bytes())
+            && reports.logs_keep_free(queue_bytes)
     }
 
     /// Whether every node that receives chunks has enough space to store them before the leader has admitted them.
@@ -424,9 +425,9 @@ if reports.is_bound_by_witness() {
 
     fn check_own_disk(&self) {
         let accepted_before = self.accepted_bytes();
-        let (space, home) = match (self.content.space(), self.content.home().space()) {
-            (Ok(space), Ok(home)) => (space, home),
-            (Err(error), _) | (_, Err(error)) => {
+        let space = match self.content.space() {
+            Ok(space) => space,
+            Err(error) => {
                 warn!(%error, "cannot determine the free disk space");
                 return;
             }
@@ -434,14 +435,17 @@ if reports.is_bound_by_witness() {
         let (before, available_bytes) = (self.own(), space.space_bytes);
         let needed = |had_space| if had_space { SPACE_BYTES_MIN } else { RESUME_BYTES };
         let has_content_space = available_bytes >= needed(before.has_content_space);
+        let home = self.content.list().into_iter().find(|disk| disk.is_home);
+        let home_bytes = home.map_or(available_bytes, |home| home.free_bytes);
+        let added_available_bytes = available_bytes.saturating_sub(home_bytes);
         // Inline data must leave the log for the home store, however much space the other disks have.
-        let is_only_home_full = has_content_space
-            && space.capacity_bytes > home.capacity_bytes
-            && home.space_bytes < needed(before.has_log_space);
+        let is_only_home_full =
+            added_available_bytes >= RESUME_BYTES && home_bytes < needed(before.has_log_space);
         let now = NodeSpace {
             accepted_before,
             capacity_bytes: space.capacity_bytes,
             available_bytes,
+            added_available_bytes,
             stored_bytes: self.content.counts().1,
             has_content_space,
             has_log_space: self.consensus.has_room() && !is_only_home_full,
@@ -530,6 +534,7 @@ if reports.is_bound_by_witness() {
             accepted_before,
             capacity_bytes: status.capacity_bytes,
             available_bytes: status.available_bytes,
+            added_available_bytes: status.added_available_bytes,
             stored_bytes: status.chunk_bytes_held,
             has_content_space: status.has_room || status.has_only_content_space,
             has_log_space: status.has_room || status.has_only_log_space,

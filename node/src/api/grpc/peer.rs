@@ -509,6 +509,7 @@ impl Peer for PeerService {
         let brief = wire::NodeStatusResponse {
             capacity_bytes: space.capacity_bytes,
             available_bytes: space.available_bytes,
+            added_available_bytes: space.added_available_bytes,
             has_room: space.has_space(),
             has_only_content_space: space.has_content_space && !space.has_log_space,
             has_only_log_space: space.has_log_space && !space.has_content_space,

@@ -25,6 +25,8 @@ pub struct NodeSpace {
     pub capacity_bytes: u64,
     /// Bytes available for file data.
     pub available_bytes: u64,
+    /// The part of `available_bytes` that is not on the home disk.
+    pub added_available_bytes: u64,
     /// Bytes of the node's replicas.
     pub stored_bytes: u64,
     /// Whether the node accepts file data.
@@ -150,6 +152,21 @@ impl Reports {
             let bytes = bytes.saturating_add(self.share_of(id, reserved_bytes));
             space.has_log_space && space.keeps_free(with_headroom(bytes), accepted_bytes)
         })
+    }
+
+    /// Whether `bytes` of log entries fit on the home disk of each reporting voter.
+    pub fn logs_keep_free(&self, bytes: u64) -> bool {
+        let voters = self.quorum.voter_sets.iter().flatten();
+        voters
+            .filter_map(|id| self.nodes.get_key_value(id))
+            .all(|(id, space)| {
+                let needed = if self.is_witness(id) {
+                    bytes
+                } else {
+                    with_headroom(bytes)
+                };
+                space.available_bytes.saturating_sub(space.added_available_bytes) >= needed
+            })
     }
 
     /// Whether each reporting witness could take `bytes`.
@@ -326,6 +343,18 @@ mod tests {
             ["rsf", "fsf", "rff"].map(|letters| pair(letters).is_bound_by_witness()),
             [true, false, false]
         );
+    }
+
+    #[test]
+    fn added_disks_are_no_space_for_deferred_commands() {
+        let mut reports = reports("rrt", THREE, Some(2));
+        assert!(reports.logs_keep_free(32 << 20));
+        reports
+            .nodes
+            .get_mut(&node(2))
+            .expect("a report")
+            .added_available_bytes = 1000 << 20;
+        assert!(!reports.logs_keep_free(32 << 20));
     }
 
     #[test]
