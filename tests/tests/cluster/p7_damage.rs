@@ -217,3 +217,25 @@ fn p7_a_survivor_that_has_rejoined_is_not_removed_before_the_cluster_has_its_con
     cluster.kill(2);
     assert_served(&cluster, 1, &files);
 }
+
+#[test]
+fn p7_a_cluster_is_recovered_from_a_member_that_never_voted() {
+    let sandbox = Sandbox::light("learner-recovers");
+    let cluster = Cluster::builder(&sandbox).nodes(2).for_faults().start();
+    let mut random = Random::announced();
+    let mut files = upload(&cluster, 1, "old", (0..4).map(|_| 200_000), &mut random);
+    cluster.wait_at_rest();
+    cluster.kill(2);
+    let (done, said) = recover(&cluster, 2, &["--accept-loss"]);
+    assert!(!done && said.contains("nothing is lost"), "{said}");
+    cluster.kill(1);
+    assert!(recover(&cluster, 2, &["--accept-loss"]).0);
+    cluster.start_node(2);
+    cluster.wait_ready();
+    files.extend(upload(&cluster, 2, "new", (0..4).map(|_| 200_000), &mut random));
+    wait_for("the lost member has left the table", LIMIT, || {
+        let layout: serde_json::Value = cluster.http(2).get("/layout").json();
+        layout["members"].as_array().map(Vec::len) == Some(1) && layout["rebalance"].is_null()
+    });
+    assert_served(&cluster, 2, &files);
+}
