@@ -8,12 +8,17 @@ the latency of synced 4 KiB writes on one mount while the other mounts write lar
 With --transfer, which suits slow links, one mount writes a fixed amount and another reads it, in 1 and in 12 streams.
 The time and the bytes on the wire are printed as multiples of what is necessary.
 
-Needs root and iproute2, and for MooseFS the Debian packages moosefs-master, moosefs-chunkserver and moosefs-client.
+With --scaling, enough mounts to saturate 3, 4, 5, 7 and 9 nodes write until all replicas are stored. With --add-node,
+a node joins while such mounts write and read. The bytes that move are printed as a multiple of the new node's share,
+and the speed of the mounts as a share of their earlier speed. Both measure only QuorumFS, by default at 100 Mbit/s.
+
+Needs root, curl and iproute2, and for MooseFS the Debian packages moosefs-master, moosefs-chunkserver and moosefs-client.
 --round-trip-ms needs vde-switch and vde-wirefilter, which delay the packets in user space.
 """
 
 import argparse
 import json
+import math
 import os
 import shutil
 import signal
@@ -27,6 +32,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 MIB = 1 << 20
 REPLICAS = 3
@@ -36,6 +42,7 @@ PAYLOAD_SHARE = 0.956
 # An address range that is reserved for documentation.
 NET = "198.51.100"
 START_S_MAX = 60
+REBALANCE_S_MAX = 1800
 # The pause after a row, in which the last replicas are written.
 SETTLE_S = 3
 
@@ -127,12 +134,12 @@ class Lan:
         self.mounts.append(point)
         return host
 
-    def wait_for(self, what: str, is_ready: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + START_S_MAX
+    def wait_for(self, what: str, is_ready: Callable[[], bool], limit_s: int = START_S_MAX) -> None:
+        deadline = time.monotonic() + limit_s
         while not is_ready():
             if time.monotonic() > deadline:
                 logs = "".join(log.read_text()[-600:] for log in sorted(self.directory.glob("*.log")))
-                sys.exit(f"{logs}\n{what} is not ready after {START_S_MAX} s")
+                sys.exit(f"{logs}\n{what} is not ready after {limit_s} s")
             time.sleep(0.1)
 
     def cpu_s(self) -> float:
@@ -157,13 +164,17 @@ def network(mbit: int, round_trip_ms: float = 0) -> Iterator[Lan]:
         yield Lan(mbit, round_trip_ms, cleanup)
 
 
-def start_quorumfs(programs: Path, lan: Lan, nodes: int) -> None:
+def start_node(programs: Path, lan: Lan, slot: int, *membership: str) -> None:
+    flags = ("--slot", slot, *membership, "--http", f"{NET}.{slot}:8081", "--data", lan.data / str(slot))
+    lan.start(lan.add_host(slot), programs / "quorumfs-node", *flags, "--insecure-plaintext", "--open")
+
+
+def start_quorumfs(programs: Path, lan: Lan, nodes: int, mounts: int = MOUNTS) -> None:
     slots = range(1, nodes + 1)
     members = ",".join(f"{NET}.{slot}:3030" for slot in slots)
     for slot in slots:
-        flags = ("--slot", slot, "--members", members, "--http", f"{NET}.{slot}:8081", "--data", lan.data / str(slot))
-        lan.start(lan.add_host(slot), programs / "quorumfs-node", *flags, "--insecure-plaintext", "--open")
-    for _ in range(MOUNTS):
+        start_node(programs, lan, slot, "--members", members)
+    for _ in range(mounts):
         lan.mount(programs / "quorumfs-mount", "--foreground", members)
 
 
@@ -280,6 +291,101 @@ def measure_transfers(lan: Lan, mib: int) -> dict[str, float]:
     return rows
 
 
+def get(lan: Lan, slots: range, route: str) -> list[Any]:
+    """Returns the JSON responses of these nodes."""
+    curl = ["nsenter", f"--net=/run/netns/{lan.hosts[0]}", "curl", "-fsS", "--noproxy", "*", "-w", "\f"]
+    output = subprocess.check_output([*curl, *(f"http://{NET}.{slot}:8081{route}" for slot in slots)], text=True)
+    return [json.loads(response) for response in output.split("\f")[:-1]]
+
+
+def recovery_total(lan: Lan, nodes: int, field: str) -> int:
+    return sum(status[field] for status in get(lan, range(1, nodes + 1), "/recovery/status"))
+
+
+def is_balanced(lan: Lan, nodes: int) -> bool:
+    [layout] = get(lan, range(1, 2), "/layout")
+    return layout["rebalance"] is None and sum(member["share"] > 0 for member in layout["members"]) == nodes
+
+
+def write_everywhere(lan: Lan, name: str, mib: int) -> float:
+    """Writes a file of `mib` on each mount; returns the seconds that this took."""
+
+    def write(number: int) -> None:
+        noise = os.urandom(MIB)
+        with open(lan.mounts[number] / f"{name}-{number}", "wb", buffering=0) as file:
+            file.writelines(os.urandom(16) + noise[16:] for _ in range(mib))
+            os.fsync(file.fileno())
+
+    began = time.monotonic()
+    with ThreadPoolExecutor(len(lan.mounts)) as pool:
+        list(pool.map(write, range(len(lan.mounts))))
+    return time.monotonic() - began
+
+
+def mib_per_mount(lan: Lan, nodes: int, seconds: float) -> int:
+    """Returns how much each mount must write to saturate the links of the nodes for `seconds`."""
+    return math.ceil(seconds * lan.payload_bytes_per_s() * nodes / REPLICAS / len(lan.mounts) / MIB)
+
+
+def measure_scaling(lan: Lan, nodes: int, seconds: float) -> dict[str, float]:
+    mib = mib_per_mount(lan, nodes, seconds)
+    stored = REPLICAS * len(lan.mounts) * mib * MIB
+    sent_before, cpu_before, began = lan.sent_bytes(), lan.cpu_s(), time.monotonic()
+    write_everywhere(lan, "file", mib)
+    lan.wait_for("the last replica", lambda: recovery_total(lan, nodes, "held_bytes") >= stored)
+    took = time.monotonic() - began
+    return {
+        "mounts": len(lan.mounts),
+        "MB/s": stored / REPLICAS / took / 1e6,
+        "of the limit": stored / took / (nodes * lan.payload_bytes_per_s()),
+        "bytes": (lan.sent_bytes() - sent_before) * PAYLOAD_SHARE / stored,
+        "busy cores": (lan.cpu_s() - cpu_before) / took,
+    }
+
+
+def measure_growth(programs: Path, lan: Lan, nodes: int, seconds: float) -> dict[str, float]:
+    mib, slot = mib_per_mount(lan, nodes, seconds), nodes + 1
+
+    def work(name: str) -> tuple[float, float]:
+        write_s = write_everywhere(lan, name, mib)
+        files = [lan.mounts[number - 1] / f"{name}-{number}" for number in range(len(lan.mounts))]
+        return write_s, together([partial(read_large, file, math.inf) for file in files])[1]
+
+    write_everywhere(lan, "old", 3 * mib)
+    time.sleep(SETTLE_S)
+    alone = work("alone")
+    fetched_before, began = recovery_total(lan, nodes, "fetched_bytes"), time.monotonic()
+    start_node(programs, lan, slot, "--join", f"{NET}.1:3030", "--grpc", f"{NET}.{slot}:3030")
+    lan.wait_for("the rebalance", lambda: get(lan, range(1, 2), "/layout")[0]["rebalance"] is not None)
+    beside = work("beside")
+    if is_balanced(lan, slot):
+        sys.exit("the rebalance ended before the mounts did; raise --seconds")
+    lan.wait_for("the new layout", partial(is_balanced, lan, slot), REBALANCE_S_MAX)
+    necessary = REPLICAS * recovery_total(lan, 1, "referenced_bytes") / slot
+    return {
+        "bytes moved": (recovery_total(lan, slot, "fetched_bytes") - fetched_before) / necessary,
+        "write speed": alone[0] / beside[0],
+        "read speed": alone[1] / beside[1],
+        "rebalance, s": time.monotonic() - began,
+    }
+
+
+def measure_system(arguments: argparse.Namespace, lan: Lan, system: str, nodes: int) -> dict[str, float]:
+    programs = arguments.programs.resolve()
+    if arguments.scaling or arguments.add_node:
+        start_quorumfs(programs, lan, nodes, math.ceil(nodes / REPLICAS) + 1)
+        lan.wait_for("the first layout", partial(is_balanced, lan, nodes))
+        time.sleep(SETTLE_S)
+        if arguments.scaling:
+            return measure_scaling(lan, nodes, arguments.seconds)
+        return measure_growth(programs, lan, nodes, arguments.seconds)
+    if system == "quorumfs":
+        start_quorumfs(programs, lan, nodes)
+    else:
+        start_moosefs(lan, nodes)
+    return measure_transfers(lan, arguments.transfer) if arguments.transfer else measure(lan, nodes, arguments.seconds)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--programs", type=Path, required=True, help="directory of quorumfs-node and quorumfs-mount")
@@ -288,26 +394,27 @@ def main() -> None:
     parser.add_argument("--mbit", type=int, default=400)
     parser.add_argument("--round-trip-ms", type=float, default=0)
     parser.add_argument("--seconds", type=float, default=6, help="duration of a row")
-    parser.add_argument("--transfer", type=int, metavar="MIB", help="measure transfers of this size instead")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--scaling", action="store_true", help="measure write throughput by cluster size instead")
+    mode.add_argument("--add-node", action="store_true", help="measure the cost of adding a node instead")
+    mode.add_argument("--transfer", type=int, metavar="MIB", help="measure transfers of this size instead")
     parser.add_argument("--runs", type=int, default=1)
+    if parser.parse_args().scaling:
+        parser.set_defaults(systems=["quorumfs"], mbit=100, nodes=[3, 4, 5, 7, 9], seconds=15)
+    if parser.parse_args().add_node:
+        parser.set_defaults(systems=["quorumfs"], mbit=100)
     arguments = parser.parse_args()
+    if (arguments.scaling or arguments.add_node) and ("moosefs" in arguments.systems or min(arguments.nodes) < REPLICAS):
+        parser.error(f"--scaling and --add-node measure only QuorumFS, with at least {REPLICAS} nodes")
     if os.geteuid() != 0:
         parser.error("network namespaces and mounts need root")
     # So that the network is removed.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    starters: dict[str, Callable[[Lan, int], None]] = {
-        "quorumfs": partial(start_quorumfs, arguments.programs.resolve()),
-        "moosefs": start_moosefs,
-    }
     for _ in range(arguments.runs):
         for nodes in arguments.nodes:
             for system in arguments.systems:
                 with network(arguments.mbit, arguments.round_trip_ms) as lan:
-                    starters[system](lan, nodes)
-                    if arguments.transfer:
-                        measured = measure_transfers(lan, arguments.transfer)
-                    else:
-                        measured = measure(lan, nodes, arguments.seconds)
+                    measured = measure_system(arguments, lan, system, nodes)
                 rows = {name: round(value, 2) for name, value in measured.items()}
                 print(json.dumps({"system": system, "nodes": nodes, **rows}), flush=True)
 
