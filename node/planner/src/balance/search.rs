@@ -18,6 +18,8 @@ use super::goal::{Candidate, Goal, candidates, needs_two_zones};
 const TOLERANCE: f64 = 0.03;
 /// The number of groups that are compared for each move. More would spread the partners only slightly better.
 const CHOICES: usize = 24;
+/// Neighbouring groups have similar histories, so scans take large strides. An odd stride visits every group.
+const SCAN_STRIDE: usize = 633;
 /// Differences below this many groups are rounding errors.
 const EPSILON: f64 = 1e-6;
 
@@ -51,7 +53,7 @@ struct Search<'a> {
     surplus: Vec<f64>,
     /// For each pair of members, the number of groups of which both are fixed holders.
     shared: Vec<Vec<f64>>,
-    /// The group that was changed last. Scans start after it, so that all groups get their turn.
+    /// Where scans start. It jumps pseudorandomly after each move, so that the moved groups do not form runs.
     cursor: usize,
 }
 
@@ -72,11 +74,21 @@ impl<'a> Search<'a> {
     }
 
     fn run(mut self, table: &LayoutTable, goal: &Goal) -> Vec<Group> {
-        (0..GROUP_COUNT).for_each(|id| self.repair(id));
+        // Members outside the pools are served from listed groups first, and then from the pools that lose least by it.
+        let mut order = Vec::from_iter(0..GROUP_COUNT);
+        order.sort_by_key(|id| {
+            Some(&self.current[*id])
+                .filter(|draft| !draft.pool.is_empty())
+                .map(|draft| draft.fixed.len())
+        });
+        order.into_iter().for_each(|id| self.repair(id));
         loop {
             while self.shift(Cost::Free) {}
             let mut has_moved = false;
-            while self.reshape_pool() || self.shift(Cost::Paid) {
+            while self.reshape_pool() {
+                has_moved = true;
+            }
+            while self.shift(Cost::Paid) || self.spill() {
                 has_moved = true;
             }
             if !has_moved {
@@ -100,9 +112,25 @@ impl<'a> Search<'a> {
         let holders = old.shares().map(|(member, _)| member);
         let mut departing = Vec::from_iter(holders.filter(|member| !members[*member].takes_groups()));
         let mut draft = departing.iter().copied().fold(old.clone(), Draft::without);
+        let pool_shrinks = departing.iter().any(|member| old.pool.contains(member));
+        if pool_shrinks {
+            // The pool would take all replicas of the departing member, and then have to pass some on.
+            let outsiders = (0..members.len()).filter(|member| {
+                members[*member].receives && old.shares().all(|(holder, _)| holder != *member)
+            });
+            let needy = outsiders
+                .map(|member| (member, self.deviation(member)))
+                .filter(|(_, deviation)| *deviation < -TOLERANCE);
+            if let Some(member) = cheapest(needy) {
+                draft = departing
+                    .iter()
+                    .copied()
+                    .fold(old.clone().drawing_less().with(member), Draft::without);
+            }
+        }
         self.count(id, -1.0);
         // The whole pool would have to fetch the replicas of a departing member, which it cannot do if one member is blocked.
-        if departing.iter().any(|member| old.pool.contains(member)) || old.copies() < self.copies {
+        if pool_shrinks || old.copies() < self.copies {
             let blocked = old
                 .pool
                 .iter()
@@ -176,7 +204,7 @@ impl<'a> Search<'a> {
         });
         let cost = |member: usize| {
             let fullness = (self.surplus[member] + 1.0) / (self.members[member].quota + 1.0);
-            fullness + self.closeness(member, draft.fixed.iter()) / 8.0
+            fullness + self.closeness(member, draft.fixed.iter()) / 2.0
         };
         cheapest(open.map(|member| (member, cost(member))))
     }
@@ -234,6 +262,23 @@ impl<'a> Search<'a> {
         path.is_some_and(|path| self.move_along(&path, cost))
     }
 
+    /// Takes a group from an overloaded member even though no member below its quota can have it. Chains do not lead through pools, so
+    /// this is how a surplus gets to a member that can pass it on.
+    fn spill(&mut self) -> bool {
+        let everyone = 0..self.members.len();
+        let overloaded = everyone
+            .clone()
+            .filter(|from| self.deviation(*from) > TOLERANCE + EPSILON);
+        let mut pairs = overloaded.flat_map(|from| everyone.clone().map(move |to| [from, to]));
+        let found = pairs.find(|&[from, to]| {
+            let after = self.surplus[to] + 1.0;
+            after + EPSILON < self.surplus[from]
+                && after <= TOLERANCE * self.members[to].quota
+                && self.movable(from, to, Cost::Paid).next().is_some()
+        });
+        found.is_some_and(|path| self.move_along(&path, Cost::Paid))
+    }
+
     /// Finds a shortest chain of members from `start`, of which each can pass a group to the next.
     fn path(
         &self,
@@ -288,16 +333,19 @@ impl<'a> Search<'a> {
     /// Whether `to` can replace the fixed holder `from` without affecting any other member.
     fn can_move(&self, id: usize, from: usize, to: usize, cost: Cost) -> bool {
         let (draft, old) = (&self.drafts[id], &self.current[id]);
+        let is_distant = |other: &usize| *other != from && self.members[*other].zone != self.members[to].zone;
         draft.fixed.contains(&from)
-            && (cost == Cost::Paid || !old.fixed.contains(&from) || old.fixed.contains(&to))
+            && (cost == Cost::Paid
+                || !(old.fixed.contains(&from) || old.pool.contains(&from))
+                || old.fixed.contains(&to))
             && !draft.fixed.contains(&to)
             && !draft.pool.contains(&to)
             && !self.members[from].is_required
             && self.may_receive(id, to)
-            && self.is_spread(&draft.clone().without(from).with(to))
+            && (draft.fixed.iter().any(is_distant) || self.is_spread(&draft.clone().without(from).with(to)))
     }
 
-    /// Improves the balance by changing the pool of one hashed group: it pins a member, or drops one.
+    /// Improves the balance by changing the pool of one hashed group: it pins, unpins or drops a member.
     fn reshape_pool(&mut self) -> bool {
         let everyone = 0..self.members.len();
         if !everyone.clone().any(|member| self.is_off(member)) {
@@ -321,6 +369,9 @@ impl<'a> Search<'a> {
                     options.push(draft.clone().drawing_less().with(member));
                 } else if self.surplus[member] > 0.0 && pool_receives(member) {
                     let rest = draft.clone().without(member);
+                    if is_fixed && self.is_off(member) {
+                        options.extend(draft.pool.iter().map(|successor| rest.clone().with(*successor)));
+                    }
                     options.push(if is_fixed { rest.drawing_more() } else { rest });
                 }
             }
@@ -369,14 +420,14 @@ impl<'a> Search<'a> {
     }
 
     fn scan(&self) -> impl Iterator<Item = usize> {
-        (self.cursor + 1..GROUP_COUNT).chain(0..=self.cursor)
+        (1..=GROUP_COUNT).map(|count| (self.cursor + count * SCAN_STRIDE) % GROUP_COUNT)
     }
 
     fn set(&mut self, id: usize, draft: Draft) {
         self.count(id, -1.0);
         self.drafts[id] = draft;
         self.count(id, 1.0);
-        self.cursor = id;
+        self.cursor = (self.cursor * 301 + 217) % GROUP_COUNT;
     }
 
     /// Adds a group to the totals, or subtracts it if `sign` is negative.

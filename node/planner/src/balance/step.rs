@@ -12,6 +12,8 @@ use super::goal::Goal;
 
 /// Maximum number of groups in one step. It bounds the extra space, and the share of the writes that get an extra replica.
 pub const STEP_GROUPS_MAX: usize = 64;
+/// The fractional part of the golden ratio, in 16 bits.
+const GOLDEN_RATIO: u16 = 40_503;
 
 /// The circumstances that limit a step.
 #[derive(Clone, Debug, Default)]
@@ -67,37 +69,30 @@ pub fn next_step(
     conditions: &Conditions,
 ) -> BTreeMap<GroupId, Group> {
     let mut moves = Vec::new();
-    let mut backlog = BTreeMap::<Slot, f64>::new();
+    let mut backlog = BTreeMap::<Option<Slot>, u16>::new();
     for (id, (old, new)) in (0..)
         .zip(table.groups.iter().zip(target))
         .filter(|(_, (old, new))| old != new)
     {
         let lost = |group| lost_replicas(table, goal, &conditions.silent, group);
         let danger = if lost(new) < lost(old) { lost(old) } else { 0 };
-        let mut places = Vec::new();
-        for (slot, gain) in transfers(old, new) {
-            let queued = backlog.entry(slot).or_default();
-            places.push((slot, *queued));
-            *queued += gain;
-        }
+        // Multiples of the golden ratio sample each receiver's backlog evenly. All links are then busy until the end, and the step
+        // spreads the partners as well as the whole target does.
+        let place = backlog
+            .entry(transfers(old, new).next().map(|(slot, _)| slot))
+            .or_default();
+        *place = place.wrapping_add(GOLDEN_RATIO);
         moves.push((
-            (conditions.stalls.get(&id), Reverse(danger)),
-            places,
+            (conditions.stalls.get(&id), Reverse(danger), *place),
             id,
             old,
             new,
         ));
     }
-    // Each receiver gets the same fraction of its backlog, so that all links are busy until the end.
-    moves.sort_by_cached_key(|(urgency, places, ..)| {
-        let fractions = places
-            .iter()
-            .map(|(slot, place)| (place / backlog[slot] * 1e6) as u32);
-        (*urgency, fractions.max())
-    });
+    moves.sort_by_key(|(order, ..)| *order);
     let mut room = BTreeMap::from_iter(conditions.room.iter().map(|(slot, room)| (*slot, *room as f64)));
     let mut plan = BTreeMap::new();
-    for (_, _, id, old, new) in moves {
+    for (_, id, old, new) in moves {
         if plan.len() < STEP_GROUPS_MAX
             && transfers(old, new).all(|(slot, gain)| room.get(&slot).is_some_and(|room| *room >= gain))
         {
