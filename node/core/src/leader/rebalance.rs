@@ -200,7 +200,13 @@ impl Rebalancer {
                 copies: balance::replica_count(&table, replicas, voter_count),
                 voters,
             };
+            let began = Instant::now();
             let target = balance::target(&table, &goal, &BTreeSet::new());
+            debug!(
+                epoch = table.epoch,
+                planning_us = began.elapsed().as_micros() as u64,
+                "the final holders were computed"
+            );
             let holders = target.iter().flat_map(|group| &group.slots).copied();
             let stranded = holders
                 .filter(|slot| !table.members[slot].takes_groups())

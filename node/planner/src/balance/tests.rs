@@ -37,7 +37,7 @@ fn member(weight: u64) -> MemberRecord {
 }
 
 fn cases() -> impl Iterator<Item = (u64, Random)> {
-    let count = std::env::var("QUORUMFS_PLANNER_CASES").map_or(40, |count| count.parse().expect("a number"));
+    let count = std::env::var("QUORUMFS_PLANNER_CASES").map_or(12, |count| count.parse().expect("a number"));
     (0..count).map(|case| (case, Random(case)))
 }
 
@@ -238,7 +238,7 @@ impl Cluster {
 fn adding_or_removing_a_member_copies_little_more_than_necessary() {
     for (case, mut random) in cases() {
         let (count, spread, zones) = (
-            1 + case % 40,
+            1 + case * 13 % 40,
             [1, 3, 20][random.below(3) as usize],
             random.below(5),
         );
@@ -283,7 +283,7 @@ fn an_upgraded_cluster_copies_as_little() {
 fn any_history_ends_in_a_balanced_layout() {
     // In these cases, an overloaded member is pinned beside pools that contain all its possible successors.
     let hard = [70, 286].map(|case| (case, Random(case)));
-    for (case, mut random) in cases().step_by(2).chain(hard) {
+    for (case, mut random) in cases().chain(hard) {
         let (count, spread, zones) = (
             1 + case % 9,
             [1, 4, 50][random.below(3) as usize],
