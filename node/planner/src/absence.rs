@@ -16,8 +16,6 @@ const CAPACITY_PRECISION: u64 = 20;
 const SHRINK_DELAY: Duration = Duration::from_hours(1);
 /// A longer interval between observations means that the observer itself was paused.
 const INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// A slot is briefly without a member while its node is replaced.
-const VACANCY_DELAY: Duration = Duration::from_secs(5);
 
 /// What a member that responds says about itself.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,7 +35,6 @@ struct Counters {
     presence: Option<Presence>,
     silent: Duration,
     shrunk: Duration,
-    vacant: Duration,
 }
 
 /// How long each member has been silent, or smaller than its record says.
@@ -64,7 +61,6 @@ impl Absences {
         for (slot, record) in &table.members {
             let counters = self.0.entry(*slot).or_default();
             counters.presence = members.get(slot).copied().flatten();
-            count(&mut counters.vacant, !members.contains_key(slot));
             count(&mut counters.silent, counters.presence.is_none());
             if let Some(presence) = counters.presence {
                 count(
@@ -80,13 +76,6 @@ impl Absences {
         self.0
             .get(&slot)
             .map_or(Duration::ZERO, |counters| counters.silent)
-    }
-
-    /// Whether the slot has a record but no member, as after a disaster recovery.
-    pub fn is_vacant(&self, slot: Slot) -> bool {
-        self.0
-            .get(&slot)
-            .is_some_and(|counters| counters.vacant >= VACANCY_DELAY)
     }
 
     /// Returns the next record to change at the date `now_s`. While a member `is_rebuilding`, no other goes out.

@@ -21,7 +21,7 @@ use quorumfs_planner::absence::{Absences, Presence};
 use quorumfs_planner::balance::{self, Conditions, Goal};
 use quorumfs_planner::voters;
 use quorumfs_proto::FsError;
-use quorumfs_proto::layout::{GROUP_COUNT, Group, LayoutChange, LayoutTable, Participation, Slot};
+use quorumfs_proto::layout::{GROUP_COUNT, Group, LayoutChange, LayoutTable, Slot};
 use quorumfs_transport::Transport;
 use tokio::sync::Notify;
 use tracing::debug;
@@ -61,10 +61,7 @@ pub struct Rebalancer {
 
 /// A table, and the groups that it would end up with if every member could receive.
 struct Outlook {
-    /// The applied table, except that the vacant slots are leaving.
     table: Arc<LayoutTable>,
-    /// The slots that have a record but no member.
-    vacant: Vec<Slot>,
     replicas: u8,
     goal: Goal,
     target: Vec<Group>,
@@ -158,7 +155,7 @@ impl Rebalancer {
     /// Makes at most one change to the table.
     async fn advance(&self, steps: &mut Steps) -> Result<Next, ChangeError> {
         let Some(outlook) = self.outlook() else {
-            if !self.awaits_table() {
+            if !self.changes.awaits_table() {
                 return Ok(Next::Wait);
             }
             return self.enable().await.map(|()| Next::Continue);
@@ -176,24 +173,14 @@ impl Rebalancer {
 
     /// Returns the outlook for the applied table. It is computed only when its inputs have changed.
     fn outlook(&self) -> Option<Arc<Outlook>> {
-        let mut table = self.metadata.layout()?;
+        let table = self.metadata.layout()?;
         let replicas = self.metadata.position_and_replicas().1.count;
         let voters = Vec::from_iter(self.consensus.voters().iter().map(|voter| voter.slot));
-        let slots = table.members.keys().copied();
-        let vacant = Vec::from_iter(slots.filter(|slot| self.absences.lock().is_vacant(*slot)));
         let mut cached = self.outlook.lock();
         cached.take_if(|old| {
-            (old.table.epoch, old.replicas, &old.goal.voters, &old.vacant)
-                != (table.epoch, replicas, &voters, &vacant)
+            (old.table.epoch, old.replicas, &old.goal.voters) != (table.epoch, replicas, &voters)
         });
         let outlook = cached.get_or_insert_with(|| {
-            for slot in &vacant {
-                Arc::make_mut(&mut table)
-                    .members
-                    .entry(*slot)
-                    .or_default()
-                    .participation = Participation::Leaving;
-            }
             // The replicas must exist before the voters that need them.
             let voter_count = voters.len().max(voters::wanted_count(&table, voters.len()));
             let goal = Goal {
@@ -214,7 +201,6 @@ impl Rebalancer {
             let is_at_rest = table.plan.is_empty() && target == table.groups;
             Arc::new(Outlook {
                 table,
-                vacant,
                 replicas,
                 goal,
                 target,

@@ -10,6 +10,7 @@ use quorumfs_proto::layout::{Group, GroupId, MemberRecord, Participation, Slot};
 use serde::Serialize;
 
 use super::{Outlook, Rebalancer, Reports, has_groups};
+use crate::observe::health::NodeView;
 
 /// A shorter silence is probably a restart, and gets no notice.
 const NOTICE_AFTER: Duration = Duration::from_secs(5);
@@ -146,7 +147,9 @@ impl Rebalancer {
     /// Returns a sentence for each member that is silent, out or in maintenance, about what happens to its data.
     pub fn notices(&self) -> Vec<String> {
         let Some(outlook) = self.outlook() else {
-            return Vec::new();
+            let is_delayed =
+                self.changes.awaits_table() && self.health.members().iter().any(NodeView::is_unreachable);
+            return Vec::from_iter(is_delayed.then(|| "zones and weights take effect once all initial members have responded: start the missing nodes".to_string()));
         };
         let table = &outlook.table;
         let notices = table.members.iter().filter_map(|(&slot, record)| {

@@ -13,7 +13,7 @@ use quorumfs_proto::layout::{
 use quorumfs_proto::level;
 use tracing::{info, warn};
 
-use super::{Outlook, Rebalancer, has_groups};
+use super::{Outlook, Rebalancer};
 use crate::config::check_zone;
 use crate::membership::changes::ChangeError;
 use crate::observe::health::NodeSummary;
@@ -116,18 +116,8 @@ impl Rebalancer {
         .await
     }
 
-    /// Whether the cluster was bootstrapped to have a table.
-    pub(super) fn awaits_table(&self) -> bool {
-        let mut reports = self.reports().into_values().flatten();
-        reports.any(|report| report.profile.is_some_and(|profile| profile.begins_table))
-    }
-
-    /// Returns the next record to add, change or remove.
-    pub(super) fn next_record(
-        &self,
-        outlook: &Outlook,
-        is_rebuilding: bool,
-    ) -> Option<(Slot, Option<MemberRecord>)> {
+    /// Returns the next record to add or change.
+    pub(super) fn next_record(&self, outlook: &Outlook, is_rebuilding: bool) -> Option<(Slot, MemberRecord)> {
         let (table, reports) = (&outlook.table, self.reports());
         let mut joined = reports
             .iter()
@@ -135,21 +125,12 @@ impl Rebalancer {
         if let Some((slot, record)) =
             joined.find_map(|(slot, report)| Some((*slot, first_record(report.as_ref()?)?)))
         {
-            return Some((slot, Some(record)));
-        }
-        if let Some(slot) = outlook
-            .vacant
-            .iter()
-            .find(|slot| !reports.contains_key(slot) && !has_groups(table, **slot))
-        {
-            return Some((*slot, None));
+            return Some((slot, record));
         }
         let now_s = self.stamps.now().seconds;
-        let change = self
-            .absences
+        self.absences
             .lock()
-            .next_change(table, &outlook.goal, now_s, is_rebuilding);
-        change.map(|(slot, record)| (slot, Some(record)))
+            .next_change(table, &outlook.goal, now_s, is_rebuilding)
     }
 
     /// Logs a record. Returns false if the table has changed meanwhile.
@@ -157,12 +138,12 @@ impl Rebalancer {
         &self,
         table: &LayoutTable,
         slot: Slot,
-        record: Option<MemberRecord>,
+        record: MemberRecord,
     ) -> Result<bool, ChangeError> {
         let is_written = self
-            .propose(table.epoch, LayoutChange::SetMember(slot, record.clone()))
+            .propose(table.epoch, LayoutChange::SetMember(slot, Some(record.clone())))
             .await?;
-        if let Some(record) = record.filter(|_| is_written) {
+        if is_written {
             let was_out = table
                 .members
                 .get(&slot)
@@ -210,7 +191,7 @@ impl Rebalancer {
             }
             let mut new = old.clone();
             edit(&table, &mut new).map_err(ChangeError::Refused)?;
-            if new == *old || self.write_record(&table, slot, Some(new)).await? {
+            if new == *old || self.write_record(&table, slot, new).await? {
                 return Ok(());
             }
         }
@@ -222,7 +203,7 @@ impl Rebalancer {
         let confirmed = self.consensus.barrier().await;
         confirmed.map_err(|error| ChangeError::Unavailable(error.to_string()))?;
         self.metadata.layout().ok_or_else(|| {
-            if self.awaits_table() {
+            if self.changes.awaits_table() {
                 ChangeError::Unavailable("the cluster is creating its layout table; try again".to_string())
             } else {
                 ChangeError::Refused(

@@ -130,6 +130,9 @@ impl Rebalancer {
             (0..)
                 .zip(target.iter().cloned())
                 .filter(|(id, new)| new != current(table, *id))
+                .filter(|(id, new)| {
+                    transfers(current(table, *id), new).all(|(slot, _)| !blocked.contains(&slot))
+                })
                 .collect()
         } else {
             balance::next_step(table, goal, target, &conditions)
