@@ -20,6 +20,7 @@ mod mount;
 mod omissions;
 mod once;
 mod placement;
+mod rebalancing;
 mod recovery;
 mod repair;
 mod rest;
