@@ -43,3 +43,25 @@ tests:
             exp_annotations:
               summary: The disk of b returned corrupt data
               description: Corrupt replicas are repaired from healthy ones automatically. Check the disk, for example with smartctl.
+  - interval: 1m
+    input_series:
+      - { series: 'quorumfs_disk_lost{job="quorumfs", instance="a", path="/mnt/1"}', values: "0x60" }
+      - { series: 'quorumfs_disk_lost{job="quorumfs", instance="a", path="/mnt/2"}', values: "0x10 1x50" }
+      - { series: 'quorumfs_zone_may_fail{job="quorumfs", instance="a"}', values: "1x10 0x50" }
+      # A cluster that could never lose a zone raises no alert.
+      - { series: 'quorumfs_zone_may_fail{job="no-zones", instance="b"}', values: "0x60" }
+    alert_rule_test:
+      - eval_time: 45m
+        alertname: QuorumFSDiskLost
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumfs, instance: a, path: /mnt/2 }
+            exp_annotations:
+              summary: The disk /mnt/2 of a has failed or is missing
+              description: The node fetches its data again. Run `quorumfs disk list` on that node for the cause and the remedy.
+      - eval_time: 45m
+        alertname: QuorumFSZoneAtRisk
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumfs }
+            exp_annotations:
+              summary: The cluster no longer survives the failure of every zone
+              description: Run `quorumfs status` to see which zones must not fail.

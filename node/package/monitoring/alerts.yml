@@ -36,7 +36,42 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The disk of {{ $labels.instance }} is nearly full
-          description: Delete files, or add nodes.
+          description: Delete files, or add disks or nodes.
+      - alert: QuorumFSDiskLost
+        expr: quorumfs_disk_lost == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The disk {{ $labels.path }} of {{ $labels.instance }} has failed or is missing
+          description: The node fetches its data again. Run `quorumfs disk list` on that node for the cause and the remedy.
+      - alert: QuorumFSClusterNearlyFull
+        expr: min by (job) (quorumfs_cluster_fully_replicated_bytes / quorumfs_cluster_capacity_bytes) < 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Little space is left for data with all its replicas
+          description: Run `quorumfs status` to see which node limits the space. Add a disk or a node, or delete files.
+      - alert: QuorumFSWitnessInUse
+        expr: max by (job) (quorumfs_witness_needed) == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Writes depend on the free space of a witness
+          description: Writes fail when the witness is full. Start the node that is down; `quorumfs status` shows the remaining space.
+      - alert: QuorumFSZoneAtRisk
+        expr: max by (job) (quorumfs_zone_may_fail) == 0 and max by (job) (max_over_time(quorumfs_zone_may_fail[7d])) == 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster no longer survives the failure of every zone
+          description: Run `quorumfs status` to see which zones must not fail.
+      - alert: QuorumFSRebalanceWaiting
+        expr: max by (job) (quorumfs_rebalance_waiting) == 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: A rebalance or rebuild cannot continue
+          description: Run `quorumfs layout` for the cause and the remedy.
       - alert: QuorumFSBadCopies
         expr: increase(quorumfs_corrupt_copies_total[1h]) > 0
         labels: { severity: warning }
@@ -44,7 +79,8 @@ groups:
           summary: The disk of {{ $labels.instance }} returned corrupt data
           description: Corrupt replicas are repaired from healthy ones automatically. Check the disk, for example with smartctl.
       - alert: QuorumFSHealsSlowly
-        expr: quorumfs_missing_bytes > 0
+        # A node that takes over data in a long rebalance is missing some of it all the time.
+        expr: quorumfs_missing_bytes > 0 unless (quorumfs_rebalance_remaining_groups > 0 and quorumfs_healthy == 1)
         for: 12h
         labels: { severity: warning }
         annotations:
