@@ -177,7 +177,7 @@ impl Rebalancer {
         let replicas = self.metadata.position_and_replicas().1.count;
         let voters = Vec::from_iter(self.consensus.voters().iter().map(|voter| voter.slot));
         let mut cached = self.outlook.lock();
-        cached.take_if(|old| {
+        let previous = cached.take_if(|old| {
             (old.table.epoch, old.replicas, &old.goal.voters) != (table.epoch, replicas, &voters)
         });
         let outlook = cached.get_or_insert_with(|| {
@@ -188,7 +188,14 @@ impl Rebalancer {
                 voters,
             };
             let began = Instant::now();
-            let target = balance::target(&table, &goal, &BTreeSet::new());
+            // Logging a plan changes the epoch, but not the target.
+            let previous = previous.filter(|old| {
+                (&old.goal, &old.table.members, &old.table.groups) == (&goal, &table.members, &table.groups)
+            });
+            let target = previous.map_or_else(
+                || balance::target(&table, &goal, &BTreeSet::new()),
+                |old| old.target.clone(),
+            );
             debug!(
                 epoch = table.epoch,
                 planning_us = began.elapsed().as_micros() as u64,
