@@ -21,6 +21,7 @@ mod documents;
 mod formats;
 mod full_relay;
 mod future;
+mod layout_commands;
 mod like_local;
 mod metrics;
 mod mount_program;

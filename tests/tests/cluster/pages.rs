@@ -269,8 +269,9 @@ fn without_a_majority_the_dashboard_gives_advice_and_offers_no_removal() {
     };
     let cluster = Cluster::builder(&sandbox).for_faults().start();
     let buttons = "[...document.querySelectorAll('article button')].map(button => button.innerText)";
+    let offered = "Begin maintenance,Begin maintenance,Remove,Begin maintenance,Remove";
     browser.open(&format!("http://{}/", cluster.http(1).address()));
-    wait_value(&browser, buttons, "Remove,Remove");
+    wait_value(&browser, buttons, offered);
     let labels = r"document.body.innerText.match(/.+(?=: \d+% of [\d.]+ .iB used)/g)";
     wait_value(&browser, labels, "Whole disk,Whole disk,Whole disk,Cluster");
 
@@ -288,7 +289,7 @@ fn without_a_majority_the_dashboard_gives_advice_and_offers_no_removal() {
 
     cluster.start_node(2);
     browser.wait_no_text("What to do");
-    wait_value(&browser, buttons, "Remove,Remove");
+    wait_value(&browser, buttons, offered);
     browser.assert_no_errors();
 }
 
