@@ -20,11 +20,10 @@ pub fn wanted_count(table: &LayoutTable, current: usize) -> usize {
     let staying = slots_where(table, |participation| participation != Participation::Leaving);
     let present = slots_where(table, |participation| participation == Participation::In);
     let justified = best_count(table, &staying, current.max(VOTERS_MAX));
-    if justified <= current {
-        justified
-    } else {
-        best_count(table, &present, justified).max(current.saturating_sub(1) | 1)
-    }
+    // The members that are out may prevent a change, but never cause one.
+    let kept = current.saturating_sub(1) | 1;
+    let without_them = best_count(table, &present, current.max(VOTERS_MAX));
+    without_them.clamp(justified.min(kept), justified.max(kept))
 }
 
 /// Returns the voters that the cluster should have if all members that are not out can vote.
@@ -152,6 +151,7 @@ mod tests {
         assert_eq!(voters("- -o -", &[1, 2, 3]), [1, 2, 3]);
         assert_eq!(voters("- -o - -", &[1, 2, 3]), [1, 3, 4]);
         assert_eq!(voters("- - - -o -o", &[1, 2, 3, 4, 5]).len(), 5);
+        assert_eq!(voters("A A A A B Co", &[1, 2, 3, 4, 5]).len(), 5);
         assert_eq!(voters("- - - - -o", &[1, 2, 3]), [1, 2, 3]);
     }
 

@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use quorumfs_planner::departure::with_leaving;
-use quorumfs_planner::quorum::{dominant_zone, is_group_durable};
+use quorumfs_planner::quorum::{dominant_zone, has_dominant_zone, is_group_durable};
 use quorumfs_planner::voters;
 use quorumfs_proto::NodeId;
 use quorumfs_proto::layout::{LayoutTable, Slot};
@@ -168,8 +168,17 @@ impl MembershipChanges {
 /// Returns the sets of voters that would be better than `current`, in the order in which to try them.
 fn improvements(table: &LayoutTable, current: &Voters, ready: &[NodeId]) -> Vec<Voters> {
     let wanted = voters::wanted_count(table, current.len());
-    let counts = (wanted.min(current.len())..=wanted).rev().step_by(2);
     let mut sets = vec![nodes_in(slots_of(current), current, ready)];
+    if wanted < current.len() {
+        // Votes that are given up to survive the loss of a zone are kept until the members for that are ready.
+        let ideal = Vec::from_iter(voters::wanted(table, &BTreeSet::from_iter(slots_of(current))));
+        let is_as_good =
+            |next: &Voters| has_dominant_zone(table, &ideal) || !has_dominant_zone(table, &slots_of(next));
+        sets.extend(choose(table, current, ready, wanted).filter(is_as_good));
+    }
+    let counts = (current.len()..=wanted.max(current.len()))
+        .rev()
+        .filter(|count| count % 2 == 1);
     sets.extend(counts.filter_map(|count| choose(table, current, ready, count)));
     sets.retain(|next| next != current);
     sets
