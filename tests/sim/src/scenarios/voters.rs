@@ -4,11 +4,11 @@ use std::fs;
 use std::time::Duration;
 
 use quorumfs_tests::environment::wait_for;
-use quorumfs_tests::healing::{SeededFile, ask, assert_served, upload};
+use quorumfs_tests::healing::{SeededFile, ask, assert_served, number, upload};
 use quorumfs_tests::{Cluster, Random};
 use serde_json::{Value, json};
 
-use super::stage::stage;
+use super::stage::{machine_of, stage};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
@@ -175,4 +175,48 @@ fn a_witness_makes_two_nodes_tolerate_a_failure_and_hands_leadership_back() {
     cluster.wait_log(3, "is_witness=true", LIMIT);
     wait_for("the data node leads", LIMIT, || cluster.leader() == 1);
     assert_served(&cluster, 1, &files);
+}
+
+#[test]
+fn a_third_zone_gets_a_vote_and_the_cluster_then_survives_the_first() {
+    let sandbox = stage("voters-zones");
+    let mut builder = Cluster::builder(&sandbox).nodes(4).founders(3);
+    for (slot, zone) in (1..).zip(["a", "a", "b", "c"]) {
+        builder = builder.variable(slot, "QUORUMFS_ZONE", zone);
+    }
+    let cluster = builder.start();
+    let files = some_files(&cluster, "f");
+    cluster.start_node(4);
+    wait_for("the voters have changed", LIMIT, || {
+        cluster.any_log_says("the cluster has new voters")
+    });
+    (1..=2).for_each(|slot| cluster.kill(slot));
+    assert_served(&cluster, cluster.leader(), &files);
+    assert_served(&cluster, 4, &some_files(&cluster, "g"));
+}
+
+#[test]
+fn a_removal_is_refused_if_the_data_would_not_fit() {
+    let sandbox = stage("voters-no-space");
+    let card = sandbox.path("card");
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(4)
+        .founders(3)
+        .data_directory(4, card.join("data"))
+        .start();
+    machine_of(&cluster, 4).add_volume(&card, 64 << 20);
+    cluster.start_node(4);
+    let small = || ask(&cluster, 1, "/layout")["members"][3].clone();
+    wait_for("the small node has a weight", LIMIT, || {
+        small()["weight_bytes"].as_u64() > Some(0)
+    });
+    let lengths = [number(&small(), "weight_bytes")].into_iter();
+    upload(&cluster, 1, "f", lengths, &mut Random::announced());
+    cluster.wait_at_rest();
+    let refusal = remove(&cluster, &json!({"slots": [1]}), &[409]);
+    assert!(
+        refusal.to_string().contains("of space for 3 replicas"),
+        "{refusal}"
+    );
+    cluster.wait_members(&[1, 2, 3], &[4], LIMIT);
 }
