@@ -83,7 +83,16 @@ fn made_up_requests_are_answered_as_the_document_says() {
     };
     let seed = random.number() % (1 << 32);
     // Removing random members would leave no cluster for the remaining requests.
-    run(&["--exclude-path", "/membership/remove"], seed);
+    // Adding a random path as a disk could write outside the sandbox.
+    run(
+        &[
+            "--exclude-path",
+            "/membership/remove",
+            "--exclude-path",
+            "/disks/add",
+        ],
+        seed,
+    );
     cluster.wait_at_rest();
     run(
         &[
