@@ -255,7 +255,6 @@ async fn run_parts(
     )
     .await?;
     transport.set_cluster(membership.cluster);
-
     let (metadata, content) = open_stores(config).await?;
     let options = consensus_options(config, node, membership.cluster, content.home())?;
     let log_only = LogOnly {

@@ -47,7 +47,7 @@ impl MembershipChanges {
         let records = with_leaving(&records, departing);
         let mut ready = self.able_to_vote();
         if current.iter().any(|voter| departing.contains(&voter.slot)) {
-            // The successor need not be complete, because the departing member keeps its data for now.
+            // The successor need not be complete, because the departing member still has its data.
             ready.sort_by_key(|node| departing.contains(&node.slot));
             let count = voters::wanted_count(&records, current.len()).min((current.len() - 1) | 1);
             let next = choose(&records, &current, &ready, count).ok_or_else(|| {
