@@ -27,6 +27,13 @@ pub struct Conditions {
 }
 
 impl Conditions {
+    /// Returns how likely the move of a group is to stall: it has before, or all holders of some chunks are silent. 0 is no doubt.
+    pub fn doubt(&self, id: GroupId, group: &Group) -> u32 {
+        let is_unreachable = group.pinned.is_subset(&self.silent)
+            && group.slots.intersection(&self.silent).count() >= group.copies.into();
+        self.stalls.get(&id).unwrap_or(&0) + u32::from(is_unreachable)
+    }
+
     /// Returns the members that cannot receive a group.
     pub fn blocked(&self, table: &LayoutTable) -> BTreeSet<Slot> {
         let slots = table.members.keys().copied();
@@ -82,14 +89,12 @@ pub fn next_step(
             .entry(transfers(old, new).next().map(|(slot, _)| slot))
             .or_default();
         *place = place.wrapping_add(GOLDEN_RATIO);
-        moves.push((
-            (conditions.stalls.get(&id), Reverse(danger), *place),
-            id,
-            old,
-            new,
-        ));
+        moves.push(((conditions.doubt(id, old), Reverse(danger), *place), id, old, new));
     }
     moves.sort_by_key(|(order, ..)| *order);
+    if moves.first().is_some_and(|((doubt, ..), ..)| *doubt == 0) {
+        moves.retain(|((doubt, ..), ..)| *doubt == 0);
+    }
     let mut room = BTreeMap::from_iter(conditions.room.iter().map(|(slot, room)| (*slot, *room as f64)));
     let mut plan = BTreeMap::new();
     for (_, id, old, new) in moves {

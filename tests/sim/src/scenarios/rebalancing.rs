@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::placement::{set_replicas, wait_replicas};
 use super::stage::{machine_of, stage};
 
-const LIMIT: Duration = Duration::from_secs(180);
+const LIMIT: Duration = Duration::from_secs(90);
 
 fn some_files(cluster: &Cluster, count: usize) -> Vec<SeededFile> {
     upload(
@@ -114,12 +114,18 @@ fn two_dead_members_are_rebuilt_around_the_chunks_that_only_they_have() {
     [3, 4].into_iter().for_each(|slot| cluster.kill(slot));
     wait_layout(
         &cluster,
-        "only the groups of unreachable chunks remain",
+        "only the sixth of the groups that both held remains",
         |layout| {
             let left = layout["rebalance"]["groups_degraded"].as_u64();
-            left.is_some_and(|groups| groups < 15)
+            left.is_some_and(|groups| groups < 200)
         },
     );
+    let stalled = "cannot fetch their new groups";
+    assert!(
+        !cluster.any_log_says(stalled),
+        "the groups with a live replica go first"
+    );
+    cluster.wait_log(cluster.leader(), stalled, LIMIT);
     cluster.start_node(4);
     wait_balanced(&cluster, &[1, 2, 4]);
     wait_replicas(&cluster, 2);
@@ -153,7 +159,7 @@ fn a_receiver_that_dies_or_fills_is_waited_for_and_a_slow_one_finishes() {
     wait_blocked("node 4 does not respond");
     cluster.start_node(4);
     wait_moving();
-    receiver.fill_disk(Some(50 << 20));
+    receiver.fill_disk(Some(0));
     wait_blocked("node 4 would be more than 90 % full");
     receiver.fill_disk(None);
     wait_moving();

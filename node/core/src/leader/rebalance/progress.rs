@@ -194,7 +194,7 @@ fn obstacle(
         ));
     };
     Some(match reports.get(slot) {
-        Some(Some(report)) if report.not_participating.is_some() => {
+        Some(Some(report)) if report.has_space && report.not_participating.is_some() => {
             format!("node {slot} does not follow the log yet")
         }
         Some(Some(_)) => format!(

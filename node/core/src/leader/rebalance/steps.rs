@@ -21,7 +21,7 @@ use crate::membership::changes::ChangeError;
 const RECEIVER_PATIENCE: Duration = Duration::from_secs(15);
 /// A step without progress for this long gives way to other groups.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout doubles with each stall in a row, up to this many times, because a receiver may need long to count what it lacks.
+/// The timeout doubles up to this many times while the same groups stall again, or a receiver is still counting what it lacks.
 const STALL_DOUBLINGS_MAX: u32 = 6;
 
 type Plan = BTreeMap<GroupId, Group>;
@@ -146,7 +146,7 @@ impl Rebalancer {
             return Ok(Next::Continue);
         }
         steps.can_rebuild = plan.iter().any(|(id, new)| {
-            !steps.stalls.contains_key(id)
+            conditions.doubt(*id, current(table, *id)) == 0
                 && current(table, *id)
                     .slots
                     .difference(&new.slots)
@@ -214,12 +214,17 @@ impl Rebalancer {
             }
         }
         if done.is_empty() {
-            if steps.stalls_in_row == 0 {
+            if survey.answers.values().any(Result::is_err)
+                || open.iter().all(|id| steps.stalls.contains_key(id))
+            {
+                steps.stalls_in_row += 1;
+            }
+            if steps.stalls.is_empty() {
                 warn!(groups = open.len(), nodes = ?asked, "nodes cannot fetch their new groups; other groups are moved first");
             }
             open.iter()
                 .for_each(|id| *steps.stalls.entry(*id).or_default() += 1);
-            (steps.stalls_in_row, steps.progress) = (steps.stalls_in_row + 1, None);
+            steps.progress = None;
             return self.plan_step(outlook, steps).await;
         }
         steps.stalls_in_row = 0;
