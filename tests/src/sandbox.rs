@@ -161,7 +161,8 @@ impl Sandbox {
             name: name.to_string(),
             folder: PathBuf::from("/sandbox"),
             ports_next: AtomicU16::new(PORTS_FIRST),
-            ports_end: PORTS_FIRST + PORTS_PER_BLOCK,
+            // A simulated network is not shared with other tests.
+            ports_end: u16::MAX,
             place: Place::Simulated(Some(world)),
         };
         sandbox.make_directory("logs");
