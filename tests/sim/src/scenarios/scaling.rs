@@ -1,10 +1,10 @@
-//! More machines are faster, and adding one costs little. The ignored scenarios take minutes and cover more cluster sizes.
+//! More machines are faster, and adding one costs little. The ignored scenarios cover more cluster sizes.
 
 use std::time::{Duration, Instant};
 
+use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::healing::{ask, number};
-use quorumfs_tests::{Cluster, Sandbox};
 
 use super::lan::{Job, Lan, MIB, link_time};
 use super::stage::stage;
@@ -24,12 +24,10 @@ fn total(cluster: &Cluster, field: &str) -> u64 {
     cluster.running().into_iter().map(of).sum()
 }
 
-/// Returns the write throughput as a fraction of what the links of the nodes can carry. The time ends when all replicas are stored.
-fn write_efficiency(sandbox: &Sandbox, nodes: usize, mib_per_mount: usize) -> f64 {
-    let cluster = Cluster::builder(sandbox)
-        .name(&format!("of-{nodes}"))
-        .nodes(nodes)
-        .start();
+/// Asserts that mounts write at 0.85 of what the links of the nodes can carry. The time ends when all replicas are stored.
+fn assert_fast_writes(nodes: usize, mib_per_mount: usize) {
+    let sandbox = stage(&format!("scaling-{nodes}"));
+    let cluster = Cluster::builder(&sandbox).nodes(nodes).start();
     let lan = Lan::new(&cluster, nodes.div_ceil(REPLICAS) + 1);
     lan.shape(MBIT, 0);
     let bytes = REPLICAS * lan.clients.len() * mib_per_mount * MIB;
@@ -45,23 +43,36 @@ fn write_efficiency(sandbox: &Sandbox, nodes: usize, mib_per_mount: usize) -> f6
     eprintln!(
         "measured: {nodes} nodes write at {efficiency:.3} of the limit, and send {sent:.3} of the bytes"
     );
-    efficiency
+    assert!(efficiency >= 0.85);
 }
 
 #[test]
+#[ignore = "a measurement"]
+fn three_nodes_write_nearly_as_fast_as_their_links_allow() {
+    assert_fast_writes(3, 64);
+}
+
+#[test]
+fn four_nodes_write_nearly_as_fast_as_their_links_allow() {
+    assert_fast_writes(4, 48);
+}
+
+#[test]
+#[ignore = "a measurement"]
+fn five_nodes_write_nearly_as_fast_as_their_links_allow() {
+    assert_fast_writes(5, 64);
+}
+
+#[test]
+#[ignore = "a measurement"]
 fn seven_nodes_write_nearly_as_fast_as_their_links_allow() {
-    assert!(write_efficiency(&stage("scaling-seven"), 7, 48) >= 0.85);
+    assert_fast_writes(7, 96);
 }
 
 #[test]
-#[ignore = "takes minutes"]
-fn clusters_of_all_sizes_write_nearly_as_fast_as_their_links_allow() {
-    let sandbox = stage("scaling-sizes");
-    let measured = [3, 4, 5, 7, 9].map(|nodes| write_efficiency(&sandbox, nodes, 64));
-    assert!(
-        measured.iter().all(|efficiency| *efficiency >= 0.85),
-        "{measured:?}"
-    );
+#[ignore = "a measurement"]
+fn nine_nodes_write_nearly_as_fast_as_their_links_allow() {
+    assert_fast_writes(9, 112);
 }
 
 /// Adds a node to `nodes` others, while `mounts` write and then read `work_mib` each.
@@ -112,7 +123,7 @@ fn a_fifth_node_gets_only_its_share_and_leaves_mounts_half_their_speed() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "a measurement"]
 fn a_ninth_node_gets_only_its_share_and_leaves_mounts_half_their_speed() {
     assert_cheap_growth(8, 4, 192, 24);
 }
