@@ -53,6 +53,8 @@ pub struct Rebalancer {
     stamps: Arc<CommandClock>,
     surveyor: Surveyor,
     wakeup: Notify,
+    /// Held while an outlook is computed, so that each is computed once.
+    planning: tokio::sync::Mutex<()>,
     // No two of these locks are held together.
     absences: Mutex<Absences>,
     outlook: Mutex<Option<Arc<Outlook>>>,
@@ -69,6 +71,49 @@ struct Outlook {
     stranded: BTreeSet<Slot>,
     /// Whether there is no plan, and the groups are the target.
     is_at_rest: bool,
+}
+
+impl Outlook {
+    fn new(
+        table: Arc<LayoutTable>,
+        replicas: u8,
+        voters: Vec<Slot>,
+        previous: Option<Arc<Outlook>>,
+    ) -> Arc<Outlook> {
+        // The replicas must exist before the voters that need them.
+        let voter_count = voters.len().max(voters::wanted_count(&table, voters.len()));
+        let goal = Goal {
+            copies: balance::replica_count(&table, replicas, voter_count),
+            voters,
+        };
+        let began = Instant::now();
+        // Logging a plan changes the epoch, but not the target.
+        let previous = previous.filter(|old| {
+            (&old.goal, &old.table.members, &old.table.groups) == (&goal, &table.members, &table.groups)
+        });
+        let target = previous.map_or_else(
+            || balance::target(&table, &goal, &BTreeSet::new()),
+            |old| old.target.clone(),
+        );
+        debug!(
+            epoch = table.epoch,
+            planning_us = began.elapsed().as_micros() as u64,
+            "the final holders were computed"
+        );
+        let holders = target.iter().flat_map(|group| &group.slots).copied();
+        let stranded = holders
+            .filter(|slot| !table.members[slot].takes_groups())
+            .collect();
+        let is_at_rest = table.plan.is_empty() && target == table.groups;
+        Arc::new(Outlook {
+            table,
+            replicas,
+            goal,
+            target,
+            stranded,
+            is_at_rest,
+        })
+    }
 }
 
 /// The latest report from the slot of each member; `None` if it is silent.
@@ -96,6 +141,7 @@ impl Rebalancer {
             stamps: stamps.clone(),
             surveyor: Surveyor::new(consensus.clone(), placement.clone(), transport.clone()),
             wakeup: Notify::new(),
+            planning: tokio::sync::Mutex::default(),
             absences: Mutex::default(),
             outlook: Mutex::default(),
             meter: Mutex::default(),
@@ -113,6 +159,7 @@ impl Rebalancer {
             tokio::time::sleep(POLL_INTERVAL).await;
             let is_led = self.health.why_no_leader().is_none();
             self.observe(if is_led { began.elapsed() } else { Duration::ZERO });
+            self.refresh().await;
             // The estimate needs samples even while nobody asks for it.
             self.progress();
         }
@@ -154,7 +201,7 @@ impl Rebalancer {
 
     /// Makes at most one change to the table.
     async fn advance(&self, steps: &mut Steps) -> Result<Next, ChangeError> {
-        let Some(outlook) = self.outlook() else {
+        let Some(outlook) = self.outlook().await else {
             if !self.changes.awaits_table() {
                 return Ok(Next::Wait);
             }
@@ -171,51 +218,43 @@ impl Rebalancer {
         }
     }
 
+    /// Brings [`Rebalancer::progress`] and [`Rebalancer::notices`] up to date with the applied table. Otherwise they lag briefly.
+    pub async fn refresh(&self) {
+        // A change during the computation must not leave the impression that there is nothing to move.
+        while self
+            .outlook()
+            .await
+            .is_some_and(|outlook| outlook.is_at_rest && !self.is_current(&outlook))
+        {}
+    }
+
     /// Returns the outlook for the applied table. It is computed only when its inputs have changed.
-    fn outlook(&self) -> Option<Arc<Outlook>> {
+    async fn outlook(&self) -> Option<Arc<Outlook>> {
+        let _turn = self.planning.lock().await;
+        let previous = self.latest_outlook();
+        if previous.as_ref().is_some_and(|old| self.is_current(old)) {
+            return previous;
+        }
+        let (table, replicas, voters) = self.inputs()?;
+        let outlook = compute(move || Outlook::new(table, replicas, voters, previous)).await;
+        Some(self.outlook.lock().insert(outlook).clone())
+    }
+
+    fn latest_outlook(&self) -> Option<Arc<Outlook>> {
+        self.outlook.lock().clone()
+    }
+
+    fn is_current(&self, outlook: &Outlook) -> bool {
+        self.inputs().is_some_and(|(table, replicas, voters)| {
+            (table.epoch, replicas, &voters) == (outlook.table.epoch, outlook.replicas, &outlook.goal.voters)
+        })
+    }
+
+    /// Returns the table, the configured number of replicas, and the voters.
+    fn inputs(&self) -> Option<(Arc<LayoutTable>, u8, Vec<Slot>)> {
         let table = self.metadata.layout()?;
-        let replicas = self.metadata.position_and_replicas().1.count;
         let voters = Vec::from_iter(self.consensus.voters().iter().map(|voter| voter.slot));
-        let mut cached = self.outlook.lock();
-        let previous = cached.take_if(|old| {
-            (old.table.epoch, old.replicas, &old.goal.voters) != (table.epoch, replicas, &voters)
-        });
-        let outlook = cached.get_or_insert_with(|| {
-            // The replicas must exist before the voters that need them.
-            let voter_count = voters.len().max(voters::wanted_count(&table, voters.len()));
-            let goal = Goal {
-                copies: balance::replica_count(&table, replicas, voter_count),
-                voters,
-            };
-            let began = Instant::now();
-            // Logging a plan changes the epoch, but not the target.
-            let previous = previous.filter(|old| {
-                (&old.goal, &old.table.members, &old.table.groups) == (&goal, &table.members, &table.groups)
-            });
-            let target = previous.map_or_else(
-                || balance::target(&table, &goal, &BTreeSet::new()),
-                |old| old.target.clone(),
-            );
-            debug!(
-                epoch = table.epoch,
-                planning_us = began.elapsed().as_micros() as u64,
-                "the final holders were computed"
-            );
-            let holders = target.iter().flat_map(|group| &group.slots).copied();
-            let stranded = holders
-                .filter(|slot| !table.members[slot].takes_groups())
-                .collect();
-            let is_at_rest = table.plan.is_empty() && target == table.groups;
-            Arc::new(Outlook {
-                table,
-                replicas,
-                goal,
-                target,
-                stranded,
-                is_at_rest,
-            })
-        });
-        Some(outlook.clone())
+        Some((table, self.metadata.position_and_replicas().1.count, voters))
     }
 
     fn reports(&self) -> Reports {
@@ -287,4 +326,14 @@ fn has_groups(table: &LayoutTable, slot: Slot) -> bool {
         .iter()
         .chain(table.plan.values())
         .any(|group| group.slots.contains(&slot))
+}
+
+/// Runs the planner on another thread: on a slow machine it would delay the heartbeats. A panic is passed on to the supervisor.
+async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match quorumfs_runtime::blocking(work).await {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
 }

@@ -101,7 +101,7 @@ impl Meter {
 impl Rebalancer {
     /// Returns the state of the rebalance, or `None` if there is nothing to move.
     pub fn progress(&self) -> Option<RebalanceProgress> {
-        let outlook = self.outlook()?;
+        let outlook = self.latest_outlook()?;
         if outlook.is_at_rest && outlook.stranded.is_empty() {
             *self.meter.lock() = Meter::default();
             return None;
@@ -146,7 +146,7 @@ impl Rebalancer {
 
     /// Returns a sentence for each member that is silent, out or in maintenance, about what happens to its data.
     pub fn notices(&self) -> Vec<String> {
-        let Some(outlook) = self.outlook() else {
+        let Some(outlook) = self.latest_outlook() else {
             let is_delayed =
                 self.changes.awaits_table() && self.health.members().iter().any(NodeView::is_unreachable);
             return Vec::from_iter(is_delayed.then(|| "zones and weights take effect once all initial members have responded: start the missing nodes".to_string()));

@@ -14,7 +14,7 @@ use quorumfs_proto::layout::{
 };
 use tracing::{debug, info, warn};
 
-use super::{Next, Outlook, POLL_INTERVAL, Rebalancer, Reports, has_groups};
+use super::{Next, Outlook, POLL_INTERVAL, Rebalancer, Reports, compute, has_groups};
 use crate::membership::changes::ChangeError;
 
 /// A receiver may be silent for this long, which is enough to restart the process, before its groups leave the plan.
@@ -119,23 +119,24 @@ impl Rebalancer {
         let blocked = conditions.blocked(table);
         let is_hindered = blocked.iter().any(|slot| table.members[slot].takes_groups());
         let is_final = outlook.target == table.groups;
+        let (basis, hindering) = (outlook.clone(), blocked.clone());
         let target = if is_hindered && !is_final {
-            &balance::target(table, goal, &blocked)
+            compute(move || balance::target(&basis.table, &basis.goal, &hindering)).await
         } else if is_empty && !is_hindered && !(is_final && table.groups.iter().all(Group::is_listed)) {
-            &balance::fresh_target(table, goal)
+            compute(move || balance::fresh_target(&basis.table, &basis.goal)).await
         } else {
-            &outlook.target
+            outlook.target.clone()
         };
         let plan = if is_empty {
             (0..)
-                .zip(target.iter().cloned())
+                .zip(target)
                 .filter(|(id, new)| new != current(table, *id))
                 .filter(|(id, new)| {
                     transfers(current(table, *id), new).all(|(slot, _)| !blocked.contains(&slot))
                 })
                 .collect()
         } else {
-            balance::next_step(table, goal, target, &conditions)
+            balance::next_step(table, goal, &target, &conditions)
         };
         let is_new = plan != table.plan;
         if is_new
@@ -259,10 +260,6 @@ impl Rebalancer {
                 return;
             }
         }
-    }
-
-    fn is_current(&self, outlook: &Arc<Outlook>) -> bool {
-        self.outlook().is_some_and(|now| Arc::ptr_eq(&now, outlook))
     }
 }
 

@@ -90,7 +90,9 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     )
 )]
 pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<LayoutView>, ApiError> {
-    Ok(Json(LayoutView::of(parts(&node)?)))
+    let parts = parts(&node)?;
+    parts.rebalancer.refresh().await;
+    Ok(Json(LayoutView::of(parts)))
 }
 
 /// Gives an upgraded cluster a layout table.
@@ -236,5 +238,6 @@ async fn forward(node: &Node, slot: u16, change: Change) -> Result<Json<LayoutVi
             "the change was made, but this node cannot show it yet: {reason}"
         ))
     })?;
+    parts.rebalancer.refresh().await;
     Ok(Json(LayoutView::of(parts)))
 }
