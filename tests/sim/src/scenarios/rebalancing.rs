@@ -133,9 +133,16 @@ fn two_dead_members_are_rebuilt_around_the_chunks_that_only_they_have() {
 }
 
 #[test]
-fn a_receiver_that_dies_or_fills_is_waited_for_and_a_slow_one_finishes() {
+fn a_receiver_that_dies_or_fills_is_waited_for_and_a_new_leader_continues() {
     let sandbox = stage("rebalancing-receiver");
-    let cluster = Cluster::builder(&sandbox).nodes(4).founders(3).start();
+    let disk = sandbox.path("disk");
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(4)
+        .founders(3)
+        .data_directory(4, disk.join("data"))
+        .start();
+    let receiver = machine_of(&cluster, 4);
+    let volume = receiver.add_volume(&disk, 4 << 30);
     let files = some_files(&cluster, 80);
     let wait_moving = || {
         wait_layout(&cluster, "there is an estimate", |layout| {
@@ -152,18 +159,22 @@ fn a_receiver_that_dies_or_fills_is_waited_for_and_a_slow_one_finishes() {
         assert_eq!(layout(&cluster)["epoch"], before["epoch"]);
     };
     cluster.start_node(4);
-    let receiver = machine_of(&cluster, 4);
     receiver.set_bandwidth(Some(1_000_000));
     wait_moving();
     cluster.kill(4);
     wait_blocked("node 4 does not respond");
     cluster.start_node(4);
     wait_moving();
-    receiver.fill_disk(Some(0));
+    // The node frees what it has preallocated, so another application keeps taking that too.
+    for _ in 0..150 {
+        volume.fill(Some(0));
+        sleep(Duration::from_millis(100));
+    }
     wait_blocked("node 4 would be more than 90 % full");
-    receiver.fill_disk(None);
+    volume.fill(None);
     wait_moving();
     cluster.restart(cluster.leader());
+    receiver.set_bandwidth(None);
     wait_balanced(&cluster, &[1, 2, 3, 4]);
     wait_replicas(&cluster, 3);
     assert_served(&cluster, 4, &files);
