@@ -14,7 +14,7 @@ use quorumfs_planner::departure::with_leaving;
 use quorumfs_planner::quorum::{dominant_zone, has_dominant_zone, is_group_durable};
 use quorumfs_planner::voters;
 use quorumfs_proto::NodeId;
-use quorumfs_proto::layout::{LayoutTable, Slot};
+use quorumfs_proto::layout::{LayoutTable, MemberRecord, Slot};
 use tracing::info;
 
 use super::{ChangeError, LAG_ENTRIES_MAX, MembershipChanges, slots_of};
@@ -50,11 +50,24 @@ impl MembershipChanges {
             // The successor need not be complete, because the departing member still has its data.
             ready.sort_by_key(|node| departing.contains(&node.slot));
             let count = voters::wanted_count(&records, current.len()).min((current.len() - 1) | 1);
-            let next = choose(&records, &current, &ready, count).ok_or_else(|| {
+            let mut next = choose(&records, &current, &ready, count).ok_or_else(|| {
                 ChangeError::Unavailable(
                     "no other member is running and current enough to take over the vote".to_string(),
                 )
             })?;
+            if current.len() == 2
+                && next == Voters::from([self.consensus.id()])
+                && !groups_allow(table, &current, &next)
+            {
+                // The departing voter keeps its groups for as long as it votes, so a member that stays must take the second vote.
+                let stays = |node: &&NodeId| {
+                    records
+                        .members
+                        .get(&node.slot)
+                        .is_some_and(MemberRecord::takes_groups)
+                };
+                next.extend(ready.iter().filter(stays).find(|node| !current.contains(node)));
+            }
             return self.move_towards(table, &current, next, &ready).await;
         }
         let wished = improvements(&records, &current, &ready);
