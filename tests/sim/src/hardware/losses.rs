@@ -146,6 +146,18 @@ async fn corrupt_duplicate(site: &Site, host: &Host) {
     };
     for _ in 0..500 {
         sleep_ms(2).await;
+        if duplicates().is_empty() {
+            continue;
+        }
+        // A start verifies the newest records and seals their segment. Only corruption after that is left for the mover to find.
+        let machine = host.node.machine;
+        machine.kill();
+        site.nodes.revive(host.node);
+        let added_disks = host.disks.borrow().len() - 1;
+        for _ in 0..added_disks {
+            while cues::next(1_000).await.is_some_and(|active| active != machine) {}
+        }
+        machine.cut_power();
         let values = duplicates();
         for value in &values {
             let mut disks = host.disks.borrow_mut();
@@ -160,9 +172,7 @@ async fn corrupt_duplicate(site: &Site, host: &Host) {
                 disk.census.corrupt(&disk.volume, *value);
             }
         }
-        if !values.is_empty() {
-            return outages::down(site, host, Machine::cut_power).await;
-        }
+        return site.nodes.revive(host.node);
     }
 }
 
@@ -177,11 +187,14 @@ pub async fn lose_all_homes(site: &Site) {
     site.members().for_each(|host| replace_home(site, host));
     let before = site.replicas_by_value();
     site.nodes.revive_all();
-    sleep_ms(4_000).await;
-    assert!(
-        site.nodes.leader().await.is_none(),
-        "nodes with marked disks have bootstrapped a cluster"
-    );
+    // The first requests fail in any case, on connections from before the power failure.
+    for _ in 0..10 {
+        sleep_ms(400).await;
+        assert!(
+            site.nodes.leader().await.is_none(),
+            "nodes with marked disks have bootstrapped a cluster"
+        );
+    }
     assert_eq!(
         site.replicas_by_value(),
         before,
