@@ -240,6 +240,7 @@ pub async fn wait_until_safe(site: &Site) {
     site.destroyed.borrow_mut().clear();
     site.knows_zones.set(site.has_table.get());
     for file in site.files.borrow_mut().values_mut() {
+        file.is_recent_inline = file.may_be_in_log;
         file.respects_zones = site.has_table.get();
     }
 }

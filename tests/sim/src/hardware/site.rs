@@ -106,6 +106,8 @@ pub struct View {
 pub struct Acknowledged {
     /// Its data is inline, and has not been seen in enough chunk stores yet.
     pub may_be_in_log: bool,
+    /// Its data is inline and was written in this round, so new voters may have it only in their logs.
+    pub is_recent_inline: bool,
     /// The cluster has known the present zones since the file was written, or has had time to adapt to them.
     pub respects_zones: bool,
 }
@@ -323,6 +325,9 @@ impl Site {
         let view = self.view_of(leader).await?;
         if self.view.replace(view.clone()) != view {
             crate::trace::tell_fault(format_args!("node-{} leads with {view:?}", leader.slot));
+            for file in self.files.borrow_mut().values_mut() {
+                file.may_be_in_log |= file.is_recent_inline;
+            }
             self.needs_check.set(true);
         }
         Ok(view)

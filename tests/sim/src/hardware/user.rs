@@ -24,8 +24,10 @@ pub async fn write(site: &Site, mount: &Mount) {
     let path = format!("/{value}");
     match mount.create(&path, value, length).await {
         Ok(()) => {
+            let is_inline = length <= INLINE_BYTES_MAX as usize;
             let file = Acknowledged {
-                may_be_in_log: length <= INLINE_BYTES_MAX as usize,
+                may_be_in_log: is_inline,
+                is_recent_inline: is_inline,
                 respects_zones: knew_zones && site.knows_zones.get(),
             };
             site.files.borrow_mut().insert(value, file);
