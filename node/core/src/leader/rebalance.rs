@@ -87,10 +87,7 @@ impl Outlook {
             voters,
         };
         let began = Instant::now();
-        // Logging a plan changes the epoch, but not the target.
-        let previous = previous.filter(|old| {
-            (&old.goal, &old.table.members, &old.table.groups) == (&goal, &table.members, &table.groups)
-        });
+        let previous = previous.filter(|old| old.has_target_for(&table, &goal));
         let target = previous.map_or_else(
             || balance::target(&table, &goal, &BTreeSet::new()),
             |old| old.target.clone(),
@@ -113,6 +110,18 @@ impl Outlook {
             stranded,
             is_at_rest,
         })
+    }
+
+    /// Whether the target is still right for `table`, because groups have only moved towards it. Otherwise every member would plan
+    /// again after every step. On arrival the target is computed once more, so that all members agree that the cluster is at rest.
+    fn has_target_for(&self, table: &LayoutTable, goal: &Goal) -> bool {
+        let mut groups = table
+            .groups
+            .iter()
+            .zip(self.table.groups.iter().zip(&self.target));
+        (&self.goal, &self.table.members) == (goal, &table.members)
+            && groups.all(|(now, (before, target))| now == before || now == target)
+            && (self.is_at_rest || table.groups != self.target)
     }
 }
 
