@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use quorumfs_proto::layout::{LayoutTable, Participation, Slot};
 
-use crate::quorum::has_dominant_zone;
+use crate::quorum::{ContentQuorum, has_dominant_zone};
 
 /// The voters do not grow beyond this number, because seven would need a fourth replica of each chunk.
 pub const VOTERS_MAX: usize = 5;
@@ -30,6 +30,18 @@ pub fn wanted_count(table: &LayoutTable, current: usize) -> usize {
 pub fn wanted(table: &LayoutTable, current: &BTreeSet<Slot>) -> BTreeSet<Slot> {
     let all = Vec::from_iter(table.members.keys().copied());
     choose(table, current, &all, wanted_count(table, current.len())).unwrap_or_else(|| current.clone())
+}
+
+/// Makes `quorum` also require enough replicas for the [`wanted`] voters.
+pub fn anticipating(mut quorum: ContentQuorum) -> ContentQuorum {
+    if let (Some(table), Some(current)) = (&quorum.table, quorum.voter_sets.last()) {
+        let slots = wanted(table, &current.iter().map(|voter| voter.slot).collect());
+        let node_in = |slot| quorum.members.iter().find(|member| member.slot == slot).copied();
+        quorum
+            .voter_sets
+            .push(slots.into_iter().filter_map(node_in).collect());
+    }
+    quorum
 }
 
 /// Chooses `count` voters among the `current` ones and the members that are `ready` to vote. Among equals, those earlier in `ready`
@@ -122,6 +134,19 @@ mod tests {
 
     fn voters(members: &str, current: &[Slot]) -> Vec<Slot> {
         Vec::from_iter(wanted(&table(members), &current.iter().copied().collect()))
+    }
+
+    #[test]
+    fn an_anticipating_quorum_needs_the_replicas_for_voters_that_are_yet_to_come() {
+        let nodes = |last| (1..=last).map(|slot| quorumfs_proto::NodeId { slot, incarnation: 1 });
+        let quorum = ContentQuorum {
+            voter_sets: vec![nodes(3).collect()],
+            members: nodes(5).collect(),
+            table: Some(table("- - - - -").into()),
+        };
+        assert!(quorum.is_enough(|node| node.slot <= 2));
+        let quorum = anticipating(quorum);
+        assert!(!quorum.is_enough(|node| node.slot <= 2) && quorum.is_enough(|node| node.slot <= 3));
     }
 
     #[test]

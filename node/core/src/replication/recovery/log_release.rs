@@ -4,12 +4,16 @@
 //! Because of its log, the node counts as one of the f + 1 holders of such a chunk. It may release the chunk only once a quorum,
 //! not counting this node, has it on disk. The chunk then counts as missing here, and is fetched when
 //! there is space.
+//!
+//! The replicas must also be enough for the voters that the cluster is about to get. The leader relies on the logs of their majority
+//! for recent inline data, and this node may be part of that majority.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorumfs_planner::voters;
 use quorumfs_proto::{ChunkId, NodeId};
 use tracing::{debug, info};
 
@@ -74,7 +78,7 @@ impl Recovery {
             }
         }
         // This is read after the query, so that a member that has begun to leave meanwhile does not count.
-        let quorum = self.placement.quorum();
+        let quorum = voters::anticipating(self.placement.quorum());
         holders.retain(|_, holders| quorum.is_enough(|node| holders.contains(node)));
         holders.into_keys().collect()
     }
