@@ -6,6 +6,7 @@
 
 mod census;
 mod changes;
+mod logs;
 mod losses;
 mod oracle;
 mod outages;

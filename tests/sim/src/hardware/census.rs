@@ -3,10 +3,11 @@
 //! It reads segments as `node/docs/format-chunk-store.md` describes them, and must not use the node's code or ask a node. Each file of a run
 //! is one chunk, which is known by the [value](crate::content) of its data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorumfs_machines::{DurableFile, Volume};
 
+use super::logs::LogFile;
 use crate::content;
 
 const PAGE_BYTES: u64 = 4096;
@@ -30,6 +31,9 @@ struct Segment {
 pub struct Census {
     /// Keyed by inode number.
     segments: BTreeMap<u64, Segment>,
+    logs: BTreeMap<u64, LogFile>,
+    /// The values that have been in a segment.
+    ever_stored: BTreeSet<u32>,
 }
 
 impl Census {
@@ -39,6 +43,10 @@ impl Census {
         let is_root = volume.path().parent().is_none();
         volume.inspect(|file| {
             let name = file.path.file_name().unwrap_or_default();
+            if name.as_encoded_bytes().ends_with(b".wal") {
+                present.push(file.number);
+                return self.logs.entry(file.number).or_default().update(&file);
+            }
             if !name.as_encoded_bytes().starts_with(b"segment-") {
                 return;
             }
@@ -52,13 +60,16 @@ impl Census {
                     file.path.display()
                 );
                 has_changed |= replicas != segment.replicas;
+                self.ever_stored
+                    .extend(replicas.iter().map(|replica| replica.value));
                 *segment = Segment {
                     version: file.version(),
                     replicas,
                 };
             }
         });
-        has_changed |= present.len() < self.segments.len();
+        has_changed |= present.len() < self.segments.len() + self.logs.len();
+        self.logs.retain(|number, _| present.contains(number));
         self.segments.retain(|number, _| present.contains(number));
         has_changed
     }
@@ -66,6 +77,12 @@ impl Census {
     pub fn values(&self) -> impl Iterator<Item = u32> {
         let replicas = self.segments.values().flat_map(|segment| &segment.replicas);
         replicas.map(|replica| replica.value)
+    }
+
+    /// Returns the inline data that the log keeps for the chunk store. Once a node has stored it, the log entry no longer counts.
+    pub fn logged_values(&self) -> impl Iterator<Item = u32> {
+        let values = self.logs.values().flat_map(|log| &log.values).copied();
+        values.filter(|value| !self.ever_stored.contains(value))
     }
 
     /// Corrupts the replicas of `value`.

@@ -9,6 +9,7 @@ use quorumfs_machines::{Health, Machine, Volume};
 use rand::random_bool;
 use rand::seq::IteratorRandom as _;
 
+use super::census::Census;
 use super::plan::{Change, Loss, Round};
 use super::site::{Host, Site, Slots, Status};
 use super::{changes, outages};
@@ -91,6 +92,7 @@ fn replace_home(site: &Site, host: &Host) {
     site.write_off(host, &mut host.disks.borrow_mut()[0]);
     host.node.machine.cut_power();
     host.node.machine.wipe_disk();
+    host.disks.borrow_mut()[0].census = Census::default();
 }
 
 async fn lose_disk(site: &Site, host: &Host, volume: &Volume, loss: Loss) {

@@ -43,10 +43,10 @@ impl Holders {
 
 /// Checks that every acknowledged file is durable on enough members at this moment (P2).
 pub async fn check_replicas(site: &Site) {
-    let (replicas, time) = (site.replicas_by_value(), elapsed());
+    let (replicas, time) = (site.holders_by_value(), elapsed());
     site.needs_check.set(false);
     let mut suspects = BTreeMap::new();
-    for (value, file) in site.files.borrow_mut().iter_mut() {
+    for (value, file) in site.files.borrow().iter() {
         let destroyed = site.destroyed.borrow();
         let holders = Holders {
             file: *file,
@@ -56,9 +56,7 @@ pub async fn check_replicas(site: &Site) {
                 .map(|(_, slot)| *slot)
                 .collect(),
         };
-        if holders.suffice(site, &site.view.borrow()) {
-            file.may_be_in_log = false;
-        } else if !file.may_be_in_log {
+        if !holders.suffice(site, &site.view.borrow()) {
             suspects.insert(*value, holders);
         }
     }
@@ -125,8 +123,8 @@ fn check_claim(site: &Site, status: &Value) -> anyhow::Result<()> {
         keeps(&voters, view.f + 1),
         "the status claims {claim}, but the living voters are {voters:?} of {view:?}"
     );
-    let replicas = site.replicas_by_value();
-    for (value, _) in site.files.borrow().iter().filter(|(_, file)| !file.may_be_in_log) {
+    let replicas = site.holders_by_value();
+    for value in site.files.borrow().keys() {
         let slots = Slots::from_iter(replicas[value].iter().copied());
         ensure!(
             keeps(&slots, 1) && (added_disks == 0 || slots.len() > added_disks),
@@ -161,14 +159,14 @@ fn replicas_due(site: &Site) -> usize {
 
 /// Fails unless every file has all its replicas on data members, in two zones if there are two.
 fn check_redundancy(site: &Site) -> anyhow::Result<()> {
-    let (replicas, data, due) = (site.replicas_by_value(), site.data_slots(), replicas_due(site));
+    let (replicas, data, due) = (site.holders_by_value(), site.data_slots(), replicas_due(site));
     let spans_zones = |slots: &Slots| {
         slots
             .iter()
             .any(|slot| !slots.is_subset(&site.zone_around(*slot)))
     };
     let needs_zones = site.has_table.get() && due > 1 && spans_zones(&data);
-    for (value, _) in site.files.borrow().iter().filter(|(_, file)| !file.may_be_in_log) {
+    for value in site.files.borrow().keys() {
         let slots = &Slots::from_iter(replicas[value].iter().copied()) & &data;
         ensure!(
             slots.len() >= due,
@@ -240,7 +238,6 @@ pub async fn wait_until_safe(site: &Site) {
     site.destroyed.borrow_mut().clear();
     site.knows_zones.set(site.has_table.get());
     for file in site.files.borrow_mut().values_mut() {
-        file.is_recent_inline = file.may_be_in_log;
         file.respects_zones = site.has_table.get();
     }
 }

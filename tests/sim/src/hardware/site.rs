@@ -104,10 +104,6 @@ pub struct View {
 /// A file whose `close` has succeeded, and whose removal has not begun.
 #[derive(Clone, Copy, Debug)]
 pub struct Acknowledged {
-    /// Its data is inline, and has not been seen in enough chunk stores yet.
-    pub may_be_in_log: bool,
-    /// Its data is inline and was written in this round, so new voters may have it only in their logs.
-    pub is_recent_inline: bool,
     /// The cluster has known the present zones since the file was written, or has had time to adapt to them.
     pub respects_zones: bool,
 }
@@ -264,12 +260,26 @@ impl Site {
         found
     }
 
+    /// Like [`Site::replicas_by_value`], but includes the inline data in logs.
+    pub fn holders_by_value(&self) -> BTreeMap<u32, Vec<usize>> {
+        let mut found = self.replicas_by_value();
+        for host in self.members() {
+            for value in host.disks.borrow()[0].census.logged_values() {
+                found.entry(value).or_default().push(host.node.slot);
+            }
+        }
+        found
+    }
+
     /// Records the replicas on a disk that is about to be destroyed.
     pub fn write_off(&self, host: &Host, disk: &mut Disk) {
         disk.census.update(&disk.volume);
-        self.destroyed
-            .borrow_mut()
-            .extend(disk.census.values().map(|value| (value, host.node.slot)));
+        self.destroyed.borrow_mut().extend(
+            disk.census
+                .values()
+                .chain(disk.census.logged_values())
+                .map(|value| (value, host.node.slot)),
+        );
     }
 
     /// Returns a member that can respond.
@@ -325,9 +335,6 @@ impl Site {
         let view = self.view_of(leader).await?;
         if self.view.replace(view.clone()) != view {
             crate::trace::tell_fault(format_args!("node-{} leads with {view:?}", leader.slot));
-            for file in self.files.borrow_mut().values_mut() {
-                file.may_be_in_log |= file.is_recent_inline;
-            }
             self.needs_check.set(true);
         }
         Ok(view)

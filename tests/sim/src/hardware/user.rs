@@ -4,10 +4,10 @@ use std::cell::Cell;
 
 use quorumfs_fs::Durability;
 use quorumfs_proto::FsError;
-use quorumfs_proto::limits::INLINE_BYTES_MAX;
 use rand::random_bool;
 use rand::seq::IteratorRandom as _;
 
+use super::logs::INLINE_BYTES;
 use super::oracle;
 use super::site::{Acknowledged, Site};
 use crate::files::Mount;
@@ -16,7 +16,7 @@ use crate::time::sleep_up_to;
 use crate::{content, cues};
 
 /// Inline data, a chunk for the home disk, and chunks for any disk.
-const LENGTHS: [usize; 5] = [1_000, 33_000, 33_000, 65_536, 65_536];
+const LENGTHS: [usize; 5] = [INLINE_BYTES, 33_000, 33_000, 65_536, 65_536];
 
 /// Writes a file, and inspects the disks at the moment of its acknowledgement.
 pub async fn write(site: &Site, mount: &Mount) {
@@ -24,10 +24,7 @@ pub async fn write(site: &Site, mount: &Mount) {
     let path = format!("/{value}");
     match mount.create(&path, value, length).await {
         Ok(()) => {
-            let is_inline = length <= INLINE_BYTES_MAX as usize;
             let file = Acknowledged {
-                may_be_in_log: is_inline,
-                is_recent_inline: is_inline,
                 respects_zones: knew_zones && site.knows_zones.get(),
             };
             site.files.borrow_mut().insert(value, file);
