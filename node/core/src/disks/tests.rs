@@ -115,6 +115,27 @@ async fn the_mover_never_gives_up_a_good_copy_for_a_corrupt_one() {
 }
 
 #[tokio::test]
+async fn a_read_that_waits_for_a_disk_finds_a_chunk_that_was_moved_meanwhile() {
+    let root = tempfile::tempdir().unwrap();
+    let (Mover { disks, .. }, stores) = three_stores(root.path(), [50; 3]);
+    stores[1].put(chunk(1, 100)).await.unwrap();
+    let mut blockers = Vec::new();
+    for _ in 0..20 {
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let mut read = Box::pin(stores[1].read(move |_| Ok(released.recv())));
+        assert!(futures::poll!(&mut read).is_pending());
+        blockers.push((release, read));
+    }
+    let mut waiting = Box::pin(disks.read_async(id(1), 0, 100));
+    assert!(futures::poll!(&mut waiting).is_pending());
+    stores[2].put(chunk(1, 100)).await.unwrap();
+    let source = stores[1].clone();
+    blocking(move || source.content.discard(&[id(1)]).unwrap()).await;
+    drop(blockers);
+    waiting.await.unwrap();
+}
+
+#[tokio::test]
 async fn a_source_is_kept_if_its_copy_has_gone_meanwhile() {
     let root = tempfile::tempdir().unwrap();
     let (Mover { disks, .. }, stores) = three_stores(root.path(), [50; 3]);

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::healing::{ask, assert_served, number, upload};
-use quorumfs_tests::{Cluster, Random};
+use quorumfs_tests::{Cluster, Random, Sandbox};
 
 use super::lan::{Lan, MIB};
-use super::placement::{lengths, wait_replicas};
-use super::stage::{machine_of, stage};
+use super::placement::{lengths, set_replicas, wait_replicas};
+use super::stage::{machine_of, set_cut, stage};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -54,6 +54,63 @@ fn p2_a_witness_keeps_the_second_replica_until_the_data_node_has_it() {
         .expect(&[200]);
     sleep(Duration::from_secs(2));
     assert_eq!(walks(), before, "no group has moved");
+}
+
+/// Starts a cluster whose node 4 has no groups, but holds second replicas in place of a follower that is down. Returns that follower.
+fn with_substitute(sandbox: &Sandbox) -> (Cluster<'_>, usize) {
+    let cluster = Cluster::builder(sandbox)
+        .nodes(4)
+        .variable(4, "QUORUMFS_WEIGHT", "1MiB")
+        .start();
+    set_replicas(&cluster, 1, 2);
+    wait_for("the groups have two holders", LIMIT, || {
+        ask(&cluster, 1, "/layout")["rebalance"].is_null()
+    });
+    assert_eq!(ask(&cluster, 1, "/layout")["members"][3]["share"], 0.0);
+    let away = cluster.followers()[0];
+    cluster.kill(away);
+    upload(
+        &cluster,
+        cluster.leader(),
+        "f",
+        [40_000; 100].into_iter(),
+        &mut Random::announced(),
+    );
+    assert!(count(&cluster, 4, "held_chunks") > 0);
+    (cluster, away)
+}
+
+#[test]
+fn p2_a_member_without_groups_is_removed_only_when_the_holders_have_its_replicas() {
+    let sandbox = stage("groups-leaving");
+    let (cluster, away) = with_substitute(&sandbox);
+    cluster
+        .http(cluster.leader())
+        .post("/membership/remove", r#"{"slots": [4]}"#)
+        .expect(&[202]);
+    sleep(Duration::from_secs(10));
+    cluster.wait_members(&[1, 2, 3], &[4], LIMIT);
+    cluster.start_node(away);
+    cluster.wait_members(&[1, 2, 3], &[], LIMIT);
+}
+
+#[test]
+fn p2_a_member_with_an_outdated_table_deletes_no_replica() {
+    let sandbox = stage("groups-epoch");
+    let (cluster, away) = with_substitute(&sandbox);
+    let leader = cluster.leader();
+    let cut_off = |is_cut| set_cut(machine_of(&cluster, leader), machine_of(&cluster, 4), is_cut);
+    cut_off(true);
+    cluster
+        .http(leader)
+        .post("/layout/rebuild-after", r#"{"seconds": 600}"#)
+        .expect(&[200]);
+    let held = count(&cluster, 4, "held_chunks");
+    cluster.start_node(away);
+    sleep(Duration::from_secs(40));
+    assert_eq!(count(&cluster, 4, "held_chunks"), held);
+    cut_off(false);
+    assert_eq!(wait_replicas(&cluster, 2)[3], 0);
 }
 
 #[test]
