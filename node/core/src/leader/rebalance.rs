@@ -259,10 +259,14 @@ impl Rebalancer {
         })
     }
 
-    /// Returns the table, the configured number of replicas, and the voters.
+    /// Returns the table, the configured number of replicas, and the voters to plan for.
     fn inputs(&self) -> Option<(Arc<LayoutTable>, u8, Vec<Slot>)> {
         let table = self.metadata.layout()?;
-        let voters = Vec::from_iter(self.consensus.voters().iter().map(|voter| voter.slot));
+        let mut voters = Vec::from_iter(self.consensus.voters().iter().map(|voter| voter.slot));
+        if voters.len() == 2 {
+            // Two voters are a step on the way to one. If the other is a witness, no groups may be enough for both.
+            voters.retain(|slot| table.members.get(slot).is_none_or(|record| !record.is_witness()));
+        }
         Some((table, self.metadata.position_and_replicas().1.count, voters))
     }
 

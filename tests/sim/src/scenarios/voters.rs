@@ -8,6 +8,7 @@ use quorumfs_tests::healing::{SeededFile, ask, assert_served, number, upload};
 use quorumfs_tests::{Cluster, Random};
 use serde_json::{Value, json};
 
+use super::placement::{set_replicas, wait_replicas};
 use super::stage::{machine_of, stage};
 
 const LIMIT: Duration = Duration::from_secs(180);
@@ -219,4 +220,34 @@ fn a_removal_is_refused_if_the_data_would_not_fit() {
         "{refusal}"
     );
     cluster.wait_members(&[1, 2, 3], &[4], LIMIT);
+}
+
+#[test]
+fn p7_three_members_become_two_although_none_has_all_data() {
+    let sandbox = stage("voters-two");
+    let cluster = Cluster::builder(&sandbox).start();
+    let files = some_files(&cluster, "f");
+    set_replicas(&cluster, 1, 2);
+    wait_replicas(&cluster, 2);
+    let (leader, others) = (cluster.leader(), cluster.followers());
+    remove(&cluster, &json!({"slots": [others[0]]}), &[200, 202]);
+    cluster.wait_members(&[leader], &[others[1]], LIMIT);
+    let pair = [leader.min(others[1]), leader.max(others[1])];
+    assert!(cluster.any_log_says(&format!("voters={pair:?}")));
+    others.iter().for_each(|slot| cluster.kill(*slot));
+    assert_served(&cluster, leader, &files);
+}
+
+#[test]
+fn p7_a_removal_can_leave_one_data_node_and_a_witness() {
+    let sandbox = stage("voters-last-with-witness");
+    let builder = Cluster::builder(&sandbox).nodes(4);
+    let cluster = builder.variable(4, "QUORUMFS_WITNESS", "true").start();
+    let files = some_files(&cluster, "f");
+    set_replicas(&cluster, 1, 2);
+    wait_replicas(&cluster, 2);
+    remove(&cluster, &json!({"slots": [2, 3]}), &[200, 202]);
+    cluster.wait_members(&[1], &[4], LIMIT);
+    (2..=3).for_each(|slot| cluster.kill(slot));
+    assert_served(&cluster, 1, &files);
 }
