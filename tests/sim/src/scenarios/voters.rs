@@ -251,3 +251,17 @@ fn p7_a_removal_can_leave_one_data_node_and_a_witness() {
     (2..=3).for_each(|slot| cluster.kill(slot));
     assert_served(&cluster, 1, &files);
 }
+
+#[test]
+fn p7_a_replacement_counts_as_soon_as_it_has_joined() {
+    let sandbox = stage("voters-replacement");
+    let cluster = Cluster::builder(&sandbox).nodes(4).founders(3).start();
+    let (leader, old) = (cluster.leader(), cluster.followers()[0]);
+    cluster.start_node(4);
+    wait_for("it has joined", LIMIT, || {
+        cluster.membership(leader).is_ok_and(|members| members.len() == 4)
+    });
+    let view = remove(&cluster, &json!({"slots": [old]}), &[200]);
+    assert!(view["warning"].is_null(), "{view}");
+    assert!(!cluster.any_log_says(&format!("voters=[{leader}]")));
+}

@@ -85,7 +85,15 @@ impl MembershipChanges {
             if let Some(table) = self.latest_table().await?
                 && !slots.is_subset(&self.departing())
             {
-                self.require_capacity(&with_leaving(&table, &(slots | &self.departing())))?;
+                let departing = slots | &self.departing();
+                // A replacement that has just joined would be overlooked, and the cluster would give up votes and replicas.
+                let staying = &self.member_slots() - &departing;
+                if let Some(slot) = staying.iter().find(|slot| !table.members.contains_key(slot)) {
+                    return Err(ChangeError::Unavailable(format!(
+                        "node {slot} has not reported its size yet: check that it runs, or remove it too"
+                    )));
+                }
+                self.require_capacity(&with_leaving(&table, &departing))?;
                 info!(?slots, "the removal of nodes has begun");
                 let mut departures = self.departures.lock();
                 departures.requested.extend(slots);
