@@ -265,3 +265,21 @@ fn p7_a_replacement_counts_as_soon_as_it_has_joined() {
     assert!(view["warning"].is_null(), "{view}");
     assert!(!cluster.any_log_says(&format!("voters=[{leader}]")));
 }
+
+#[test]
+fn p7_a_running_member_stays_while_it_has_the_second_replica() {
+    let sandbox = stage("voters-second-replica");
+    let cluster = Cluster::builder(&sandbox).start();
+    let (leader, others) = (cluster.leader(), cluster.followers());
+    cluster.kill(others[0]);
+    some_files(&cluster, "f");
+    let view = remove(&cluster, &json!({"slots": [others[1]]}), &[202]);
+    assert!(
+        view["removal"]
+            .to_string()
+            .contains("must first have all its data"),
+        "{view}"
+    );
+    cluster.start_node(others[0]);
+    cluster.wait_members(&[leader], &[others[0]], LIMIT);
+}

@@ -262,6 +262,9 @@ impl MembershipChanges {
         if drained.is_empty() || voters.len() == 2 {
             return Ok(());
         }
+        if voters.len() == 1 {
+            self.require_second_replica(table, &drained).await?;
+        }
         let _secured = self
             .surveyor
             .secure(&voters)
@@ -280,6 +283,32 @@ impl MembershipChanges {
             self.change_record(slot, |_| None).await?;
         }
         Ok(())
+    }
+
+    /// A sole voter's replica is enough for a write, but running members in `drained` must not take the only other one with them.
+    async fn require_second_replica(
+        &self,
+        table: &LayoutTable,
+        drained: &BTreeSet<Slot>,
+    ) -> Result<(), ChangeError> {
+        let views = self.health.members();
+        if !views
+            .iter()
+            .any(|view| drained.contains(&view.slot) && !view.is_unreachable())
+        {
+            return Ok(());
+        }
+        let mut holders = self.member_slots();
+        holders.retain(|slot| table.members.get(slot).is_some_and(MemberRecord::takes_groups));
+        let survey = self.surveyor.survey(table, holders.clone()).await;
+        let (complete, lacking): (Vec<Slot>, Vec<Slot>) =
+            holders.into_iter().partition(|slot| survey.is_complete(*slot));
+        match lacking.first() {
+            Some(slot) if complete.len() < 2 => Err(ChangeError::Unavailable(format!(
+                "node {slot} must first have all its data; if it is down, start it, or cancel this removal"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Removes the members that were declared lost, and retires the records of slots without a member. A manual recovery leaves
