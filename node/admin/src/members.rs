@@ -25,6 +25,8 @@ struct Member {
     grpc_address: String,
     http_address: String,
     voter: bool,
+    /// Absent in older releases, where every learner does.
+    awaits_vote: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -95,7 +97,11 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
     say!("{:<5} {:<8} {:<28} HTTP", "NODE", "VOTER", "GRPC");
     for member in &shown.members {
         let (slot, grpc, http) = (member.slot, &member.grpc_address, &member.http_address);
-        let votes = if member.voter { "yes" } else { "no" };
+        let votes = match (member.voter, member.awaits_vote) {
+            (true, _) => "yes",
+            (false, Some(false)) => "no",
+            (false, _) => "not yet",
+        };
         say!("{slot:<5} {votes:<8} {grpc:<28} {http}");
     }
     say!(

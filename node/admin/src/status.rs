@@ -287,7 +287,7 @@ impl Member {
             Some(record) if record["state"] == "leaving" => "leaving",
             Some(record) if record["witness"] == true => "witness",
             _ if self.voter => "follower",
-            _ => "non-voter",
+            _ => "learner",
         };
         let calls = format!("{:.0}", says.operations_per_s);
         row([

@@ -152,6 +152,23 @@ impl MembershipChanges {
         replica_count(table, self.placement.replicas(), voter_count)
     }
 
+    /// Returns the number of replicas that each chunk has once the data is rebalanced.
+    pub fn wanted_copies(&self) -> usize {
+        let table = self.metadata.layout();
+        table.map_or_else(|| self.placement.copies(), |table| self.copies_in(&table))
+    }
+
+    /// Returns the slots that are meant to vote, or for which that is not decided yet.
+    pub fn wanted_voters(&self) -> BTreeSet<Slot> {
+        let mut slots = self.member_slots();
+        if let Some(table) = self.metadata.layout()
+            && slots.iter().all(|slot| table.members.contains_key(slot))
+        {
+            slots = voters::wanted(&table, &BTreeSet::from_iter(slots_of(&self.consensus.voters())));
+        }
+        slots
+    }
+
     /// Describes how the removal of `slots` would lower the replica count or the fault tolerance of a cluster with a table.
     pub fn removal_warning(&self, slots: &BTreeSet<Slot>) -> Option<String> {
         let table = self.metadata.layout()?;

@@ -29,7 +29,7 @@ use quorumfs_transport::{Peer, Purpose};
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(150);
 /// Delay between attempts while leadership changes.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// Maximum replica count, which equals the largest possible number of members.
+/// Maximum replica count.
 const REPLICAS_MAX: u8 = 9;
 /// How long to keep retrying while there is no leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,8 +45,10 @@ pub(super) struct MemberView {
     grpc_address: String,
     /// The `host:port` of its HTTP service.
     http_address: String,
-    /// Whether the node is a voter, rather than a learner awaiting promotion.
+    /// Whether the node is a voter, rather than a learner.
     voter: bool,
+    /// Whether the node is a learner that is expected to become a voter.
+    awaits_vote: bool,
     /// The member's replication lag, in log entries; null unless the responding node is the leader.
     behind_entries: Option<u64>,
 }
@@ -60,7 +62,7 @@ pub(super) struct MembershipView {
     failures_tolerated: usize,
     /// The configured number of replicas of each chunk.
     replicas: u8,
-    /// The effective number of replicas: `replicas`, but at least a majority of the voters and at most all of them.
+    /// The effective number of replicas: `replicas`, but at least a majority of the voters and at most the nodes that store data.
     replica_count: usize,
     /// The older name of `replica_count`.
     #[schema(deprecated)]
@@ -128,6 +130,8 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
     let parts = parts(node)?;
     let consensus = &parts.consensus;
     let voters = consensus.voters();
+    let changes = &parts.membership_changes;
+    let (wanted, copies) = (changes.wanted_voters(), changes.wanted_copies());
     let mut members: Vec<MemberView> = consensus
         .members()
         .into_iter()
@@ -135,6 +139,7 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
             slot: member.id.slot,
             incarnation: format!("{:016x}", member.id.incarnation),
             voter: voters.contains(&member.id),
+            awaits_vote: !voters.contains(&member.id) && wanted.contains(&member.id.slot),
             behind_entries: consensus.lag_of(member.id),
             grpc_address: member.addresses.grpc,
             http_address: member.addresses.http,
@@ -145,8 +150,8 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
         members,
         failures_tolerated: consensus.voter_sets().failures_tolerated(),
         replicas: parts.placement.replicas(),
-        replica_count: parts.placement.copies(),
-        copies: parts.placement.copies(),
+        replica_count: copies,
+        copies,
         removal: parts.membership_changes.pending_removal(),
         warning: None,
     })
@@ -154,7 +159,7 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
 
 /// Adds a node that is waiting to join.
 ///
-/// The node joins as a learner. It is promoted to voter once it has all its data, provided that the number of voters is then odd.
+/// The node joins as a learner. If the cluster needs another voter, it is promoted once it has all its data.
 #[utoipa::path(
     post,
     path = "/membership/add",

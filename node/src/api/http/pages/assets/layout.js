@@ -28,7 +28,7 @@ export const Disks = ({ disks }) => disks.map(disk => {
  * @param {{ member: Member }} props
  */
 export function Tags({ member }) {
-  const tags = [member.witness && 'witness', !member.voter && 'non-voter', member.state !== 'in' && member.state, member.maintenance_s && 'maintenance'];
+  const tags = [member.witness && 'witness', !member.voter && 'learner', member.state !== 'in' && member.state, member.maintenance_s && 'maintenance'];
   return tags.filter(Boolean).map(tag => html` <span class="tag">${tag}</span>`);
 }
 
