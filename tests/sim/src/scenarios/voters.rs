@@ -232,6 +232,9 @@ fn p7_three_members_become_two_although_none_has_all_data() {
     let (leader, others) = (cluster.leader(), cluster.followers());
     remove(&cluster, &json!({"slots": [others[0]]}), &[200, 202]);
     cluster.wait_members(&[leader], &[others[1]], LIMIT);
+    wait_for("the removed node knows that it has left", LIMIT, || {
+        ask(&cluster, others[0], "/membership")["removal"].is_null()
+    });
     let pair = [leader.min(others[1]), leader.max(others[1])];
     assert!(cluster.any_log_says(&format!("voters={pair:?}")));
     others.iter().for_each(|slot| cluster.kill(*slot));

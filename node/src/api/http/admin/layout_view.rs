@@ -62,7 +62,10 @@ impl LayoutView {
             replica_count: parts.placement.copies(),
             rebuild_after_s: table.and_then(|table| table.settings.rebuild_after_s),
             members: table.map(|table| members(parts, table)).unwrap_or_default(),
-            rebalance: parts.rebalancer.progress(),
+            rebalance: parts
+                .rebalancer
+                .progress()
+                .filter(|_| !parts.relocations.is_removed()),
             notices: parts.rebalancer.notices(),
         }
     }

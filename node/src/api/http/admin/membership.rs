@@ -146,13 +146,16 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
         })
         .collect();
     members.sort_by_key(|member| (member.slot, !member.voter));
+    // A learner never receives the log entry that removes it.
+    let is_removed = parts.relocations.is_removed() && parts.metadata.layout().is_some();
+    members.retain(|member| !is_removed || member.slot != consensus.id().slot);
     Ok(MembershipView {
         members,
         failures_tolerated: consensus.voter_sets().failures_tolerated(),
         replicas: parts.placement.replicas(),
         replica_count: copies,
         copies,
-        removal: parts.membership_changes.pending_removal(),
+        removal: changes.pending_removal().filter(|_| !is_removed),
         warning: None,
     })
 }
@@ -266,6 +269,7 @@ pub(super) async fn remove(
     view.warning = Some(warning).filter(|text| !text.is_empty());
     let status = match (pending.is_empty(), out) {
         (true, _) => {
+            view.members.retain(|member| !slots.contains(&member.slot));
             view.removal = None;
             StatusCode::OK
         }
