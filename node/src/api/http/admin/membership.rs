@@ -371,6 +371,7 @@ where
     let mut deadline = Instant::now() + LEADER_TIMEOUT;
     let deadline_max = Instant::now() + CHANGE_TIMEOUT;
     let mut reason = "no leader is known".to_string();
+    let mut has_lost_leader = false;
     while Instant::now() < deadline {
         let leader: Option<Member> = parts.consensus.leader();
         let peer = leader.map(|leader| parts.membership_changes.peer_of(&leader, Purpose::Control));
@@ -397,7 +398,14 @@ where
                     )
                     .hint("start the new node with --join and the address of a member, then specify the new node's gRPC address here"));
                     }
-                    Ok(Err(status)) => reason = status.message().to_string(),
+                    Ok(Err(status)) => {
+                        reason = status.message().to_string();
+                        // Only a failed connection has a source. The leader may have died long after the request began.
+                        if std::error::Error::source(&status).is_some() && !has_lost_leader {
+                            has_lost_leader = true;
+                            deadline = deadline_max.min(deadline + sent_at.elapsed());
+                        }
+                    }
                     Err(_) => return Err(ApiError::unavailable("the leader did not respond in time")),
                 }
             }
