@@ -1,6 +1,8 @@
 //! `quorumfs members`: lists and changes the cluster's membership.
 
-use anyhow::Context as _;
+use std::io::IsTerminal as _;
+
+use anyhow::{Context as _, ensure};
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -8,7 +10,7 @@ use serde_json::{Value, json};
 use crate::arguments::MembersAction;
 use crate::layout;
 use crate::node::Node;
-use crate::output::say;
+use crate::output::{confirm, say};
 
 #[derive(Deserialize)]
 struct Membership {
@@ -35,7 +37,45 @@ struct Transfer {
     previous_leader: u16,
 }
 
+/// Asks before a removal leaves only two of the voters. A cluster without a layout table refuses that itself.
+fn confirm_removal(node: &Node, slots: &[u16]) -> anyhow::Result<()> {
+    const WARNING: &str = "only two nodes would remain, and they cannot tolerate a failure; to replace a node, first start the new one with --join";
+    let Membership {
+        mut members,
+        failures_tolerated,
+        ..
+    } = node.get("/membership")?;
+    // An older release has neither this field nor `/layout`.
+    if failures_tolerated == 0 || members.iter().any(|member| member.awaits_vote.is_none()) {
+        return Ok(());
+    }
+    let layout: Value = node.get("/layout")?;
+    let is_leaving = |slot: u16| {
+        let mut records = layout["members"].as_array().into_iter().flatten();
+        records.any(|record| record["slot"] == slot && record["state"] == "leaving")
+    };
+    members.retain(|member| !slots.contains(&member.slot) && !is_leaving(member.slot));
+    members.dedup_by_key(|member| member.slot);
+    if layout["enabled"] == true && members.len() == 2 && members.iter().all(|member| member.voter) {
+        ensure!(
+            std::io::stdin().is_terminal(),
+            "{WARNING}, or confirm the removal with --yes"
+        );
+        ensure!(confirm(&format!("{WARNING}."))?, "nothing was removed");
+    }
+    Ok(())
+}
+
 pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::Result<()> {
+    if let Some(MembersAction::Remove {
+        slots,
+        cancel: false,
+        yes: false,
+        ..
+    }) = action
+    {
+        confirm_removal(node, slots)?;
+    }
     let change = |path: &str, body: Value| node.send_json(&Method::POST, path, Some(&body));
     let response = match action {
         None => node.send(&Method::GET, "/membership")?,

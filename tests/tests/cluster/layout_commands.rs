@@ -34,6 +34,9 @@ fn the_layout_is_enabled_and_changed_through_a_follower() {
     assert!(run("quorumfs layout").contains("no layout table"));
 
     run("quorumfs layout enable");
+    run("fails 'only two nodes would remain' quorumfs members remove 3 </dev/null");
+    let counts = run("quorumfs members replicas 2; quorumfs members replicas 3; quorumfs layout wait 2>&1");
+    assert!(counts.contains("replicas of file data: 2"), "{counts}");
     let shown = run(&examples());
     for part in [
         "attic",

@@ -24,6 +24,9 @@ pub enum MembersAction {
         /// The nodes are permanently lost: remove them now, even if some data has no other replica.
         #[arg(long, conflicts_with = "cancel")]
         accept_loss: bool,
+        /// Do not ask for confirmation if only two nodes remain, which cannot tolerate a failure.
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Change a node's zone or weight. Data is rebalanced in the background.
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]

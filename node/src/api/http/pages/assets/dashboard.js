@@ -153,9 +153,10 @@ function VerifyFile({ onClose }) {
     <div class="row end"><button onClick=${onClose}>Close</button></div></${Dialog}>`;
 }
 
-function Actions({ removes, onClose }) {
+function Actions({ removes, layout, onClose }) {
   const [asks, setAsks] = useState(null), [note, setNote] = useState('');
   const close = () => { setAsks(null); onClose(); };
+  const leavesTwo = layout?.enabled && layout.members.filter(member => member.slot !== removes?.slot && member.state !== 'leaving').length === 2;
   const remove = async () => {
     const view = await post('/membership/remove', { slots: [removes.slot] });
     setNote([view.removal || `node ${removes.slot} was removed`, view.warning].filter(Boolean).map(text => `${capitalized(text)}.`).join(' '));
@@ -171,7 +172,8 @@ function Actions({ removes, onClose }) {
       action=${async () => { await call('POST', '/repair/audit'); setNote('The metadata audit has started.'); }}>
       <p>All nodes compute a digest of their metadata. A node whose digest differs from the majority's rebuilds its metadata from its peers.</p></${FormDialog}>`}
     ${removes && html`<${FormDialog} title=${`Remove node ${removes.slot}?`} verb="Remove" danger action=${remove} onClose=${close}>
-      <p>The other nodes first fetch the replicas that they take over. Node ${removes.slot} then leaves the cluster and can be shut down. A smaller cluster may keep fewer replicas and survive fewer failures.</p></${FormDialog}>`}
+      <p>The other nodes first fetch the replicas that they take over. Node ${removes.slot} then leaves the cluster and can be shut down. A smaller cluster may keep fewer replicas and survive fewer failures.</p>
+      ${leavesTwo && html`<p class="bad">Only two nodes would remain, and they cannot tolerate a failure. To replace a node, add the new one first.</p>`}</${FormDialog}>`}
   </section>`;
 }
 
@@ -211,7 +213,7 @@ export function Dashboard() {
           clock?.offset_us != null && ['Clock offset', micros(Math.abs(clock.offset_us)), clock.state === 'skewed']]} />`}</section>
     </div>
     ${history && html`<div class="columns">${PLOTS.map(plot => html`<${Plot} plot=${plot} history=${history} />`)}</div><${Events} history=${history} />`}
-    <${Actions} removes=${removes} onClose=${() => setRemoves(null)} />
+    <${Actions} removes=${removes} layout=${layout} onClose=${() => setRemoves(null)} />
     <footer>This is node ${status.node.slot}, version ${status.version}. API: <a href="/status">status</a> · <a href="/nodes">nodes</a> · <a href="/layout">layout</a> · <a href="/health/status">health</a> · <a href="/recovery/status">recovery</a> · <a href="/repair/status">repair</a> · <a href="/metrics">metrics</a> · <a href="/metrics/tradeoffs">trade-offs</a> · <a href="/openapi.json">OpenAPI</a></footer>
   </main>`;
 }
