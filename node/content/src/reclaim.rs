@@ -16,6 +16,7 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::{ChunkId, Sha256};
 
@@ -73,6 +74,18 @@ impl ContentStore {
         self.writer.fault.check()?;
         let _one_at_a_time = self.reclaim.lock();
         let removed = self.index.remove(ids);
+        self.release(removed)
+    }
+
+    /// Like [`ContentStore::discard`], but takes the chunks out of `pending` at the moment when they stop being held. A caller that
+    /// cannot wait any longer empties `pending`, and then knows that no chunk will vanish later. It is never locked during I/O.
+    pub fn discard_pending(&self, pending: &Mutex<Vec<ChunkId>>) -> Result<u64, ContentError> {
+        self.writer.fault.check()?;
+        let _one_at_a_time = self.reclaim.lock();
+        let mut ids = pending.lock();
+        let removed = self.index.remove(&ids);
+        ids.clear();
+        drop(ids);
         self.release(removed)
     }
 

@@ -136,6 +136,19 @@ fn disks_are_added_drained_and_forgotten_without_another_replica() {
     let mut files = Vec::new();
     fill(&cluster, &[&a, &late], &mut files);
 
+    // No other node can acknowledge the writes that a frozen disk holds up.
+    a.run("fsfreeze --freeze $disk");
+    for _ in 0..3 {
+        write_more(&cluster, &mut files);
+    }
+    assert_eq!(
+        a.status(&cluster)["state"],
+        "active",
+        "writes have waited for the disk"
+    );
+    a.run("fsfreeze --unfreeze $disk");
+    wait_complete(&cluster, &files);
+
     run(&cluster, &sandbox, "quorumfs disk drain late");
     cluster.restart(1);
     cluster.wait_ready();

@@ -51,8 +51,9 @@ impl Mover {
             if searched.replace(current) != Some(current) {
                 self.remove_all_duplicates(&mut relieved_at).await;
             }
-            let duplicates = Vec::from_iter(std::mem::take(&mut *self.disks.duplicates.lock()));
-            self.remove_duplicates(duplicates).await;
+            if !self.disks.stores().iter().any(|store| store.is_stalled()) {
+                self.remove_duplicates(self.disks.duplicates.take()).await;
+            }
             for store in self.disks.stores() {
                 if store.is_draining() && store.content.counts().0 > 0 {
                     self.drain(&store).await;

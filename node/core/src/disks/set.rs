@@ -18,12 +18,29 @@ use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
 use tokio::sync::watch;
 
 use super::status::{DiskState, DiskStatus};
-use super::store::Store;
+use super::store::{STALLED_TICKS, Store};
 
 /// Smaller chunks prefer the home store, because a hard disk would spend its time seeking for them.
 pub(super) const SMALL_BYTES: u32 = 64 << 10;
 /// Maximum number of duplicates that wait for the mover. It finds the others after the next start.
 const DUPLICATES_MAX: usize = 1 << 16;
+
+/// Chunks that may be in several stores, and wait for the mover.
+#[derive(Default)]
+pub(super) struct Duplicates(Mutex<BTreeSet<ChunkId>>);
+
+impl Duplicates {
+    pub fn add(&self, id: ChunkId) {
+        let mut ids = self.0.lock();
+        if ids.len() < DUPLICATES_MAX {
+            ids.insert(id);
+        }
+    }
+
+    pub fn take(&self) -> Vec<ChunkId> {
+        Vec::from_iter(std::mem::take(&mut *self.0.lock()))
+    }
+}
 
 /// The chunk stores of a node.
 pub struct Disks {
@@ -32,8 +49,7 @@ pub struct Disks {
     stores: RwLock<Vec<Arc<Store>>>,
     /// The disks without an open store, each with its problem. Locked after `stores`.
     pub(super) absent: Mutex<BTreeMap<PathBuf, (DiskState, String)>>,
-    /// Chunks that concurrent puts have written to several stores.
-    pub(super) duplicates: Mutex<BTreeSet<ChunkId>>,
+    pub(super) duplicates: Arc<Duplicates>,
     /// Keeps discards from removing the copy on which [`Disks::drop_moved`] relies.
     discarding: Mutex<()>,
     /// The counts of closed stores, so that the totals never decrease. Locked after `stores`.
@@ -55,7 +71,7 @@ impl Disks {
             stores: RwLock::new(vec![home.clone()]),
             home,
             absent: Mutex::default(),
-            duplicates: Mutex::default(),
+            duplicates: Arc::default(),
             discarding: Mutex::default(),
             closed_counts: Mutex::new(FlushCounts { flushes: 0, puts: 0 }),
             generation,
@@ -165,7 +181,7 @@ impl Disks {
         ids
     }
 
-    /// Writes `chunk`; it is on a disk when this returns. If a disk is full or fails, the next one is tried.
+    /// Writes `chunk`; it is on a disk when this returns. If a disk is full, fails or stalls, the next one is tried.
     pub async fn put(&self, chunk: Chunk) -> Result<(), ContentError> {
         if self.is_single() {
             return self.home.content.put(chunk).await;
@@ -177,10 +193,7 @@ impl Disks {
         // Boxed, so that the futures of a node with one disk stay small.
         Box::pin(self.put_on_one_of(self.stores(), chunk)).await?;
         if self.copies(id) > 1 {
-            let mut duplicates = self.duplicates.lock();
-            if duplicates.len() < DUPLICATES_MAX {
-                duplicates.insert(id);
-            }
+            self.duplicates.add(id);
         }
         Ok(())
     }
@@ -195,7 +208,26 @@ impl Disks {
         stores.retain(|store| !store.is_draining());
         while let Some(at) = choose(&stores, &chunk) {
             let store = stores.remove(at);
-            match store.put(chunk.clone()).await {
+            let has_alternative = stores.iter().any(|other| other.spare_bytes() > 0);
+            let (target, copy) = (store.clone(), chunk.clone());
+            let mut put = Box::pin(async move { target.put(copy).await });
+            let ended = tokio::select! {
+                biased;
+                result = &mut put => Some(result),
+                () = store.silent_for(STALLED_TICKS), if has_alternative => None,
+            };
+            let Some(result) = ended else {
+                let (duplicates, id) = (self.duplicates.clone(), chunk.id());
+                quorumfs_runtime::spawn(async move {
+                    if put.await.is_ok() {
+                        duplicates.add(id);
+                    }
+                });
+                // The store is chosen again if all others reject the chunk.
+                stores.push(store);
+                continue;
+            };
+            match result {
                 // A drain that began meanwhile may already have found the disk empty.
                 Ok(()) if store.is_draining() => {}
                 Ok(()) => return Ok(store),
@@ -251,27 +283,29 @@ impl Disks {
             .try_for_each(|store| store.change(ContentStore::sync))
     }
 
-    /// Discards chunks from all stores, and returns the number of bytes freed. Blocking.
+    /// Discards chunks from all stores, and returns the number of bytes freed. Fails if a silent disk keeps some. Blocking.
     pub fn discard(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
         let _discarding = self.discarding.lock();
-        self.free(ids, ContentStore::discard)
+        self.free(ids, Store::discard)
     }
 
     /// Frees the space of quarantined replicas. Blocking.
     pub fn discard_quarantined(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
-        self.free(ids, ContentStore::discard_quarantined)
+        self.free(ids, |store, ids| {
+            store.change(move |content| content.discard_quarantined(&ids))
+        })
     }
 
     fn free(
         &self,
         ids: &[ChunkId],
-        free: fn(&ContentStore, &[ChunkId]) -> Result<u64, ContentError>,
+        free: impl Fn(&Arc<Store>, Vec<ChunkId>) -> Result<u64, ContentError>,
     ) -> Result<u64, ContentError> {
-        let mut result = free(self.home(), ids);
+        let mut result = free(&self.home, ids.to_vec());
         for store in &self.stores()[1..] {
             let ids = Vec::from_iter(ids.iter().copied().filter(|id| store.content.has_record(*id)));
             if !ids.is_empty() {
-                let freed = store.change(move |content| free(content, &ids));
+                let freed = free(store, ids);
                 if store.is_in_service() {
                     result = result.and_then(|bytes| Ok(bytes + freed?));
                 }
@@ -291,7 +325,9 @@ impl Disks {
         let _discarding = self.discarding.lock();
         moved.retain(|(id, target)| target.is_in_service() && target.content.holds(*id));
         let ids = Vec::from_iter(moved.into_iter().map(|(id, _)| id));
-        source.change(move |content| content.discard(&ids))
+        source
+            .discard(ids.clone())
+            .inspect_err(|_| ids.iter().for_each(|id| self.duplicates.add(*id)))
     }
 
     /// Rechecks each copy of `id`, and quarantines the bad ones; see [`ContentStore::quarantine`]. Blocking.
@@ -414,10 +450,7 @@ fn choose(stores: &[Arc<Store>], chunk: &Chunk) -> Option<usize> {
     if let Some(at) = stores.iter().position(is_writing_it) {
         return Some(at);
     }
-    let weights = Vec::from_iter(stores.iter().map(|store| {
-        let spare_bytes = store.free_bytes().saturating_sub(store.headroom_bytes());
-        if store.is_stalled() { 0 } else { spare_bytes }
-    }));
+    let weights = Vec::from_iter(stores.iter().map(|store| store.spare_bytes()));
     if stores.first()?.is_home() && weights[0] > 0 && chunk.length() < SMALL_BYTES {
         return Some(0);
     }

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_content::{ContentError, ContentStore, Space};
-use quorumfs_proto::Chunk;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
+use quorumfs_proto::{Chunk, ChunkId};
 use tokio::sync::watch;
 
 use crate::disk_reads::DiskReads;
@@ -23,6 +23,10 @@ use crate::disk_reads::DiskReads;
 const REMAINDER_BYTES: u64 = 2 * CHUNK_BYTES_MAX as u64;
 /// How long a disk that has rejected a chunk counts as full. Under a quota, statvfs(3) would keep showing free space.
 const FULL_TIME: Duration = Duration::from_secs(30);
+/// Ticks of the watchdog without progress after which new chunks go to other disks.
+pub(super) const STALLED_TICKS: u64 = 2;
+/// The same for discards, which are more patient because repeating them takes a pass over all chunks.
+pub(super) const DISCARD_TICKS: u64 = 5;
 
 /// Counts the operations of one kind, so that the watchdog can tell whether they make progress.
 #[derive(Default)]
@@ -60,8 +64,6 @@ pub(super) struct Observed {
     pub quarantined_files: Vec<PathBuf>,
     /// Why the drain cannot continue.
     pub drain_problem: Option<String>,
-    /// Whether an operation has waited for some seconds, so that new work should go elsewhere.
-    pub is_stalled: bool,
     rejected_at: Option<Instant>,
 }
 
@@ -73,6 +75,8 @@ pub struct Store {
     pub(super) reads: Operations,
     pub(super) changes: Operations,
     pub(super) checks: Operations,
+    /// For how many ticks of the watchdog an operation has waited without progress.
+    pub(super) silent_ticks: watch::Sender<u64>,
     is_home: bool,
     is_draining: AtomicBool,
     readers: DiskReads,
@@ -102,6 +106,7 @@ impl Store {
             reads: Operations::default(),
             changes: Operations::default(),
             checks: Operations::default(),
+            silent_ticks: watch::Sender::new(0),
             is_home,
             is_draining: AtomicBool::new(false),
             readers: DiskReads::default(),
@@ -131,7 +136,14 @@ impl Store {
     }
 
     pub(super) fn is_stalled(&self) -> bool {
-        self.observed.lock().is_stalled
+        *self.silent_ticks.borrow() >= STALLED_TICKS
+    }
+
+    /// Waits until the disk has made no progress for `ticks`.
+    pub(super) async fn silent_for(&self, ticks: u64) {
+        let mut silent_ticks = self.silent_ticks.subscribe();
+        // The sender lives as long as `self`.
+        let _ = silent_ticks.wait_for(|silent| *silent >= ticks).await;
     }
 
     pub(super) fn failure(&self) -> Option<Arc<str>> {
@@ -183,6 +195,15 @@ impl Store {
             self.observed.lock().space.capacity_bytes / 4
         } else {
             0
+        }
+    }
+
+    /// Returns the bytes that the store takes without delay and without using its headroom.
+    pub(super) fn spare_bytes(&self) -> u64 {
+        if self.is_stalled() {
+            0
+        } else {
+            self.free_bytes().saturating_sub(self.headroom_bytes())
         }
     }
 
@@ -238,6 +259,31 @@ impl Store {
         self.wait_for(move |store| store.changes.count(|| change(&store.content)))
     }
 
+    /// Discards chunks, but does not wait for a silent disk, because callers hold locks that the whole node needs. Chunks that are
+    /// still held when this returns stay held. Blocking.
+    pub(super) fn discard(self: &Arc<Self>, ids: Vec<ChunkId>) -> Result<u64, ContentError> {
+        if self.is_home {
+            return self.content.discard(&ids);
+        }
+        let pending = Arc::new(Mutex::new(ids));
+        let shared = pending.clone();
+        let discarding =
+            self.run(move |store| store.changes.count(|| store.content.discard_pending(&shared)));
+        let ended = futures::executor::block_on(async {
+            tokio::select! {
+                biased;
+                () = self.silent_for(DISCARD_TICKS) => None,
+                result = discarding => Some(result),
+            }
+        });
+        let withdrawn = std::mem::take(&mut *pending.lock());
+        match ended {
+            Some(result) => result,
+            None if withdrawn.is_empty() => Ok(0),
+            None => Err(self.aborted("the disk is not responding")),
+        }
+    }
+
     fn wait_for<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Store) -> Result<T, ContentError> + Send + 'static,
@@ -245,11 +291,19 @@ impl Store {
         if self.is_home {
             return work(self);
         }
+        futures::executor::block_on(self.run(work))
+    }
+
+    async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Store) -> Result<T, ContentError> + Send + 'static,
+    ) -> Result<T, ContentError> {
         let store = self.clone();
-        futures::executor::block_on(self.while_in_service(async {
+        self.while_in_service(async {
             let ended = quorumfs_runtime::blocking(move || work(&store)).await;
             ended.map_err(|aborted| self.aborted(aborted))?
-        }))
+        })
+        .await
     }
 
     async fn while_in_service<T>(

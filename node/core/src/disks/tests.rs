@@ -11,6 +11,7 @@ use quorumfs_proto::{Chunk, ChunkId, ClusterId, SessionId};
 use super::admission::{Initialize, pool_of};
 use super::records::MARKER_FILE;
 use super::set::SMALL_BYTES;
+use super::store::DISCARD_TICKS;
 use super::watchdog::{HUNG_TICKS, Silence, Watchdog};
 use super::{DiskError, DiskState, Disks, Mover, Owner, Store};
 
@@ -210,6 +211,25 @@ async fn hanging_reads_delay_only_their_disk_and_end_when_it_is_taken_out() {
     assert!(matches!(waiting.await, Err(ContentError::NotFound { .. })));
     assert!(futures::future::join_all(reads).await.iter().all(Result::is_err));
     drop(releases);
+}
+
+#[tokio::test]
+async fn a_discard_gives_up_on_a_silent_disk_and_removes_nothing_later() {
+    let root = tempfile::tempdir().unwrap();
+    let (Mover { disks, .. }, stores) = three_stores(root.path(), [50; 3]);
+    for store in &stores {
+        store.put(chunk(1, 100)).await.unwrap();
+    }
+    stores[1].silent_ticks.send_replace(DISCARD_TICKS);
+    blocking(move || {
+        disks.discard(&[id(1)]).unwrap_err();
+        stores[1].silent_ticks.send_replace(0);
+        disks.sync().unwrap();
+        assert_eq!(counts(&stores), [0, 1, 0]);
+        disks.discard(&[id(1)]).unwrap();
+        assert_eq!(counts(&stores), [0, 0, 0]);
+    })
+    .await;
 }
 
 #[test]

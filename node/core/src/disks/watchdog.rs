@@ -14,8 +14,6 @@ use super::records::MARKER_FILE;
 use super::store::Store;
 
 pub(super) const TICK: Duration = Duration::from_secs(1);
-/// Ticks without progress after which new chunks avoid the disk.
-const STALLED_TICKS: u64 = 2;
 /// Ticks without progress after which the disk is taken out.
 pub(super) const HUNG_TICKS: u64 = 60;
 /// Ticks between the checks of an idle disk's marker and free space.
@@ -79,7 +77,7 @@ impl Watchdog {
             .checks
             .tick(store.checks.is_running(), store.checks.ended() + steps);
         let silent_ticks = writes.max(reads).max(checks);
-        store.observed.lock().is_stalled = silent_ticks >= STALLED_TICKS;
+        store.silent_ticks.send_replace(silent_ticks);
         if silent_ticks >= HUNG_TICKS {
             return store.take_out(&format!("the disk did not respond for {HUNG_TICKS} s"));
         }
