@@ -291,6 +291,11 @@ impl Index {
         self.inner.read().aside.contains_key(&id)
     }
 
+    /// Returns the number of quarantined replicas.
+    pub fn quarantined_count(&self) -> usize {
+        self.inner.read().aside.len()
+    }
+
     /// Whether `segment` has a record that was quarantined.
     pub fn has_quarantined(&self, segment: &Segment) -> bool {
         let inner = self.inner.read();

@@ -113,6 +113,11 @@ impl ContentStore {
         Ok(Quarantined::Quarantine)
     }
 
+    /// Returns the number of quarantined replicas, which wait for their replacements.
+    pub fn quarantined_count(&self) -> usize {
+        self.index.quarantined_count()
+    }
+
     /// Frees the space of quarantined replicas. Blocks.
     pub fn discard_quarantined(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
         self.writer.fault.check()?;

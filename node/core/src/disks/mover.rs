@@ -27,6 +27,8 @@ const REST_MAX: Duration = Duration::from_secs(5);
 const DRAIN_ROUND_BYTES: u64 = 1 << 30;
 /// Minimum time between reliefs of the home store, whose freed space may show only after its segments are rewritten.
 const RELIEF_INTERVAL: Duration = Duration::from_secs(10);
+/// Time after a drain within which other nodes usually replace the chunks that it could not read.
+const REPAIR_TIME: Duration = Duration::from_secs(20);
 
 /// Moves chunks between disks.
 pub struct Mover {
@@ -55,7 +57,7 @@ impl Mover {
                 self.remove_duplicates(self.disks.duplicates.take()).await;
             }
             for store in self.disks.stores() {
-                if store.is_draining() && store.content.counts().0 > 0 {
+                if store.is_draining() {
                     self.drain(&store).await;
                 }
             }
@@ -65,14 +67,18 @@ impl Mover {
     }
 
     pub(super) async fn drain(&self, store: &Arc<Store>) {
+        if store.content.counts().0 == 0 {
+            return report_unreadable(store);
+        }
         let result = self.move_out(store, 0, DRAIN_ROUND_BYTES).await;
+        store.observed.lock().drained_at = Some(Instant::now());
         store.observed.lock().drain_problem = result.err().map(|error| match error {
             ContentError::NoSpace => {
                 "the node's other disks are full; add a disk, delete data, or cancel the drain with `quorumfs disk add`".to_string()
             }
             error => format!("{error}; the drain keeps trying"),
         });
-        if store.content.counts().0 == 0 {
+        if store.content.counts().0 == 0 && store.content.quarantined_count() == 0 {
             info!(disk = %store.path.display(), "a disk is drained, and can be forgotten");
         }
     }
@@ -244,6 +250,19 @@ impl Mover {
         // A panic has been logged, and leaves only duplicates.
         dropped.unwrap_or(Ok(0)).map(drop)
     }
+}
+
+/// Explains why a disk that has only quarantined chunks left is not drained.
+fn report_unreadable(store: &Store) {
+    let count = store.content.quarantined_count();
+    let mut observed = store.observed.lock();
+    let is_overdue = count > 0 && observed.drained_at.is_none_or(|at| at.elapsed() >= REPAIR_TIME);
+    observed.drain_problem = is_overdue.then(|| {
+        format!(
+            "{count} of its chunks cannot be read, and no other node has replaced them yet; keep the disk and check \
+             `quorumfs status`, or give them up with `quorumfs disk forget --force`"
+        )
+    });
 }
 
 async fn rest(began: Instant) {

@@ -477,7 +477,7 @@ fn status_of(store: &Store) -> DiskStatus {
     let (chunks, used_bytes) = store.content.counts();
     let state = match (is_draining, chunks) {
         (false, _) => DiskState::Active,
-        (true, 0) => DiskState::Drained,
+        (true, 0) if store.content.quarantined_count() == 0 => DiskState::Drained,
         (true, _) => DiskState::Draining,
     };
     let observed = store.observed.lock();

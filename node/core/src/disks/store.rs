@@ -64,6 +64,8 @@ pub(super) struct Observed {
     pub quarantined_files: Vec<PathBuf>,
     /// Why the drain cannot continue.
     pub drain_problem: Option<String>,
+    /// When the drain last worked on the disk.
+    pub drained_at: Option<Instant>,
     rejected_at: Option<Instant>,
 }
 

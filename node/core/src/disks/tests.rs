@@ -171,6 +171,22 @@ async fn a_drain_without_space_says_so_and_continues_when_there_is_some() {
 }
 
 #[tokio::test]
+async fn a_disk_is_not_drained_until_its_unreadable_chunks_are_replaced() {
+    let root = tempfile::tempdir().unwrap();
+    let (mover, stores) = three_stores(root.path(), [50; 3]);
+    stores[1].put(chunk(1, 100)).await.unwrap();
+    corrupt(&stores[1], id(1));
+    stores[1].set_draining(true);
+    mover.drain(&stores[1]).await;
+    assert_eq!(mover.disks.list()[1].state, DiskState::Draining);
+    stores[1].observed.lock().drained_at = None;
+    mover.drain(&stores[1]).await;
+    assert!(mover.disks.list()[1].problem.is_some());
+    blocking(move || stores[1].content.discard_quarantined(&[id(1)]).unwrap()).await;
+    assert_eq!(mover.disks.list()[1].state, DiskState::Drained);
+}
+
+#[tokio::test]
 async fn a_full_home_store_gives_up_its_large_chunks_first() {
     let root = tempfile::tempdir().unwrap();
     let (mover, stores) = three_stores(root.path(), [0, 50, 0]);
