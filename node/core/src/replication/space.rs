@@ -26,7 +26,7 @@ use quorumfs_proto::{Command, InodeNumber, Member, NodeId, Operation, SessionId}
 use quorumfs_wire as wire;
 use tracing::{info, warn};
 
-use self::reports::{QuorumSpace, Reports};
+use self::reports::{QuorumSpace, Reports, omits_disk};
 use super::placement::{Placement, PlacementSnapshot};
 use super::recovery::Recovery;
 use crate::disks::{DiskState, Disks};
@@ -257,21 +257,23 @@ impl SpaceMonitor {
         self.decide(|reports| reports.keeping_free(bytes, self.accepted_bytes())) != QuorumSpace::Full
     }
 
-    /// Whether writes are limited by disks that hold no old file data, so that deleting snapshots would not help.
+    /// Whether writes are limited by disks that are lost or hold no old file data, so that deleting snapshots would not help.
     pub fn is_bound_elsewhere(&self) -> bool {
         let reports = self.reports();
-        reports.is_bound_by_witness() || reports.is_bound_by_log()
+        reports.is_bound_by_witness()
+            || reports.is_bound_by_log()
+            || reports.is_bound_by_lost_disk(|| self.recovery.referenced_bytes())
     }
 
     /// Returns why writes fail with ENOSPC, if they do.
     pub fn why_full(&self) -> Option<&'static str> {
         (!self.quorum_has_space()).then(|| {
             let reports = self.reports();
-if reports.is_bound_by_witness() {
+            if reports.is_bound_by_witness() {
                 "a data node is unreachable, and the witness that stores new data in its place is full: \
                  start that node, or give the witness more space"
             } else if reports.is_bound_by_log() {
-"the disks with the log and the metadata of too many voters are full: free space beside their data directories"
+                "the disks with the log and the metadata of too many voters are full: free space beside their data directories"
 } else {
                 "the disks of too many nodes are full: no quorum has free space"
             }
@@ -435,7 +437,8 @@ if reports.is_bound_by_witness() {
         let (before, available_bytes) = (self.own(), space.space_bytes);
         let needed = |had_space| if had_space { SPACE_BYTES_MIN } else { RESUME_BYTES };
         let has_content_space = available_bytes >= needed(before.has_content_space);
-        let home = self.content.list().into_iter().find(|disk| disk.is_home);
+        let disks = self.content.list();
+        let home = disks.iter().find(|disk| disk.is_home);
         let home_bytes = home.map_or(available_bytes, |home| home.free_bytes);
         let added_available_bytes = available_bytes.saturating_sub(home_bytes);
         // Inline data must leave the log for the home store, however much space the other disks have.
@@ -450,6 +453,10 @@ if reports.is_bound_by_witness() {
             has_content_space,
             has_log_space: self.consensus.has_room() && !is_only_home_full,
             has_metadata_reserve: self.consensus.has_metadata_reserve(),
+            has_lost_disk: omits_disk(
+                space.capacity_bytes,
+                disks.iter().map(|disk| (disk.state.name(), disk.capacity_bytes)),
+            ),
         };
         if before.has_space() && !now.has_space() {
             warn!(
@@ -530,6 +537,10 @@ if reports.is_bound_by_witness() {
         if node == self.consensus.id() {
             return Ok(status);
         }
+        let disks = status
+            .disks
+            .iter()
+            .map(|disk| (&*disk.state, disk.capacity_bytes));
         let space = NodeSpace {
             accepted_before,
             capacity_bytes: status.capacity_bytes,
@@ -539,6 +550,7 @@ if reports.is_bound_by_witness() {
             has_content_space: status.has_room || status.has_only_content_space,
             has_log_space: status.has_room || status.has_only_log_space,
             has_metadata_reserve: status.has_metadata_reserve,
+            has_lost_disk: omits_disk(status.capacity_bytes, disks),
         };
         {
             let mut peers = self.peers.lock();

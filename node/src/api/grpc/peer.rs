@@ -505,6 +505,7 @@ impl Peer for PeerService {
     async fn node_status(&self, request: Request<wire::NodeStatusRequest>) -> Rpc<wire::NodeStatusResponse> {
         let parts = self.admit(&request)?;
         let space = parts.space.own();
+        let disks = || Vec::from_iter(parts.content.list().into_iter().map(wire::MemberDisk::from));
         // Omit the field `node`: no version reads it, and it would make up a third of this frequent message.
         let brief = wire::NodeStatusResponse {
             capacity_bytes: space.capacity_bytes,
@@ -515,6 +516,7 @@ impl Peer for PeerService {
             has_only_log_space: space.has_log_space && !space.has_content_space,
             chunk_bytes_held: space.stored_bytes,
             has_metadata_reserve: space.has_metadata_reserve,
+            disks: if space.has_lost_disk { disks() } else { Vec::new() },
             available_bytes_of_all: parts.space.available_bytes_of_all(),
             cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_space(),
             applied_index: parts.metadata.position().index,
@@ -536,7 +538,7 @@ impl Peer for PeerService {
         Ok(Response::new(wire::NodeStatusResponse {
             slow_links: slow_links(reading.slot, &reading.links, &reading.mounts),
             usable_bytes: parts.space.own_usable_bytes(),
-            disks: parts.content.list().into_iter().map(Into::into).collect(),
+            disks: disks(),
             chunks_held: reading.content.chunks,
             chunk_bytes_held: reading.content.bytes,
             chunks_missing: indicators.missing_chunks,

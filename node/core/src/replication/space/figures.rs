@@ -9,6 +9,9 @@ use serde::Serialize;
 
 use super::SpaceMonitor;
 
+/// The free space that is assumed on a lost disk. Its size is unknown, and too low a guess would delete snapshots.
+const LOST_DISK_BYTES: u64 = 1 << 56;
+
 /// The space of the whole cluster, in bytes of file data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[schema(as = StatusClusterSpace)]
@@ -52,10 +55,14 @@ impl SpaceMonitor {
         (figures.capacity_bytes, figures.available_bytes)
     }
 
-    /// Like [`SpaceMonitor::cluster_bytes`], but counts all that fits until too many data members are full. Neither one full node
-    /// nor a small witness makes this low.
+    /// Like [`SpaceMonitor::cluster_bytes`], but counts all that fits until too many data members are full. One full node, a small
+    /// witness or a lost disk does not make this low.
     pub fn quorum_bytes(&self) -> (u64, u64) {
-        let forecast = self.reports().forecast;
+        let reports = self.reports();
+        let mut forecast = reports.forecast;
+        if reports.is_bound_by_lost_disk(|| self.recovery.referenced_bytes()) {
+            forecast.data_bytes = forecast.data_bytes.saturating_add(LOST_DISK_BYTES);
+        }
         (
             self.stored_bytes(forecast.stored_bytes)
                 .saturating_add(forecast.data_bytes),

@@ -11,6 +11,8 @@ use quorumfs_planner::quorum::ContentQuorum;
 use quorumfs_planner::spread::Spread;
 use quorumfs_proto::NodeId;
 
+use crate::disks::DiskState;
+
 /// Headroom beyond the reserved space, for growth of the log and the metadata.
 const OTHER_GROWTH_BYTES: u64 = 80 << 20;
 /// Free space for file data that the log would not lack if it were on the same disks.
@@ -35,6 +37,8 @@ pub struct NodeSpace {
     pub has_log_space: bool,
     /// Whether the node accepts the log entries of restores.
     pub has_metadata_reserve: bool,
+    /// Whether these figures omit a disk that is missing or has failed.
+    pub has_lost_disk: bool,
 }
 
 impl NodeSpace {
@@ -48,6 +52,19 @@ impl NodeSpace {
         let since = accepted_bytes.saturating_sub(self.accepted_before);
         self.has_content_space && (bytes == 0 || self.available_bytes >= bytes.saturating_add(since))
     }
+}
+
+/// Whether one of a node's `disks`, given by state and size, is lost or has returned after `capacity_bytes` was measured.
+pub(super) fn omits_disk<'a>(capacity_bytes: u64, disks: impl Iterator<Item = (&'a str, u64)>) -> bool {
+    let mut active_bytes = 0_u64;
+    for (state, bytes) in disks {
+        if state == DiskState::Missing.name() || state == DiskState::Failed.name() {
+            return true;
+        } else if state == DiskState::Active.name() {
+            active_bytes = active_bytes.saturating_add(bytes);
+        }
+    }
+    active_bytes > capacity_bytes
 }
 
 /// Returns the free space that guarantees `bytes` of future writes.
@@ -193,6 +210,23 @@ impl Reports {
     /// Whether the home disks are full although other disks have space for file data.
     pub fn is_bound_by_log(&self) -> bool {
         self.forecast.data_bytes >= AMPLE_BYTES && self.lacks_log_space()
+    }
+
+    /// Whether writes depend on a member that has lost a disk, and lacks over a tenth of its share of the cluster's `referenced_bytes`,
+    /// which are 0 while unknown. Deleted data would be on that disk, or its space would go to the chunks that the member lacks.
+    pub fn is_bound_by_lost_disk(&self, referenced_bytes: impl Fn() -> u64) -> bool {
+        let awaits_disk = |id: &NodeId, space: &NodeSpace| {
+            space.has_lost_disk
+                && match referenced_bytes() {
+                    0 => true,
+                    bytes => space.stored_bytes < self.share_of(id, bytes) / 10 * 9,
+                }
+        };
+        self.nodes.iter().any(|(id, space)| awaits_disk(id, space))
+            && !self.quorum.is_enough(|id| {
+                self.nodes.get(id).is_some_and(|space| !awaits_disk(id, space))
+                    && (self.forecast.needs_witness || !self.is_witness(id))
+            })
     }
 
     /// Returns the voters that should lead in place of a leader with `own` space, best first.
@@ -355,6 +389,22 @@ mod tests {
             .expect("a report")
             .added_available_bytes = 1000 << 20;
         assert!(!reports.logs_keep_free(32 << 20));
+    }
+
+    #[test]
+    fn a_lost_disk_matters_while_writes_need_its_member_and_that_lacks_data() {
+        for (letters, holders, stored_bytes, expected) in [
+            ("frr", 2, 100, true),
+            ("frr", 2, 1000, false),
+            ("frr", 3, 100, false),
+            ("frs", 3, 100, true),
+        ] {
+            let mut reports = reports(letters, THREE, Some(holders));
+            assert!(!reports.is_bound_by_lost_disk(|| 1000));
+            let space = reports.nodes.get_mut(&node(1)).expect("a report");
+            (space.has_lost_disk, space.stored_bytes) = (true, stored_bytes);
+            assert_eq!(reports.is_bound_by_lost_disk(|| 1000), expected, "{letters}");
+        }
     }
 
     #[test]
