@@ -48,10 +48,11 @@ impl DiskError {
                 ));
             }
             ErrorKind::PermissionDenied => {
-                "make the node's user the owner of the directory (chown quorumfs: DIR)"
+                "make the node's user the owner of the directory (chown quorumfs: DIR), and run `quorumfs disk add`"
             }
             ErrorKind::ReadOnlyFilesystem => {
-                "mount it read-write; under systemd, the unit's ReadWritePaths must include it"
+                "if `dmesg` shows that the disk has failed, unmount it and repair or replace it; otherwise check its mount \
+                 options and the systemd unit's ReadWritePaths"
             }
             ErrorKind::NotADirectory => "name the directory at which the disk is mounted",
             _ => "check the disk",

@@ -13,7 +13,7 @@ use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::health::{NodeSummary, NodeView};
+use super::health::{DiskSummary, NodeSummary, NodeView};
 use crate::replication::rpc::without_errno;
 use quorumfs_consensus::VoterSets;
 
@@ -200,8 +200,14 @@ impl Facts {
             | Obstacle::Full(why) => why.clone(),
         }));
         if self.lost_chunks > 0 {
+            let reports = self.members.iter().flat_map(|member| &member.report);
+            let first_remedy = if reports.flat_map(|report| &report.disks).any(DiskSummary::is_lost) {
+                "bring back the missing or failed disks, or "
+            } else {
+                ""
+            };
             reasons.push(format!(
-                "no node has an intact replica of {}: restore the files from a backup",
+                "no node has an intact replica of {}: {first_remedy}restore the files from a backup",
                 chunks(self.lost_chunks)
             ));
         }
@@ -327,7 +333,6 @@ mod tests {
 
     use super::*;
     use crate::numbered::node;
-    use crate::observe::health::DiskSummary;
 
     /// Creates one voter per letter: `p` participates, `a` responds but does not participate, and `s` is silent.
     fn facts(letters: &str) -> Facts {
@@ -514,6 +519,11 @@ mod tests {
             ..DiskSummary::default()
         };
         facts.members[1].report.as_mut().unwrap().disks = vec![DiskSummary::default(), lost];
+        let with_loss = assess(Facts {
+            lost_chunks: 1,
+            ..facts.clone()
+        });
+        assert!(with_loss.reasons[0].contains("bring back"), "{with_loss:?}");
         let health = assess(facts);
         assert_eq!(health.reasons, ["the disk /b of node 2 is missing: mount it"]);
         assert_eq!(health.survives.added_disks, Some(1));

@@ -12,7 +12,7 @@ pub struct DiskSummary {
     pub path: String,
     /// Whether this is the data directory, which also has the log and the metadata.
     pub home: bool,
-    /// One of `active`, `opening`, `draining`, `drained`, `missing` and `failed`.
+    /// One of `active`, `draining`, `drained`, `missing` and `failed`.
     pub state: String,
     /// The cause and the remedy, if the disk is lost or cannot be drained.
     pub problem: Option<String>,
