@@ -121,7 +121,7 @@ impl ClusterHealth {
                 "the node runs an older version than this tool; upgrade the node to see how many node failures the cluster tolerates".to_string(),
             ],
             removed: false,
-survives: None,
+            survives: None,
         }
     }
 }
@@ -185,20 +185,21 @@ impl Status {
         let summary = &self.summary;
         let mut lines = vec![summary.headline(), String::new()];
         if !summary.removed && !self.members.is_empty() {
-            lines.push(row(["NODE", "ROLE", "HTTP", "DATA", "FREE", "OPS/S", "VERSION"]));
+            let mut rows = vec![row(["NODE", "ROLE", "HTTP", "DATA", "FREE", "OPS/S", "VERSION"])];
             let members = self.members.iter().filter(|member| !member.replaced);
             for member in members {
-                lines.push(member.row(&self.layout));
+                rows.push(member.row(&self.layout));
                 let disks = member
                     .says
                     .iter()
                     .map(|says| &says.disks)
                     .filter(|disks| disks.len() > 1);
-                lines.extend(disks.flatten().map(|disk| {
+                rows.extend(disks.flatten().map(|disk| {
                     let [stored, free] = disk.bytes().map(|bytes| bytes.map(size).unwrap_or_default());
                     row(["", disk.label(), &printable(&disk.path), &stored, &free, "", ""])
                 }));
             }
+            lines.extend(aligned(&rows));
             lines.push(String::new());
             lines.extend(self.space_line());
             lines.extend(self.snapshots_line());
@@ -273,7 +274,7 @@ impl Status {
 }
 
 impl Member {
-    fn row(&self, layout: &Value) -> String {
+    fn row(&self, layout: &Value) -> [String; 7] {
         let slot = self.slot.to_string();
         let Some(says) = &self.says else {
             return row([&slot, "unreachable", &self.http_address, "", "", "", ""]);
@@ -302,9 +303,19 @@ impl Member {
     }
 }
 
-fn row([slot, role, address, held, free, calls, version]: [&str; 7]) -> String {
-    let row = format!("{slot:<5} {role:<11} {address:<24} {held:>10} {free:>10} {calls:>8}  {version}");
-    row.trim_end().to_string()
+fn row(cells: [&str; 7]) -> [String; 7] {
+    cells.map(String::from)
+}
+
+/// Formats the table of members and disks, with room for the longest address or path.
+fn aligned(rows: &[[String; 7]]) -> impl Iterator<Item = String> {
+    let width = rows.iter().map(|row| row[2].chars().count()).fold(24, usize::max);
+    rows.iter()
+        .map(move |[slot, role, address, held, free, calls, version]| {
+            let row =
+                format!("{slot:<5} {role:<11} {address:<width$} {held:>10} {free:>10} {calls:>8}  {version}");
+            row.trim_end().to_string()
+        })
 }
 
 /// Prints the status, and returns the exit code that corresponds to the cluster's health.
@@ -359,6 +370,13 @@ mod tests {
                 assert_eq!(json!(health), sent);
             }
         }
+    }
+
+    #[test]
+    fn a_long_path_widens_its_column() {
+        let rows = [3, 60].map(|length| row(["", "disk", &"a".repeat(length), "1 B", "", "", ""]));
+        let lines = Vec::from_iter(aligned(&rows));
+        assert_eq!(lines[0].len(), lines[1].len());
     }
 
     #[test]
