@@ -5,6 +5,7 @@
 //! - There is one mover, so two copies are never discarded in reliance on each other.
 //! - The mover rests for as long as it has worked, which leaves half of each disk's time to clients.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -72,7 +73,11 @@ impl Mover {
         }
         let result = self.move_out(store, 0, DRAIN_ROUND_BYTES).await;
         store.observed.lock().drained_at = Some(Instant::now());
-        store.observed.lock().drain_problem = result.err().map(|error| match error {
+        // The watchdog decides whether a silent disk has failed. It may only be spinning up.
+        let failure = result.err().filter(
+            |error| !matches!(error, ContentError::Io { error, .. } if error.kind() == ErrorKind::TimedOut),
+        );
+        store.observed.lock().drain_problem = failure.map(|error| match error {
             ContentError::NoSpace => {
                 "the node's other disks are full; add a disk, delete data, or cancel the drain with `quorumfs disk add`".to_string()
             }

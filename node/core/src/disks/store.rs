@@ -282,7 +282,11 @@ impl Store {
         match ended {
             Some(result) => result,
             None if withdrawn.is_empty() => Ok(0),
-            None => Err(self.aborted("the disk is not responding")),
+            None => Err(ContentError::Io {
+                action: "discard chunks in",
+                path: self.path.clone(),
+                error: ErrorKind::TimedOut.into(),
+            }),
         }
     }
 
