@@ -99,6 +99,9 @@ impl Mover {
             .iter()
             .map(|store| store.free_bytes())
             .sum();
+        if elsewhere == 0 {
+            return;
+        }
         let mut wanted_bytes = (headroom_bytes - free_bytes).min(elsewhere);
         for length_min in [SMALL_BYTES, 0] {
             match self.move_out(home, length_min, wanted_bytes).await {

@@ -193,7 +193,11 @@ async fn a_full_home_store_gives_up_its_large_chunks_first() {
     stores[0].observed.lock().space.capacity_bytes = 4 * u64::from(SMALL_BYTES);
     stores[0].put(chunk(1, 100)).await.unwrap();
     stores[0].put(chunk(2, SMALL_BYTES)).await.unwrap();
-    mover.relieve_home(&mut None).await;
+    let mut relieved_at = None;
+    for free_bytes in [0, GIB] {
+        stores[1].observed.lock().space.space_bytes = free_bytes;
+        mover.relieve_home(&mut relieved_at).await;
+    }
     assert_eq!(counts(&stores), [1, 1, 0]);
     assert!(stores[1].content.holds(id(2)));
 }
