@@ -103,7 +103,7 @@ impl Baseline {
 /// The chunks that could not be read, and when that last happened.
 type Unreadable = BTreeMap<ChunkId, Instant>;
 
-/// The chunks that [`Compactor::compact_chunks`] had to leave as they are.
+/// The chunks that compaction had to leave as they are.
 #[derive(Default)]
 pub(super) struct Immovable {
     pub(super) unreadable: Unreadable,
@@ -114,6 +114,14 @@ impl Immovable {
     pub(super) fn contains(&self, id: ChunkId) -> bool {
         self.unreadable.contains_key(&id) || self.too_shared.contains(&id)
     }
+
+    /// Forgets all but the recently unreadable chunks. Returns whether an unreadable chunk is due for another attempt.
+    fn expire(&mut self) -> bool {
+        let count = self.unreadable.len();
+        self.unreadable.retain(|_, at| at.elapsed() < UNREADABLE_TIME);
+        self.too_shared.clear();
+        self.unreadable.len() < count
+    }
 }
 
 /// What the leader remembers within one term.
@@ -123,7 +131,7 @@ struct Schedule {
     files: BTreeMap<InodeNumber, Progress>,
     last_file: Option<InodeNumber>,
     all: Progress,
-    unreadable: Unreadable,
+    left: Immovable,
     baseline: Option<Baseline>,
     /// Whether there was nothing to do as of the baseline.
     is_settled: bool,
@@ -163,9 +171,7 @@ impl Compactor {
             has_spare_space: self.spare_bytes() > 0,
         })?;
         schedule.is_settled &= schedule.baseline.is_some_and(|then| !then.is_outdated_by(&now));
-        let ignored = schedule.unreadable.len();
-        schedule.unreadable.retain(|_, at| at.elapsed() < UNREADABLE_TIME);
-        schedule.is_settled &= schedule.unreadable.len() == ignored;
+        schedule.is_settled &= !schedule.left.expire();
         let after = schedule.last_file;
         let marked = self
             .rewriter
@@ -177,20 +183,14 @@ impl Compactor {
             if schedule.all.cursor == SurveyCursor::default() {
                 schedule.baseline = Some(now);
             }
-            schedule.is_settled = self
-                .compact(None, &mut schedule.all, &mut schedule.unreadable)
-                .await?;
+            schedule.is_settled = self.compact(None, &mut schedule.all, &mut schedule.left).await?;
         }
         schedule
             .files
             .retain(|_, file| file.is_resting() || file.cursor != SurveyCursor::default());
         for (inode, through_version) in marked {
             let progress = schedule.files.entry(inode).or_default();
-            if !progress.is_resting()
-                && self
-                    .compact(Some(inode), progress, &mut schedule.unreadable)
-                    .await?
-            {
+            if !progress.is_resting() && self.compact(Some(inode), progress, &mut schedule.left).await? {
                 let settled = self.write_path.housekeep(LogBody::Settle {
                     inode,
                     through_version,
@@ -207,11 +207,11 @@ impl Compactor {
         &self,
         file: Option<InodeNumber>,
         progress: &mut Progress,
-        unreadable: &mut Unreadable,
+        left: &mut Immovable,
     ) -> Result<bool, String> {
         let spare_bytes = self.spare_bytes();
         let survey = self.view()?.survey(file, progress.cursor, spare_bytes);
-        let survey = survey.ignoring(unreadable.keys().copied());
+        let survey = survey.ignoring(left.unreadable.keys().copied());
         let (plan, surveying) = self.complete(survey).await?;
         {
             let mut report = self.metrics.compaction.lock();
@@ -221,9 +221,7 @@ impl Compactor {
             }
         }
         let began = Instant::now();
-        progress.has_found_work |= self
-            .carry_out(plan.moves, spare_bytes, unreadable, &mut BTreeSet::new())
-            .await;
+        progress.has_found_work |= self.carry_out(plan.moves, spare_bytes, left).await;
         let factor = if spare_bytes == 0 {
             SHORT_REST_PER_SURVEY
         } else {
@@ -259,8 +257,7 @@ impl Compactor {
             if plan.moves.is_empty() {
                 return Ok(());
             }
-            self.carry_out(plan.moves, 0, &mut left.unreadable, &mut left.too_shared)
-                .await;
+            self.carry_out(plan.moves, 0, left).await;
             let count = chunks.len();
             chunks.retain(|id| !left.contains(*id));
             // An immovable chunk may have held up the others in its move, so finding one does not use up an attempt.
@@ -291,13 +288,7 @@ impl Compactor {
 
     /// Executes the moves of a plan, but stops if this node loses leadership, space runs short or the plan gets too old. Returns
     /// whether another survey may find more to do.
-    async fn carry_out(
-        &self,
-        mut moves: Vec<Move>,
-        spare_bytes: u64,
-        unreadable: &mut Unreadable,
-        too_shared: &mut BTreeSet<ChunkId>,
-    ) -> bool {
+    async fn carry_out(&self, mut moves: Vec<Move>, spare_bytes: u64, left: &mut Immovable) -> bool {
         let (began, mut has_found_work, mut attempts) = (Instant::now(), false, 0);
         let mut pending_bytes: u64 = moves.iter().map(Move::bytes).sum();
         moves.reverse();
@@ -309,12 +300,12 @@ impl Compactor {
                 break;
             }
             self.metrics.compaction.lock().pending_bytes = pending_bytes;
-            match self.make(next.clone(), unreadable).await {
+            match self.make(next.clone(), &mut left.unreadable).await {
                 Ok(Prepared::Halves([first, second])) => {
                     moves.extend([second, first]);
                     continue;
                 }
-                Ok(Prepared::TooShared) => too_shared.extend(next.sources()),
+                Ok(Prepared::TooShared) => left.too_shared.extend(next.sources()),
                 Ok(Prepared::Ready(_) | Prepared::Outdated) => has_found_work = true,
                 Err(reason) => {
                     debug!(reason, "a step of compaction failed; it is tried again later");
