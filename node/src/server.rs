@@ -468,14 +468,8 @@ async fn run_parts(
         metrics: node.metrics().clone(),
     });
     tasks.supervise("rewriting", compactor.clone(), Compactor::run);
-    let omissions = OmissionWorker {
-        compactor,
-        consensus: consensus.clone(),
-        metadata: metadata.clone(),
-        write_path: write_path.clone(),
-        snapshots: snapshots.clone(),
-    };
-    tasks.supervise("snapshots-omissions", Arc::new(omissions), OmissionWorker::run);
+    let omissions = OmissionWorker::new(compactor, snapshots.clone());
+    tasks.supervise("snapshots-omissions", omissions.clone(), OmissionWorker::run);
     tasks.supervise("placement", placement.clone(), Placement::run);
     tasks.supervise("space", space.clone(), SpaceMonitor::run);
     tasks.supervise_until_done("clock", clock, ClockMonitor::run);
@@ -525,6 +519,7 @@ async fn run_parts(
         disk_manager,
         write_path,
         snapshots,
+        omissions,
         read_path,
         recovery,
         repair,

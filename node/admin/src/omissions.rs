@@ -182,7 +182,7 @@ fn wait(node: &Node, url: &str, work: &str) -> anyhow::Result<()> {
         }
         if url == PURGE
             && polls % SILENT_POLLS == SILENT_POLLS - 1
-            && let Some(obstacle) = purge_obstacle(node)
+            && let Some(obstacle) = purge_obstacle(node, &state)
         {
             bail!("{obstacle}. These bytes may belong to an earlier purge. The cluster keeps trying");
         }
@@ -194,11 +194,12 @@ fn wait(node: &Node, url: &str, work: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Asks the leader why purged data remains. Returns `None` if it is still working or cannot be reached.
-fn purge_obstacle(node: &Node) -> Option<String> {
-    let ask = |node: &Node| {
-        let report: Value = node.get("/metrics?format=json").ok()?;
-        report["purge_obstacle"].as_str().map(String::from)
-    };
-    ask(node).or_else(|| ask(&node.at(Status::fetch(node).ok()?.leader()?)))
+/// Returns why purged data remains, according to the `state` from `node` or else to the leader. Returns `None` if the leader is still
+/// working or cannot be reached.
+fn purge_obstacle(node: &Node, state: &Value) -> Option<String> {
+    let obstacle = |state: &Value| state["obstacle"].as_str().map(String::from);
+    obstacle(state).or_else(|| {
+        let state: Value = node.at(Status::fetch(node).ok()?.leader()?).get(PURGE).ok()?;
+        obstacle(&state)
+    })
 }

@@ -17,6 +17,7 @@ use crate::integrity::sweep::Sweeper;
 use crate::leader::calls::LeaderCalls;
 use crate::leader::leadership::Leadership;
 use crate::leader::leases::Leases;
+use crate::leader::omissions::OmissionWorker;
 use crate::leader::read::ReadPath;
 use crate::leader::rebalance::Rebalancer;
 use crate::leader::sessions::SessionTracker;
@@ -82,6 +83,8 @@ pub struct Components {
     pub write_path: Arc<WritePath>,
     /// Takes scheduled snapshots and frees deleted ones.
     pub snapshots: Arc<SnapshotKeeper>,
+    /// Completes exclusions and purges.
+    pub omissions: Arc<OmissionWorker>,
     /// The read path.
     pub read_path: Arc<ReadPath>,
     /// Fetches missing chunks.
@@ -220,16 +223,9 @@ impl Node {
                 .chain(self.space_advice())
                 .chain(parts.snapshots.why_paused())
                 .chain(parts.snapshots.why_over_cap())
-                .chain(self.purge_obstacle())
+                .chain(parts.omissions.purge_obstacle())
                 .collect(),
         })
-    }
-
-    /// Returns why the latest purge cannot be finished, if this node leads and has tried.
-    fn purge_obstacle(&self) -> Option<String> {
-        let (index, text) = self.metrics.purge_obstacle.lock().clone()?;
-        let parts = self.parts().filter(|parts| parts.consensus.is_leader())?;
-        (parts.metadata.view().ok()?.purge_to_finish().ok()? == Some(index)).then_some(text)
     }
 
     /// Recommends protecting snapshots from mounts, once all nodes support that.
@@ -379,10 +375,7 @@ impl Node {
             peers: &parts.read_path.peers,
             tasks: &self.task_reports(),
         };
-        MetricsReport {
-            purge_obstacle: self.purge_obstacle(),
-            ..MetricsReport::gather(&self.metrics, sources, indicators)
-        }
+        MetricsReport::gather(&self.metrics, sources, indicators)
     }
 
     /// Returns the node's history of the last hour.

@@ -85,7 +85,7 @@ pub async fn serve_http(
 ) -> anyhow::Result<()> {
     let tls = tls.map(https);
     let limits = Limits::default();
-    let (for_status, for_level) = (node.clone(), node.clone());
+    let (for_status, for_level, for_purge) = (node.clone(), node.clone(), node.clone());
     let state = RestState {
         client: client.clone(),
         // Cannot fail: the status has only numbers, names and lists.
@@ -99,6 +99,7 @@ pub async fn serve_http(
                 .parts()
                 .map_or(0, |parts| parts.placement.feature_level())
         }),
+        purge_obstacle: Arc::new(move || for_purge.parts()?.omissions.purge_obstacle()),
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         timeouts: limits.timeouts,
     };

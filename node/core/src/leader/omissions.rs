@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use quorumfs_consensus::Consensus;
 use quorumfs_metadata::{Freeing, LogBody, MetadataStore};
 use tracing::{debug, info, warn};
@@ -27,18 +28,38 @@ const CHUNKS_MAX: usize = 2 << 10;
 /// Completes exclusions and purges.
 pub struct OmissionWorker {
     /// Tells whether this node leads.
-    pub consensus: Consensus,
+    consensus: Consensus,
     /// Holds the remaining work.
-    pub metadata: Arc<MetadataStore>,
+    metadata: Arc<MetadataStore>,
     /// Commits the steps.
-    pub write_path: Arc<WritePath>,
+    write_path: Arc<WritePath>,
     /// Removes purged bytes from chunks that other files still use.
-    pub compactor: Arc<Compactor>,
+    compactor: Arc<Compactor>,
     /// Prunes the history.
-    pub snapshots: Arc<SnapshotKeeper>,
+    snapshots: Arc<SnapshotKeeper>,
+    /// The log index of a purge that this node could not finish, and the reason.
+    obstacle: Mutex<Option<(u64, String)>>,
 }
 
 impl OmissionWorker {
+    /// Creates a worker, which is idle until [`OmissionWorker::run`].
+    pub fn new(compactor: Arc<Compactor>, snapshots: Arc<SnapshotKeeper>) -> Arc<OmissionWorker> {
+        Arc::new(OmissionWorker {
+            consensus: compactor.read_path.consensus.clone(),
+            metadata: compactor.read_path.metadata.clone(),
+            write_path: compactor.write_path.clone(),
+            compactor,
+            snapshots,
+            obstacle: Mutex::default(),
+        })
+    }
+
+    /// Returns why the latest purge cannot be finished, if this node leads and has tried.
+    pub fn purge_obstacle(&self) -> Option<String> {
+        let (index, text) = self.obstacle.lock().clone()?;
+        self.is_due(index).ok()?.then_some(text)
+    }
+
     /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
         // The two run side by side, so that a chunk that cannot be compacted yet does not delay an exclusion.
@@ -84,7 +105,7 @@ impl OmissionWorker {
         let mut pause = RETRY_PAUSE;
         while self.is_due(index)? {
             let obstacle = explain(&self.free_purged(index).await?);
-            *self.compactor.metrics.purge_obstacle.lock() = obstacle.clone().map(|text| (index, text));
+            *self.obstacle.lock() = obstacle.clone().map(|text| (index, text));
             let Some(obstacle) = obstacle else { break };
             warn!("{obstacle}");
             let began = Instant::now();

@@ -149,6 +149,8 @@ pub struct RestState {
     pub admin: Router,
     /// Returns the cluster's feature level, as far as this node has applied the log.
     pub feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
+    /// Returns why the latest purge cannot be finished, if this node knows.
+    pub purge_obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// The time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).
     pub request_timeout: Duration,
     /// The timeouts for inactive clients.
@@ -161,6 +163,7 @@ pub fn router(state: RestState) -> Router {
         client: state.client,
         status: state.status,
         feature_level: state.feature_level,
+        purge_obstacle: state.purge_obstacle,
         request_timeout: state.request_timeout,
         timeouts: state.timeouts,
         idempotency: Arc::new(IdempotencyCache::new()),
@@ -233,6 +236,7 @@ struct Service {
     client: watch::Receiver<ClientHandle>,
     status: StatusSource,
     feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
+    purge_obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     request_timeout: Duration,
     timeouts: ClientTimeouts,
     idempotency: Arc<IdempotencyCache<Stored>>,

@@ -53,8 +53,6 @@ pub struct Metrics {
     pub replication: Arc<Replication>,
     /// The progress of compaction.
     pub compaction: Mutex<compaction::CompactionReport>,
-    /// The log index of a purge that this node could not finish, and the reason.
-    pub purge_obstacle: Mutex<Option<(u64, String)>>,
     /// The reports of mounts.
     pub mounts: Mounts,
     origins: RwLock<HashMap<SessionId, Origin>>,
@@ -92,7 +90,6 @@ impl Metrics {
             commits: CallCounter::default(),
             replication: Arc::default(),
             compaction: Mutex::default(),
-            purge_obstacle: Mutex::default(),
             mounts: Mounts::default(),
             origins: RwLock::default(),
             window: Mutex::default(),

@@ -46,9 +46,6 @@ pub struct MetricsReport {
     pub replication: ReplicationReport,
     /// The compaction of chunks.
     pub compaction: CompactionReport,
-    /// Why a purge cannot be finished. Only the leader reports this.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub purge_obstacle: Option<String>,
     /// The links over which this node pushes chunks.
     pub links: Vec<LinkRow>,
     /// Raft and its log.
@@ -377,7 +374,6 @@ impl MetricsReport {
             http,
             links: links::rows(sources.peers),
             compaction: *metrics.compaction.lock(),
-            purge_obstacle: None,
             replication: replication(metrics, sources.consensus, sources.placement.copies()),
             raft: raft(metrics, sources.consensus),
             content: content(sources.content),

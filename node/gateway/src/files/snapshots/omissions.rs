@@ -75,6 +75,9 @@ pub(in crate::files) struct Purged {
 pub(in crate::files) struct PurgeProgress {
     /// Whether the data of a purge is still being freed.
     in_progress: bool,
+    /// Why the purge cannot be finished. Only the leader reports this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    obstacle: Option<String>,
 }
 
 async fn access_of(service: &Service) -> Result<Access, ApiError> {
@@ -285,5 +288,6 @@ pub(in crate::files) async fn purge_progress(
     let list = access_of(&service).await?.query(Query::omissions(None)).await?;
     Ok(Json(PurgeProgress {
         in_progress: list.is_purging,
+        obstacle: (service.purge_obstacle)(),
     }))
 }

@@ -94,6 +94,7 @@ async fn without_a_client_the_reason_is_reported() {
         admin: Router::new(),
         status: Arc::new(|| json!({ "writable": false, "reason": REASON })),
         feature_level: Arc::new(|| 0),
+        purge_obstacle: Arc::new(|| None),
         request_timeout: Duration::from_secs(2),
     });
     let ask = async |uri: &str| {

@@ -71,6 +71,7 @@ fn serving(
         admin: Router::new(),
         status: Arc::new(|| json!({ "writable": true, "node": 1 })),
         feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
+        purge_obstacle: Arc::new(|| None),
         request_timeout,
     })
 }
