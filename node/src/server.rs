@@ -377,6 +377,7 @@ async fn run_parts(
         clock.clone(),
         stamps.clone(),
         space.clone(),
+        placement.clone(),
     );
     let membership_changes = MembershipChanges::new(
         consensus.clone(),

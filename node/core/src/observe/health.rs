@@ -35,6 +35,7 @@ use self::members::{Committed, Confirmation};
 use self::merged::{AgedView, Belief, Merged, View};
 use self::peer_health::{Change, HealthState, PeerHealth};
 use crate::observe::clock::{ClockMonitor, CommandClock};
+use crate::replication::placement::Placement;
 use crate::replication::rpc;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
@@ -66,6 +67,7 @@ pub struct HealthMonitor {
     clock: Arc<ClockMonitor>,
     stamps: Arc<CommandClock>,
     space: Arc<SpaceMonitor>,
+    placement: Arc<Placement>,
     // One entry per member, including this node. The lock is never held across an await.
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     confirmation: Mutex<Option<Confirmation>>,
@@ -111,6 +113,7 @@ impl HealthMonitor {
         clock: Arc<ClockMonitor>,
         stamps: Arc<CommandClock>,
         space: Arc<SpaceMonitor>,
+        placement: Arc<Placement>,
     ) -> Arc<HealthMonitor> {
         Arc::new(HealthMonitor {
             own: consensus.id(),
@@ -120,6 +123,7 @@ impl HealthMonitor {
             clock,
             stamps,
             space,
+            placement,
             peers: Mutex::default(),
             confirmation: Mutex::default(),
             committed: Mutex::default(),
@@ -219,6 +223,7 @@ impl HealthMonitor {
 
     async fn probe_and_record(&self, member: Member) {
         let outcome = self.ask_for_clock(&member).await;
+        self.placement.note_probe(member.id, outcome.is_ok());
         let now = Instant::now();
         let change = {
             let mut peers = self.peers.lock();

@@ -192,6 +192,8 @@ pub struct Placement {
     held_lock: Mutex<()>,
     /// The voter sets of [`Placement::require_also`].
     next_voters: Mutex<Vec<Weak<BTreeSet<NodeId>>>>,
+    /// The members whose last health probe failed.
+    silent: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Placement {
@@ -216,6 +218,7 @@ impl Placement {
             changes: watch::Sender::new(snapshot),
             held_lock: Mutex::new(()),
             next_voters: Mutex::default(),
+            silent: Mutex::default(),
         })
     }
 
@@ -300,7 +303,21 @@ impl Placement {
         Layout::new(voters, self.replicas())
     }
 
-    /// Returns the other members in the order in which to fetch `chunk` from them: its holders first.
+    /// Records whether `node` has responded to a health probe.
+    pub fn note_probe(&self, node: NodeId, has_responded: bool) {
+        if has_responded {
+            self.silent.lock().remove(&node);
+        } else {
+            self.silent.lock().insert(node);
+        }
+    }
+
+    /// Returns the members whose last health probe failed. They may be back, so this is only a reason to try others first.
+    pub fn silent(&self) -> BTreeSet<NodeId> {
+        self.silent.lock().clone()
+    }
+
+    /// Returns the other members in the order in which to fetch `chunk` from them: its holders first, and silent members last.
     pub fn fetch_order(&self, chunk: ChunkId) -> Vec<Member> {
         let snapshot = self.snapshot();
         let mut others = self.consensus.members();
@@ -317,6 +334,9 @@ impl Placement {
             let rank = |id| current.iter().position(|node| *node == id).unwrap_or(usize::MAX);
             others.sort_by_key(|member| (rank(member.id), !places.contains(&member.id)));
         }
+        // A machine without power remains a holder until its groups are rebuilt, and each fetch from it would wait for a timeout.
+        let silent = self.silent();
+        others.sort_by_key(|member| silent.contains(&member.id));
         others
     }
 

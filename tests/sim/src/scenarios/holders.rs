@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use quorumfs_proto::FsError;
-use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::{HANG, wait_for};
-use quorumfs_tests::healing::{ask, number};
+use quorumfs_tests::healing::{ask, number, upload};
+use quorumfs_tests::{Cluster, Random};
 
 use super::lan::{Lan, MIB};
 use super::mount::Mount;
@@ -119,4 +119,31 @@ fn p6_members_without_a_vote_do_not_keep_a_mount_with_a_deposed_leader() {
     mount.write("after", b"data").expect("write");
     assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
     mount.unmount();
+}
+
+#[test]
+fn a_rebuild_does_not_wait_for_the_silent_holder() {
+    let sandbox = stage("holders-silent");
+    let cluster = Cluster::builder(&sandbox).nodes(4).start();
+    let leader = cluster.leader();
+    upload(
+        &cluster,
+        leader,
+        "f",
+        (0..80).map(|_| 50_000),
+        &mut Random::announced(),
+    );
+    cluster
+        .http(leader)
+        .post("/layout/rebuild-after", r#"{"seconds": 10}"#)
+        .expect(&[200]);
+    cluster.signal(4, Signal::SIGSTOP);
+    wait_for(
+        "the groups of node 4 are rebuilt",
+        Duration::from_secs(60),
+        || {
+            sleep(Duration::from_millis(250));
+            ask(&cluster, leader, "/layout")["members"][3]["share"] == 0.0
+        },
+    );
 }
