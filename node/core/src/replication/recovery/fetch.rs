@@ -207,6 +207,10 @@ impl Recovery {
                 self.fetched_chunks.fetch_add(1, Ordering::Relaxed);
                 self.fetched_bytes.fetch_add(bytes, Ordering::Relaxed);
                 self.rate.lock().add(Instant::now(), bytes);
+                // The plan may have been replaced during the fetch, and the walk for the new one may be over.
+                if !self.placement.should_hold(id) {
+                    self.excess.add(id);
+                }
                 FetchOutcome::Stored
             }
             Err(ContentError::NoSpace) => {
