@@ -90,9 +90,7 @@ pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
         if !missing.is_empty() {
             let missing = slots(&missing);
             say!("Nodes that were not compared: {missing}.");
-            say!(
-                "They are unreachable, still computing, or not voters. `quorumfs audit --last` shows later results."
-            );
+            say!("They are unreachable or still computing. `quorumfs audit --last` shows later results.");
         }
     } else {
         say!("No audit has run since this node started.");

@@ -2,7 +2,7 @@
 //!
 //! Applying the same log must produce the same state on every node. A memory error, undetected disk corruption or a bug could
 //! otherwise make a node serve wrong results forever. The leader periodically logs an audit entry, at which every node takes a view
-//! of its metadata. Each node hashes that view in the background, requests the other voters' digests, and compares them itself.
+//! of its metadata. Each node hashes that view in the background, requests the other members' digests, and compares them itself.
 //!
 //! A node that differs from a majority quarantines its log and metadata, keeps its chunks, and rejoins as a new incarnation from a
 //! Raft snapshot. If it is the leader, it transfers leadership first. If no majority agrees, the nodes only report that.
@@ -38,10 +38,12 @@ use quorumfs_transport::{Peer, Purpose, Transport};
 const POLL_INTERVAL_MS: u64 = 200;
 /// The number of recent digests kept for other nodes to query.
 const DIGESTS_KEPT: usize = 4;
-/// The interval between queries to voters that have not supplied a digest yet.
+/// The interval between queries to members that have not supplied a digest yet.
 const QUERY_INTERVAL_MS: u64 = 500;
 /// Maximum time to wait for the digests of slow or unreachable voters.
 const QUERY_TIMEOUT_MS: u64 = 600_000;
+/// The corresponding time for members without a vote. Their digests are only reported, so they must not delay the next audit.
+const LEARNER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of one query, which the peer serves from memory.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -66,9 +68,9 @@ pub struct AuditReport {
     pub sha256: String,
     /// The result, or null while the audit is in progress.
     pub outcome: Option<AuditOutcome>,
-    /// Node IDs of the voters whose metadata matches this node's.
+    /// Node IDs of the members whose metadata matches this node's.
     pub same: Vec<u16>,
-    /// Node IDs of the voters whose metadata differs from this node's.
+    /// Node IDs of the members whose metadata differs from this node's.
     pub different: Vec<u16>,
     /// Time of the audit, in milliseconds since 1970.
     pub unix_ms: u64,
@@ -251,7 +253,7 @@ impl Auditor {
         }
     }
 
-    /// Polls the other voters for their digests until all have responded, a majority disagrees with this node, `QUERY_TIMEOUT_MS`
+    /// Polls the other members for their digests until all have responded, a majority disagrees with this node, `QUERY_TIMEOUT_MS`
     /// has passed, or a newer audit begins. If a majority disagrees, gives up leadership and triggers the rebuild.
     async fn compare(&self, index: u64, own: Sha256) {
         let began = Instant::now();
@@ -259,15 +261,18 @@ impl Auditor {
         loop {
             let voters = self.consensus.voters();
             let mut open = self.consensus.members();
-            open.retain(|member| voters.contains(&member.id) && !answers.contains_key(&member.id));
+            let members = BTreeSet::from_iter(open.iter().map(|member| member.id));
+            open.retain(|member| !answers.contains_key(&member.id));
             let asked = open.iter().map(|member| self.ask(member, index));
             for (member, answer) in open.iter().zip(join_all(asked).await) {
                 answers.extend(answer.map(|digest| (member.id, digest)));
             }
-            // Ignore nodes that have left. A learner checks itself, but other nodes do not use its digest.
-            answers.retain(|node, _| voters.contains(node) || *node == self.consensus.id());
+            // Ignore nodes that have left. A learner checks itself, but its digest decides nothing for other nodes.
+            answers.retain(|node, _| members.contains(node) || *node == self.consensus.id());
             let outcome = outcome_of(&answers, own, &voters);
-            let all_answered = voters.iter().all(|voter| answers.contains_key(voter));
+            let awaits_learners = outcome == AuditOutcome::Agreed && began.elapsed() < LEARNER_TIMEOUT;
+            let awaited = if awaits_learners { &members } else { &voters };
+            let all_answered = awaited.iter().all(|node| answers.contains_key(node));
             // Once a majority disagrees with this node, further replies cannot change the result.
             let is_over = all_answered
                 || outcome == AuditOutcome::Contradicted

@@ -147,3 +147,13 @@ fn a_rebuild_does_not_wait_for_the_silent_holder() {
         },
     );
 }
+
+#[test]
+fn an_audit_reports_members_without_a_vote() {
+    let sandbox = stage("holders-audit");
+    let cluster = Cluster::builder(&sandbox).nodes(4).start();
+    cluster.http(1).post("/repair/audit", "").expect(&[202]);
+    wait_for("all members are compared", HANG, || {
+        ask(&cluster, 1, "/repair/audit")["same"] == serde_json::json!([1, 2, 3, 4])
+    });
+}
