@@ -266,6 +266,12 @@ row_of_meta!(
     u64
 );
 row_of_meta!(
+    /// The next inode number at the time of the pending purge, which cannot have covered later inodes. From level 17.
+    PurgeHorizon,
+    b"purge_horizon",
+    u64
+);
+row_of_meta!(
     /// Absent until the first snapshot is created.
     SnapshotState,
     b"snapshots",

@@ -134,7 +134,7 @@ impl Transaction<'_> {
             self.writer.remove::<Reclaimable>(&inode);
             return Ok(());
         }
-        self.is_reclaiming = true;
+        self.oldest_reclaimed = Some(self.oldest_reclaimed.map_or(inode, |oldest| oldest.min(inode)));
         let mut kept_for = KeptFor::All;
         let held = match self.writer.get::<Orphans>(&inode)? {
             Some(orphan) => self.still_held(inode, orphan)?,

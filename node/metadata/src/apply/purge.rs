@@ -18,7 +18,8 @@ use crate::limits::level;
 use crate::overlay::KeyRange;
 use crate::tables::{
     CopySources, DirentKey, Dirents, History, HistoryKey, InodeRecord, Inodes, OmissionKey, OmissionRecord,
-    PendingPurge, PurgedChunks, Record as _, Rows, SnapshotSet, WalkKind, WalkRecord, Walks, decode,
+    PendingPurge, PurgeHorizon, PurgedChunks, Record as _, Rows, SnapshotSet, WalkKind, WalkRecord, Walks,
+    decode,
 };
 
 /// The result of removing one name of an inode from snapshots.
@@ -80,6 +81,10 @@ impl RowWriter {
             };
             self.put_omission(OmissionKey { directory, index }, record);
             self.put::<PendingPurge>(&(), &index);
+            if self.summary.feature_level >= level::LAYOUT {
+                let next_inode = self.summary.next_inode;
+                self.put::<PurgeHorizon>(&(), &next_inode);
+            }
             self.note_change();
         }
         Ok(OperationResult::Purged(purged))
@@ -178,9 +183,17 @@ impl RowWriter {
     }
 
     /// Records a chunk that a deleted file has released but not freed. If the file was purged before it was reclaimed, its extents
-    /// never reach the history, so pruning does not find this chunk.
-    pub(super) fn note_reclaimed_chunk(&mut self, chunk: ChunkId) -> Result<(), StorageFault> {
-        if self.summary.feature_level < level::LAYOUT {
+    /// never reach the history, so pruning does not find this chunk. Files that are newer than the purge are ignored, because a
+    /// steady stream of them would keep it from finishing.
+    pub(super) fn note_reclaimed_chunk(
+        &mut self,
+        file: InodeNumber,
+        chunk: ChunkId,
+    ) -> Result<(), StorageFault> {
+        if self
+            .get::<PurgeHorizon>(&())?
+            .is_none_or(|horizon| file.0 >= horizon)
+        {
             return Ok(());
         }
         self.note_purged_chunks(&[chunk], &[])
@@ -200,6 +213,9 @@ impl RowWriter {
             .is_empty()
         {
             self.remove::<PendingPurge>(&());
+            if self.layers.contains::<PurgeHorizon>(&())? {
+                self.remove::<PurgeHorizon>(&());
+            }
             // The walk has changed link counts, and a process inside the tree may have cached parts of it again.
             let leased = self.summary.snapshots.keys().chain([&SnapshotId::LIST]);
             effects

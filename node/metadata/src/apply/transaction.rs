@@ -106,8 +106,8 @@ pub(super) struct Transaction<'w> {
     references: BTreeMap<ChunkId, i64>,
     /// The change in the number of bytes reserved by fallocate.
     reserved_change: i64,
-    /// Whether this transaction frees deleted data, which a pending purge may be waiting for.
-    pub(super) is_reclaiming: bool,
+    /// The lowest inode whose deleted data this transaction frees. A pending purge may be waiting for that data.
+    pub(super) oldest_reclaimed: Option<InodeNumber>,
     pub(super) fresh: BTreeMap<ChunkId, &'w NewChunk>,
     results: Vec<OperationResult>,
     /// Set if the previous operation marked the next one as deferred.
@@ -186,7 +186,7 @@ impl<'w> Transaction<'w> {
             names: BTreeMap::new(),
             references: BTreeMap::new(),
             reserved_change: 0,
-            is_reclaiming: false,
+            oldest_reclaimed: None,
             fresh: BTreeMap::new(),
             results: Vec::new(),
             deferred: None,
@@ -257,8 +257,11 @@ impl<'w> Transaction<'w> {
             }
             let is_partial = !is_fresh && effects.dead.last() != Some(&chunk);
             self.writer.summary.partial_releases += u64::from(is_partial);
-            if is_partial && change < 0 && self.is_reclaiming {
-                self.writer.note_reclaimed_chunk(chunk)?;
+            if is_partial
+                && change < 0
+                && let Some(file) = self.oldest_reclaimed
+            {
+                self.writer.note_reclaimed_chunk(file, chunk)?;
             }
         }
         let outcome = Outcome {

@@ -372,3 +372,32 @@ fn an_earlier_pruning_pass_does_not_finish_a_later_purge() {
     });
     assert!(node.view().omissions(None).unwrap().is_purging);
 }
+
+#[test]
+fn a_purge_covers_deleted_clones_unless_they_are_newer() {
+    let mut node = Node::at_newest_level(1);
+    let original = node.file(ROOT, "original");
+    let clone = |node: &mut Node, text: &str| {
+        let to = Target::Inode(node.entry(create(ROOT, text, NewKind::File)));
+        let copy = Operation::CopyRange {
+            from: Target::Inode(original),
+            range: FileRange {
+                offset: 0,
+                length: 100,
+            },
+            to,
+            to_offset: 0,
+            privileges: Privileges::Keep,
+        };
+        node.operate(copy).unwrap();
+    };
+    clone(&mut node, "secret");
+    node.snapshot("one");
+    node.omit(purge("/secret", false)).unwrap();
+    clone(&mut node, "newer");
+    for (text, recorded) in [("newer", 0), ("secret", 1)] {
+        node.unlink_for_all(text);
+        node.reclaim(10);
+        assert_eq!(node.view().purged_chunks(None, 9).unwrap().len(), recorded);
+    }
+}
