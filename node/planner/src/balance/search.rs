@@ -181,11 +181,15 @@ impl<'a> Search<'a> {
             .fixed
             .iter()
             .filter(|member| !self.members[**member].is_required);
-        let options = options.map(|member| (draft.clone().without(*member), self.surplus[*member]));
-        let best = options.max_by(|(a, a_surplus), (b, b_surplus)| {
+        let options = options.map(|member| {
+            let rest = draft.clone().without(*member);
+            let cost = self.cost_beside(*member, &rest);
+            (rest, cost)
+        });
+        let best = options.max_by(|(a, a_cost), (b, b_cost)| {
             self.is_spread(a)
                 .cmp(&self.is_spread(b))
-                .then(a_surplus.total_cmp(b_surplus))
+                .then(a_cost.total_cmp(b_cost))
         });
         match best {
             Some((rest, _)) if draft.pool.is_empty() => rest,
@@ -202,11 +206,13 @@ impl<'a> Search<'a> {
                 && !draft.fixed.contains(member)
                 && (!needs_other_zone || self.members[*member].zone != self.members[draft.fixed[0]].zone)
         });
-        let cost = |member: usize| {
-            let fullness = (self.surplus[member] + 1.0) / (self.members[member].quota + 1.0);
-            fullness + self.closeness(member, draft.fixed.iter()) / 2.0
-        };
-        cheapest(open.map(|member| (member, cost(member))))
+        cheapest(open.map(|member| (member, self.cost_beside(member, draft))))
+    }
+
+    /// Rates `member` as a further holder of `draft`. Lower is better.
+    fn cost_beside(&self, member: usize, draft: &Draft) -> f64 {
+        let fullness = (self.surplus[member] + 1.0) / (self.members[member].quota + 1.0);
+        fullness + self.closeness(member, draft.fixed.iter()) / 2.0
     }
 
     /// Measures how much `member` already has in common with `partners`. Spreading the partners lets a rebuild read from all

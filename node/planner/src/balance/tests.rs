@@ -348,6 +348,20 @@ fn partners_are_spread_however_the_cluster_grew() {
 }
 
 #[test]
+fn partners_stay_spread_when_the_replica_count_falls() {
+    let mut cluster = Cluster::equal(4);
+    cluster.replicas = 2;
+    let mut pairs = BTreeMap::<Group, usize>::new();
+    for group in target(&cluster.table, &cluster.goal(), &BTreeSet::new()) {
+        *pairs.entry(group).or_default() += 1;
+    }
+    assert!(
+        pairs.values().all(|groups| groups.abs_diff(GROUP_COUNT / 6) < 20),
+        "{pairs:?}"
+    );
+}
+
+#[test]
 fn three_equal_zones_get_one_replica_each() {
     let in_zone = |number: u32| MemberRecord {
         zone: Some(format!("zone{}", number % 3)),
