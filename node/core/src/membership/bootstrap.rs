@@ -152,7 +152,13 @@ pub async fn watch_members(
         if let Some(reason) = strange.filter(|reason| previous.as_ref() != Some(reason)) {
             error!("{reason}");
         }
-        let outdated = relocations.outdated_settings();
+        // The initial members that do not vote join a moment after the bootstrap, so the settings that name them are right.
+        let is_joining = |answer: &Reply| {
+            let is_member = members.iter().any(|member| member.id == answer.node.id);
+            answer.cluster.is_none() && !is_member
+        };
+        let is_forming = answers.iter().flatten().any(is_joining);
+        let outdated = relocations.outdated_settings().filter(|_| !is_forming);
         if let Some(reason) = outdated.as_ref().filter(|reason| told.as_ref() != Some(*reason)) {
             warn!("the settings of this node are outdated: {reason}");
         }
