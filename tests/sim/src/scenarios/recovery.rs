@@ -92,6 +92,8 @@ fn p7_a_pass_can_be_asked_for_and_costs_nothing_when_nothing_changed() {
     let mut random = Random::announced();
     let cluster = Cluster::start(&sandbox);
     let files = upload(&cluster, 1, "f", (0..20).map(|_| 50_000), &mut random);
+    // The first layout table causes a pass of its own, within a second.
+    std::thread::sleep(Duration::from_secs(1));
     cluster.wait_at_rest();
     for slot in cluster.slots() {
         let status = ask(&cluster, slot, "/recovery/status");
