@@ -39,7 +39,7 @@ const ASK_INTERVAL_MS: u64 = 300;
 const STRANGER_INTERVAL_MS: u64 = 5_000;
 /// Maximum number of `STRANGER_INTERVAL_MS` intervals between two rounds while all members have responded as expected and nothing
 /// changes.
-const CALM_INTERVALS_MAX: u32 = 6;
+const CALM_INTERVALS_MAX: u32 = 12;
 /// Timeout of a join request, for which the leader must commit a log entry.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for a member to respond.
