@@ -23,8 +23,9 @@ use crate::stand_ins::StandIns;
 
 /// Maximum number of retries of a chunk that arrives corrupt. After that, the data in this process is assumed to be corrupt.
 const CORRUPT_MAX: u32 = 4;
-/// The smallest window: enough to keep this link busy while earlier chunks travel the next two hops of their replication chains.
-const WINDOW_BYTES_MIN: usize = 8 << 20;
+/// The smallest window: enough to keep this link busy while earlier chunks travel the next two hops of their replication chains,
+/// even if several chains meet on one link.
+const WINDOW_BYTES_MIN: usize = 11 << 20;
 /// Interval at which the leader is told of a put that is still on its way to a stand-in. The leader evicts a client that makes no
 /// progress, and would otherwise not see this.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);

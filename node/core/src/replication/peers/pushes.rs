@@ -28,8 +28,9 @@ use crate::replication::rpc::without_errno;
 
 /// A peer on a fast link counts as stalled after this much silence, and its chunks are rerouted.
 pub const STALL_TIME: Duration = Duration::from_millis(500);
-/// The target time to drain a peer's queue, and the bounds on the queue's size.
-const QUEUE_TIME: Duration = Duration::from_secs(2);
+/// The target time to drain a peer's queue, and the bounds on the queue's size. A relay skips a forward if the queue is full, so
+/// the queue must absorb the bursts of several mounts.
+const QUEUE_TIME: Duration = Duration::from_secs(4);
 const QUEUE_BYTES_MIN: usize = 8 << 20;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Below this throughput (about 100 Mbit/s), pushing a chunk to two peers concurrently adds more delay than relaying it.
