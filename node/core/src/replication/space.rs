@@ -47,7 +47,7 @@ const CHECK_INTERVAL_MS: u64 = 500;
 /// While the cluster is idle and every holder has this much free space, a node is polled only when its report reaches this age. The
 /// health monitor usually fetches a new report before then.
 const IDLE_AVAILABLE_BYTES_MIN: u64 = 1 << 30;
-const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(2_500);
+const IDLE_REPORT_AGE_MAX: Duration = Duration::from_secs(3);
 /// Time for which a report is valid, and for which a new leader waits for reports.
 const REPLY_AGE_MS_MAX: u64 = 5_000;
 /// Time for which a report is valid on a follower, unless a later request fails. Large clusters exchange reports less often.

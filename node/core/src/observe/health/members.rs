@@ -1,6 +1,6 @@
 //! The members' status reports, and the check that the leader still has a majority.
 //!
-//! Reports are requested every two seconds, more often while there is a problem, and on demand. A follower cannot tell that its
+//! Reports are requested about every two seconds, more often while there is a problem, and on demand. A follower cannot tell that its
 //! leader has lost the other nodes, because heartbeats keep arriving. So whenever the reports do not show a leader with a majority,
 //! the leader must confirm its leadership with a quorum.
 //!
@@ -20,6 +20,9 @@ use quorumfs_transport::Purpose;
 
 /// Pause between rounds of status requests while there is a leader, every member participates, and none has just begun to catch up.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
+/// The same with more than three members, whose polls of each other are a large part of the idle traffic. After a longer pause, the
+/// connections would need pings.
+const LARGE_CALM_INTERVAL: Duration = Duration::from_millis(2_300);
 /// Pause between rounds of status requests when `CALM_INTERVAL` does not apply.
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
 /// Lengthens that pause in a large cluster, where every node polls all others and some node is often down.
@@ -205,10 +208,11 @@ impl HealthMonitor {
     /// Returns the pause before the next round of status requests.
     pub(super) fn status_interval(&self) -> Duration {
         let is_calm = self.why_no_leader().is_none() && self.members().iter().all(NodeView::is_settled);
-        if is_calm {
-            return CALM_INTERVAL;
+        match self.consensus.members().len() as u32 {
+            ..=3 if is_calm => CALM_INTERVAL,
+            _ if is_calm => LARGE_CALM_INTERVAL,
+            members => (INTERVAL_PER_MEMBER * members).clamp(TROUBLED_INTERVAL, CALM_INTERVAL),
         }
-        (INTERVAL_PER_MEMBER * self.consensus.members().len() as u32).clamp(TROUBLED_INTERVAL, CALM_INTERVAL)
     }
 
     /// Requests every member's status now, and confirms the leader if the reports leave doubt. Takes at most 4 s.
