@@ -25,7 +25,8 @@ pub async fn suffer(site: &Site, round: &Round, subject: Option<&Host>) {
     }
     let leaving = usize::from(matches!(round.change, Change::Remove | Change::Swap));
     let tolerates_loss = site.members().count() >= 3 + leaving && site.data_slots().len() >= 2 + 2 * leaving;
-    if !tolerates_loss {
+    // A member that is only joining may not have a vote yet.
+    if !tolerates_loss || site.view.borrow().f == 0 {
         return;
     }
     // The table can be enabled only while all voters respond.
