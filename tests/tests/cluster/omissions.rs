@@ -158,3 +158,13 @@ while size < 1 << 35: size += os.copy_file_range(clones, clones, size, 0, size)'
         fails 'too many clones' quorumfs snapshot purge secret --yes"#;
     shell(&cluster.script_in(mount.directory(), script));
 }
+
+#[test]
+fn a_purge_sees_a_deferred_deletion() {
+    let sandbox = Sandbox::light("purge-deferred");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount_by_default();
+    let script = "echo data >secret; mkdir .snapshots/one; rm secret; quorumfs snapshot purge secret --yes";
+    let output = shell(&cluster.script_in(mount.directory(), script));
+    assert!(!output.contains("still exists"), "{output}");
+}

@@ -238,6 +238,8 @@ pub(in crate::files) async fn purge(
                 .hint("delete the snapshots instead"),
         );
     }
+    // The lookup makes a mount commit a deferred deletion of the path, which the purge must see.
+    let _ = fs_result(access.resolve(&path).await)?;
     let preview = access.query(Query::purge_preview(path.clone())).await?;
     if preview.snapshots.is_empty() && preview.locked.is_empty() {
         let message = format!("no snapshot contains '/{}'", display_names(&path));
