@@ -160,6 +160,10 @@ impl Replicator {
         let (quorum, members) = (self.placement.quorum(), self.consensus.members());
         let member = |node: &NodeId| members.iter().find(|member| member.id == *node).cloned();
         let (snapshot, suspects) = (self.placement.snapshot(), self.suspects.present());
+        // Otherwise a write would wait for a machine without power each time that the suspicion expires.
+        for node in suspects.intersection(&self.placement.silent()) {
+            self.suspects.add(*node);
+        }
         let layout = snapshot.newest().filter(|_| !snapshot.is_everywhere());
         let mut targets = match layout {
             Some(layout) => Targets::new(
