@@ -14,7 +14,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const README: &str = "README.md";
 const ADMINISTRATION: &str = "node/docs/administration.md";
 const BACKUP: &str = "node/docs/backup.md";
+const DISKS: &str = "node/docs/disks.md";
 const INSTALLATION: &str = "node/docs/installation.md";
+const LAYOUTS: &str = "node/docs/layouts.md";
 const MEMBERSHIP: &str = "node/docs/membership.md";
 const MONITORING: &str = "node/docs/monitoring.md";
 const MOUNTING: &str = "node/docs/mounting.md";
@@ -62,6 +64,11 @@ fn block(document: &str, part: &str) -> String {
     found.unwrap_or_else(|| panic!("{document} does not print {part:?} any more"))
 }
 
+/// Returns all shell examples of the page on layouts.
+pub fn layout_examples() -> String {
+    blocks(LAYOUTS, "sh").concat()
+}
+
 #[test]
 fn every_command_is_run_or_it_is_said_why_not() {
     let own = include_str!("documents.rs");
@@ -70,8 +77,8 @@ fn every_command_is_run_or_it_is_said_why_not() {
         .map(|entry| PathBuf::from(entry.expect("list the manual").file_name()))
         .filter(|name| name.extension().is_some_and(|extension| extension == "md"))
         .map(|name| format!("node/docs/{}", name.display()))
-        // The tour is run in full, and the examples for the simulation start test runs themselves.
-        .filter(|page| page != TOUR && page != SIMULATION);
+        // The tour and the layouts are run in full, and the examples for the simulation start test runs themselves.
+        .filter(|page| page != TOUR && page != LAYOUTS && page != SIMULATION);
     for document in pages.chain([README.to_string()]) {
         for block in blocks(&document, "sh") {
             let calls = own
@@ -86,6 +93,27 @@ fn every_command_is_run_or_it_is_said_why_not() {
             );
         }
     }
+}
+
+#[test]
+fn a_disk_is_added_and_removed_as_the_manual_says() {
+    let sandbox = Sandbox::light("manual-disks");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    sandbox.small_disk("disk1", 128);
+    let printed = block(DISKS, "quorumfs disk add") + &block(DISKS, "quorumfs disk drain");
+    let here = printed
+        .replace("/mnt/", "")
+        .replace("chown quorumfs:", "chown root:");
+    let script = format!(
+        "exec 2>&1; export QUORUMFS_NODE={}\n{here}",
+        cluster.http(1).address()
+    );
+    let shown = shell(&cluster.script_in(sandbox.folder(), &script));
+    assert!(shown.contains("disk1"), "{shown}");
+    assert!(
+        !sandbox.path("disk1/content").exists(),
+        "the disk is still mounted: {shown}"
+    );
 }
 
 #[test]

@@ -4,11 +4,7 @@ use quorumfs_tests::browser::Browser;
 use quorumfs_tests::healing::ask;
 use quorumfs_tests::{Cluster, Sandbox, shell};
 
-/// Returns the shell examples of the manual's page.
-fn examples() -> String {
-    let blocks = include_str!("../../../node/docs/layouts.md").split("```");
-    blocks.filter_map(|block| block.strip_prefix("sh\n")).collect()
-}
+use crate::documents::layout_examples;
 
 #[test]
 fn the_layout_is_enabled_and_changed_through_a_follower() {
@@ -37,7 +33,7 @@ fn the_layout_is_enabled_and_changed_through_a_follower() {
     run("fails 'only two nodes would remain' quorumfs members remove 3 </dev/null");
     let counts = run("quorumfs members replicas 2; quorumfs members replicas 3; quorumfs layout wait 2>&1");
     assert!(counts.contains("replicas of file data: 2"), "{counts}");
-    let shown = run(&examples());
+    let shown = run(&layout_examples());
     for part in [
         "attic",
         "fixed 1.8 TiB",
