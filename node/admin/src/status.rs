@@ -137,7 +137,7 @@ pub struct Status {
     members: Vec<Member>,
     health: Value,
     recovery: Value,
-    /// The response of `GET /repair/status`; fetched only if data was lost.
+    /// The response of `GET /repair/status`; null unless data was lost.
     repair: Value,
 }
 
@@ -151,12 +151,11 @@ impl Status {
         let mut own: NodeStatus = node.get("/status")?;
         let [health, recovery, layout]: [Value; 3] =
             ["/health/status", "/recovery/status", "/layout"].map(|path| node.get(path).unwrap_or_default());
-        let repair = match recovery["lost_chunks"].as_u64() {
-            Some(1..) => node.get("/repair/status").unwrap_or_default(),
-            _ => Value::Null,
-        };
+        let repair = node.get::<Value>("/repair/status").ok();
         Ok(Status {
-            repair,
+            repair: repair
+                .filter(|repair| repair["unrepairable_chunks"] != 0)
+                .unwrap_or_default(),
             summary: own
                 .judgement
                 .take()

@@ -34,6 +34,7 @@ use crate::observe::health::{HealthMonitor, POLLING_TASK};
 use crate::observe::history::History;
 use crate::observe::metrics::Metrics;
 use crate::observe::metrics::report::{ClusterIndicators, MetricsReport, Sources};
+use crate::replication::lost::LostChunks;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
@@ -120,6 +121,20 @@ pub struct Components {
 }
 
 impl Components {
+    /// Returns the chunks that this node or any other member has found to be lost.
+    pub fn lost_chunks(&self) -> LostChunks {
+        let reports = self
+            .health
+            .members()
+            .into_iter()
+            .filter_map(|member| Some(member.report?.lost));
+        LostChunks::combine(
+            (self.consensus.id(), self.recovery.lost()),
+            reports,
+            &self.placement.snapshot(),
+        )
+    }
+
     /// Returns the number of live sessions: mounts, and nodes that serve REST.
     pub fn living_sessions(&self) -> Result<usize, Failure> {
         let sessions = self.metadata.view()?.sessions()?;
@@ -212,7 +227,7 @@ impl Node {
                 space: parts.space.figures(),
                 supports_table: parts.placement.feature_level() >= quorumfs_proto::level::LAYOUT,
             }),
-            lost_chunks: parts.recovery.status().lost_chunks,
+            lost_chunks: parts.lost_chunks().ids.len() as u64,
             recovered_incidents: parts.recovered_incidents(),
             warnings: of_members.into_iter().chain(health.partitions).collect(),
             clock_problems: health.clock_problems,

@@ -167,10 +167,14 @@ fn p7_the_survivors_of_five_nodes_contribute_all_their_content_and_lost_files_ar
         let screen = String::from_utf8(cluster.quorumfs(&[4], &["status"]).stdout).expect("text");
         let mut listed = Vec::from_iter(screen.lines().filter(|line| line.starts_with("lost data")));
         listed.sort_unstable();
+        // Each node lacks only its share of the lost chunks.
+        let missing =
+            [1, 2, 4, 5].map(|slot| cluster.recovery_status(slot).map(|status| status.missing_chunks));
         listed == expected
-            && cluster
-                .recovery_status(4)
-                .is_ok_and(|status| status.missing_chunks == lost.len() as u64)
+            && missing
+                .into_iter()
+                .sum::<Result<u64, _>>()
+                .is_ok_and(|missing| missing == 3 * lost.len() as u64)
     });
     cluster.kill(5);
     assert_served(&cluster, 4, &kept);

@@ -5,6 +5,7 @@
 //! [`messages`] converts chunks to and from messages. [`recovery`] fetches the chunks that this node lacks. [`survey`] asks
 //! the members whether they have their groups.
 
+pub mod lost;
 pub mod messages;
 pub mod names;
 pub mod outbox;

@@ -25,6 +25,7 @@ use quorumfs_node_core::membership::changes::{ChangeError, Gone, IfSilent, Remov
 use quorumfs_node_core::membership::identity::Membership;
 use quorumfs_node_core::node::{Components, Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::links::slow_links;
+use quorumfs_node_core::replication::lost::LostChunks;
 use quorumfs_transport::{CLUSTER_KEY, NODE_KEY};
 
 /// The error that peers get while this node starts. It omits the reason, which might quote an error from those same peers.
@@ -561,6 +562,7 @@ impl Peer for PeerService {
             candidacy: Some(parts.leadership.candidacy()),
             misses_only_new: parts.recovery.misses_only_new() || parts.recovery.misses_only_planned(),
             is_counting_missing,
+            lost: LostChunks::report(&parts.recovery.lost(), &parts.placement.snapshot()),
             uptime_ms: self.node.metrics().uptime().as_millis() as u64,
             aside: Some(aside.unwrap_or_default()),
             ..brief

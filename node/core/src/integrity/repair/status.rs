@@ -1,13 +1,12 @@
 //! Builds the response to `GET /repair/status`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorumfs_proto::ChunkId;
 use serde::Serialize;
 
 use super::{LastError, MetadataCheck, Repair, cost_bytes};
+use crate::replication::lost::LostChunks;
 
 /// Scrub progress and repair statistics.
 #[derive(Clone, Debug, PartialEq, Serialize, utoipa::ToSchema)]
@@ -26,7 +25,7 @@ pub struct RepairStatus {
     pub obsolete: u64,
     /// Corrupt replicas without a good replacement.
     pub under_repair: u64,
-    /// Chunks that are corrupt or missing here, and of which every other node has confirmed that it has no intact replica.
+    /// Chunks of which every node has confirmed that it has no intact replica, including those that other members should hold.
     pub unrepairable_chunks: u64,
     /// The files that contain these chunks, found by a bounded search (at most 1000).
     pub unrepairable_files: Vec<String>,
@@ -73,10 +72,9 @@ impl Repair {
     }
 
     /// Returns the status. Blocking: if a chunk is unrepairable, the names of files are looked up.
-    pub fn status(self: &Arc<Self>) -> RepairStatus {
-        let lost: BTreeSet<ChunkId> = self.parts.recovery.lost();
-        let lost_chunks = lost.len() as u64;
-        let files = self.names.files_of(|| lost);
+    pub fn status(self: &Arc<Self>, lost: LostChunks) -> RepairStatus {
+        let lost_chunks = lost.ids.len() as u64;
+        let files = self.names.files_of(|| lost.ids);
         let (held_chunks, held_bytes) = self.parts.content.counts();
         let whole = cost_bytes(held_chunks, held_bytes);
         let rate = self.options.bytes_per_s.max(1);
@@ -96,7 +94,7 @@ impl Repair {
             under_repair: state.under_repair.len() as u64,
             unrepairable_chunks: lost_chunks,
             unrepairable_files: files.paths,
-            unrepairable_files_complete: files.complete,
+            unrepairable_files_complete: files.complete && !lost.has_more,
             progress_percent: if begun { pass.percent(held_bytes) } else { 0.0 },
             progress_chunks: pass.chunks,
             progress_bytes: pass.bytes,

@@ -15,6 +15,7 @@ use serde::Serialize;
 use super::disks::DiskSummary;
 use super::{HealthMonitor, REQUEST_TIMEOUT};
 use crate::config::Profile;
+use crate::replication::lost::LostChunks;
 use crate::replication::rpc;
 use quorumfs_transport::Purpose;
 
@@ -128,6 +129,9 @@ pub struct NodeSummary {
     /// Time since the node started, in milliseconds.
     #[serde(skip)]
     pub uptime_ms: u64,
+    /// Chunks that the node should hold, and that no node has.
+    #[serde(skip)]
+    pub lost: LostChunks,
 }
 
 impl NodeView {
@@ -347,6 +351,7 @@ impl HealthMonitor {
             capacity_bytes: status.capacity_bytes,
             available_bytes: status.available_bytes,
             has_space: status.has_room,
+            lost: status.lost.unwrap_or_default().into(),
             has_content_space: status.has_room || status.has_only_content_space,
             has_log_space: status.has_room || status.has_only_log_space,
             usable_bytes: if status.usable_bytes == 0 {

@@ -54,8 +54,9 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     )
 )]
 pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<RepairStatus>, ApiError> {
-    let repair = Arc::clone(&parts(&node)?.repair);
-    let status = quorumfs_runtime::blocking(move || repair.status()).await;
+    let parts = parts(&node)?;
+    let (repair, lost) = (Arc::clone(&parts.repair), parts.lost_chunks());
+    let status = quorumfs_runtime::blocking(move || repair.status(lost)).await;
     status
         .map(Json)
         .map_err(|panicked| ApiError::internal(panicked.to_string()))
