@@ -112,6 +112,45 @@ impl WireClient {
         }
     }
 
+    /// Returns the status with which the node at `address` responds to a read of the first byte of the file `name` in the root.
+    #[track_caller]
+    pub fn read_status(&self, address: &str, name: &str) -> wire::ChunkStatus {
+        let name = Name::new(name.as_bytes().to_vec()).expect("a valid name");
+        let Reply::Attributes(file) = self.query(Query::Lookup {
+            parent: InodeNumber::ROOT,
+            name,
+        }) else {
+            panic!("a lookup returns attributes");
+        };
+        let Reply::Extents(page) = self.query(Query::Extents {
+            inode: file.inode,
+            from: 0,
+            to: 1,
+            extents_max: 1,
+        }) else {
+            panic!("a query of extents returns extents");
+        };
+        let request = wire::GetChunkRequest {
+            call_id: 1,
+            chunk: Some(page.extents[0].chunk.into()),
+            length: 1,
+            ..wire::GetChunkRequest::default()
+        };
+        self.runtime.block_on(async {
+            let mut client = FileSystemClient::connect(format!("http://{address}"))
+                .await
+                .expect("connect");
+            let (sender, requests) = mpsc::channel(1);
+            sender.send(request).await.expect("queue the request");
+            let responses = client
+                .get_chunks(ReceiverStream::new(requests))
+                .await
+                .expect("open a stream");
+            let response = responses.into_inner().message().await.expect("read the stream");
+            response.expect("a response").status()
+        })
+    }
+
     /// Stores a chunk for this session without referencing it.
     #[track_caller]
     pub fn put_chunk(&self, counter: u64, payload: &[u8]) -> NewChunk {

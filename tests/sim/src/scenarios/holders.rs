@@ -7,7 +7,9 @@ use nix::sys::signal::Signal;
 use quorumfs_proto::FsError;
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::healing::{ask, number, upload};
+use quorumfs_tests::wire_client::WireClient;
 use quorumfs_tests::{Cluster, Random};
+use quorumfs_wire::ChunkStatus;
 
 use super::lan::{Lan, MIB};
 use super::mount::Mount;
@@ -83,6 +85,13 @@ fn a_read_outlasts_a_restart_of_all_holders_and_fails_if_they_stay_down() {
     });
     let (name, holders) = with_spare_holder.expect("a file whose holders the cluster can spare");
     holders.iter().for_each(|slot| cluster.kill(*slot));
+    let leader = cluster.grpc_address(cluster.leader());
+    let status = WireClient::connect(leader).read_status(leader, &format!("{name}-0"));
+    assert_eq!(
+        status,
+        ChunkStatus::Corrupt,
+        "mounts take NotFound for a deleted chunk"
+    );
 
     let (path, began) = (format!("/{name}-0"), Instant::now());
     let failed = lan.start(0, async move |mount| mount.read(&path).await).wait();
