@@ -4,6 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorumfs_proto::layout::{GROUP_COUNT, LayoutTable, Participation, Slot};
 
+/// Whether a group or the plan names `slot`.
+pub fn has_groups(table: &LayoutTable, slot: Slot) -> bool {
+    table
+        .groups
+        .iter()
+        .chain(table.plan.values())
+        .any(|group| group.slots.contains(&slot))
+}
+
 /// Returns `table` as it is once the members in `slots` are leaving.
 pub fn with_leaving(table: &LayoutTable, slots: &BTreeSet<Slot>) -> LayoutTable {
     let mut table = table.clone();

@@ -332,15 +332,6 @@ impl Rebalancer {
     }
 }
 
-/// Whether a group or the plan names `slot`.
-fn has_groups(table: &LayoutTable, slot: Slot) -> bool {
-    table
-        .groups
-        .iter()
-        .chain(table.plan.values())
-        .any(|group| group.slots.contains(&slot))
-}
-
 /// Runs the planner on another thread: on a slow machine it would delay the heartbeats. A panic is passed on to the supervisor.
 async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match quorumfs_runtime::blocking(work).await {

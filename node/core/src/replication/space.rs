@@ -274,7 +274,7 @@ impl SpaceMonitor {
                  start that node, or give the witness more space"
             } else if reports.is_bound_by_log() {
                 "the disks with the log and the metadata of too many voters are full: free space beside their data directories"
-} else {
+            } else {
                 "the disks of too many nodes are full: no quorum has free space"
             }
         })

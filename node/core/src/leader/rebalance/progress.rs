@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorumfs_planner::balance::{Conditions, lost_replicas, transfers};
+use quorumfs_planner::departure::has_groups;
 use quorumfs_proto::layout::{Group, GroupId, MemberRecord, Participation, Slot};
 use serde::Serialize;
 
-use super::{Outlook, Rebalancer, Reports, has_groups};
+use super::{Outlook, Rebalancer, Reports};
 use crate::observe::health::NodeView;
 
 /// A shorter silence is probably a restart, and gets no notice.
@@ -130,7 +131,11 @@ impl Rebalancer {
         if table.plan.is_empty() {
             progress.waiting_for = obstacle(&outlook, &receivers, &conditions, &reports);
         } else if standstill >= STANDSTILL {
-            progress.waiting_for = Some("no data is arriving at the new holders: start the nodes that are down, and check the disks and links".to_string());
+            progress.waiting_for = Some(
+                "no data is arriving at the new holders: \
+                 start the nodes that are down, and check the disks and links"
+                    .to_string(),
+            );
         }
         progress.seconds_to_go = meter.estimate(now, remaining, progress.waiting_for.is_some());
         progress.bytes_to_move = (remaining * group_bytes) as u64;
@@ -149,7 +154,11 @@ impl Rebalancer {
         let Some(outlook) = self.latest_outlook() else {
             let is_delayed =
                 self.changes.awaits_table() && self.health.members().iter().any(NodeView::is_unreachable);
-            return Vec::from_iter(is_delayed.then(|| "zones and weights take effect once all initial members have responded: start the missing nodes".to_string()));
+            return Vec::from_iter(is_delayed.then(|| {
+                "zones and weights take effect once all initial members have responded: \
+                 start the missing nodes"
+                    .to_string()
+            }));
         };
         let table = &outlook.table;
         let notices = table.members.iter().filter_map(|(&slot, record)| {
@@ -161,15 +170,19 @@ impl Rebalancer {
                 ));
             }
             Some(match (record.participation, table.settings.rebuild_after_s) {
-                (Participation::Out, _) if has_groups(table, slot) => format!("node {slot} is out, and its data is being rebuilt on the other members"),
-                (Participation::Out, _) => format!("node {slot} is out, and no data is assigned to it: start it, or run `quorumfs members remove {slot}`"),
+                (Participation::Out, _) if has_groups(table, slot) => format!("node {slot} is out, and its data is being \
+                     rebuilt on the other members"),
+                (Participation::Out, _) => format!("node {slot} is out, and no data is assigned to it: \
+                     start it, or run `quorumfs members remove {slot}`"),
                 _ if silence < NOTICE_AFTER || !record.takes_groups() => return None,
-                _ if !outlook.goal.can_spare(table, slot) => format!("the other members are too few to rebuild the data of node {slot}: start it, or add a node"),
+                _ if !outlook.goal.can_spare(table, slot) => format!("the other members are too few to rebuild the data of node {slot}: \
+                     start it, or add a node"),
                 (_, None) => format!("the data of node {slot} is not rebuilt automatically; `quorumfs layout rebuild-after` changes that"),
                 (_, Some(limit_s)) => match u64::from(limit_s).saturating_sub(silence.as_secs()) {
                     0 => format!("the data of node {slot} is next to be rebuilt"),
                     seconds => format!(
-                        "the data of node {slot} will be rebuilt on the other members in {}; for planned work, run `quorumfs members maintenance {slot}`",
+                        "the data of node {slot} will be rebuilt on the other members in {}; \
+                         for planned work, run `quorumfs members maintenance {slot}`",
                         in_words(seconds)
                     ),
                 },

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorumfs_planner::balance::{self, transfers};
+use quorumfs_planner::departure::has_groups;
 use quorumfs_proto::layout::{
     GROUP_COUNT, Group, GroupId, LayoutChange, LayoutTable, MemberRecord, Participation, Slot,
 };
 use tracing::{debug, info, warn};
 
-use super::{Next, Outlook, POLL_INTERVAL, Rebalancer, Reports, compute, has_groups};
+use super::{Next, Outlook, POLL_INTERVAL, Rebalancer, Reports, compute};
 use crate::membership::changes::ChangeError;
 
 /// A receiver may be silent for this long, which is enough to restart the process, before its groups leave the plan.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use quorumfs_planner::balance::replica_count;
-use quorumfs_planner::departure::{shortfall_bytes, with_leaving};
+use quorumfs_planner::departure::{has_groups, shortfall_bytes, with_leaving};
 use quorumfs_planner::quorum::has_dominant_zone;
 use quorumfs_planner::voters;
 use quorumfs_proto::FsError;
@@ -408,14 +408,6 @@ impl MembershipChanges {
         }
         Ok(())
     }
-}
-
-fn has_groups(table: &LayoutTable, slot: Slot) -> bool {
-    table
-        .groups
-        .iter()
-        .chain(table.plan.values())
-        .any(|group| group.slots.contains(&slot))
 }
 
 fn leaving(record: MemberRecord) -> MemberRecord {
