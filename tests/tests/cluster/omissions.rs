@@ -164,7 +164,8 @@ fn a_purge_sees_a_deferred_deletion() {
     let sandbox = Sandbox::light("purge-deferred");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount_by_default();
-    let script = "echo data >secret; mkdir .snapshots/one; rm secret; quorumfs snapshot purge secret --yes";
+    let script =
+        "echo data >secret; mkdir .snapshots/one; rm secret; quorumfs snapshot purge secret --yes 2>&1";
     let output = shell(&cluster.script_in(mount.directory(), script));
     assert!(!output.contains("still exists"), "{output}");
 }
