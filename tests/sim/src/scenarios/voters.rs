@@ -179,6 +179,30 @@ fn a_witness_makes_two_nodes_tolerate_a_failure_and_hands_leadership_back() {
 }
 
 #[test]
+fn p7_a_dead_voter_is_removed_although_its_successor_needs_replicas_in_two_zones() {
+    let sandbox = stage("voters-dead-in-zone");
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(4)
+        .founders(3)
+        .variable(1, "QUORUMFS_WITNESS", "true")
+        .variable(2, "QUORUMFS_ZONE", "cellar")
+        .variable(3, "QUORUMFS_ZONE", "cellar")
+        .start();
+    super::placement::set_replicas(&cluster, 2, 2);
+    let files = some_files(&cluster, "f");
+    cluster.kill(3);
+    cluster.start_node(4);
+    wait_for("node 4 has its groups", LIMIT, || {
+        let layout = ask(&cluster, cluster.leader(), "/layout");
+        layout["members"][3]["share"] == 1.0 && layout["rebalance"].is_null()
+    });
+    cluster.wait_members(&[1, 2, 3], &[4], LIMIT);
+    remove(&cluster, &json!({"slots": [3]}), &[200, 202]);
+    cluster.wait_members(&[1, 2, 4], &[], LIMIT);
+    assert_served(&cluster, 4, &files);
+}
+
+#[test]
 fn a_third_zone_gets_a_vote_and_the_cluster_then_survives_the_first() {
     let sandbox = stage("voters-zones");
     let mut builder = Cluster::builder(&sandbox).nodes(4).founders(3);

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use quorumfs_planner::balance::replica_count;
+use quorumfs_planner::balance::{Goal, replica_count};
 use quorumfs_planner::departure::{has_groups, shortfall_bytes, with_leaving};
 use quorumfs_planner::quorum::has_dominant_zone;
 use quorumfs_planner::voters;
@@ -51,6 +51,9 @@ impl MembershipChanges {
     pub(super) async fn follow_table(&self, table: &LayoutTable) -> Result<(), ChangeError> {
         let requested = self.departures.lock().requested.clone();
         let adjusted = self.adjust_voters(table, &requested).await;
+        if adjusted.is_err() {
+            self.rebuild_dead(table, &requested).await?;
+        }
         self.mark_leaving(table).await?;
         self.forget_lost(table).await?;
         let result = self.release_drained(table).await.and(adjusted);
@@ -246,6 +249,32 @@ impl MembershipChanges {
         let mut slots = self.departures.lock().requested.clone();
         slots.extend(self.metadata.layout().iter().flat_map(|table| leaving_in(table)));
         &slots & &self.member_slots()
+    }
+
+    /// Marks one of the `requested` members as out if it does not respond. Its successor as a voter may need replicas that exist only
+    /// after its data has been rebuilt, and it cannot start leaving while it votes.
+    async fn rebuild_dead(&self, table: &LayoutTable, requested: &BTreeSet<Slot>) -> Result<(), ChangeError> {
+        let goal = || Goal {
+            copies: self.copies_in(table),
+            voters: slots_of(&self.consensus.voters()),
+        };
+        let is_dead = |slot: Slot| {
+            self.health
+                .members()
+                .iter()
+                .all(|view| view.slot != slot || view.is_unreachable())
+        };
+        let takes_groups = |slot: Slot| table.members.get(&slot).is_some_and(MemberRecord::takes_groups);
+        let dead = requested
+            .iter()
+            .find(|slot| takes_groups(**slot) && is_dead(**slot) && goal().can_spare(table, **slot));
+        let Some(slot) = dead else { return Ok(()) };
+        let out = |record| MemberRecord {
+            participation: Participation::Out,
+            ..record
+        };
+        let _turn = self.changing.lock().await;
+        self.change_record(*slot, |record| record.map(out)).await
     }
 
     /// Marks the requested members as leaving once they have no vote.
