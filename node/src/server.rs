@@ -29,7 +29,10 @@ use self::listeners::{serve_grpc, serve_http, service_ended};
 use self::log_only::LogOnly;
 use self::own_client::{close_session, start_client};
 use self::shutdown::shut_down;
-use self::stores::{consensus_options, has_others, is_corrupt_metadata, lost_state, open_stores};
+use self::stores::{
+    consensus_options, has_others, is_corrupt_metadata, lost_state, open_directory, open_disks, open_stores,
+    start_mover,
+};
 use quorumfs_consensus::{AppliedEffects, Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::Stopped;
 use quorumfs_metadata::Position;
@@ -47,6 +50,7 @@ use quorumfs_node_core::leader::leases::Leases;
 use quorumfs_node_core::leader::names::NamesInUse;
 use quorumfs_node_core::leader::omissions::OmissionWorker;
 use quorumfs_node_core::leader::read::ReadPath;
+use quorumfs_node_core::leader::rebalance::Rebalancer;
 use quorumfs_node_core::leader::rewrite::Rewriter;
 use quorumfs_node_core::leader::sessions::SessionTracker;
 use quorumfs_node_core::leader::snapshots::SnapshotKeeper;
@@ -54,10 +58,7 @@ use quorumfs_node_core::leader::write::WritePath;
 use quorumfs_node_core::membership::bootstrap::{find_membership, watch_members};
 use quorumfs_node_core::membership::changes::MembershipChanges;
 use quorumfs_node_core::membership::features;
-use quorumfs_node_core::membership::formats::{
-    LOG_DIRECTORY, METADATA_FILE, record_version, require_known_formats,
-};
-use quorumfs_node_core::membership::identity::DataDirectory;
+use quorumfs_node_core::membership::formats::{LOG_DIRECTORY, METADATA_FILE};
 use quorumfs_node_core::membership::rejoin::{Permission, RejoinRequest, StateDiscarded};
 use quorumfs_node_core::membership::relocation::Relocations;
 use quorumfs_node_core::node::{Components, Node};
@@ -122,9 +123,7 @@ async fn serve_with(
     if let Some(identity) = identity.filter(|_| has_others(&config)) {
         require_role_of_node(identity, &config.data)?;
     }
-    require_known_formats(&config.data)?;
-    let directory = DataDirectory::open(&config.data, config.slot)?;
-    record_version(&directory);
+    let directory = open_directory(&config).await?;
     let addresses = Addresses {
         grpc: config.grpc.clone(),
         http: config.http.clone(),
@@ -147,7 +146,7 @@ async fn serve_with(
         tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
     }
     let transport = Arc::new(Transport::new(tls.clone()));
-    let node = Arc::new(Node::new(own, directory, tasks));
+    let node = Arc::new(Node::new(own, &config.profile, directory, tasks));
 
     let summary_interval = Duration::from_secs(config.metrics_summary_s);
     node.tasks()
@@ -252,16 +251,16 @@ async fn run_parts(
         transport,
         node.waiting_for(),
         node.invitation(),
+        node.profile(),
     )
     .await?;
     transport.set_cluster(membership.cluster);
-
     let (metadata, content) = open_stores(config).await?;
-    let options = consensus_options(config, node, membership.cluster, &content)?;
+    let options = consensus_options(config, node, membership.cluster, content.home())?;
     let log_only = LogOnly {
         node,
         transport,
-        content: &content,
+        content: content.home(),
         options: options.clone(),
     };
     let metadata = match metadata {
@@ -279,6 +278,7 @@ async fn run_parts(
         return Err(log_only.begin(why, metadata.durable_position()).await.into());
     }
 
+    let disk_manager = open_disks(config, node, membership.cluster, &content).await?;
     let (effects, applied) = tokio::sync::mpsc::channel(EFFECTS_QUEUED_MAX);
     let leases = Arc::new(Leases::default());
     let options = ConsensusOptions {
@@ -288,7 +288,7 @@ async fn run_parts(
     let consensus = Consensus::start(
         options,
         metadata.clone(),
-        content.clone(),
+        content.home().clone(),
         transport.clone(),
         effects,
     )
@@ -377,6 +377,7 @@ async fn run_parts(
         clock.clone(),
         stamps.clone(),
         space.clone(),
+        placement.clone(),
     );
     let membership_changes = MembershipChanges::new(
         consensus.clone(),
@@ -384,10 +385,18 @@ async fn run_parts(
         placement.clone(),
         transport.clone(),
         health.clone(),
+        recovery.clone(),
+        stamps.clone(),
     );
     let priority = config.leader_priority;
     let leadership = Leadership::new(priority, &consensus, &health, &peers, &membership_changes);
     tasks.supervise("leadership", leadership.clone(), Leadership::run);
+    let rebalancer = Rebalancer::new(
+        (&consensus, &metadata),
+        (&placement, &recovery, transport),
+        (&health, &membership_changes, &stamps),
+    );
+    tasks.supervise("rebalancer", rebalancer.clone(), Rebalancer::run);
     let sessions = SessionTracker::new(consensus.clone(), metadata.clone(), stamps.clone());
     let contradicted = node.clone();
     let auditor = Auditor::new(
@@ -427,7 +436,6 @@ async fn run_parts(
         consensus: consensus.clone(),
         metadata: metadata.clone(),
         content: content.clone(),
-        disk_reads: DiskReads::default(),
         query_reads: DiskReads::default(),
         peers,
         placement: placement.clone(),
@@ -461,14 +469,8 @@ async fn run_parts(
         metrics: node.metrics().clone(),
     });
     tasks.supervise("rewriting", compactor.clone(), Compactor::run);
-    let omissions = OmissionWorker {
-        compactor,
-        consensus: consensus.clone(),
-        metadata: metadata.clone(),
-        write_path: write_path.clone(),
-        snapshots: snapshots.clone(),
-    };
-    tasks.supervise("snapshots-omissions", Arc::new(omissions), OmissionWorker::run);
+    let omissions = OmissionWorker::new(compactor, snapshots.clone());
+    tasks.supervise("snapshots-omissions", omissions.clone(), OmissionWorker::run);
     tasks.supervise("placement", placement.clone(), Placement::run);
     tasks.supervise("space", space.clone(), SpaceMonitor::run);
     tasks.supervise_until_done("clock", clock, ClockMonitor::run);
@@ -478,6 +480,7 @@ async fn run_parts(
     repair.start(tasks);
     auditor.start(tasks);
     sweeper.start(tasks);
+    start_mover(tasks, content.clone(), repair.clone());
     let applied = tokio::sync::Mutex::new(applied);
     let told = (Arc::new(applied), recovery.clone(), sweeper.clone());
     tasks.supervise("applied-effects", told, |(applied, recovery, sweeper)| {
@@ -491,7 +494,8 @@ async fn run_parts(
         watch_members(config, membership.cluster, waiting_for, relocations)
     });
 
-    let (consensus_fault, content_fault, audited) = (consensus.clone(), content.clone(), auditor.clone());
+    let (consensus_fault, content_fault, audited) =
+        (consensus.clone(), content.home().clone(), auditor.clone());
     let evictor = Arc::new(Evictor {
         leases: leases.clone(),
         sessions: sessions.clone(),
@@ -513,8 +517,10 @@ async fn run_parts(
         consensus,
         metadata,
         content,
+        disk_manager,
         write_path,
         snapshots,
+        omissions,
         read_path,
         recovery,
         repair,
@@ -525,6 +531,7 @@ async fn run_parts(
         leases,
         calls,
         membership_changes,
+        rebalancer,
         leadership,
         relocations,
         sessions,

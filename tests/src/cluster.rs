@@ -321,6 +321,19 @@ impl<'a> Cluster<'a> {
     /// Waits until the leader reports exactly these slots as voters, each once, and no other members.
     #[track_caller]
     pub fn wait_voters(&self, slots: &[usize], limit: Duration) {
+        self.wait_members(slots, &[], limit);
+    }
+
+    /// Waits until the leader reports exactly these voters and learners.
+    #[track_caller]
+    pub fn wait_members(&self, voters: &[usize], learners: &[usize], limit: Duration) {
+        let mut wanted = Vec::from_iter(
+            voters
+                .iter()
+                .chain(learners)
+                .map(|slot| (*slot, voters.contains(slot))),
+        );
+        wanted.sort_unstable();
         let start = Stopwatch::start();
         loop {
             let members = self.membership(self.leader());
@@ -328,13 +341,12 @@ impl<'a> Cluster<'a> {
                 let of = |member: &MemberView| (member.slot, member.voter);
                 members.iter().map(of).collect::<Vec<_>>()
             });
-            let wanted: Vec<(usize, bool)> = slots.iter().map(|slot| (*slot, true)).collect();
             if voters.as_ref() == Ok(&wanted) {
                 return;
             }
             assert!(
                 start.elapsed() < limit.max(HANG),
-                "not {slots:?} after {limit:?}: {members:?}"
+                "not {wanted:?} after {limit:?}: {members:?}"
             );
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -389,7 +401,26 @@ impl<'a> Cluster<'a> {
         wait_for("the cluster has its feature level", READY_LIMIT, || {
             self.any_log_says("the feature level was raised")
         });
+        let node = self.node(1);
+        let mut settings = node
+            .environment
+            .iter()
+            .map(|(_, value)| value)
+            .chain(&node.arguments);
+        if !settings.any(|setting| setting.ends_with("hashed")) {
+            self.wait_first_layout();
+        }
         self.wait_at_rest();
+    }
+
+    /// Waits until a new cluster has spread its groups over all initial members, so that no data moves during the test.
+    #[track_caller]
+    fn wait_first_layout(&self) {
+        wait_for("the cluster has its first layout", READY_LIMIT, || {
+            let layout: serde_json::Value = self.http(self.leader()).get("/layout").json();
+            let members = layout["members"].as_array().map_or(0, Vec::len);
+            layout["enabled"] == true && members == self.founders && layout["rebalance"].is_null()
+        });
     }
 
     /// Waits until the running nodes have applied all committed entries and have every referenced chunk.

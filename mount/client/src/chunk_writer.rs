@@ -1,4 +1,4 @@
-//! Stores chunks on f + 1 voters (P2): through the leader, or through a stand-in whose result the leader verifies.
+//! Stores chunks on f + 1 members (P2): through the leader, or through a stand-in whose result the leader verifies.
 //!
 //! Invariants: the bytes in flight are bounded by a window. A put is idempotent, because the chunk id identifies the data. A put
 //! succeeds only on a response from the leader. If a stand-in fails in any way, the chunk is put through the leader instead.
@@ -23,8 +23,9 @@ use crate::stand_ins::StandIns;
 
 /// Maximum number of retries of a chunk that arrives corrupt. After that, the data in this process is assumed to be corrupt.
 const CORRUPT_MAX: u32 = 4;
-/// The smallest window: enough to keep this link busy while earlier chunks travel the next two hops of their replication chains.
-const WINDOW_BYTES_MIN: usize = 8 << 20;
+/// The smallest window: enough to keep this link busy while earlier chunks travel the next two hops of their replication chains,
+/// even if several chains meet on one link.
+const WINDOW_BYTES_MIN: usize = 11 << 20;
 /// Interval at which the leader is told of a put that is still on its way to a stand-in. The leader evicts a client that makes no
 /// progress, and would otherwise not see this.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,6 +45,7 @@ impl<const IS_BULK: bool> Protocol for Puts<IS_BULK> {
     async fn open(
         client: &mut FileSystemClient<Channel>,
         requests: ReceiverStream<PutChunkRequest>,
+        _: &Cluster,
     ) -> Result<Response<Streaming<PutChunkResponse>>, Status> {
         client.put_chunks(chunk_stream::request(requests)).await
     }
@@ -90,7 +92,7 @@ impl ChunkWriter {
         self.stand_ins.close();
     }
 
-    /// Returns when f + 1 voters hold `chunk`, however long that takes.
+    /// Returns when f + 1 members hold `chunk`, however long that takes.
     ///
     /// # Errors
     /// [`FsError::NoSpace`], [`FsError::InvalidArgument`] if the leader refuses the chunk, or [`FsError::Io`] if the client is

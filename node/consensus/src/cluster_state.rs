@@ -79,15 +79,22 @@ impl Consensus {
     /// Returns the number of committed entries that `member` lacks, or `None` if this node is not the leader or does not
     /// replicate to it.
     pub fn lag_of(&self, member: NodeId) -> Option<u64> {
-        let metrics = self.metrics();
+        let metrics = self.0.watched.borrow_watched();
         let matched = *metrics.replication.as_ref()?.get(&VoterId(member))?;
         let committed = metrics.cluster_committed.map_or(0, |id| id.index);
         Some(committed.saturating_sub(matched.map_or(0, |id| id.index)))
     }
 
+    /// Returns the voters and the IDs of all members, both of the same membership.
+    pub fn voters_and_members(&self) -> (VoterSets, Vec<NodeId>) {
+        let membership = self.0.watched.borrow_watched().membership_config.clone();
+        let members = membership.nodes().map(|(id, _)| id.0).collect();
+        (VoterSets::of(membership.membership()), members)
+    }
+
     /// Returns all members, voters and learners.
     pub fn members(&self) -> Vec<Member> {
-        let membership = self.metrics().membership_config;
+        let membership = self.0.watched.borrow_watched().membership_config.clone();
         membership.nodes().map(|(id, node)| member(*id, node)).collect()
     }
 }

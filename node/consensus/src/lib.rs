@@ -92,9 +92,10 @@ use quorumfs_transport::Transport;
 pub use self::error::{BarrierError, ConsensusError, MembershipError, ProposeError};
 pub use self::fatal::FatalError;
 pub use self::log::LogStatus;
+pub use self::members::FormerVoters;
 pub use self::meters::ConsensusMeasured;
 pub use self::options::{ConsensusOptions, Observer, Timings};
-pub use self::position::voters_at;
+pub use self::position::{members_at, voters_at};
 pub use self::recover::{Remains, require_known_log};
 pub use self::state_machine::AppliedEffects;
 pub use self::status::{ConsensusMemory, ConsensusStatus, Role};
@@ -492,7 +493,7 @@ impl Consensus {
         self.0.flusher.unstored_after(after, max)
     }
 
-    /// Releases these chunks from the log: f + 1 other voters have them on disk.
+    /// Releases these chunks from the log: f + 1 other members have them on disk.
     pub fn release_from_log(&self, ids: &[ChunkId]) {
         self.0.flusher.settle_unstored(ids);
     }
@@ -574,6 +575,7 @@ fn takes_space(command: &LogCommand) -> bool {
         | LogBody::SetReplicas { .. }
         | LogBody::RaiseFeatureLevel { .. }
         | LogBody::Audit
+        | LogBody::ChangeLayout { .. }
         | LogBody::ObserveTime { .. }
         | LogBody::SetTimeBack
         | LogBody::Settle { .. }

@@ -16,10 +16,12 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::{ChunkId, Sha256};
 
 use super::error::ContentError;
+use super::fault::Fault;
 use super::index::Removed;
 use super::record::{PAGE_ALIGNED_FROM_BYTES, Table};
 use super::segment::{Sealing, Segment, holes, punch};
@@ -75,6 +77,18 @@ impl ContentStore {
         self.release(removed)
     }
 
+    /// Like [`ContentStore::discard`], but takes the chunks out of `pending` at the moment when they stop being held. A caller that
+    /// cannot wait any longer empties `pending`, and then knows that no chunk will vanish later. It is never locked during I/O.
+    pub fn discard_pending(&self, pending: &Mutex<Vec<ChunkId>>) -> Result<u64, ContentError> {
+        self.writer.fault.check()?;
+        let _one_at_a_time = self.reclaim.lock();
+        let mut ids = pending.lock();
+        let removed = self.index.remove(&ids);
+        ids.clear();
+        drop(ids);
+        self.release(removed)
+    }
+
     /// Rechecks a replica that failed verification. If the replica is bad, or does not have the digest `named`, it is no longer
     /// held, so that recovery fetches the chunk. Its record is kept until [`ContentStore::discard_quarantined`], or until the store is
     /// opened and has another replica. Blocks.
@@ -99,6 +113,11 @@ impl ContentStore {
         Ok(Quarantined::Quarantine)
     }
 
+    /// Returns the number of quarantined replicas, which wait for their replacements.
+    pub fn quarantined_count(&self) -> usize {
+        self.index.quarantined_count()
+    }
+
     /// Frees the space of quarantined replicas. Blocks.
     pub fn discard_quarantined(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
         self.writer.fault.check()?;
@@ -114,7 +133,13 @@ impl ContentStore {
     pub(super) fn punch_waiting(&self, segment: &Segment) -> Result<u64, ContentError> {
         let file = self.file(segment)?;
         let table = segment.table(&file)?;
-        punch_all(segment, &file, &table, &segment.take_unpunched())
+        punch_all(
+            &self.writer.fault,
+            segment,
+            &file,
+            &table,
+            &segment.take_unpunched(),
+        )
     }
 
     /// Completes opening, after the index has been rebuilt: frees records that a later one supersedes, and removes
@@ -158,7 +183,13 @@ impl ContentStore {
         for marked in marked {
             let (now, later) = marked.split(short_of_space);
             marked.segment.punch_later(&later);
-            match punch_all(&marked.segment, &marked.file, &marked.table, &now) {
+            match punch_all(
+                &self.writer.fault,
+                &marked.segment,
+                &marked.file,
+                &marked.table,
+                &now,
+            ) {
                 Ok(bytes) => freed_bytes += bytes,
                 Err(error) => failure = Some(error),
             }
@@ -205,6 +236,7 @@ impl ContentStore {
                 _ => {}
             }
             self.forget_file(&segment);
+            self.writer.fault.count_step();
             removal.segments += 1;
             removal.freed_bytes += bytes;
         }
@@ -218,10 +250,17 @@ impl ContentStore {
 }
 
 /// Frees the space of the dead records at `positions` (ascending, in units); returns the number of bytes.
-fn punch_all(segment: &Segment, file: &File, table: &Table, positions: &[u32]) -> Result<u64, ContentError> {
+fn punch_all(
+    fault: &Fault,
+    segment: &Segment,
+    file: &File,
+    table: &Table,
+    positions: &[u32],
+) -> Result<u64, ContentError> {
     let mut freed_bytes = 0;
     let mut result = Ok(());
     for (from, to) in holes(table, positions) {
+        fault.count_step();
         match within_quota(|| punch(file, from, to)) {
             Ok(bytes) => freed_bytes += bytes,
             Err(source) => result = Err(ContentError::io("punch a hole into", &segment.path, source)),

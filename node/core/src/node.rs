@@ -9,31 +9,36 @@ use parking_lot::Mutex;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
 
+use crate::config::Profile;
+use crate::disks::{DiskManager, Disks};
 use crate::integrity::audit::Auditor;
 use crate::integrity::repair::Repair;
 use crate::integrity::sweep::Sweeper;
 use crate::leader::calls::LeaderCalls;
 use crate::leader::leadership::Leadership;
 use crate::leader::leases::Leases;
+use crate::leader::omissions::OmissionWorker;
 use crate::leader::read::ReadPath;
+use crate::leader::rebalance::Rebalancer;
 use crate::leader::sessions::SessionTracker;
 use crate::leader::snapshots::SnapshotKeeper;
 use crate::leader::space_advice::space_advice;
 use crate::leader::write::WritePath;
 use crate::membership::bootstrap::{Invitation, WaitReason};
 use crate::membership::changes::MembershipChanges;
+use crate::membership::first_layout::OwnProfile;
 use crate::membership::identity::{DataDirectory, Membership};
 use crate::membership::relocation::Relocations;
-use crate::observe::cluster_health::{ClusterHealth, Facts, Obstacle, assess};
+use crate::observe::cluster_health::{ClusterHealth, Facts, Hardware, Obstacle, assess};
 use crate::observe::health::{HealthMonitor, POLLING_TASK};
 use crate::observe::history::History;
 use crate::observe::metrics::Metrics;
 use crate::observe::metrics::report::{ClusterIndicators, MetricsReport, Sources};
+use crate::replication::lost::LostChunks;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
-use quorumfs_content::ContentStore;
 use quorumfs_metadata::{Failure, MetadataStore};
 use quorumfs_runtime::tls::{Certificates, ending};
 use quorumfs_runtime::{TaskReport, Tasks};
@@ -45,6 +50,7 @@ pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluste
 /// The state of a node that its gRPC and HTTP services share.
 pub struct Node {
     own: Member,
+    profile: OwnProfile,
     directory: DataDirectory,
     waiting_for: WaitReason,
     /// The problem with the node's state, while the node waits to be rebuilt.
@@ -71,11 +77,15 @@ pub struct Components {
     /// The metadata produced by applying the log.
     pub metadata: Arc<MetadataStore>,
     /// The chunk store.
-    pub content: Arc<ContentStore>,
+    pub content: Arc<Disks>,
+    /// Adds and removes disks.
+    pub disk_manager: Arc<DiskManager>,
     /// The write path.
     pub write_path: Arc<WritePath>,
     /// Takes scheduled snapshots and frees deleted ones.
     pub snapshots: Arc<SnapshotKeeper>,
+    /// Completes exclusions and purges.
+    pub omissions: Arc<OmissionWorker>,
     /// The read path.
     pub read_path: Arc<ReadPath>,
     /// Fetches missing chunks.
@@ -96,6 +106,8 @@ pub struct Components {
     pub calls: LeaderCalls,
     /// Adds and removes members.
     pub membership_changes: Arc<MembershipChanges>,
+    /// Maintains the layout table.
+    pub rebalancer: Arc<Rebalancer>,
     /// Decides which node should lead.
     pub leadership: Arc<Leadership>,
     /// Finds members with new addresses.
@@ -109,6 +121,20 @@ pub struct Components {
 }
 
 impl Components {
+    /// Returns the chunks that this node or any other member has found to be lost.
+    pub fn lost_chunks(&self) -> LostChunks {
+        let reports = self
+            .health
+            .members()
+            .into_iter()
+            .filter_map(|member| Some(member.report?.lost));
+        LostChunks::combine(
+            (self.consensus.id(), self.recovery.lost()),
+            reports,
+            &self.placement.snapshot(),
+        )
+    }
+
     /// Returns the number of live sessions: mounts, and nodes that serve REST.
     pub fn living_sessions(&self) -> Result<usize, Failure> {
         let sessions = self.metadata.view()?.sessions()?;
@@ -134,9 +160,10 @@ impl Components {
 
 impl Node {
     /// Creates a node that does not know its cluster yet.
-    pub fn new(own: Member, directory: DataDirectory, tasks: Arc<Tasks>) -> Node {
+    pub fn new(own: Member, profile: &Profile, directory: DataDirectory, tasks: Arc<Tasks>) -> Node {
         Node {
             own,
+            profile: OwnProfile::new(profile, &directory),
             history: History::open(directory.path()),
             directory,
             waiting_for: WaitReason::default(),
@@ -147,6 +174,18 @@ impl Node {
             parts: OnceLock::new(),
             log_only: OnceLock::new(),
         }
+    }
+
+    /// Returns what the node's settings say about its place in the cluster.
+    pub fn profile(&self) -> &OwnProfile {
+        &self.profile
+    }
+
+    /// Describes how the node's settings differ from the cluster, and how to fix them; empty if they do not.
+    pub fn outdated_settings(&self, parts: &Components) -> String {
+        let table = parts.metadata.layout();
+        let ignored = self.profile.ignored_settings(self.own.id.slot, table.as_deref());
+        Vec::from_iter(parts.relocations.outdated_settings().into_iter().chain(ignored)).join("; ")
     }
 
     /// Installs the components, which lets the services handle requests. Only the first call has an effect.
@@ -182,26 +221,26 @@ impl Node {
             obstacle,
             members: parts.health.members(),
             voters: parts.consensus.voter_sets(),
-            lost_chunks: parts.recovery.status().lost_chunks,
+            hardware: Some(Hardware {
+                quorum: parts.placement.quorum(),
+                spread: parts.space.spread(),
+                space: parts.space.figures(),
+                supports_table: parts.placement.feature_level() >= quorumfs_proto::level::LAYOUT,
+            }),
+            lost_chunks: parts.lost_chunks().ids.len() as u64,
             recovered_incidents: parts.recovered_incidents(),
             warnings: of_members.into_iter().chain(health.partitions).collect(),
             clock_problems: health.clock_problems,
             notices: open
                 .into_iter()
                 .chain(self.snapshot_recommendation())
+                .chain(parts.rebalancer.notices())
                 .chain(self.space_advice())
                 .chain(parts.snapshots.why_paused())
                 .chain(parts.snapshots.why_over_cap())
-                .chain(self.purge_obstacle())
+                .chain(parts.omissions.purge_obstacle())
                 .collect(),
         })
-    }
-
-    /// Returns why the latest purge cannot be finished, if this node leads and has tried.
-    fn purge_obstacle(&self) -> Option<String> {
-        let (index, text) = self.metrics.purge_obstacle.lock().clone()?;
-        let parts = self.parts().filter(|parts| parts.consensus.is_leader())?;
-        (parts.metadata.view().ok()?.purge_to_finish().ok()? == Some(index)).then_some(text)
     }
 
     /// Recommends protecting snapshots from mounts, once all nodes support that.
@@ -235,8 +274,7 @@ impl Node {
         if let Some(reason) = parts.health.why_no_leader() {
             return Some(Obstacle::NoLeader(reason));
         }
-        if !parts.space.quorum_has_space() {
-            let reason = "the disks of too many nodes are full: no quorum has free space";
+        if let Some(reason) = parts.space.why_full() {
             return Some(Obstacle::Full(reason.to_string()));
         }
         // A follower with a full disk does not prevent writes.
@@ -352,10 +390,7 @@ impl Node {
             peers: &parts.read_path.peers,
             tasks: &self.task_reports(),
         };
-        MetricsReport {
-            purge_obstacle: self.purge_obstacle(),
-            ..MetricsReport::gather(&self.metrics, sources, indicators)
-        }
+        MetricsReport::gather(&self.metrics, sources, indicators)
     }
 
     /// Returns the node's history of the last hour.

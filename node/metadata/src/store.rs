@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::command::{NewInode, NewKind};
+use quorumfs_proto::layout::LayoutTable;
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use super::apply::RowWriter;
@@ -131,10 +132,19 @@ impl MetadataStore {
         self.state.lock().summary.last_stamp
     }
 
-    /// Returns [`MetadataStore::position`] and the number of replicas that applies there.
-    pub fn position_and_replicas(&self) -> (Position, Replicas) {
+    /// Returns the layout table, if the cluster has one.
+    pub fn layout(&self) -> Option<Arc<LayoutTable>> {
+        self.state.lock().summary.layout.clone()
+    }
+
+    /// Returns [`MetadataStore::position`] with the number of replicas and the layout table that apply there.
+    pub fn position_and_replicas(&self) -> (Position, Replicas, Option<Arc<LayoutTable>>) {
         let state = self.state.lock();
-        (state.summary.position.clone(), state.summary.replicas)
+        (
+            state.summary.position.clone(),
+            state.summary.replicas,
+            state.summary.layout.clone(),
+        )
     }
 
     /// Returns the position up to which the database is durable.

@@ -266,6 +266,12 @@ row_of_meta!(
     u64
 );
 row_of_meta!(
+    /// The next inode number at the time of the pending purge, which cannot have covered later inodes. From level 17.
+    PurgeHorizon,
+    b"purge_horizon",
+    u64
+);
+row_of_meta!(
     /// Absent until the first snapshot is created.
     SnapshotState,
     b"snapshots",
@@ -276,6 +282,12 @@ row_of_meta!(
     SnapshotSettingsRow,
     b"snapshot_settings",
     quorumfs_proto::snapshot::SnapshotSettings
+);
+row_of_meta!(
+    /// Absent while chunks are placed by hashing over the voters.
+    LayoutRow,
+    b"layout",
+    quorumfs_proto::layout::LayoutTable
 );
 row_of_meta!(
     /// The observed time and the state of the schedule.

@@ -154,7 +154,18 @@ fn a_purge_reports_data_with_too_many_clones() {
 source, clones = os.open("secret", os.O_RDONLY), os.open("clones", os.O_RDWR)
 size = os.copy_file_range(source, clones, 1000 << 10)
 while size < 1 << 35: size += os.copy_file_range(clones, clones, size, 0, size)'
-        mkdir .snapshots/one; truncate -s 0 secret; sync secret
+        mkdir .snapshots/one; rm secret
         fails 'too many clones' quorumfs snapshot purge secret --yes"#;
     shell(&cluster.script_in(mount.directory(), script));
+}
+
+#[test]
+fn a_purge_sees_a_deferred_deletion() {
+    let sandbox = Sandbox::light("purge-deferred");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount_by_default();
+    let script =
+        "echo data >secret; mkdir .snapshots/one; rm secret; quorumfs snapshot purge secret --yes 2>&1";
+    let output = shell(&cluster.script_in(mount.directory(), script));
+    assert!(!output.contains("still exists"), "{output}");
 }

@@ -25,8 +25,9 @@ use tracing::{debug, info, warn};
 
 use self::marks::{ENDED, Marks, Progress, Stretch};
 use super::repair::Repair;
+use crate::disks::Disks;
 use quorumfs_consensus::Consensus;
-use quorumfs_content::{Activity, ContentError, ContentStore, Rewritten};
+use quorumfs_content::{Activity, ContentError, Rewritten};
 use quorumfs_metadata::{Failure, MetadataStore, SessionRecord, View};
 use quorumfs_runtime::Tasks;
 
@@ -78,7 +79,7 @@ pub enum DeleteError {
 pub struct Sweeper {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
-    content: Arc<ContentStore>,
+    content: Arc<Disks>,
     repair: Arc<Repair>,
     /// Time from the start to the first pass, and between passes.
     interval: Duration,
@@ -124,7 +125,7 @@ impl Sweeper {
     pub fn new(
         consensus: Consensus,
         metadata: Arc<MetadataStore>,
-        content: Arc<ContentStore>,
+        content: Arc<Disks>,
         repair: Arc<Repair>,
         interval: Duration,
     ) -> Arc<Sweeper> {
@@ -283,7 +284,7 @@ impl Sweeper {
         let mut activity = Activity::Busy;
         loop {
             let turnover_bytes = self.content.turnover_bytes();
-            let is_busy = turnover_bytes - checked_bytes >= QUIET_TURNOVER_BYTES;
+            let is_busy = turnover_bytes.abs_diff(checked_bytes) >= QUIET_TURNOVER_BYTES;
             if is_busy || checked_at.elapsed() >= Duration::from_millis(REWRITE_INTERVAL_MS) {
                 activity = if is_busy { Activity::Busy } else { Activity::Quiet };
                 (checked_at, checked_bytes) = (Instant::now(), turnover_bytes);
@@ -395,7 +396,8 @@ impl Sweeper {
 
     async fn marks_and_misses(&self) -> Result<(Marks, Misses), String> {
         let effects_dropped = self.consensus.effects_sent_and_dropped().1;
-        let left_here = self.missed.load(Ordering::Relaxed);
+        // A disk that returns has missed the deletions in between.
+        let left_here = self.missed.load(Ordering::Relaxed) + *self.content.generation().borrow();
         let metadata = self.metadata.clone();
         let looked = quorumfs_runtime::blocking(move || {
             let view = metadata.view()?;

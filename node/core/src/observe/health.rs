@@ -11,6 +11,7 @@
 //!
 //! Readers get the latest results and never wait for the network. Elections do not depend on this module.
 
+mod disks;
 mod encoding;
 mod members;
 pub mod merged;
@@ -34,12 +35,14 @@ use self::members::{Committed, Confirmation};
 use self::merged::{AgedView, Belief, Merged, View};
 use self::peer_health::{Change, HealthState, PeerHealth};
 use crate::observe::clock::{ClockMonitor, CommandClock};
+use crate::replication::placement::Placement;
 use crate::replication::rpc;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
 use quorumfs_runtime::Tasks;
 use quorumfs_transport::{Purpose, Transport};
 
+pub use self::disks::DiskSummary;
 pub use self::members::{NodeSummary, NodeView};
 pub use self::report::HealthReport;
 
@@ -64,6 +67,7 @@ pub struct HealthMonitor {
     clock: Arc<ClockMonitor>,
     stamps: Arc<CommandClock>,
     space: Arc<SpaceMonitor>,
+    placement: Arc<Placement>,
     // One entry per member, including this node. The lock is never held across an await.
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     confirmation: Mutex<Option<Confirmation>>,
@@ -109,6 +113,7 @@ impl HealthMonitor {
         clock: Arc<ClockMonitor>,
         stamps: Arc<CommandClock>,
         space: Arc<SpaceMonitor>,
+        placement: Arc<Placement>,
     ) -> Arc<HealthMonitor> {
         Arc::new(HealthMonitor {
             own: consensus.id(),
@@ -118,6 +123,7 @@ impl HealthMonitor {
             clock,
             stamps,
             space,
+            placement,
             peers: Mutex::default(),
             confirmation: Mutex::default(),
             committed: Mutex::default(),
@@ -217,6 +223,7 @@ impl HealthMonitor {
 
     async fn probe_and_record(&self, member: Member) {
         let outcome = self.ask_for_clock(&member).await;
+        self.placement.note_probe(member.id, outcome.is_ok());
         let now = Instant::now();
         let change = {
             let mut peers = self.peers.lock();
@@ -447,10 +454,12 @@ impl HealthMonitor {
     /// Compares this node's clock with its peers'. Returns whether any comparison so far has covered a majority.
     fn compare_clocks(&self) -> bool {
         let (wall, now) = (SystemTime::now(), Instant::now());
-        let others: Vec<SystemTime> = self.clocks_of_others(now).into_values().collect();
-        // This node and half of its peers form a majority.
-        let members = self.consensus.members().len();
-        let is_majority = members > 0 && others.len() * 2 + 1 >= members;
+        let clocks = self.clocks_of_others(now);
+        // Commands wait for this comparison, so it must not need more nodes than they do.
+        let voters = self.consensus.voter_sets();
+        let is_majority = voters.iter().next().is_some()
+            && voters.is_quorum(|voter| *voter == self.own || clocks.contains_key(voter));
+        let others: Vec<SystemTime> = clocks.into_values().collect();
         if self.stamps.compare(wall, now, others) {
             match self.stamps.ahead() {
                 Some(ahead) => warn!(

@@ -2,8 +2,10 @@
 //! fetched when they are missing.
 //!
 //! [`placement`] assigns chunks to nodes. [`space`] tracks free disk space. [`peers`] accesses the chunk stores of other nodes.
-//! [`messages`] converts chunks to and from messages. [`recovery`] fetches the chunks that this node lacks.
+//! [`messages`] converts chunks to and from messages. [`recovery`] fetches the chunks that this node lacks. [`survey`] asks
+//! the members whether they have their groups.
 
+pub mod lost;
 pub mod messages;
 pub mod names;
 pub mod outbox;
@@ -12,6 +14,7 @@ pub mod placement;
 pub mod recovery;
 pub(crate) mod rpc;
 pub mod space;
+pub mod survey;
 pub(crate) mod suspects;
 #[cfg(test)]
 mod tests;

@@ -106,6 +106,8 @@ pub(super) struct Transaction<'w> {
     references: BTreeMap<ChunkId, i64>,
     /// The change in the number of bytes reserved by fallocate.
     reserved_change: i64,
+    /// The lowest inode whose deleted data this transaction frees. A pending purge may be waiting for that data.
+    pub(super) oldest_reclaimed: Option<InodeNumber>,
     pub(super) fresh: BTreeMap<ChunkId, &'w NewChunk>,
     results: Vec<OperationResult>,
     /// Set if the previous operation marked the next one as deferred.
@@ -184,6 +186,7 @@ impl<'w> Transaction<'w> {
             names: BTreeMap::new(),
             references: BTreeMap::new(),
             reserved_change: 0,
+            oldest_reclaimed: None,
             fresh: BTreeMap::new(),
             results: Vec::new(),
             deferred: None,
@@ -252,8 +255,14 @@ impl<'w> Transaction<'w> {
             if change != 0 || is_fresh {
                 self.count(chunk, change, &mut effects)?;
             }
-            self.writer.summary.partial_releases +=
-                u64::from(!is_fresh && effects.dead.last() != Some(&chunk));
+            let is_partial = !is_fresh && effects.dead.last() != Some(&chunk);
+            self.writer.summary.partial_releases += u64::from(is_partial);
+            if is_partial
+                && change < 0
+                && let Some(file) = self.oldest_reclaimed
+            {
+                self.writer.note_reclaimed_chunk(file, chunk)?;
+            }
         }
         let outcome = Outcome {
             results: self.results,

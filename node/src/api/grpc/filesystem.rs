@@ -29,9 +29,7 @@ use quorumfs_node_core::connection_info::{connection_of, reports_for, role_of_cl
 use quorumfs_node_core::leader::write::PutError;
 use quorumfs_node_core::node::{Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::kinds::OperationKind;
-use quorumfs_node_core::replication::messages::{
-    get_error, get_response, place_response, put_status, requested_range,
-};
+use quorumfs_node_core::replication::messages::{get_error, place_response, put_status, requested_range};
 
 /// Maximum number of concurrent calls per stream. It exceeds the number that a client keeps in flight, so that the return of a lease,
 /// which other clients may be waiting for, never queues behind blocked calls.
@@ -91,6 +89,7 @@ impl FileSystem for FileSystemService {
             quorumfs_runtime::spawn(cluster_view::publish(
                 node.clone(),
                 self.allows_stand_ins,
+                wire::groups::announced_digest(&request),
                 stream.notices(),
             ));
         }
@@ -122,6 +121,10 @@ impl FileSystem for FileSystemService {
             },
             Notice::Cluster(view) => wire::CallResponse {
                 cluster: Some(view),
+                ..wire::CallResponse::default()
+            },
+            Notice::Groups(update) => wire::CallResponse {
+                groups: Some(update),
                 ..wire::CallResponse::default()
             },
             Notice::ChangedLocks(inode) => wire::CallResponse {
@@ -212,13 +215,26 @@ impl FileSystem for FileSystemService {
                 node: own,
                 leader: None,
                 members: Vec::new(),
+                abstains: false,
             },
-            Some(parts) => wire::DiscoverResponse {
-                cluster_id: Bytes::copy_from_slice(&parts.cluster.0),
-                node: own,
-                leader: parts.consensus.leader().map(Into::into),
-                members: parts.consensus.members().into_iter().map(Into::into).collect(),
-            },
+            Some(parts) => {
+                // Clients follow the leader that most nodes name. Members without a vote could outnumber the voters, and keep naming a
+                // deposed leader for as long as they are partitioned from the new one.
+                let abstains = parts.placement.table().is_some()
+                    && !parts.consensus.is_leader()
+                    && !parts
+                        .consensus
+                        .voters_and_members()
+                        .0
+                        .contains(&parts.consensus.id());
+                wire::DiscoverResponse {
+                    cluster_id: Bytes::copy_from_slice(&parts.cluster.0),
+                    node: own,
+                    leader: parts.consensus.leader().filter(|_| !abstains).map(Into::into),
+                    members: parts.consensus.members().into_iter().map(Into::into).collect(),
+                    abstains,
+                }
+            }
         };
         Ok(Response::new(answer))
     }
@@ -254,13 +270,12 @@ async fn get_chunk(node: &Node, request: &wire::GetChunkRequest) -> wire::GetChu
         Err(malformed) => return get_error(malformed.status(), malformed.to_string()),
     };
     if request.accepts_place {
-        let content = parts.read_path.content.clone();
         // If the chunk cannot be located, fall through: the read path diagnoses the error and finds another replica.
-        if let Ok(Ok(place)) = parts.read_path.disk_reads.run(move || content.place(id)).await {
+        if let Some(place) = parts.content.place(id).await {
             return place_response(place);
         }
     }
-    get_response(parts.read_path.chunk(id, offset, length).await)
+    parts.read_path.chunk(id, offset, length).await
 }
 
 async fn put_chunk(node: &Node, request: wire::PutChunkRequest) -> wire::PutChunkResponse {

@@ -5,6 +5,7 @@
 //! refused.
 
 mod chunks;
+mod layout;
 
 use std::sync::Arc;
 
@@ -20,10 +21,11 @@ use quorumfs_consensus::{BarrierError, Consensus, ProposeError};
 use quorumfs_metadata::{Token, TokenId, level};
 use quorumfs_node_core::integrity::completeness::{CompletenessQuery, LACKING_CHUNKS_MAX, completeness};
 use quorumfs_node_core::leader::leadership::Transfer;
-use quorumfs_node_core::membership::changes::{ChangeError, Gone, IfSilent, Removal};
+use quorumfs_node_core::membership::changes::{ChangeError, Gone, IfSilent, Removal, TheirData};
 use quorumfs_node_core::membership::identity::Membership;
 use quorumfs_node_core::node::{Components, Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::links::slow_links;
+use quorumfs_node_core::replication::lost::LostChunks;
 use quorumfs_transport::{CLUSTER_KEY, NODE_KEY};
 
 /// The error that peers get while this node starts. It omits the reason, which might quote an error from those same peers.
@@ -155,6 +157,7 @@ impl Peer for PeerService {
             feature_level: level::NEWEST,
             trouble: self.trouble(),
             asker_is_member,
+            profile: Some(self.node.profile().get().into()),
         }))
     }
 
@@ -259,7 +262,10 @@ impl Peer for PeerService {
         request: Request<wire::RemoveMembersRequest>,
     ) -> Rpc<wire::RemoveMembersResponse> {
         let parts = self.admit(&request)?;
-        let slots = request.get_ref().slots.iter().map(|slot| u16::try_from(*slot));
+        let wire::RemoveMembersRequest {
+            slots, cancel_slots, ..
+        } = request.get_ref();
+        let slots = slots.iter().chain(cancel_slots).map(|slot| u16::try_from(*slot));
         let slots = slots
             .collect::<Result<_, _>>()
             .map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
@@ -269,7 +275,20 @@ impl Peer for PeerService {
             Gone::Refuse
         };
         let mut answer = wire::RemoveMembersResponse::default();
-        match parts.membership_changes.remove(&slots, gone).await {
+        let changes = &parts.membership_changes;
+        answer.cancelled = !cancel_slots.is_empty();
+        let removal = if answer.cancelled {
+            changes.cancel_removal(&slots).await.map(|()| Removal::Done)
+        } else {
+            answer.warning = changes.removal_warning(&slots).unwrap_or_default();
+            let data = if request.get_ref().accept_loss {
+                TheirData::Lost
+            } else {
+                TheirData::Needed
+            };
+            changes.remove(&slots, gone, data).await
+        };
+        match removal {
             Ok(Removal::Done) => {}
             Ok(Removal::Out(reason)) => (answer.pending, answer.out) = (reason, true),
             Ok(Removal::Pending(reason)) => answer.pending = reason,
@@ -290,6 +309,16 @@ impl Peer for PeerService {
             not_leader: leader.is_some(),
             leader: leader.unwrap_or_default(),
         }))
+    }
+
+    async fn change_layout(
+        &self,
+        request: Request<wire::ChangeLayoutRequest>,
+    ) -> Rpc<wire::ChangeLayoutResponse> {
+        let parts = self.admit(&request)?;
+        let result = layout::change(&parts.rebalancer, request.into_inner()).await;
+        let not_leader = result.err().map(leader_or_status).transpose()?.is_some();
+        Ok(Response::new(wire::ChangeLayoutResponse { not_leader }))
     }
 
     async fn move_leadership(
@@ -333,7 +362,19 @@ impl Peer for PeerService {
         let wire::ContentCompleteRequest {
             voters,
             through_index,
+            table_epoch,
         } = request.into_inner();
+        if table_epoch != 0 {
+            let lack = parts.recovery.lack_under_table(table_epoch, through_index).await;
+            let lack = lack.map_err(Status::unavailable)?;
+            return Ok(Response::new(wire::ContentCompleteResponse {
+                complete: lack.groups.is_empty(),
+                through_index,
+                missing: lack.chunks,
+                missing_bytes: lack.bytes,
+                incomplete_groups: lack.groups.into_iter().map(u32::from).collect(),
+            }));
+        }
         let voters = voters.into_iter().map(|voter| {
             let slot =
                 u16::try_from(voter.slot).map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
@@ -358,6 +399,7 @@ impl Peer for PeerService {
             complete: found.missing == 0,
             through_index: found.through_index,
             missing: found.missing,
+            ..Default::default()
         }))
     }
 
@@ -464,12 +506,18 @@ impl Peer for PeerService {
     async fn node_status(&self, request: Request<wire::NodeStatusRequest>) -> Rpc<wire::NodeStatusResponse> {
         let parts = self.admit(&request)?;
         let space = parts.space.own();
+        let disks = || Vec::from_iter(parts.content.list().into_iter().map(wire::MemberDisk::from));
         // Omit the field `node`: no version reads it, and it would make up a third of this frequent message.
         let brief = wire::NodeStatusResponse {
             capacity_bytes: space.capacity_bytes,
             available_bytes: space.available_bytes,
-            has_room: space.has_space,
+            added_available_bytes: space.added_available_bytes,
+            has_room: space.has_space(),
+            has_only_content_space: space.has_content_space && !space.has_log_space,
+            has_only_log_space: space.has_log_space && !space.has_content_space,
+            chunk_bytes_held: space.stored_bytes,
             has_metadata_reserve: space.has_metadata_reserve,
+            disks: if space.has_lost_disk { disks() } else { Vec::new() },
             available_bytes_of_all: parts.space.available_bytes_of_all(),
             cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_space(),
             applied_index: parts.metadata.position().index,
@@ -490,6 +538,8 @@ impl Peer for PeerService {
         let (now, indicators) = (reading.throughput, reading.indicators);
         Ok(Response::new(wire::NodeStatusResponse {
             slow_links: slow_links(reading.slot, &reading.links, &reading.mounts),
+            usable_bytes: parts.space.own_usable_bytes(),
+            disks: disks(),
             chunks_held: reading.content.chunks,
             chunk_bytes_held: reading.content.bytes,
             chunks_missing: indicators.missing_chunks,
@@ -506,11 +556,13 @@ impl Peer for PeerService {
             bytes_missing: indicators.missing_bytes,
             recovery_seconds_to_go: indicators.recovery_seconds_to_go,
             version: env!("CARGO_PKG_VERSION").to_string(),
-            outdated_settings: parts.relocations.outdated_settings().unwrap_or_default(),
+            outdated_settings: self.node.outdated_settings(parts),
+            profile: Some(self.node.profile().get().into()),
             ending_certificates: self.node.expiring_certificates(),
             candidacy: Some(parts.leadership.candidacy()),
-            misses_only_new: parts.recovery.misses_only_new(),
+            misses_only_new: parts.recovery.misses_only_new() || parts.recovery.misses_only_planned(),
             is_counting_missing,
+            lost: LostChunks::report(&parts.recovery.lost(), &parts.placement.snapshot()),
             uptime_ms: self.node.metrics().uptime().as_millis() as u64,
             aside: Some(aside.unwrap_or_default()),
             ..brief

@@ -1,6 +1,6 @@
 //! The members' status reports, and the check that the leader still has a majority.
 //!
-//! Reports are requested every two seconds, more often while there is a problem, and on demand. A follower cannot tell that its
+//! Reports are requested about every two seconds, more often while there is a problem, and on demand. A follower cannot tell that its
 //! leader has lost the other nodes, because heartbeats keep arriving. So whenever the reports do not show a leader with a majority,
 //! the leader must confirm its leadership with a quorum.
 //!
@@ -12,14 +12,22 @@ use quorumfs_proto::{Member, NodeId};
 use quorumfs_wire as wire;
 use serde::Serialize;
 
+use super::disks::DiskSummary;
 use super::{HealthMonitor, REQUEST_TIMEOUT};
+use crate::config::Profile;
+use crate::replication::lost::LostChunks;
 use crate::replication::rpc;
 use quorumfs_transport::Purpose;
 
 /// Pause between rounds of status requests while there is a leader, every member participates, and none has just begun to catch up.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
+/// The same with more than three members, whose polls of each other are a large part of the idle traffic. After a longer pause, the
+/// connections would need pings.
+const LARGE_CALM_INTERVAL: Duration = Duration::from_millis(2_300);
 /// Pause between rounds of status requests when `CALM_INTERVAL` does not apply.
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
+/// Lengthens that pause in a large cluster, where every node polls all others and some node is often down.
+const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(70);
 /// Time within which a working follower applies a committed entry.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 /// A node counts as healing once it has lacked chunks for this long. Chunks in transit are missing only briefly.
@@ -55,12 +63,20 @@ pub struct NodeView {
 /// The report of a node about itself.
 #[derive(Clone, Debug, Default, Serialize, utoipa::ToSchema)]
 pub struct NodeSummary {
-    /// Capacity of the node's disk, in bytes.
+    /// Total size of the node's disks that accept file data, in bytes.
     pub capacity_bytes: u64,
+    /// The file data that these disks could hold if they were empty, in bytes.
+    pub usable_bytes: u64,
     /// Bytes available for data.
     pub available_bytes: u64,
     /// Whether the node accepts data and log entries.
     pub has_space: bool,
+    /// Whether the node accepts file data.
+    pub has_content_space: bool,
+    /// Whether the node accepts log entries.
+    pub has_log_space: bool,
+    /// The node's disks; empty if it runs an older release.
+    pub disks: Vec<DiskSummary>,
     /// Chunks of data on the node's disk.
     pub chunks_held: u64,
     /// Sum of their lengths, in bytes.
@@ -101,15 +117,21 @@ pub struct NodeSummary {
     pub slow_disk: bool,
     /// One notice for each slow link of the node or its mounts.
     pub slow_links: Vec<String>,
+    /// The node's settings for the layout; `None` if it runs an older release.
+    #[serde(skip)]
+    pub profile: Option<Profile>,
     /// Start of the current run of reports with missing chunks.
     #[serde(skip)]
     pub lacks_since: Option<Instant>,
-    /// When the node returned from an outage or restart. Cleared once it has caught up.
+    /// When the node returned from an outage or restart, or lost a disk. Cleared once it has caught up.
     #[serde(skip)]
     pub catches_up_since: Option<Instant>,
     /// Time since the node started, in milliseconds.
     #[serde(skip)]
     pub uptime_ms: u64,
+    /// Chunks that the node should hold, and that no node has.
+    #[serde(skip)]
+    pub lost: LostChunks,
 }
 
 impl NodeView {
@@ -133,6 +155,11 @@ impl NodeView {
 }
 
 impl NodeSummary {
+    /// Whether the node lacks chunks for which it has no space.
+    pub fn is_too_full_to_heal(&self) -> bool {
+        !self.has_content_space && self.chunks_missing > 0
+    }
+
     /// Whether the node lacks chunks that are not in transit, or has just returned and might lack some.
     pub fn is_healing(&self) -> bool {
         self.catches_up_since.is_some()
@@ -144,6 +171,15 @@ impl NodeSummary {
 
 /// Returns [`NodeSummary::catches_up_since`] for a node that reports `status`; `previous` is its report in the round before.
 fn catches_up_since(previous: Option<&NodeSummary>, status: &wire::NodeStatusResponse) -> Option<Instant> {
+    let lost_disks = status
+        .disks
+        .iter()
+        .cloned()
+        .map(DiskSummary::from)
+        .filter(DiskSummary::is_lost)
+        .count();
+    let previous =
+        previous.filter(|previous| previous.disks.iter().filter(|disk| disk.is_lost()).count() >= lost_disks);
     let since = match previous {
         Some(previous) if previous.not_participating.is_none() && previous.uptime_ms <= status.uptime_ms => {
             previous.catches_up_since?
@@ -176,7 +212,11 @@ impl HealthMonitor {
     /// Returns the pause before the next round of status requests.
     pub(super) fn status_interval(&self) -> Duration {
         let is_calm = self.why_no_leader().is_none() && self.members().iter().all(NodeView::is_settled);
-        if is_calm { CALM_INTERVAL } else { TROUBLED_INTERVAL }
+        match self.consensus.members().len() as u32 {
+            ..=3 if is_calm => CALM_INTERVAL,
+            _ if is_calm => LARGE_CALM_INTERVAL,
+            members => (INTERVAL_PER_MEMBER * members).clamp(TROUBLED_INTERVAL, CALM_INTERVAL),
+        }
     }
 
     /// Requests every member's status now, and confirms the leader if the reports leave doubt. Takes at most 4 s.
@@ -290,6 +330,7 @@ impl HealthMonitor {
             .and_then(|peer| peer.report().cloned());
         let lacked = previous.as_ref().and_then(|said| said.lacks_since);
         let peer = self.transport.member(member, Purpose::Control);
+        let asked = Instant::now();
         let status = rpc::call(peer, REQUEST_TIMEOUT, |peer| async move {
             let request = wire::NodeStatusRequest { brief: false };
             self.space
@@ -297,7 +338,8 @@ impl HealthMonitor {
                 .await
                 .map(tonic::Response::new)
         })
-        .await?;
+        .await
+        .inspect_err(|_| self.space.note_silent(member.id, asked))?;
         let catches_up_since = catches_up_since(previous.as_ref(), &status);
         let not_participating = match status.aside {
             Some(reason) => Some(reason).filter(|reason| !reason.is_empty()),
@@ -309,6 +351,15 @@ impl HealthMonitor {
             capacity_bytes: status.capacity_bytes,
             available_bytes: status.available_bytes,
             has_space: status.has_room,
+            lost: status.lost.unwrap_or_default().into(),
+            has_content_space: status.has_room || status.has_only_content_space,
+            has_log_space: status.has_room || status.has_only_log_space,
+            usable_bytes: if status.usable_bytes == 0 {
+                status.capacity_bytes
+            } else {
+                status.usable_bytes
+            },
+            disks: status.disks.into_iter().map(DiskSummary::from).collect(),
             chunks_held: status.chunks_held,
             chunk_bytes_held: status.chunk_bytes_held,
             chunks_missing: status.chunks_missing,
@@ -329,6 +380,7 @@ impl HealthMonitor {
             leader_priority: status.candidacy.map(|own| own.priority),
             majority_round_trip_us: status.candidacy.and_then(|own| own.majority_round_trip_us),
             slow_disk: status.candidacy.is_some_and(|own| own.slow_disk),
+            profile: status.profile.map(Profile::from),
             catches_up_since,
             uptime_ms: status.uptime_ms,
             lacks_since: (status.chunks_missing > 0 && !status.misses_only_new)

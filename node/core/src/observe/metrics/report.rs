@@ -8,18 +8,19 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::compaction::CompactionReport;
+use super::hardware::HardwareReport;
 use super::kinds::{Endpoint, OperationKind, Origin, RefusalKind};
 use super::links::{self, LinkRow};
 use super::memory::MemoryReport;
 use super::mounts::MountRow;
 use super::window::Rate;
 use super::{Metrics, STATUS_CLASSES};
+use crate::disks::Disks;
 use crate::observe::cluster_health::ClusterState;
 use crate::replication::PeerChunks;
 use crate::replication::placement::Placement;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::{Consensus, Role};
-use quorumfs_content::ContentStore;
 use quorumfs_runtime::TaskReport;
 
 /// The counters of a node since it started. Durations are in microseconds.
@@ -45,9 +46,6 @@ pub struct MetricsReport {
     pub replication: ReplicationReport,
     /// The compaction of chunks.
     pub compaction: CompactionReport,
-    /// Why a purge cannot be finished. Only the leader reports this.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub purge_obstacle: Option<String>,
     /// The links over which this node pushes chunks.
     pub links: Vec<LinkRow>,
     /// Raft and its log.
@@ -60,6 +58,8 @@ pub struct MetricsReport {
     pub caches: CachesReport,
     /// Space on this node's disk and in the cluster.
     pub space: SpaceReport,
+    /// Disks, zones and rebalancing. Only `GET /metrics` gathers them.
+    pub hardware: Option<HardwareReport>,
     /// The reports of the mounts; only the leader receives them.
     pub mounts: Vec<MountRow>,
     /// Key health indicators.
@@ -339,7 +339,7 @@ pub struct Sources<'a> {
     /// The node's Raft component.
     pub consensus: &'a Consensus,
     /// The chunk store.
-    pub content: &'a ContentStore,
+    pub content: &'a Disks,
     /// Tracks the free space of the nodes.
     pub space: &'a SpaceMonitor,
     /// Tracks the placement of chunks.
@@ -374,7 +374,6 @@ impl MetricsReport {
             http,
             links: links::rows(sources.peers),
             compaction: *metrics.compaction.lock(),
-            purge_obstacle: None,
             replication: replication(metrics, sources.consensus, sources.placement.copies()),
             raft: raft(metrics, sources.consensus),
             content: content(sources.content),
@@ -388,9 +387,10 @@ impl MetricsReport {
             space: SpaceReport {
                 capacity_bytes: own.capacity_bytes,
                 available_bytes: own.available_bytes,
-                has_space: own.has_space,
+                has_space: own.has_space(),
                 cluster_available_bytes: sources.space.cluster_bytes().1,
             },
+            hardware: None,
             mounts,
             indicators,
             tasks: sources.tasks.to_vec(),
@@ -545,7 +545,7 @@ fn raft(metrics: &Metrics, consensus: &Consensus) -> RaftReport {
     }
 }
 
-fn content(content: &ContentStore) -> ContentReport {
+fn content(content: &Disks) -> ContentReport {
     let (chunks, bytes) = content.counts();
     let counts = content.flush_counts();
     ContentReport {
@@ -553,7 +553,7 @@ fn content(content: &ContentStore) -> ContentReport {
         bytes,
         puts: counts.puts,
         flushes: counts.flushes,
-        flush_latency: content.flush_times(),
+        flush_latency: content.home().flush_times(),
         puts_per_flush: ratio(counts.puts, counts.flushes).unwrap_or_default(),
     }
 }

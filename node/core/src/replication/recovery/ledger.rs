@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Every known missing chunk is in `missing`, and is in one of the queues or being fetched. Chunks beyond [`MISSING_CHUNKS_MAX`]
-//!   are counted in `overflow`, come after its cursor, and are found by the next walk. Chunks that no node has do not count against
+//!   are counted in `overflow`, and are found by the next walk. Chunks that no node has do not count against
 //!   that limit, because they would keep all others from being fetched.
 //! - A walk of all referenced chunks is requested if and only if something may have been missed.
 
@@ -89,6 +89,8 @@ pub enum FetchTime {
     Urgent,
     /// In the order of discovery.
     Normal,
+    /// After all others, because the chunk is being moved here and still has its current holders.
+    Last,
     /// Not before this time, because the chunk is probably in transit.
     NotBefore(Instant),
 }
@@ -112,9 +114,10 @@ pub struct Ledger {
     missing_totals: Totals,
     /// The number of missing chunks that no node has.
     nowhere_count: usize,
-    /// The first missing chunk that was not tracked, and the totals from there on.
-    overflow: Option<(ChunkId, Totals)>,
+    /// The missing chunks that are not tracked.
+    overflow: Option<Totals>,
     ready: VecDeque<ChunkId>,
+    moves: VecDeque<ChunkId>,
     /// Ordered by the earliest time at which each chunk may be fetched.
     delayed: BTreeSet<(Instant, ChunkId)>,
     walk_requested: Option<WalkReason>,
@@ -144,7 +147,7 @@ impl Ledger {
             return;
         }
         if self.obtainable_count() >= MISSING_CHUNKS_MAX {
-            self.request_walk(WalkReason::MoreMissing);
+            self.overflow.get_or_insert_default().add(length);
             return;
         }
         self.missing.insert(
@@ -161,6 +164,7 @@ impl Ledger {
         match time {
             FetchTime::Urgent => self.ready.push_front(id),
             FetchTime::Normal => self.ready.push_back(id),
+            FetchTime::Last => self.moves.push_back(id),
             FetchTime::NotBefore(due) => drop(self.delayed.insert((due, id))),
         }
     }
@@ -168,11 +172,18 @@ impl Ledger {
     /// Whether all missing chunks are probably still in transit, which is normal during any long write.
     pub fn misses_only_new(&self, now: Instant) -> bool {
         self.ready.is_empty()
+            && self.moves.is_empty()
             && self.delayed.first().is_none_or(|(due, _)| *due > now)
             && self
                 .missing
                 .values()
                 .all(|missing| !missing.fetching && missing.failures == 0)
+    }
+
+    /// Whether all chunks that wait for a fetch are new, or are being moved here and have not failed.
+    pub fn queues_only_moves(&self) -> bool {
+        let has_failed = |id| self.missing.get(id).is_some_and(|missing| missing.failures > 0);
+        !self.ready.iter().any(|id| self.contains(*id)) && !self.delayed.iter().any(|(_, id)| has_failed(id))
     }
 
     /// Removes `id`, which is held now or no longer needed.
@@ -183,6 +194,11 @@ impl Ledger {
         }
         self.lost.remove(&id);
         self.walk_if_there_is_space();
+    }
+
+    /// Whether `id` is tracked as missing.
+    pub fn contains(&self, id: ChunkId) -> bool {
+        self.missing.contains_key(&id)
     }
 
     fn obtainable_count(&self) -> usize {
@@ -205,7 +221,7 @@ impl Ledger {
             }
             self.ready.extend(self.delayed.pop_first().map(|(_, id)| id));
         }
-        while let Some(id) = self.ready.pop_front() {
+        while let Some(id) = self.ready.pop_front().or_else(|| self.moves.pop_front()) {
             // The chunk may have been removed, or queued twice.
             if let Some(missing) = self.missing.get_mut(&id)
                 && !missing.fetching
@@ -287,21 +303,9 @@ impl Ledger {
 
     /// Starts the requested walk and returns its reason. Anything missed from now on triggers another walk.
     pub fn begin_walk(&mut self) -> Option<WalkReason> {
+        let reason = self.walk_requested.take()?;
         self.overflow = None;
-        self.walk_requested.take()
-    }
-
-    /// Adds `id`, which the walk found missing.
-    pub fn add_from_walk(&mut self, id: ChunkId, length: u32) {
-        if let Some((_, totals)) = &mut self.overflow {
-            totals.add(length);
-        } else if self.obtainable_count() >= MISSING_CHUNKS_MAX && !self.missing.contains_key(&id) {
-            let mut totals = Totals::default();
-            totals.add(length);
-            self.overflow = Some((id, totals));
-        } else {
-            self.add(id, length, FetchTime::Normal);
-        }
+        Some(reason)
     }
 
     /// Ends a walk. `named` has the totals of the referenced chunks, and `at` is the [`NamedChange`] of the view that was walked.
@@ -322,7 +326,7 @@ impl Ledger {
 
     /// Returns the totals of known missing chunks.
     pub fn missing(&self) -> Totals {
-        let overflow = self.overflow.map_or_else(Totals::default, |(_, totals)| totals);
+        let overflow = self.overflow.unwrap_or_default();
         Totals {
             chunks: self.missing_totals.chunks + overflow.chunks,
             bytes: self.missing_totals.bytes + overflow.bytes,
@@ -345,6 +349,14 @@ impl Ledger {
             None => matching.map(|(id, _)| *id).take(max).collect(),
             Some(_) => self.missing_ids(max),
         }
+    }
+
+    /// Returns the missing chunks that another node may have, with their lengths; `None` if not all of them are tracked.
+    pub fn obtainable(&self) -> Option<Vec<(ChunkId, u32)>> {
+        let obtainable = self.missing.iter().filter(|(_, missing)| !missing.is_nowhere);
+        self.overflow
+            .is_none()
+            .then(|| obtainable.map(|(id, missing)| (*id, missing.length)).collect())
     }
 
     /// Returns up to `LOST_CHUNKS_MAX` chunks that no node has, as confirmed by all nodes.
@@ -408,13 +420,28 @@ mod tests {
         let (now, mut ledger) = (Instant::now(), Ledger::new());
         let last = MISSING_CHUNKS_MAX as u64;
         ledger.begin_walk();
-        (0..=last).for_each(|counter| ledger.add_from_walk(id(counter), 1));
+        (0..=last).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
         while let Ok((chunk, _)) = ledger.next(now) {
             ledger.postpone(chunk, now, true);
         }
         assert_eq!(ledger.begin_walk(), Some(WalkReason::MoreMissing));
-        (0..=last).for_each(|counter| ledger.add_from_walk(id(counter), 1));
+        (0..=last).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
         assert_eq!(ledger.next(now), Ok((id(last), 1)));
+    }
+
+    #[test]
+    fn repairs_go_before_moves() {
+        let (now, mut ledger) = (Instant::now(), Ledger::new());
+        ledger.add(id(1), 10, FetchTime::Last);
+        assert!(ledger.queues_only_moves() && !ledger.misses_only_new(now));
+        ledger.add(id(2), 20, FetchTime::Normal);
+        assert!(!ledger.queues_only_moves());
+        assert_eq!(
+            [ledger.next(now), ledger.next(now)],
+            [Ok((id(2), 20)), Ok((id(1), 10))]
+        );
+        ledger.postpone(id(2), now, false);
+        assert!(!ledger.queues_only_moves());
     }
 
     #[test]
@@ -435,8 +462,10 @@ mod tests {
         let mut ledger = Ledger::new();
         ledger.begin_walk();
         let count = MISSING_CHUNKS_MAX as u64 + 10;
-        (0..count).for_each(|counter| ledger.add_from_walk(id(counter), 1));
+        (0..count).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
+        assert_eq!(ledger.begin_walk(), None, "a periodic pass must not forget them");
         assert_eq!(ledger.missing().chunks, count);
+        assert_eq!(ledger.obtainable(), None);
         assert_eq!(ledger.walk_requested(), None);
         (0..count / 2 + 10).for_each(|counter| ledger.remove(id(counter)));
         assert_eq!(ledger.walk_requested(), Some(WalkReason::MoreMissing));

@@ -18,6 +18,7 @@ pub mod ledger;
 mod log_release;
 mod offer;
 mod status;
+mod yielding;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,15 +35,17 @@ use self::excess::ExcessReplicas;
 use self::ledger::{FetchTime, Ledger, Totals, WalkReason};
 use super::names::FileNameCache;
 use super::suspects::Suspects;
+use crate::disks::Disks;
 use crate::rate::{Pacer, RateMeter};
 use crate::replication::PeerChunks;
-use crate::replication::placement::{Placement, PlacementSnapshot};
+use crate::replication::placement::Placement;
 use crate::wall_clock::unix_ms;
 use quorumfs_consensus::{AppliedEffects, Consensus};
-use quorumfs_content::{ContentError, ContentStore};
+use quorumfs_content::ContentError;
 use quorumfs_metadata::{Failure, MetadataStore};
 use quorumfs_runtime::Tasks;
 
+pub use self::lacking::Lack;
 pub use self::offer::{OfferError, OfferOutcome};
 pub use self::status::{PassKind, PassReport, RecoveryStatus, SyncReport};
 
@@ -59,7 +62,7 @@ const CATCH_UP_MS_MAX: u64 = 5_000;
 pub struct Recovery {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
-    content: Arc<ContentStore>,
+    content: Arc<Disks>,
     peers: Arc<PeerChunks>,
     placement: Arc<Placement>,
     // Locked only for one chunk or a page of chunks; never during I/O.
@@ -77,8 +80,8 @@ pub struct Recovery {
     fetched_chunks: AtomicU64,
     fetched_bytes: AtomicU64,
     effects_handled: AtomicU64,
-    /// The placement of the last walk, if it did not change during the walk.
-    compared_under: Mutex<Option<Arc<PlacementSnapshot>>>,
+    /// The `share_version` of the placement at the last walk, if it did not change during the walk.
+    compared_under: Mutex<Option<u64>>,
     last_pass: Mutex<Option<PassReport>>,
     last_complete_pass: Mutex<Option<PassReport>>,
     complete_passes: AtomicU64,
@@ -92,7 +95,7 @@ impl Recovery {
     pub fn new(
         consensus: Consensus,
         metadata: Arc<MetadataStore>,
-        content: Arc<ContentStore>,
+        content: Arc<Disks>,
         peers: Arc<PeerChunks>,
         placement: Arc<Placement>,
         bytes_per_s: u64,
@@ -258,24 +261,43 @@ impl Recovery {
 
     /// Starts the tasks of recovery.
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
-        tasks.supervise("recovery-passes", self.clone(), Self::run_passes);
         tasks.supervise("recovery-surplus", self.clone(), Self::run_excess_removal);
         tasks.supervise("recovery-log", self.clone(), Self::run_log_release);
         tasks.supervise("recovery-placement", self.clone(), Self::follow_placement);
+        let disks = (self.clone(), self.content.generation());
+        tasks.supervise("recovery-disks", disks, |(recovery, generation)| {
+            recovery.follow_disks(generation)
+        });
+        tasks.supervise("recovery-passes", self.clone(), Self::run_passes);
         tasks.supervise("recovery-fetches", self.clone(), fetch::run);
     }
 
-    /// Requests a complete pass after each change of the placement.
+    /// Requests a complete pass whenever the placement assigns other chunks to this node.
     async fn follow_placement(self: Arc<Self>) {
         let mut changes = self.placement.changes();
-        while changes.changed().await.is_ok() {
-            changes.mark_unchanged();
+        let mut version = 0;
+        while let Ok(next) = changes
+            .wait_for(|now| now.share_version != version)
+            .await
+            .map(|now| now.share_version)
+        {
+            version = next;
             let mut ledger = self.ledger.lock();
             ledger.request_walk(WalkReason::PlacementChanged);
             // Chunks that are no longer needed are dropped when their turn comes.
             ledger.retry_now();
             drop(ledger);
             self.pass_wakeup.notify_one();
+            self.fetch_wakeup.notify_one();
+        }
+    }
+
+    /// Requests a complete pass whenever a disk leaves or enters service. `generation` must be older than the first pass.
+    async fn follow_disks(self: Arc<Self>, mut generation: tokio::sync::watch::Receiver<u64>) {
+        while generation.changed().await.is_ok() {
+            self.request_comparison(WalkReason::ContentLost);
+            // A new disk may have missing chunks, or the space for them.
+            self.ledger.lock().retry_now();
             self.fetch_wakeup.notify_one();
         }
     }
@@ -302,7 +324,7 @@ impl Recovery {
     /// Checks whether delayed chunks have arrived, or checks all referenced chunks if a walk is requested. Blocking.
     fn pass(&self) -> Result<(), Failure> {
         let (began, began_unix_ms) = (Instant::now(), unix_ms());
-        if let Err(error) = self.content.check_files() {
+        if let Err(error) = self.content.home().check_files() {
             warn!(%error, "the check of the chunk files failed");
         }
         let dropped = self.consensus.effects_sent_and_dropped().1;
@@ -356,7 +378,10 @@ impl Recovery {
     /// Compares all referenced chunks with the held ones; returns the number of referenced chunks.
     fn walk(&self) -> Result<u64, Failure> {
         // Read the placement before the view, so that chunks referenced later are checked against this placement or a newer one.
-        let began_with = self.placement.snapshot();
+        // This also waits for a deletion under an older placement, whose chunks would otherwise count as held.
+        let (_, began_with) = self
+            .placement
+            .with_epoch(|| self.placement.snapshot().share_version);
         let mut is_unchanged = true;
         let view = self.metadata.view()?;
         let own = self.consensus.id();
@@ -364,14 +389,17 @@ impl Recovery {
         let mut after = None;
         loop {
             let snapshot = self.placement.snapshot();
-            is_unchanged &= Arc::ptr_eq(&snapshot, &began_with);
+            is_unchanged &= snapshot.share_version == began_with;
             let page = view.chunks_after(after, PAGE_CHUNKS)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             for (id, record) in &page {
                 named.add(record.length);
                 match (self.content.contains(*id), snapshot.should_hold(*id, own)) {
-                    (false, true) => self.ledger.lock().add_from_walk(*id, record.length),
+                    (false, true) if snapshot.is_moving_to(*id, own) => {
+                        self.ledger.lock().add(*id, record.length, FetchTime::Last)
+                    }
+                    (false, true) => self.ledger.lock().add(*id, record.length, FetchTime::Normal),
                     (true, false) => self.excess.add(*id),
                     (true, true) | (false, false) => {}
                 }

@@ -29,7 +29,7 @@ use quorumfs_transport::{Peer, Purpose};
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(150);
 /// Delay between attempts while leadership changes.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// Maximum replica count, which equals the largest possible number of members.
+/// Maximum replica count.
 const REPLICAS_MAX: u8 = 9;
 /// How long to keep retrying while there is no leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,8 +45,10 @@ pub(super) struct MemberView {
     grpc_address: String,
     /// The `host:port` of its HTTP service.
     http_address: String,
-    /// Whether the node is a voter, rather than a learner awaiting promotion.
+    /// Whether the node is a voter, rather than a learner.
     voter: bool,
+    /// Whether the node is a learner that is expected to become a voter.
+    awaits_vote: bool,
     /// The member's replication lag, in log entries; null unless the responding node is the leader.
     behind_entries: Option<u64>,
 }
@@ -60,13 +62,15 @@ pub(super) struct MembershipView {
     failures_tolerated: usize,
     /// The configured number of replicas of each chunk.
     replicas: u8,
-    /// The effective number of replicas: `replicas`, but at least a majority of the voters and at most all of them.
+    /// The effective number of replicas: `replicas`, but at least a majority of the voters and at most the nodes that store data.
     replica_count: usize,
     /// The older name of `replica_count`.
     #[schema(deprecated)]
     copies: usize,
-    /// The reason why a removal is still pending, or null. Reported only by the leader, and in the response to the removal request.
+    /// The reason why a removal is still pending, or null. Without a layout table, only the leader and the removal request report it.
     removal: Option<String>,
+    /// In the response to a removal: how it lowers the replica count or the fault tolerance. Otherwise null.
+    warning: Option<String>,
 }
 
 /// The node to add.
@@ -90,8 +94,14 @@ pub(super) struct ReplicasRequest {
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RemoveRequest {
-    /// The IDs of the nodes, which are removed in a single membership change.
+    /// The IDs of the nodes.
     slots: BTreeSet<u16>,
+    /// Whether to cancel the removal of these nodes instead.
+    #[serde(default)]
+    cancel: bool,
+    /// Whether the nodes are permanently lost, and should be removed even if some data has no other replica. Needs a layout table.
+    #[serde(default)]
+    accept_loss: bool,
 }
 
 pub(super) fn routes() -> Router<Arc<Node>> {
@@ -120,6 +130,8 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
     let parts = parts(node)?;
     let consensus = &parts.consensus;
     let voters = consensus.voters();
+    let changes = &parts.membership_changes;
+    let (wanted, copies) = (changes.wanted_voters(), changes.wanted_copies());
     let mut members: Vec<MemberView> = consensus
         .members()
         .into_iter()
@@ -127,25 +139,30 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
             slot: member.id.slot,
             incarnation: format!("{:016x}", member.id.incarnation),
             voter: voters.contains(&member.id),
+            awaits_vote: !voters.contains(&member.id) && wanted.contains(&member.id.slot),
             behind_entries: consensus.lag_of(member.id),
             grpc_address: member.addresses.grpc,
             http_address: member.addresses.http,
         })
         .collect();
     members.sort_by_key(|member| (member.slot, !member.voter));
+    // A learner never receives the log entry that removes it.
+    let is_removed = parts.relocations.is_removed() && parts.metadata.layout().is_some();
+    members.retain(|member| !is_removed || member.slot != consensus.id().slot);
     Ok(MembershipView {
         members,
         failures_tolerated: consensus.voter_sets().failures_tolerated(),
         replicas: parts.placement.replicas(),
-        replica_count: parts.placement.copies(),
-        copies: parts.placement.copies(),
-        removal: parts.membership_changes.pending_removal(),
+        replica_count: copies,
+        copies,
+        removal: changes.pending_removal().filter(|_| !is_removed),
+        warning: None,
     })
 }
 
 /// Adds a node that is waiting to join.
 ///
-/// The node joins as a learner. It is promoted to voter once it has all its data, provided that the number of voters is then odd.
+/// The node joins as a learner. If the cluster needs another voter, it is promoted once it has all its data.
 #[utoipa::path(
     post,
     path = "/membership/add",
@@ -184,16 +201,16 @@ pub(super) async fn add(
     Ok((StatusCode::ACCEPTED, Json(view(&node)?)))
 }
 
-/// Removes members in a single membership change.
+/// Removes members, or cancels their removal.
 ///
 /// Their data is first re-replicated to the remaining nodes. The members are then removed and can be stopped.
 ///
 /// - 200: the members were removed. If `removal` is not null, the remaining nodes are still fetching the latest writes; keep the
 ///   removed nodes' data directories until it is null.
-/// - 202: the removal is still in progress, and continues as long as the leader does not change. Repeat the request to see its
-///   progress, or to resume it after an election.
+/// - 202: the removal is still in progress. Repeat the request to see its progress.
 ///
-/// A new removal replaces a pending one. Calling `/membership/add` for one of the affected nodes cancels it.
+/// Without a layout table, an odd number of voters must remain, a new removal replaces a pending one, and the request must be
+/// repeated after an election.
 #[utoipa::path(
     post,
     path = "/membership/remove",
@@ -212,12 +229,19 @@ pub(super) async fn remove(
     State(node): State<Arc<Node>>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
-    let RemoveRequest { slots } = json_body(body, r#"{"slots": [4, 5]}"#)?;
+    let RemoveRequest {
+        slots,
+        cancel,
+        accept_loss,
+    } = json_body(body, r#"{"slots": [4, 5]}"#)?;
     if slots.is_empty() {
         return Err(ApiError::bad_request(
             "no_slots",
             "`slots` is empty; specify at least one node ID",
         ));
+    }
+    if cancel {
+        return cancel_removal(&node, &slots).await;
     }
     // Unless the leader rejected the request, it may have applied the change even though its response was lost.
     let may_have_been_applied = AtomicBool::new(false);
@@ -225,6 +249,8 @@ pub(super) async fn remove(
         let request = wire::RemoveMembersRequest {
             slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
             repeated_request: may_have_been_applied.load(Ordering::Relaxed),
+            cancel_slots: Vec::new(),
+            accept_loss,
         };
         let may_have_been_applied = &may_have_been_applied;
         async move {
@@ -235,13 +261,15 @@ pub(super) async fn remove(
                 may_have_been_applied.store(true, Ordering::Relaxed);
             }
             let response = response?.into_inner();
-            Ok((!response.not_leader).then_some((response.pending, response.out)))
+            Ok((!response.not_leader).then_some((response.pending, response.out, response.warning)))
         }
     };
-    let (pending, out) = call_leader(&node, ask).await?;
+    let (pending, out, warning) = call_leader(&node, ask).await?;
     let mut view = view(&node)?;
+    view.warning = Some(warning).filter(|text| !text.is_empty());
     let status = match (pending.is_empty(), out) {
         (true, _) => {
+            view.members.retain(|member| !slots.contains(&member.slot));
             view.removal = None;
             StatusCode::OK
         }
@@ -250,13 +278,43 @@ pub(super) async fn remove(
             StatusCode::OK
         }
         (false, false) => {
+            let caveat = match parts(&node)?.metadata.layout() {
+                Some(_) => "",
+                None => "; if the leader changes, repeat the request",
+            };
             view.removal = Some(format!(
-                "{pending}. The removal continues in the background; if the leader changes, repeat the request"
+                "{pending}. The removal continues in the background{caveat}"
             ));
             StatusCode::ACCEPTED
         }
     };
     Ok((status, Json(view)))
+}
+
+async fn cancel_removal(
+    node: &Node,
+    slots: &BTreeSet<u16>,
+) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
+    let ask = |mut leader: Peer| async move {
+        let request = wire::RemoveMembersRequest {
+            cancel_slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
+            ..wire::RemoveMembersRequest::default()
+        };
+        let response = leader.remove_members(request).await?.into_inner();
+        Ok((!response.not_leader).then_some(response.cancelled))
+    };
+    if !call_leader(node, ask).await? {
+        return Err(ApiError::conflict(
+            "membership_refused",
+            "the leader runs an older release: cancel the removal by adding the node again",
+        ));
+    }
+    // This node may not have applied the cancellation yet.
+    let view = MembershipView {
+        removal: None,
+        ..view(node)?
+    };
+    Ok((StatusCode::OK, Json(view)))
 }
 
 /// Sets the number of replicas of each chunk.
@@ -313,6 +371,7 @@ where
     let mut deadline = Instant::now() + LEADER_TIMEOUT;
     let deadline_max = Instant::now() + CHANGE_TIMEOUT;
     let mut reason = "no leader is known".to_string();
+    let mut has_lost_leader = false;
     while Instant::now() < deadline {
         let leader: Option<Member> = parts.consensus.leader();
         let peer = leader.map(|leader| parts.membership_changes.peer_of(&leader, Purpose::Control));
@@ -339,7 +398,14 @@ where
                     )
                     .hint("start the new node with --join and the address of a member, then specify the new node's gRPC address here"));
                     }
-                    Ok(Err(status)) => reason = status.message().to_string(),
+                    Ok(Err(status)) => {
+                        reason = status.message().to_string();
+                        // Only a failed connection has a source. The leader may have died long after the request began.
+                        if std::error::Error::source(&status).is_some() && !has_lost_leader {
+                            has_lost_leader = true;
+                            deadline = deadline_max.min(deadline + sent_at.elapsed());
+                        }
+                    }
                     Err(_) => return Err(ApiError::unavailable("the leader did not respond in time")),
                 }
             }

@@ -3,9 +3,12 @@
 //! Each submodule has the routes for one topic. The handlers decode requests, call the node's components and encode the results.
 //! Errors have the same format as in the file API.
 
+mod disks;
 mod health;
 mod history;
 mod internal;
+mod layout;
+mod layout_view;
 mod leadership;
 mod membership;
 mod metrics;
@@ -37,8 +40,10 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 /// Returns the routes for `node`; `secret` authenticates the internal endpoints.
 pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
     Router::new()
+        .merge(disks::routes())
         .merge(health::routes())
         .merge(history::routes())
+        .merge(layout::routes())
         .merge(leadership::routes())
         .merge(membership::routes())
         .merge(metrics::routes())
