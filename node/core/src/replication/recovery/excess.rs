@@ -129,7 +129,7 @@ impl Recovery {
     /// Tries to delete each tracked excess chunk once; returns the number of deleted chunks.
     async fn drop_tracked(self: &Arc<Self>) -> Result<u64, String> {
         let (mut after, mut freed, mut silent) = (None, 0, BTreeSet::new());
-        // New chunks must not prolong the round for ever.
+        // New chunks must not prolong the round forever.
         for _ in 0..EXCESS_CHUNKS_MAX / BATCH_CHUNKS {
             let batch = self.excess.after(after, BATCH_CHUNKS);
             let Some(last) = batch.last() else { break };
