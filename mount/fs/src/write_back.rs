@@ -109,7 +109,7 @@ pub struct WriteBack<C: Cluster> {
     /// Held while entries are committed. It is taken before any commit lock.
     turn: tokio::sync::Mutex<Turn>,
     is_stalled: AtomicBool,
-    /// The number of entries that were rejected so far.
+    /// The number of rejected entries on which a later call may have relied.
     rejections: AtomicU64,
     reports: Mutex<Reports>,
     /// Locked after [`Leased`], if both are needed.

@@ -96,6 +96,18 @@ pub(super) async fn directory_of(mount: &Mount, name: &str) -> InodeNumber {
 }
 
 #[tokio::test]
+async fn a_removal_works_while_full_disks_reject_the_creation_of_an_open_file() {
+    let cluster = MemoryCluster::new();
+    let fs = mount(&cluster, 1);
+    let directory = directory_of(&fs, "d").await;
+    let (inode, handle) = create(&fs, directory, "new").await;
+    assert!(is_held(&fs, inode));
+    cluster.is_full.store(true, std::sync::atomic::Ordering::SeqCst);
+    fs.unlink(directory, b"first-0").await.unwrap();
+    assert_eq!(close(&fs, handle).await, Err(FsError::NoSpace));
+}
+
+#[tokio::test]
 async fn an_extracted_file_takes_one_command() {
     let cluster = MemoryCluster::new();
     let fs = mount(&cluster, 1);

@@ -78,6 +78,12 @@ impl<C: Cluster> WriteBack<C> {
             .names()
             .filter(|(.., used)| matches!(used, NameUse::New | NameUse::Given));
         let place = new_names.find_map(|(parent, name, _)| Some((parent.number()?, name.clone())));
+        // With `durability=close`, the queue has only files that are still open, so no application may rely on their data yet. A
+        // waiting call is endangered only if another mount has taken the name. On full disks, removals must keep working.
+        let is_name_taken = place.is_some() && error != Some(FsError::NoSpace);
+        if self.options.durability == Durability::Fsync || is_name_taken {
+            self.rejections.fetch_add(1, Relaxed);
+        }
         let stored_as = match (place, operation) {
             // With `durability=close` the file is not closed yet, and its close fails.
             _ if self.options.durability == Durability::Close => None,
@@ -156,6 +162,7 @@ impl<C: Cluster> WriteBack<C> {
             return Ok(());
         }
         self.open_incident(incident);
+        self.rejections.fetch_add(1, Relaxed);
         let place = self.recovery.name_of(file.inode);
         // Later writes build on the rejected ones, so they must not reach the file either.
         let last = self.dirty.seal_locked(file, &mut file.state.lock());
@@ -259,7 +266,6 @@ impl<C: Cluster> WriteBack<C> {
         self.forget_predictions();
         let queue = &mut self.leases.lock().queue;
         incident.through = self.expose(queue).unwrap_or(0);
-        self.rejections.fetch_add(1, Relaxed);
     }
 
     fn report(&self, inodes: impl IntoIterator<Item = InodeNumber>) {
