@@ -14,7 +14,7 @@ use quorumfs_leases::shown::ShownInodes;
 use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::query::Space;
 use quorumfs_proto::snapshot::{Schedule, SnapshotList};
-use quorumfs_proto::{ChunkId, ChunkRange, FsError, NodeId, Query, Refusal, Reply};
+use quorumfs_proto::{ChunkId, ChunkRange, FsError, Member, NodeId, Query, Refusal, Reply};
 use quorumfs_wire::{ChunkStatus, GetChunkResponse};
 use tokio::time::timeout;
 use tracing::{debug, error, warn};
@@ -24,7 +24,7 @@ use crate::disks::Disks;
 use crate::integrity::repair::Repair;
 use crate::replication::PeerChunks;
 use crate::replication::messages::{get_error, get_response};
-use crate::replication::peers::FetchError;
+use crate::replication::peers::{FetchError, PROGRESS_TIMEOUT};
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
@@ -222,6 +222,12 @@ impl ReadPath {
         !matches!(view.and_then(|view| view.chunk(id)), Ok(None))
     }
 
+    /// Whether `member` has been silent for as long as a fetch would wait. Without a table, a quorum always includes a holder, so
+    /// a read never has to give up on one.
+    fn is_down(&self, member: &Member) -> bool {
+        self.placement.silence_of(member.id) >= PROGRESS_TIMEOUT && self.placement.table().is_some()
+    }
+
     async fn fetch_from_peers(
         &self,
         id: ChunkId,
@@ -239,15 +245,20 @@ impl ReadPath {
         };
         let search = async move {
             let mut is_next_due = true;
-            let mut latest = None;
+            let (mut latest, mut pending) = (None, Vec::new());
+            let is_quiet = |member: &Member| self.peers.fetch_silence(member) >= patience / 2;
             loop {
-                if is_next_due && let Some(member) = members.next() {
-                    asked.push(self.peers.fetch(member, id, offset, length));
+                while is_next_due && let Some(member) = members.next() {
+                    asked
+                        .push(async move { (member.id, self.peers.fetch(member, id, offset, length).await) });
                     latest = Some(member);
+                    pending.push(member);
+                    is_next_due = self.is_down(member);
                 }
                 is_next_due = match timeout(patience, asked.next()).await {
-                    Ok(Some(Ok(range))) => return Some(range),
-                    Ok(Some(Err(error))) => {
+                    Ok(Some((_, Ok(range)))) => return Some(range),
+                    Ok(Some((node, Err(error)))) => {
+                        pending.retain(|member| member.id != node);
                         debug!(chunk = %id, %error, "a peer could not serve a chunk");
                         if let FetchError::NotFound { peer } | FetchError::Corrupt { peer, .. } = &error {
                             responded.push((*peer, error.clone()));
@@ -255,11 +266,17 @@ impl ReadPath {
                         true
                     }
                     Ok(None) => return None,
-                    // A peer whose bytes keep arriving is slow rather than stuck, and a second fetch would only compete for the link.
-                    Err(_) => {
-                        !is_referenced
-                            || latest.is_none_or(|member| self.peers.fetch_silence(member) >= patience / 2)
+                    // The client would give up on this node before these fetches time out, and so never learn the result.
+                    Err(_)
+                        if members.as_slice().is_empty()
+                            && pending
+                                .iter()
+                                .all(|member| self.is_down(member) && is_quiet(member)) =>
+                    {
+                        return None;
                     }
+                    // A peer whose bytes keep arriving is slow rather than stuck, and a second fetch would only compete for the link.
+                    Err(_) => !is_referenced || latest.is_none_or(is_quiet),
                 };
             }
         };

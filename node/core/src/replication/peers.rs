@@ -33,7 +33,7 @@ const FETCH_BYTES_MAX: usize = 32 << 20;
 const PERMIT_BYTES: usize = 1 << 10;
 /// Time without progress, while calls are outstanding, after which a peer is considered unreachable; far above the
 /// flush time of a slow disk.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between the end of a stream and the next attempt, so that a peer that is down is not called in a tight loop.
 const RECONNECT_PAUSE_MS: u64 = 100;
 /// Maximum number of streams over which a call is sent: one retry, because the peer may just have restarted.

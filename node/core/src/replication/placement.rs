@@ -192,8 +192,8 @@ pub struct Placement {
     held_lock: Mutex<()>,
     /// The voter sets of [`Placement::require_also`].
     next_voters: Mutex<Vec<Weak<BTreeSet<NodeId>>>>,
-    /// The members whose last health probe failed.
-    silent: Mutex<BTreeSet<NodeId>>,
+    /// The members whose last health probe failed, and since when their probes have been failing.
+    silent: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl Placement {
@@ -308,13 +308,21 @@ impl Placement {
         if has_responded {
             self.silent.lock().remove(&node);
         } else {
-            self.silent.lock().insert(node);
+            self.silent.lock().entry(node).or_insert_with(Instant::now);
         }
     }
 
     /// Returns the members whose last health probe failed. They may be back, so this is only a reason to try others first.
     pub fn silent(&self) -> BTreeSet<NodeId> {
-        self.silent.lock().clone()
+        self.silent.lock().keys().copied().collect()
+    }
+
+    /// Returns for how long all health probes of `node` have failed.
+    pub fn silence_of(&self, node: NodeId) -> Duration {
+        self.silent
+            .lock()
+            .get(&node)
+            .map_or(Duration::ZERO, Instant::elapsed)
     }
 
     /// Returns the other members in the order in which to fetch `chunk` from them: its holders first, and silent members last.

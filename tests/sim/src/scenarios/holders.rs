@@ -66,13 +66,10 @@ fn a_mount_follows_the_groups_to_a_new_member() {
     mount.unmount();
 }
 
-#[test]
-fn a_read_outlasts_a_restart_of_all_holders_and_fails_if_they_stay_down() {
-    let sandbox = stage("holders-down");
-    let cluster = Cluster::builder(&sandbox).nodes(8).start();
-    let lan = Lan::new(&cluster, 1);
-    let held = || Vec::from_iter(cluster.slots().map(|slot| held_bytes(&cluster, slot)));
-    let layout = ask(&cluster, 1, "/layout");
+/// Writes a file without whose holders the cluster keeps its leader and its quorum. Returns the file's name and its holders.
+fn write_to_spare_holders(cluster: &Cluster, lan: &Lan) -> (String, Vec<usize>) {
+    let held = || Vec::from_iter(cluster.slots().map(|slot| held_bytes(cluster, slot)));
+    let layout = ask(cluster, 1, "/layout");
     let with_spare_holder = (0..20).find_map(|attempt| {
         let (before, name) = (held(), format!("file{attempt}"));
         lan.write(0, &name, 1, MIB / 8).wait();
@@ -83,7 +80,38 @@ fn a_read_outlasts_a_restart_of_all_holders_and_fails_if_they_stay_down() {
             .any(|slot| layout["members"][slot - 1]["voter"] == false);
         (keeps_quorum && !holders.contains(&cluster.leader())).then_some((name, holders))
     });
-    let (name, holders) = with_spare_holder.expect("a file whose holders the cluster can spare");
+    with_spare_holder.expect("a file whose holders the cluster can spare")
+}
+
+#[test]
+fn a_read_outlasts_a_pause_of_all_holders_and_fails_if_they_stay_silent() {
+    let sandbox = stage("holders-paused");
+    let cluster = Cluster::builder(&sandbox).nodes(8).start();
+    let lan = Lan::new(&cluster, 1);
+    let (name, holders) = write_to_spare_holders(&cluster, &lan);
+    let signal = |signal| holders.iter().for_each(|slot| cluster.signal(*slot, signal));
+    signal(Signal::SIGSTOP);
+    let reading = lan.read(0, &name, 1);
+    sleep(Duration::from_secs(8));
+    signal(Signal::SIGCONT);
+    reading.wait();
+
+    signal(Signal::SIGSTOP);
+    let path = format!("/{name}-0");
+    let reading = lan.start(0, async move |mount| {
+        tokio::time::timeout(Duration::from_secs(30), mount.read(&path)).await
+    });
+    assert_eq!(reading.wait(), Ok(Err(FsError::Io)));
+    signal(Signal::SIGCONT);
+    lan.read(0, &name, 1).wait();
+}
+
+#[test]
+fn a_read_outlasts_a_restart_of_all_holders_and_fails_if_they_stay_down() {
+    let sandbox = stage("holders-down");
+    let cluster = Cluster::builder(&sandbox).nodes(8).start();
+    let lan = Lan::new(&cluster, 1);
+    let (name, holders) = write_to_spare_holders(&cluster, &lan);
     holders.iter().for_each(|slot| cluster.kill(*slot));
     let leader = cluster.grpc_address(cluster.leader());
     let status = WireClient::connect(leader).read_status(leader, &format!("{name}-0"));
