@@ -127,7 +127,7 @@ impl Components {
             .health
             .members()
             .into_iter()
-            .filter_map(|member| Some(member.report?.lost));
+            .filter_map(|member| Some(Arc::unwrap_or_clone(member.report?.lost)));
         LostChunks::combine(
             (self.consensus.id(), self.recovery.lost()),
             reports,

@@ -163,6 +163,17 @@ impl Facts {
         matches!(self.obstacle, Some(Obstacle::NoLeader(_))) && !self.voters.is_quorum(is_reachable)
     }
 
+    /// Whether the node has nothing left that it could fetch. Nodes list their lost chunks only if not every node holds everything.
+    fn lacks_only_lost_chunks(&self, report: &NodeSummary) -> bool {
+        let mut reports = self.members.iter().flat_map(|member| &member.report);
+        let lost = if reports.any(|other| !other.lost.ids.is_empty()) {
+            report.lost.ids.len() as u64
+        } else {
+            self.lost_chunks
+        };
+        (1..=lost).contains(&report.chunks_missing)
+    }
+
     fn summary(&self, may_fail: usize) -> String {
         let reachable = self
             .members
@@ -240,7 +251,7 @@ impl Facts {
                 reasons.push(format!("node {slot} is not participating: {why}"));
             }
             let lacks_chunks = report.is_healing() || (!is_full_member && report.chunks_missing > 0);
-            if lacks_chunks && !report.is_too_full_to_heal() {
+            if lacks_chunks && !report.is_too_full_to_heal() && !self.lacks_only_lost_chunks(report) {
                 reasons.push(format!("node {slot} {}", healing(report)));
             }
             if !voter && self.voters.iter().any(|earlier| earlier.slot == *slot) {
@@ -527,6 +538,18 @@ mod tests {
         let health = assess(facts);
         assert_eq!(health.reasons, ["the disk /b of node 2 is missing: mount it"]);
         assert_eq!(health.survives.added_disks, Some(1));
+    }
+
+    #[test]
+    fn a_node_that_lacks_only_lost_chunks_is_not_healing() {
+        for (missing, is_healing) in [(2, false), (3, true)] {
+            let mut facts = facts("ppp");
+            facts.lost_chunks = 2;
+            let report = facts.members[2].report.as_mut().unwrap();
+            report.chunks_missing = missing;
+            report.catches_up_since = Some(std::time::Instant::now());
+            assert_eq!(assess(facts).reasons.concat().contains("is healing"), is_healing);
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //!
 //! [`cluster_health`](crate::observe::cluster_health) interprets the results.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorumfs_proto::{Member, NodeId};
@@ -131,7 +132,7 @@ pub struct NodeSummary {
     pub uptime_ms: u64,
     /// Chunks that the node should hold, and that no node has.
     #[serde(skip)]
-    pub lost: LostChunks,
+    pub lost: Arc<LostChunks>,
 }
 
 impl NodeView {
@@ -351,7 +352,7 @@ impl HealthMonitor {
             capacity_bytes: status.capacity_bytes,
             available_bytes: status.available_bytes,
             has_space: status.has_room,
-            lost: status.lost.unwrap_or_default().into(),
+            lost: Arc::new(status.lost.unwrap_or_default().into()),
             has_content_space: status.has_room || status.has_only_content_space,
             has_log_space: status.has_room || status.has_only_log_space,
             usable_bytes: if status.usable_bytes == 0 {
