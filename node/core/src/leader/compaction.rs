@@ -300,7 +300,7 @@ impl Compactor {
                 break;
             }
             self.metrics.compaction.lock().pending_bytes = pending_bytes;
-            match self.make(next.clone(), &mut left.unreadable).await {
+            match self.make(next.clone(), left).await {
                 Ok(Prepared::Halves([first, second])) => {
                     moves.extend([second, first]);
                     continue;
@@ -326,7 +326,7 @@ impl Compactor {
     }
 
     /// Makes one move if it is ready, and pauses.
-    async fn make(&self, planned: Move, unreadable: &mut Unreadable) -> Result<Prepared, String> {
+    async fn make(&self, planned: Move, left: &mut Immovable) -> Result<Prepared, String> {
         let (began, mut bytes) = (Instant::now(), 0);
         let prepare = move |view: &View| planned.prepare(view).map_err(Failure::from);
         let prepared = self.rewriter.read_metadata(prepare).await?;
@@ -334,7 +334,7 @@ impl Compactor {
             if relocation
                 .pieces
                 .iter()
-                .any(|piece| unreadable.contains_key(&piece.chunk))
+                .any(|piece| left.unreadable.contains_key(&piece.chunk))
             {
                 return Ok(Prepared::Outdated);
             }
@@ -350,7 +350,7 @@ impl Compactor {
                 Rewritten::Done => self.metrics.compaction.lock().moved_bytes += bytes,
                 Rewritten::Overtaken => {}
                 Rewritten::Unreadable(chunk) => {
-                    unreadable.insert(chunk, Instant::now());
+                    left.unreadable.insert(chunk, Instant::now());
                     return Err(format!("cannot read chunk {chunk}"));
                 }
             }
