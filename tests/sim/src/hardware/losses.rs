@@ -11,7 +11,7 @@ use rand::seq::IteratorRandom as _;
 
 use super::census::Census;
 use super::plan::{Change, Loss, Round};
-use super::site::{Host, Site, Slots, Status};
+use super::site::{Erasure, Host, Site, Slots, Status};
 use super::{changes, outages};
 use crate::cues;
 use crate::time::{sleep_ms, sleep_up_to};
@@ -114,12 +114,16 @@ async fn lose_disk(site: &Site, host: &Host, volume: &Volume, loss: Loss) {
     {
         site.write_off(host, disk);
         disk.is_lost = true;
+        disk.erasure = (loss == Loss::ErasedDisk).then_some(Erasure::Listed);
     }
     site.has_unnoticed_loss.set(true);
     match loss {
         Loss::HungDisk => volume.set_health(Health::Hung),
         Loss::UnmountedDisk => volume.set_mounted(false),
-        Loss::ErasedDisk => volume.wipe(),
+        Loss::ErasedDisk => {
+            volume.wipe();
+            site.take_census();
+        }
         _ => volume.set_health(Health::Failed),
     }
     if random_bool(0.3) {
@@ -129,7 +133,7 @@ async fn lose_disk(site: &Site, host: &Host, volume: &Volume, loss: Loss) {
     changes::while_member(host, "a node notices that it has lost a disk", async || {
         let state = changes::state_of(site, host, volume).await?;
         ensure!(
-            matches!(state.as_deref(), None | Some("failed" | "missing")),
+            matches!(state.as_deref(), None | Some("failed" | "missing")) || !host.has_lost(volume),
             "it is {state:?}"
         );
         Ok(())

@@ -33,6 +33,29 @@ pub struct Disk {
     pub volume: Volume,
     pub census: Census,
     pub is_lost: bool,
+    pub erasure: Option<Erasure>,
+}
+
+/// What a node must do with a disk in its settings that was erased.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Erasure {
+    /// The disk is in the node's disk list, so it must stay out of service.
+    Listed,
+    /// The node has not recorded the disk yet, or has lost its list, so it initializes the disk like any new one.
+    Unlisted,
+}
+
+/// Returns the start of the file `name` on `volume`, if it exists.
+fn text_of(volume: &Volume, name: &str) -> Option<String> {
+    let mut text = None;
+    volume.inspect(|file| {
+        if file.path.ends_with(name) {
+            let mut bytes = [0; 1024];
+            let length = file.read(0, &mut bytes);
+            text = Some(String::from_utf8_lossy(&bytes[..length]).into_owned());
+        }
+    });
+    text
 }
 
 impl Disk {
@@ -41,6 +64,22 @@ impl Disk {
             volume,
             census: Census::default(),
             is_lost: false,
+            erasure: None,
+        }
+    }
+
+    /// Counts an erased disk as working again once a node that did not know it has initialized it.
+    fn follow_erasure(&mut self, machine: Machine) {
+        let is_listed = || {
+            let entry = format!("\"{}\"", self.volume.path().display());
+            text_of(&machine.root_volume(), "disks.toml").is_some_and(|list| list.contains(&entry))
+        };
+        match self.erasure {
+            Some(Erasure::Listed) if !is_listed() => self.erasure = Some(Erasure::Unlisted),
+            Some(Erasure::Unlisted) if text_of(&self.volume, "quorumfs-disk.toml").is_some() => {
+                (self.erasure, self.is_lost) = (None, false);
+            }
+            _ => {}
         }
     }
 }
@@ -232,6 +271,7 @@ impl Site {
     pub fn take_census(&self) {
         for host in &self.hosts {
             for disk in host.disks.borrow_mut().iter_mut() {
+                disk.follow_erasure(host.node.machine);
                 if disk.census.update(&disk.volume) {
                     self.needs_check.set(true);
                     // Open files on an unmounted disk still take replicas.
