@@ -1,8 +1,9 @@
-//! Runtime support that nodes and mounts share: supervised background tasks, the [`mount_table`], and [`tls`] with certificates
-//! that are reloaded when their files change.
+//! Runtime support that nodes and mounts share: supervised background tasks, the [`mount_table`], the [`mount_string`], and
+//! [`tls`] with certificates that are reloaded when their files change.
 //!
 //! This crate does not know what the tasks do or what a certificate permits.
 
+pub mod mount_string;
 pub mod mount_table;
 mod tasks;
 pub mod tls;

@@ -56,6 +56,17 @@ pub struct Texts {
 }
 
 impl Texts {
+    pub fn of_authority(pem: &str) -> Texts {
+        let authority = Text {
+            path: PathBuf::from("in the mount string"),
+            bytes: pem.into(),
+        };
+        Texts {
+            authority,
+            identity: None,
+        }
+    }
+
     pub fn read(files: &TlsFiles) -> anyhow::Result<Texts> {
         let authority = Text::read(&files.authority)?;
         let identity = match &files.identity {

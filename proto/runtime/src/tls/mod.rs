@@ -63,7 +63,8 @@ pub enum Port {
 
 /// The currently loaded [`TlsFiles`].
 pub struct Certificates {
-    files: TlsFiles,
+    /// `None` if the certificate came from a mount string.
+    files: Option<TlsFiles>,
     present: Mutex<Arc<Material>>,
 }
 
@@ -89,7 +90,19 @@ impl Certificates {
             *path = std::path::absolute(&path)?;
         }
         let present = Mutex::new(Arc::new(Material::of(Texts::read(&files)?)?));
-        Ok(Arc::new(Certificates { files, present }))
+        Ok(Arc::new(Certificates {
+            files: Some(files),
+            present,
+        }))
+    }
+
+    /// Returns the settings of a client that trusts the CA in `pem`, and has no certificate of its own.
+    ///
+    /// # Errors
+    /// `pem` contains no usable certificate.
+    pub fn of_authority(pem: &str) -> anyhow::Result<Arc<Certificates>> {
+        let present = Mutex::new(Arc::new(Material::of(Texts::of_authority(pem))?));
+        Ok(Arc::new(Certificates { files: None, present }))
     }
 
     /// Reloads changed files, and logs a persistent problem once a day. Never returns.
@@ -113,7 +126,8 @@ impl Certificates {
     }
 
     fn reload(&self) -> anyhow::Result<()> {
-        let (texts, before) = (Texts::read(&self.files)?, self.present());
+        let Some(files) = &self.files else { return Ok(()) };
+        let (texts, before) = (Texts::read(files)?, self.present());
         if texts != before.texts {
             let next = Material::of(texts)?;
             if let Some(lost) = before.uris.iter().find(|uri| !next.uris.contains(uri)) {
