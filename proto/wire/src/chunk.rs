@@ -27,6 +27,7 @@ impl From<ChunkPart> for GetChunkRequest {
             offset: part.offset,
             length: part.length,
             accepts_place: part.accepts_place,
+            ticket: part.ticket,
             ..GetChunkRequest::default()
         }
     }

@@ -11,6 +11,7 @@ pub mod chunk_stream;
 mod codec;
 pub mod groups;
 mod member;
+pub mod mount_token;
 mod statistics;
 
 /// Generated from `proto/*.proto`.

@@ -221,6 +221,7 @@ impl PeerChunks {
             session: 0,
             accepts_place: false,
             parts: Vec::new(),
+            ticket: None,
         };
         let answer = streams
             .fetch

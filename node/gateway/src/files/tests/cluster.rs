@@ -331,6 +331,7 @@ impl FileSystem for Service {
         Ok(Response::new(DiscoverResponse {
             cluster_id: vec![1; 16].into(),
             abstains: false,
+            grant: None,
             node: Some(member.clone()),
             leader: (!leaderless).then(|| member.clone()),
             members: vec![member],

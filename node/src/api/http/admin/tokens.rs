@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::membership::call_leader;
 use super::{existing_directory, parts};
 use crate::api::http::authorization::scope_name;
-use crate::api::http::authorization::token_text::TokenText;
+use crate::api::token_text::TokenText;
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body;

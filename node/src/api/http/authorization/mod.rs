@@ -11,7 +11,6 @@
 pub(in crate::api) mod login;
 pub(crate) mod own_token;
 pub(in crate::api) mod requirement;
-pub(in crate::api) mod token_text;
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -31,7 +30,7 @@ use tracing::{error, warn};
 
 use self::own_token::OwnToken;
 use self::requirement::{Requirement, endpoint_of, is_public, requirement_of};
-use self::token_text::TokenText;
+use crate::api::token_text::TokenText;
 use quorumfs_node_core::connection_info::Role;
 use quorumfs_node_core::logging::RecentMessages;
 use quorumfs_node_core::node::{Node, OPEN_WARNING};

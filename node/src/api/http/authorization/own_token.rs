@@ -7,7 +7,7 @@ use std::path::Path;
 use quorumfs_metadata::TokenId;
 use quorumfs_proto::Sha256;
 
-use super::token_text::TokenText;
+use crate::api::token_text::TokenText;
 use quorumfs_node_core::private_files::create_private;
 
 const FILE: &str = "admin-token";
