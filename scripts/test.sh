@@ -69,7 +69,7 @@ install_runner() {
 install_tools() {
   install_missing tar:tar bsdtar:libarchive-tools cmp:diffutils setpriv:util-linux chronyd:chrony faketime:faketime litmus:litmus ip:iproute2 \
     mount.davfs:davfs2 rclone:rclone fusermount3:fuse3 cadaver:cadaver gio:libglib2.0-bin dbus-run-session:dbus-daemon \
-    /usr/libexec/gvfsd-dav:gvfs-backends restic:restic borg:borgbackup \
+    /usr/libexec/gvfsd-dav:gvfs-backends restic:restic borg:borgbackup podman:podman \
     chromium:chromium chromedriver:chromium-driver
   [ -e /usr/share/zoneinfo/Asia/Kolkata ] || install_missing /usr/share/zoneinfo/Asia/Kolkata:tzdata
   if [ ! -d /usr/lib/postgresql ]; then

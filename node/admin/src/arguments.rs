@@ -3,10 +3,12 @@
 mod disk;
 mod members;
 mod snapshot_protection;
+mod volumes;
 
 pub use disk::DiskAction;
 pub use members::{LayoutAction, MembersAction};
 pub use snapshot_protection::{LockArgs, SettingsChanges};
+pub use volumes::VolumePluginArgs;
 
 use std::path::PathBuf;
 
@@ -203,6 +205,11 @@ pub enum Command {
         #[command(subcommand)]
         action: DebugAction,
     },
+    /// Provide volumes to Docker and Podman on this machine.
+    ///
+    /// Runs until it is terminated, usually as quorumfs-volumes.service. It needs root and an administrator's credential.
+    /// Volumes stay mounted when it stops.
+    VolumePlugin(VolumePluginArgs),
     /// Print a shell completion script.
     Completions {
         /// Shell to generate the script for.

@@ -173,7 +173,7 @@ fn put_files(node: &Node, files: &[(PathBuf, String)], bar: &ProgressBar) -> any
 }
 
 /// Creates the directory at the percent-encoded `path` and any missing parents.
-fn make_directory(node: &Node, path: &str) -> anyhow::Result<()> {
+pub fn make_directory(node: &Node, path: &str) -> anyhow::Result<()> {
     match node.send(&Method::GET, &format!("/files?limit=1&dir={path}")) {
         Err(error) if has_error_code(&error, "not_found") => {}
         found => return found.map(drop),

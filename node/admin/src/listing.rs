@@ -96,7 +96,7 @@ fn one_directory(node: &Node, wanted: &Listing) -> anyhow::Result<Vec<String>> {
 }
 
 /// Returns the entries of all pages of a listing.
-fn entries(node: &Node, query: String) -> impl Iterator<Item = anyhow::Result<Value>> {
+pub fn entries(node: &Node, query: String) -> impl Iterator<Item = anyhow::Result<Value>> {
     let mut next = Some(String::new());
     let pages = std::iter::from_fn(move || {
         let asked = node.send(

@@ -34,6 +34,7 @@ mod token;
 mod top;
 mod undo;
 mod verify;
+mod volumes;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -64,7 +65,8 @@ fn main() -> ExitCode {
         }
         Err(error) => error.exit(),
     };
-    match run(&arguments) {
+    // The volume plugin's threads use the arguments until the process ends.
+    match run(Box::leak(Box::new(arguments))) {
         Ok(code) => code,
         Err(error) if is_closed_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
@@ -80,7 +82,7 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
     cause.is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
 }
 
-fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
     let (node, json) = (|| Node::of(arguments), arguments.json);
     local_paths::check(&arguments.command, node)?;
     match &arguments.command {
@@ -112,6 +114,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         Command::Debug {
             action: DebugAction::Bundle { file },
         } => bundle::write(&node()?, &arguments.config, file)?,
+        Command::VolumePlugin(options) => volumes::run(arguments, options)?,
         Command::Completions { shell } => {
             // Generate into a buffer, because `generate` panics on write errors.
             let mut script = Vec::new();

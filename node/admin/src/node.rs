@@ -183,6 +183,23 @@ impl Node {
         }
     }
 
+    /// Returns a client for the first node that confirms a quorum, passing over nodes that are paused or partitioned.
+    pub fn first_ready(&self) -> anyhow::Result<Node> {
+        let mut problems = Vec::new();
+        for node in self.addresses.iter().map(|address| self.at(address)) {
+            match node.send_with(&Method::GET, "/readyz", |request| {
+                request.timeout(2 * CONNECT_TIMEOUT)
+            }) {
+                Ok(_) => return Ok(node),
+                Err(error) => problems.extend(error.to_string().lines().next().map(String::from)),
+            }
+        }
+        bail!(
+            "the cluster is unavailable; check QUORUMFS_NODE and `quorumfs status`: {}",
+            problems.join("; ")
+        )
+    }
+
     fn request(&self, method: &Method, address: &str, path: &str) -> RequestBuilder {
         let request = self
             .client

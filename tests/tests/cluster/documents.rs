@@ -14,6 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const README: &str = "README.md";
 const ADMINISTRATION: &str = "node/docs/administration.md";
 const BACKUP: &str = "node/docs/backup.md";
+const CONTAINERS: &str = "node/docs/containers.md";
 const DISKS: &str = "node/docs/disks.md";
 const INSTALLATION: &str = "node/docs/installation.md";
 const LAYOUTS: &str = "node/docs/layouts.md";
@@ -62,6 +63,11 @@ fn block(document: &str, part: &str) -> String {
         .into_iter()
         .find(|block| block.contains(part));
     found.unwrap_or_else(|| panic!("{document} does not print {part:?} any more"))
+}
+
+/// Returns the example that creates a container volume.
+pub fn volume_example() -> String {
+    block(CONTAINERS, "podman volume create")
 }
 
 /// Returns all shell examples of the page on layouts.

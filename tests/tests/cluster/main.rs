@@ -58,4 +58,5 @@ mod tls;
 mod undo;
 mod unequal_disks;
 mod upgrades;
+mod volumes;
 mod webdav;

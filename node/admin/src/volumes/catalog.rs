@@ -1,0 +1,227 @@
+//! The volumes of a cluster: the subdirectories of one directory, with their quotas and mount tokens.
+//!
+//! A volume never appears without its quota. No secret is stored in the filesystem, where a read token would reveal it, so each
+//! machine has its own token for a volume. Every step can be repeated after a failure.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use reqwest::Method;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::request::{Limits, VolumeName};
+use crate::node::{Node, encoded, has_error_code};
+use crate::output::complain;
+use crate::{files, listing, token};
+
+/// Time to wait for a quorum. It covers an election, and ends well before an engine gives up without showing the reason.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time to wait for the session of a volume that was just unmounted to end.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The name of a token that a plugin created is this prefix and the host name.
+const TOKEN_PREFIX: &str = "volume on ";
+
+#[derive(Deserialize)]
+struct Token {
+    id: String,
+    name: String,
+    directory: String,
+    #[serde(default)]
+    mount: bool,
+}
+
+#[derive(Deserialize)]
+struct Session {
+    token: Option<Token>,
+}
+
+pub struct Catalog<'a> {
+    node: Node,
+    directory: &'a str,
+}
+
+impl<'a> Catalog<'a> {
+    /// Chooses one of `nodes` that has a quorum.
+    pub fn connect(nodes: &Node, directory: &'a str) -> anyhow::Result<Catalog<'a>> {
+        let node = retry(QUORUM_TIMEOUT, || nodes.first_ready())?;
+        Ok(Catalog { node, directory })
+    }
+
+    fn path(&self, name: &VolumeName) -> String {
+        format!("{}/{name}", self.directory)
+    }
+
+    pub fn names(&self) -> anyhow::Result<Vec<VolumeName>> {
+        let entries = listing::entries(&self.node, format!("dir={}", encoded(self.directory)));
+        let entries: Vec<_> = unless("not_found", entries.collect())?.unwrap_or_default();
+        let directories = entries.iter().filter(|entry| entry["kind"] == "directory");
+        let names = directories.filter_map(|entry| entry["path"].as_str()?.rsplit('/').next());
+        Ok(names
+            .filter_map(|name| name.to_string().try_into().ok())
+            .collect())
+    }
+
+    fn exists(&self, name: &VolumeName) -> anyhow::Result<bool> {
+        let url = format!("/files?kind=all&limit=1&dir={}", encoded(self.path(name)));
+        Ok(unless("not_found", self.node.send(&Method::GET, &url))?.is_some())
+    }
+
+    /// Fails unless the volume exists.
+    pub fn require(&self, name: &VolumeName) -> anyhow::Result<()> {
+        ensure!(
+            self.exists(name)?,
+            "no such volume: the cluster has no directory /{}",
+            self.path(name)
+        );
+        Ok(())
+    }
+
+    /// Creates a volume, or accepts an existing one unless it contradicts `limits`.
+    pub fn create(&self, name: &VolumeName, limits: Option<Limits>) -> anyhow::Result<()> {
+        let path = self.path(name);
+        // Create nothing with a credential that could not mount it.
+        self.tokens(name)?;
+        // Another machine may create the same volume concurrently.
+        if !self.exists(name)?
+            && let Err(error) = self.make_directory(&path, limits)
+            && !self.exists(name)?
+        {
+            return Err(error);
+        }
+        ensure!(
+            limits.is_none()
+                || limits == unless("no_quota", self.node.get(&format!("/quota/{}", encoded(&path))))?,
+            "the volume {name} already exists with other limits; omit the options, or run `quorumfs quota set {path}`"
+        );
+        self.renew_token(name).map(drop)
+    }
+
+    /// Prepares the directory under a name that no volume can have, and then moves it to `path`.
+    fn make_directory(&self, path: &str, limits: Option<Limits>) -> anyhow::Result<()> {
+        let parent = encoded(self.directory);
+        unless("exists", files::make_directory(&self.node, &parent))?;
+        let draft = format!("{parent}/.new-{:016x}", rand::random::<u64>());
+        let make = || {
+            files::make_directory(&self.node, &draft)?;
+            if let Some(limits) = limits {
+                self.node
+                    .send_json(&Method::PUT, &format!("/quota/{draft}"), Some(&json!(limits)))?;
+            }
+            self.node.send_with(
+                &Method::from_bytes(b"MOVE")?,
+                &format!("/dav/{draft}/"),
+                |request| {
+                    request
+                        .header("destination", format!("/dav/{}/", encoded(path)))
+                        .header("overwrite", "F")
+                },
+            )
+        };
+        // If the removal fails too, only an empty, hidden directory remains.
+        make()
+            .map(drop)
+            .inspect_err(|_| drop(self.node.send(&Method::DELETE, &format!("/upload/{draft}"))))
+    }
+
+    /// Replaces this machine's token for a volume, and returns the new mount string.
+    ///
+    /// A stored string would go out of date when the members or the CA change, or when another directory takes the volume's name.
+    /// The old token is revoked last, because a directory that loses its last token must be counted again.
+    pub fn renew_token(&self, name: &VolumeName) -> anyhow::Result<String> {
+        let host =
+            std::fs::read_to_string("/proc/sys/kernel/hostname").context("cannot read the host name")?;
+        let own = format!("{TOKEN_PREFIX}{}", host.trim());
+        let mut old = self.tokens(name)?;
+        old.retain(|token| token.name == own);
+        let wanted = json!({"name": own, "scope": "write", "mount": true, "directory": self.path(name)});
+        let created = token::create(&self.node, &wanted)?;
+        // A mount that was detached may still be serving a container, or committing its changes.
+        let revoked = self.tokens_in_use().and_then(|used| {
+            old.retain(|token| !used.contains(&token.id));
+            self.revoke(&old)
+        });
+        if let Err(error) = revoked {
+            complain!("the old tokens of the volume {name} remain until its next mount: {error:#}");
+        }
+        Ok(created["token"]
+            .as_str()
+            .context("the node's response contains no token")?
+            .to_string())
+    }
+
+    /// Deletes a volume with its files and tokens, unless a machine has mounted it.
+    pub fn remove(&self, name: &VolumeName) -> anyhow::Result<()> {
+        let tokens = retry(SESSION_TIMEOUT, || {
+            let (tokens, used) = (self.tokens(name)?, self.tokens_in_use()?);
+            for token in &tokens {
+                let Some(host) = token.name.strip_prefix(TOKEN_PREFIX) else {
+                    bail!(
+                        "the mount token {:?} gives access to the volume {name}; run `quorumfs token revoke {}` first",
+                        token.name,
+                        token.id
+                    );
+                };
+                ensure!(
+                    !used.contains(&token.id),
+                    "the volume {name} is in use on {host}; stop its containers there first"
+                );
+            }
+            Ok(tokens)
+        })?;
+        self.revoke(&tokens)?;
+        if self.exists(name)? {
+            unless("not_found", files::remove(&self.node, &[self.path(name)], true))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the mount tokens for a volume and for the directories in it.
+    fn tokens(&self, name: &VolumeName) -> anyhow::Result<Vec<Token>> {
+        let mut tokens: Vec<Token> = self
+            .node
+            .get("/tokens")
+            .context("cannot list the tokens as an administrator")?;
+        let path = self.path(name);
+        tokens.retain(|token| token.mount && std::path::Path::new(&token.directory).starts_with(&path));
+        Ok(tokens)
+    }
+
+    fn tokens_in_use(&self) -> anyhow::Result<Vec<String>> {
+        let sessions: Vec<Session> = self.node.get("/mounts")?;
+        Ok(sessions
+            .into_iter()
+            .filter_map(|session| Some(session.token?.id))
+            .collect())
+    }
+
+    fn revoke(&self, tokens: &[Token]) -> anyhow::Result<()> {
+        for token in tokens {
+            unless(
+                "no_such_token",
+                self.node.send(&Method::DELETE, &format!("/tokens/{}", token.id)),
+            )?;
+        }
+        Ok(())
+    }
+}
+
+/// Turns the error response with this code into `None`.
+fn unless<T>(code: &str, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match result {
+        Err(error) if has_error_code(&error, code) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn retry<T>(timeout: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let start = Instant::now();
+    loop {
+        match attempt() {
+            Err(_) if start.elapsed() < timeout => std::thread::sleep(POLL_INTERVAL),
+            result => return result,
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! The volumes that are mounted on this machine. Each has its own `quorumfs-mount` process, which outlives the plugin.
+//!
+//! `STATE/NAME` contains the mount point, the token and the list of users. The list counts only while the volume is mounted. The
+//! mount point is removed with the mount, so that a container cannot write to the empty directory beneath. Nothing here removes
+//! a directory recursively, because that could reach into a volume. The caller serializes the calls for each volume.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use nix::mount::{MntFlags, umount2};
+use quorumfs_runtime::mount_table;
+
+use super::request::VolumeName;
+use crate::output::complain;
+
+const PROGRAM: &str = "quorumfs-mount";
+
+const MOUNT_POINT: &str = "mount";
+const TOKEN: &str = "token";
+const USERS: &str = "users";
+const NEW_USERS: &str = "users.new";
+
+/// The arguments of `systemd-run` that move a mount out of the plugin's service, whose processes end with it. At shutdown, the
+/// mount stops after the engines, and while it can still reach the cluster.
+const SCOPE: [&str; 5] = [
+    "--scope",
+    "--quiet",
+    "--collect",
+    "--property=After=network.target network-online.target quorumfs-node.service",
+    "--property=Before=quorumfs-volumes.service",
+];
+
+pub struct Host {
+    state: PathBuf,
+    program: PathBuf,
+    mount_options: Option<String>,
+    /// Keeps other plugins out of the state directory.
+    _lock: File,
+}
+
+impl Host {
+    pub fn open(state: &Path, mount_options: Option<String>) -> anyhow::Result<Host> {
+        let beside = std::env::current_exe()?.with_file_name(PROGRAM);
+        let search = std::env::var_os("PATH").unwrap_or_default();
+        let program = std::iter::once(beside)
+            .chain(std::env::split_paths(&search).map(|directory| directory.join(PROGRAM)))
+            .find(|program| program.is_file())
+            .context("cannot find quorumfs-mount; install the package of that name")?;
+        let state = fs::create_dir_all(state)
+            .and_then(|()| state.canonicalize())
+            .with_context(|| format!("cannot create {}", state.display()))?;
+        ensure!(
+            state.to_str().is_some_and(|path| !path.contains(',')),
+            "--state becomes part of a mount option, so it must be UTF-8 without commas"
+        );
+        let lock = File::open(&state)?;
+        lock.try_lock().with_context(|| {
+            format!(
+                "another volume plugin uses {}; stop it, or pass --state and --socket",
+                state.display()
+            )
+        })?;
+        Ok(Host {
+            state,
+            program,
+            mount_options,
+            _lock: lock,
+        })
+    }
+
+    fn path(&self, name: &VolumeName, entry: &str) -> PathBuf {
+        self.state.join(name.to_string()).join(entry)
+    }
+
+    /// Returns the mount point if the volume is mounted. Never waits for the cluster.
+    pub fn mounted_at(&self, name: &VolumeName) -> anyhow::Result<Option<PathBuf>> {
+        let path = self.path(name, MOUNT_POINT);
+        let mounts = mount_table::read().context("cannot read the mount table")?;
+        Ok(mount_table::topmost(&mounts, &path).is_some().then_some(path))
+    }
+
+    /// Adds a user. Unless the volume has a working mount, mounts it with the mount string that `token` returns.
+    pub fn acquire(
+        &self,
+        name: &VolumeName,
+        user: &str,
+        token: impl FnOnce() -> anyhow::Result<String>,
+    ) -> anyhow::Result<()> {
+        let mut users = self.users(name)?;
+        self.detach_if_broken(name)?;
+        if self.mounted_at(name)?.is_none()
+            && let Err(error) = token().and_then(|token| self.mount(name, &token))
+        {
+            // The cause of the failure matters more than a failure to clean up.
+            let _ = self.clean_up(name);
+            return Err(error.context(format!("cannot mount the volume {name}")));
+        }
+        users.insert(user.to_string());
+        self.save_users(name, &users)
+    }
+
+    /// Removes a user, and unmounts the volume after the last one.
+    pub fn release(&self, name: &VolumeName, user: &str) -> anyhow::Result<()> {
+        let mut users = self.users(name)?;
+        if users.remove(user) {
+            self.save_users(name, &users)?;
+        }
+        self.unmount_if_unused(name)
+    }
+
+    /// Commits all changes and unmounts, unless the volume has users.
+    pub fn unmount_if_unused(&self, name: &VolumeName) -> anyhow::Result<()> {
+        if !self.users(name)?.is_empty() {
+            return Ok(());
+        }
+        self.detach_if_broken(name)?;
+        if let Some(path) = self.mounted_at(name)? {
+            run(Command::new(&self.program).arg0("umount.fuse.quorumfs").arg(path))?;
+        }
+        self.clean_up(name)
+            .with_context(|| format!("cannot remove {}", self.path(name, "").display()))
+    }
+
+    fn mount(&self, name: &VolumeName, token: &str) -> anyhow::Result<()> {
+        let (path, token_file) = (self.path(name, MOUNT_POINT), self.path(name, TOKEN));
+        fs::create_dir_all(&path)
+            .and_then(|()| fs::write(&token_file, token))
+            .with_context(|| format!("cannot write {}", token_file.display()))?;
+        let mut command = Command::new(&self.program);
+        if Path::new("/run/systemd/system").exists() {
+            command = Command::new("systemd-run");
+            command
+                .args(SCOPE)
+                .arg(format!("--description=QuorumFS volume {name}"))
+                .arg(&self.program);
+        }
+        let further = self.mount_options.as_deref().unwrap_or("defaults");
+        let options = format!("nosuid,nodev,{further},token-file={}", token_file.display());
+        run(command.arg(name.to_string()).arg(path).args(["-o", &options]))
+    }
+
+    /// Detaches a mount whose process has died or whose token was revoked. A mount without a quorum waits instead of failing.
+    fn detach_if_broken(&self, name: &VolumeName) -> anyhow::Result<()> {
+        if let Some(path) = self.mounted_at(name)?
+            && let Err(error) = rustix::fs::statfs(&path)
+        {
+            complain!("detaching the failed mount of the volume {name}: {error}");
+            umount2(&path, MntFlags::MNT_DETACH)
+                .with_context(|| format!("cannot detach {}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    fn clean_up(&self, name: &VolumeName) -> io::Result<()> {
+        if_present(fs::remove_dir(self.path(name, MOUNT_POINT)))?;
+        for file in [TOKEN, USERS, NEW_USERS] {
+            if_present(fs::remove_file(self.path(name, file)))?;
+        }
+        if_present(fs::remove_dir(self.path(name, ""))).map(drop)
+    }
+
+    fn users(&self, name: &VolumeName) -> anyhow::Result<BTreeSet<String>> {
+        let file = self.path(name, USERS);
+        let read = || match if_present(fs::read(&file))? {
+            Some(list) if self.mounted_at(name)?.is_some() => anyhow::Ok(serde_json::from_slice(&list)?),
+            _ => Ok(BTreeSet::new()),
+        };
+        read().with_context(|| format!("cannot read {}", file.display()))
+    }
+
+    fn save_users(&self, name: &VolumeName, users: &BTreeSet<String>) -> anyhow::Result<()> {
+        let (new, file) = (self.path(name, NEW_USERS), self.path(name, USERS));
+        fs::write(&new, serde_json::to_vec(users)?)
+            .and_then(|()| fs::rename(&new, &file))
+            .with_context(|| format!("cannot write {}", file.display()))
+    }
+}
+
+/// Runs a command without the plugin's environment, which may contain an administrator's token.
+fn run(command: &mut Command) -> anyhow::Result<()> {
+    let kept = std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "QUORUMFS_LOG");
+    let output = command.env_clear().envs(kept).output();
+    let output = output.with_context(|| format!("cannot run {}", command.get_program().display()))?;
+    ensure!(
+        output.status.success(),
+        "{} ({})",
+        String::from_utf8_lossy(&output.stderr).trim(),
+        output.status
+    );
+    Ok(())
+}
+
+fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}

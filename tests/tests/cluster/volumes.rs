@@ -1,0 +1,130 @@
+//! Drives the volume plugin on two machines, with Podman and with requests as Docker sends them. No container is started, because
+//! a test cannot count on being allowed to create control groups.
+
+use quorumfs_tests::Sandbox;
+use quorumfs_tests::environment::{HANG, binary, tool, wait_until, workspace_directory};
+use quorumfs_tests::machines::{Machine, machines};
+use quorumfs_tests::shell::FAILS;
+
+use crate::documents::volume_example;
+
+/// Keeps Podman and the plugin away from the directories of the real machine.
+const ISOLATE: &str = r#"
+mount -t tmpfs run /run
+for top in etc var; do
+    mkdir /run/$top /run/$top-work
+    mount -t overlay -o lowerdir=/$top,upperdir=/run/$top,workdir=/run/$top-work overlay /$top
+done
+mount -t tmpfs lib /var/lib
+mkdir -p /etc/containers/containers.conf.d
+printf '[engine]\nlock_type="file"\ncgroup_manager="cgroupfs"\nevents_logger="none"\n' >/etc/containers/containers.conf
+printf '[storage]\ndriver="vfs"\nrunroot="/run/containers"\ngraphroot="/var/lib/containers"\n' >/etc/containers/storage.conf
+"#;
+
+const ENVIRONMENT: &str = "QUORUMFS_NODE=10.99.0.1:8081 QUORUMFS_TOKEN_FILE=../../a/home/node/admin-token";
+
+/// Defines `call METHOD VOLUME [USER [OPTIONS]]`.
+const CALL: &str = r#"call() {
+    curl -sS --fail-with-body --noproxy '*' --unix-socket /run/docker/plugins/quorumfs.sock "http://plugin/VolumeDriver.$1" \
+        -d "{\"Name\": \"$2\", \"ID\": \"$3\", \"Opts\": {$4}}"
+}"#;
+
+#[track_caller]
+fn run(machine: &Machine, script: &str) -> String {
+    machine.run_checked(&format!(
+        "export {ENVIRONMENT}; data=/run/quorumfs-volumes/data/mount\n{FAILS}\n{CALL}\n{script}"
+    ))
+}
+
+fn start_plugin(sandbox: &Sandbox, machine: &Machine) {
+    let command = format!("env {ENVIRONMENT} sh -c 'echo $$ >plugin.pid; exec quorumfs volume-plugin'");
+    machine.start(sandbox, "plugin", &command);
+    wait_until("the plugin lists volumes", HANG, || {
+        machine
+            .run(&format!("{CALL}; call List"))
+            .status
+            .success()
+            .then_some(())
+    });
+}
+
+#[test]
+fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
+    if tool("podman").is_none() {
+        return;
+    }
+    let sandbox = Sandbox::light("volumes");
+    let program = binary("quorumfs");
+    let [a, b] = &machines(&sandbox, program.parent().expect("a directory"), ["a", "b"]);
+    a.start(
+        &sandbox,
+        "node",
+        "env QUORUMFS_NTP=none quorumfs-node --slot 1 --members 10.99.0.1:3030 --http 10.99.0.1:8081 --data node --insecure-plaintext",
+    );
+    wait_until("the node creates mount tokens", HANG, || {
+        a.run(&format!("{ENVIRONMENT} quorumfs token create probe --mount"))
+            .status
+            .success()
+            .then_some(())
+    });
+    let settings = workspace_directory().join("node/admin/package/podman.conf");
+    for machine in [a, b] {
+        machine.run_checked(&format!(
+            "{ISOLATE} cp '{}' /etc/containers/containers.conf.d",
+            settings.display()
+        ));
+        start_plugin(&sandbox, machine);
+    }
+
+    run(a, &volume_example());
+    run(
+        a,
+        r#"quorumfs --json quota get volumes/data | grep '"bytes":10000000000,'
+        fails 'unknown volume option' podman volume create --driver quorumfs -o colour=red other
+        fails 'other limits' call Create data '' '"size": "1G"'
+        fails 'no such volume' call Mount other one
+        fails 'another volume plugin' quorumfs volume-plugin
+        podman volume mount data
+        echo first >$data/file
+        quorumfs snapshot create early
+        podman volume unmount data
+        test -z "$(ls /run/quorumfs-volumes)""#,
+    );
+
+    // Both the mount and its two users survive the plugin.
+    run(
+        b,
+        "podman volume reload | grep data
+        call Mount data one; call Mount data two
+        grep first $data/.snapshots/early/file
+        exec 3>>$data/file
+        kill -9 $(cat plugin.pid); flock /run/quorumfs-volumes true
+        echo second >&3",
+    );
+    start_plugin(&sandbox, b);
+    run(
+        b,
+        "call Unmount data one; call Unmount data one; fails 'in use on this machine' call Remove data",
+    );
+    run(a, "fails 'in use on b' call Remove data");
+
+    // The next user replaces a mount that has failed.
+    run(
+        b,
+        "sync $data
+        quorumfs token revoke $(quorumfs token list | awk '/volume on b/ {print $1}')
+        while stat -f $data; do sleep 0.1; done
+        call Mount data three; call Unmount data three
+        echo third >>$data/file
+        call Unmount data two; test ! -e $data",
+    );
+    assert_eq!(run(a, "quorumfs get volumes/data/file"), "first\nsecond\nthird\n");
+    assert_eq!(run(a, "quorumfs token list | grep -c 'volume on'"), "2\n");
+
+    run(a, "podman volume rm data");
+    run(b, "call Remove data");
+    assert_eq!(
+        run(a, "quorumfs ls; quorumfs token list | sed -n '/volume on/p'"),
+        "volumes/\n"
+    );
+}
