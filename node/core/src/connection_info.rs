@@ -97,6 +97,11 @@ impl Connection {
         self.ended.load(Ordering::Relaxed)
     }
 
+    /// Returns the address of the peer.
+    pub fn peer(&self) -> Option<SocketAddr> {
+        self.peer
+    }
+
     /// Whether both are the same connection.
     pub fn is(&self, other: &Connection) -> bool {
         Arc::ptr_eq(&self.ended, &other.ended)

@@ -342,6 +342,24 @@ impl View {
         Ok(rows.count())
     }
 
+    /// Counts the files on which `session` holds or manages locks, looking at no more than `max` files.
+    pub fn files_locked_by(&self, session: SessionId, max: usize) -> Result<usize, Failure> {
+        let range = KeyRange::prefix(&session.0.to_be_bytes());
+        let mut count = 0;
+        for row in self
+            .layers
+            .scan::<super::tables::LockSessions>(range, Direction::Up)?
+            .take(max)
+        {
+            let ((_, inode), ()) = row?;
+            let file = self.locks(inode)?;
+            count += usize::from(
+                file.decider == Some(session) || file.held.iter().any(|lock| lock.session == session),
+            );
+        }
+        Ok(count)
+    }
+
     /// Returns all known sessions.
     pub fn sessions(&self) -> Result<Vec<(SessionId, SessionRecord)>, Failure> {
         let rows = self.layers.scan_all::<Sessions>()?;

@@ -8,6 +8,8 @@
 //! A session ends early if its process has evidently exited: its host closed the connection, no proxy is involved, and the client did
 //! not reconnect within [`RECONNECT_MS_MAX`].
 
+mod contacts;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -278,7 +278,7 @@ fn unreadable(fault: &Failure) -> Refusal {
 ///
 /// # Errors
 /// [`Refusal`] if this node cannot be confirmed as leader.
-async fn enter_term(node: &Node, parts: &Components) -> Result<(), Refusal> {
+pub(super) async fn enter_term(node: &Node, parts: &Components) -> Result<(), Refusal> {
     let term = parts.consensus.term();
     if parts.leases.has_entered(term) {
         return Ok(());

@@ -6,6 +6,7 @@
 
 mod chunks;
 mod layout;
+mod mounts;
 
 use std::sync::Arc;
 
@@ -352,6 +353,15 @@ impl Peer for PeerService {
             not_leader: leader.is_some(),
             leader: leader.unwrap_or_default(),
         }))
+    }
+
+    async fn administer_mounts(
+        &self,
+        request: Request<wire::AdministerMountsRequest>,
+    ) -> Rpc<wire::AdministerMountsResponse> {
+        let parts = self.admit(&request)?;
+        let response = mounts::administer(&self.node, parts, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     async fn content_complete(

@@ -75,6 +75,14 @@ impl Texts {
         };
         Ok(Texts { authority, identity })
     }
+
+    pub fn authority_pem(&self) -> String {
+        const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+        const END: &str = "-----END CERTIFICATE-----";
+        let text = String::from_utf8_lossy(&self.authority.bytes);
+        let sections = text.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
+        sections.flat_map(|(body, _)| [BEGIN, body, END, "\n"]).collect()
+    }
 }
 
 /// A consistent set of TLS files, ready for handshakes.

@@ -148,6 +148,11 @@ impl Certificates {
         self.present.lock().clone()
     }
 
+    /// Returns the certificates of the CA in PEM format, without anything else that their file contains, such as a key.
+    pub fn authority_pem(&self) -> String {
+        self.present().texts.authority_pem()
+    }
+
     /// Returns when the certificate or its CA expires, whichever is first, in seconds since 1970.
     pub fn ends_unix_s(&self) -> i64 {
         self.present().ends_unix_s

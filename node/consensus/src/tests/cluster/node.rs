@@ -182,6 +182,12 @@ impl Peer for Service {
     ) -> Result<Response<wire::ChangeLayoutResponse>, Status> {
         elsewhere()
     }
+    async fn administer_mounts(
+        &self,
+        _: Request<wire::AdministerMountsRequest>,
+    ) -> Result<Response<wire::AdministerMountsResponse>, Status> {
+        elsewhere()
+    }
     async fn set_token(
         &self,
         _: Request<wire::SetTokenRequest>,

@@ -237,6 +237,12 @@ impl Peer for TestPeer {
     ) -> Result<Response<wire::ChangeLayoutResponse>, Status> {
         unimplemented()
     }
+    async fn administer_mounts(
+        &self,
+        _: Request<wire::AdministerMountsRequest>,
+    ) -> Result<Response<wire::AdministerMountsResponse>, Status> {
+        unimplemented()
+    }
     async fn set_token(
         &self,
         _: Request<wire::SetTokenRequest>,

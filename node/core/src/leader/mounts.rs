@@ -1,0 +1,103 @@
+//! Executes an administrator's requests about mounts on the leader: creating and revoking mount tokens, and evicting a mount.
+//!
+//! Invariants:
+//! - Each request may be repeated, also on the next leader.
+//! - A token's directory becomes a boundary only while no mount has deferred changes, which might cross it.
+//! - A mount cannot delay the revocation of its token at all, and its own eviction only briefly.
+//!
+//! The caller has checked the feature level, and has initialized the lease table for this term.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorumfs_leases::shown::ShownInodes;
+use quorumfs_metadata::{ApplyResult, ClusterKey, Failure, LogBody, MountToken, TokenId};
+use quorumfs_proto::{FsError, InodeNumber, Refusal, SessionId};
+use quorumfs_runtime::ToEnd;
+use tracing::warn;
+
+use super::leases::{Admission, Leases};
+use super::read::ReadPath;
+use super::sessions::SessionTracker;
+use super::write::WritePath;
+
+/// The time in which a mount may commit its buffered data before it is evicted.
+const EVICTION_GRACE: Duration = Duration::from_secs(4);
+
+/// The final result of a request, or the reason to send it again.
+pub type Decision = Result<Result<(), FsError>, Refusal>;
+
+/// The components that the requests need.
+pub struct MountAdministration {
+    /// The leases of all sessions.
+    pub leases: Arc<Leases>,
+    /// Notifies an evicted mount.
+    pub sessions: Arc<SessionTracker>,
+    /// Provides the metadata.
+    pub read_path: Arc<ReadPath>,
+    /// Commits the changes.
+    pub write_path: Arc<WritePath>,
+}
+
+impl MountAdministration {
+    /// Creates a token for `token.directory`. Only the leader can resolve that path, because a mount may have deferred the creation
+    /// of the directory, so the root in `token.scope` is replaced.
+    pub fn create_token(self, id: TokenId, mut token: MountToken) -> ToEnd<Decision> {
+        // If the caller went away, write leases would be granted again while the command is still in flight.
+        ToEnd::new(async move {
+            let _all_needed = self
+                .leases
+                .admit(SessionId(0), Admission::InTurn, || ShownInodes::Any)
+                .await;
+            self.read_path.barrier().await?;
+            let view = self.read_path.metadata.view().map_err(Refusal::unavailable)?;
+            if view
+                .mount_token(id)
+                .is_some_and(|known| known.secret == token.secret)
+            {
+                return Ok(Ok(()));
+            }
+            token.scope.root = match view.resolve(InodeNumber::ROOT, &token.directory) {
+                Ok(found) => found.inode,
+                Err(Failure::Rejected(error)) => return Ok(Err(error)),
+                Err(Failure::Fault(fault)) => return Err(Refusal::unavailable(fault)),
+            };
+            drop(view);
+            let cluster_key = ClusterKey(rand::random());
+            self.commit(LogBody::CreateMountToken {
+                id,
+                token,
+                cluster_key,
+            })
+            .await
+        })
+    }
+
+    /// Removes a token. The session tracker then ends its sessions.
+    pub async fn revoke_token(&self, id: TokenId) -> Decision {
+        let decision = self.commit(LogBody::RemoveMountToken { id }).await;
+        // The terms of a write lease name the enclosing boundary, which may be gone now.
+        self.leases.recall_all_writes();
+        decision
+    }
+
+    /// Ends the session of a mount, as if it had expired. Its read leases stay in the table, because it may still be running.
+    pub async fn evict(&self, session: SessionId) -> Decision {
+        // A mount discards the uncommitted data of files whose locks it has lost.
+        let leases = self.leases.clone();
+        let committing = ToEnd::new(async move { leases.have_all_commit().await });
+        // The mount is often evicted because it does not respond.
+        let _ = tokio::time::timeout(EVICTION_GRACE, committing).await;
+        let result = self.commit(LogBody::EndSession { session }).await?;
+        self.sessions.request_keep_alive(session);
+        warn!(%session, "an administrator evicted a mount");
+        Ok(result)
+    }
+
+    async fn commit(&self, body: LogBody) -> Decision {
+        match self.write_path.housekeep(body).await? {
+            ApplyResult::Outcome(Err(error)) => Ok(Err(error)),
+            _ => Ok(Ok(())),
+        }
+    }
+}
