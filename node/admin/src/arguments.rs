@@ -2,11 +2,13 @@
 
 mod disk;
 mod members;
+mod mounts;
 mod snapshot_protection;
 mod volumes;
 
 pub use disk::DiskAction;
 pub use members::{LayoutAction, MembersAction};
+pub use mounts::MountsAction;
 pub use snapshot_protection::{LockArgs, SettingsChanges};
 pub use volumes::VolumePluginArgs;
 
@@ -106,7 +108,12 @@ pub enum Command {
     },
     /// Show or set the default durability mode of mounts and the write-back settings.
     Durability(DurabilityChange),
-    /// Create, list or revoke API tokens.
+    /// List the mounts, or evict one.
+    Mounts {
+        #[command(subcommand)]
+        action: Option<MountsAction>,
+    },
+    /// Create, list or revoke tokens for the API and for mounts.
     Token {
         #[command(subcommand)]
         action: TokenAction,
@@ -458,9 +465,15 @@ pub enum TokenAction {
     Create {
         /// A label that describes the token's purpose.
         name: String,
-        /// Permissions to grant.
-        #[arg(long, value_enum, default_value_t = Scope::Read)]
-        scope: Scope,
+        /// Create a token for mounting instead of the API. Save it in a file, and mount with `-o token-file=FILE`.
+        #[arg(long)]
+        mount: bool,
+        /// Permissions to grant. The default is read, or write with --mount.
+        #[arg(long, value_enum)]
+        scope: Option<Scope>,
+        /// Make this user and group the owner of everything that the mount creates.
+        #[arg(long, value_name = "UID:GID", requires = "mount")]
+        owner: Option<String>,
         /// Restrict the token to this directory tree. By default, it is unrestricted.
         #[arg(long)]
         directory: Option<String>,

@@ -20,6 +20,7 @@ mod listing;
 mod local_paths;
 mod local_time;
 mod members;
+mod mounts;
 mod node;
 mod omissions;
 mod output;
@@ -92,6 +93,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Disk { action } => disk::run(arguments, action.as_ref())?,
         Command::Quota { action } => quota::run(&node()?, action, json)?,
         Command::Durability(change) => durability::run(&node()?, change, json)?,
+        Command::Mounts { action } => mounts::run(&node()?, action.as_ref(), json)?,
         Command::Token { action } => token::run(&node()?, action, json)?,
         Command::Tls(options) => tls::run(options)?,
         Command::Verify { path } => return verify::run(&node()?, path, json),

@@ -83,6 +83,26 @@ pub fn columns(names: &[String], width: usize) -> String {
     (0..rows).map(line).collect()
 }
 
+/// Aligns `rows` below `headings`, and replaces their control characters.
+pub fn table<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let mut lines = vec![headings.map(String::from)];
+    lines.extend(rows.map(|row| row.map(|cell| printable(&cell))));
+    let widths: [usize; N] = std::array::from_fn(|column| {
+        let cells = lines
+            .iter()
+            .map(|line| console::measure_text_width(&line[column]));
+        cells.max().unwrap_or(0) + 2
+    });
+    let align = |line: &[String; N]| {
+        let cells = line.iter().zip(widths);
+        let cells: String = cells
+            .map(|(cell, width)| console::pad_str(cell, width, console::Alignment::Left, None))
+            .collect();
+        format!("{}\n", cells.trim_end())
+    };
+    lines.iter().map(align).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,21 +1,57 @@
-//! `quorumfs token`: creates, lists and revokes API tokens.
+//! `quorumfs token`: creates, lists and revokes API tokens and mount tokens.
+
+use std::time::Duration;
 
 use anyhow::Context as _;
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::arguments::TokenAction;
+use crate::arguments::{Scope, TokenAction};
 use crate::node::{Node, encoded};
 use crate::output::{complain, say};
 
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 #[derive(Deserialize)]
-struct Token {
+pub struct Token {
     id: String,
-    name: String,
+    pub name: String,
     scope: String,
     directory: String,
     expires: Option<String>,
+    // Older nodes send none of the following.
+    #[serde(default)]
+    mount: bool,
+    owner: Option<String>,
+    ready: Option<bool>,
+}
+
+impl Token {
+    /// Describes what the token permits, such as `write /projects as 1000:1000`.
+    pub fn access(&self) -> String {
+        format!("{} /{}{}", self.scope, self.directory, self.owner_suffix())
+    }
+
+    fn owner_suffix(&self) -> String {
+        self.owner
+            .as_ref()
+            .map(|owner| format!(" as {owner}"))
+            .unwrap_or_default()
+    }
+
+    /// Returns the last column of the list. Mount tokens add no column, because scripts may rely on the positions.
+    fn label(&self) -> String {
+        if !self.mount {
+            return self.name.clone();
+        }
+        let state = if self.ready == Some(false) {
+            ", not ready yet"
+        } else {
+            ""
+        };
+        format!("{} (mount{}{state})", self.name, self.owner_suffix())
+    }
 }
 
 #[derive(Deserialize)]
@@ -43,7 +79,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                     token.scope,
                     ends.unwrap_or("never"),
                     format!("/{}", token.directory),
-                    token.name
+                    token.label()
                 );
             }
         }
@@ -52,15 +88,17 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             scope,
             directory,
             days,
+            mount,
+            owner,
         } => {
-            let wanted = json!({"name": name, "scope": scope, "directory": directory, "days": days});
-            let made: Value = node
-                .send_json(&Method::POST, "/tokens", Some(&wanted))?
-                .json()
-                .context("cannot parse the response with the new token")?;
-            if let Some(warning) = made["warning"].as_str() {
-                complain!("{warning}");
+            let scope = scope.unwrap_or(if *mount { Scope::Write } else { Scope::Read });
+            let mut wanted = json!({"name": name, "scope": scope, "directory": directory, "days": days});
+            // Older nodes reject these fields.
+            if *mount {
+                wanted["mount"] = json!(true);
+                wanted["owner"] = json!(owner);
             }
+            let made = create(node, &wanted)?;
             if json {
                 say!("{made}")
             } else {
@@ -74,4 +112,40 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
         }
     }
     Ok(())
+}
+
+/// Sends `request` to `POST /tokens`, prints any warning, and returns the response once the token works.
+pub fn create(node: &Node, request: &Value) -> anyhow::Result<Value> {
+    let response = match node.send_json(&Method::POST, "/tokens", Some(request)) {
+        Err(error) if format!("{error:#}").contains("unknown field `mount`") => {
+            anyhow::bail!("the node does not support mount tokens; upgrade all nodes first")
+        }
+        response => response?,
+    };
+    let mut made: Value = response
+        .json()
+        .context("cannot parse the response with the new token")?;
+    if let Some(warning) = made["warning"].as_str() {
+        complain!("{warning}");
+    }
+    if made["ready"] == false {
+        complain!("waiting for the nodes to count the files in the directory");
+        // The secret cannot be fetched again, so it is returned even if the wait fails.
+        match wait_until_ready(node, made["id"].as_str().unwrap_or_default()) {
+            Ok(()) => made["ready"] = json!(true),
+            Err(error) => complain!("{error:#}; `quorumfs token list` shows whether the token is ready"),
+        }
+    }
+    Ok(made)
+}
+
+fn wait_until_ready(node: &Node, id: &str) -> anyhow::Result<()> {
+    loop {
+        std::thread::sleep(POLL_INTERVAL);
+        let tokens: Vec<Token> = node.get("/tokens")?;
+        let token = tokens.iter().find(|token| token.id == id);
+        if token.context("the node does not list the new token")?.ready != Some(false) {
+            return Ok(());
+        }
+    }
 }

@@ -24,6 +24,7 @@ mod future;
 mod layout_commands;
 mod like_local;
 mod metrics;
+mod mount_administration;
 mod mount_program;
 mod mounting;
 mod omissions;

@@ -28,11 +28,11 @@ use quorumfs_transport::{Peer, Purpose};
 /// The timeout of a change. It is long because a removal may have to re-replicate data first.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(150);
 /// Delay between attempts while leadership changes.
-const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum replica count.
 const REPLICAS_MAX: u8 = 9;
 /// How long to keep retrying while there is no leader.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member of the cluster.
 #[derive(Debug, Serialize, utoipa::ToSchema)]

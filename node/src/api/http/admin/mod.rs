@@ -12,6 +12,9 @@ mod layout_view;
 mod leadership;
 mod membership;
 mod metrics;
+mod mount_requests;
+mod mount_tokens;
+mod mounts;
 mod nodes;
 mod openapi;
 mod recovery;
@@ -47,6 +50,7 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
         .merge(leadership::routes())
         .merge(membership::routes())
         .merge(metrics::routes())
+        .merge(mounts::routes())
         .merge(nodes::routes())
         .merge(openapi::routes())
         .merge(internal::routes(secret))

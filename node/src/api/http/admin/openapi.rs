@@ -46,6 +46,8 @@ use quorumfs_node_gateway::files::openapi::FilesDocument;
         super::membership::remove,
         super::membership::set_replicas,
         super::membership::show,
+        super::mounts::evict,
+        super::mounts::list,
         super::nodes::nodes,
         super::recovery::status,
         super::recovery::sync,
@@ -75,7 +77,8 @@ use quorumfs_node_gateway::files::openapi::FilesDocument;
         (name = "membership", description = "Members of the cluster"),
         (name = "healing", description = "Recovery of missing data and repair of corrupt data"),
         (name = "internal", description = "Endpoints that require the cluster secret"),
-        (name = "tokens", description = "API tokens and browser login"),
+        (name = "mounts", description = "The machines that have mounted the filesystem"),
+        (name = "tokens", description = "API tokens, mount tokens and browser login"),
         (name = "metrics", description = "Counters, rates and latencies of this node"),
     )
 )]

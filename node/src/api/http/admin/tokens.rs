@@ -1,4 +1,4 @@
-//! `/tokens`: creates, lists and revokes API tokens.
+//! `/tokens`: creates, lists and revokes API tokens and mount tokens.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -9,13 +9,14 @@ use axum::http::StatusCode;
 use axum::routing::{delete, get};
 use axum::{Json, Router};
 use bytes::Bytes;
-use quorumfs_metadata::{Token, TokenId, TokenScope};
+use quorumfs_metadata::{MountToken, Token, TokenId, TokenScope};
 use quorumfs_proto::{Name, Timestamp, codec};
 use quorumfs_wire as wire;
 use serde::{Deserialize, Serialize};
 
 use super::membership::call_leader;
-use super::{existing_directory, parts};
+use super::mount_requests::confirmed_view;
+use super::{existing_directory, mount_tokens, parts};
 use crate::api::http::authorization::scope_name;
 use crate::api::token_text::TokenText;
 use quorumfs_node_core::node::{Components, Node};
@@ -66,6 +67,12 @@ pub(super) struct TokenRequest {
     /// Number of days until the token expires. By default, it never expires.
     #[schema(minimum = 1, maximum = 36_525)]
     days: Option<u32>,
+    /// Create a mount token, which permits mounting the directory and gives no access over HTTP. The directory must exist, and the
+    /// scope must be `read` or `write`.
+    #[serde(default)]
+    mount: bool,
+    /// Only with `mount`: the owner of everything that the mount creates, as `UID:GID`.
+    owner: Option<String>,
 }
 
 /// A token, without its secret.
@@ -83,14 +90,20 @@ pub(super) struct TokenView {
     created: String,
     /// The expiry time (RFC 3339); null if the token never expires.
     expires: Option<String>,
+    /// Whether this is a mount token. Its `directory` is the path at its creation; the token follows a renamed directory.
+    mount: bool,
+    /// The fixed owner of a mount token, as `UID:GID`.
+    owner: Option<String>,
+    /// False while a new mount token does not work yet, because the nodes are counting the files in its directory.
+    ready: bool,
 }
 
 /// A new token.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct NewToken {
-    /// The secret token. It cannot be retrieved again.
+    /// The secret token; for a mount token, the mount string, which includes addresses and the CA. It cannot be retrieved again.
     token: String,
-    /// Present if the directory does not exist yet.
+    /// Present if the directory does not exist yet, or if the cluster also admits clients without the mount token.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
     /// The token's stored attributes.
@@ -107,6 +120,28 @@ impl TokenView {
             directory: display(&joined(&token.directory)),
             created: rfc3339(token.created),
             expires: token.expires.map(rfc3339),
+            mount: false,
+            owner: None,
+            ready: true,
+        }
+    }
+
+    pub(super) fn of_mount_token(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
+        let scope = if token.scope.is_read_only {
+            TokenScope::Read
+        } else {
+            TokenScope::Write
+        };
+        TokenView {
+            id: format!("{:016x}", id.0),
+            name: token.name.clone(),
+            scope: scope_name(scope),
+            directory: display(&joined(&token.directory)),
+            created: rfc3339(token.created),
+            expires: token.expires.map(rfc3339),
+            mount: true,
+            owner: token.scope.owner.map(|owner| owner.to_string()),
+            ready,
         }
     }
 }
@@ -129,14 +164,16 @@ pub(super) fn routes() -> Router<Arc<Node>> {
 )]
 pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, ApiError> {
     let view = parts(&node)?.metadata.view().map_err(unreadable)?;
-    let mut tokens = view.tokens().map_err(unreadable)?;
-    tokens.sort_by_key(|(_, token)| token.created);
-    Ok(Json(
-        tokens
-            .iter()
-            .map(|(id, token)| TokenView::new(*id, token))
-            .collect(),
-    ))
+    let mut tokens = Vec::new();
+    for (id, token) in view.tokens().map_err(unreadable)? {
+        tokens.push((token.created, TokenView::new(id, &token)));
+    }
+    for (id, token) in view.mount_tokens() {
+        let ready = view.is_mount_token_ready(id);
+        tokens.push((token.created, TokenView::of_mount_token(id, &token, ready)));
+    }
+    tokens.sort_by_key(|(created, _)| *created);
+    Ok(Json(tokens.into_iter().map(|(_, token)| token).collect()))
 }
 
 /// Creates a token.
@@ -148,8 +185,10 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Token
     responses(
         (status = 201, description = "The token was created for the whole cluster", body = NewToken),
         (status = 400, description = "The body is invalid", body = ErrorBody),
+        (status = 404, description = "The directory of a mount token does not exist", body = ErrorBody),
         (status = 409, description = "There are too many tokens", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
+        (status = 501, description = "Not all nodes support mount tokens", body = ErrorBody),
         (status = 503, description = "There is no leader", body = ErrorBody),
     )
 )]
@@ -181,6 +220,23 @@ pub(super) async fn create(
             .days
             .map(|days| now.plus(Duration::from_secs(u64::from(days) * 86_400))),
     };
+    if request.mount {
+        let parts = parts(&node)?;
+        let token = mount_tokens::from_request(token, request.owner.as_deref())?;
+        let ready = mount_tokens::create(&node, text.id, &token).await?;
+        let created = NewToken {
+            token: mount_tokens::mount_string(parts, text.to_string()),
+            warning: mount_tokens::warning(&node, parts),
+            view: TokenView::of_mount_token(text.id, &token, ready),
+        };
+        return Ok((StatusCode::CREATED, Json(created)));
+    }
+    if request.owner.is_some() {
+        return Err(
+            ApiError::bad_request("invalid_owner", "only a mount token can have an owner")
+                .hint(r#"add "mount": true"#),
+        );
+    }
     let mut warning = None;
     if !token.directory.is_empty() {
         match existing_directory(parts(&node)?, &token.directory).await {
@@ -232,6 +288,12 @@ pub(super) async fn revoke(
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let parsed = u64::from_str_radix(&id, 16).ok().map(TokenId);
+    if let Some(id) = parsed
+        && is_mount_token(parts(&node)?, id).await?
+    {
+        mount_tokens::revoke(&node, id).await?;
+        return Ok(StatusCode::NO_CONTENT);
+    }
     let known = parsed.map(|id| is_known(parts(&node)?, id)).transpose()?;
     let (Some(parsed), Some(true)) = (parsed, known) else {
         let message = format!("there is no token '{id}'");
@@ -241,6 +303,15 @@ pub(super) async fn revoke(
     };
     set(&node, parsed, None).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+async fn is_mount_token(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
+    let mut view = parts.metadata.view().map_err(unreadable)?;
+    if view.mount_token(id).is_none() && !is_known(parts, id)? {
+        // A node that lags must not report that a working token does not exist.
+        view = confirmed_view(parts).await?;
+    }
+    Ok(view.mount_token(id).is_some())
 }
 
 fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {

@@ -261,7 +261,8 @@ fn request_token(headers: &HeaderMap) -> Result<Option<TokenText>, ApiError> {
     .collect();
     let token = shown.iter().find_map(|text| text.parse().ok());
     if token.is_none() && !shown.is_empty() {
-        Err(refused("the supplied credential is not a token").hint("a token begins with qfs_"))
+        Err(refused("the supplied credential is not a token")
+            .hint("a token begins with qfs_; a mount token gives no access over HTTP"))
     } else {
         Ok(token)
     }

@@ -141,6 +141,8 @@ mod tests {
             Requirement::Cluster(Admin)
         );
         assert_eq!(of(Method::GET, "/tokens"), Requirement::Cluster(Admin));
+        assert_eq!(of(Method::GET, "/mounts"), Requirement::Cluster(Read));
+        assert_eq!(of(Method::DELETE, "/mounts/1f"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::POST, "/what/is/new"), Requirement::Cluster(Admin));
     }
 

@@ -1,0 +1,206 @@
+//! `/mounts`: lists the mounts of the cluster, and evicts one.
+//!
+//! The replicated metadata decides which mounts exist, so that a silent mount is listed for as long as it holds anything. The leader
+//! adds what it has heard from each.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::{delete, get};
+use axum::{Json, Router};
+use quorumfs_metadata::{Failure, View, level};
+use quorumfs_node_core::node::Node;
+use quorumfs_node_core::observe::metrics::kinds::Origin;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::times::rfc3339;
+use quorumfs_proto::SessionId;
+use quorumfs_wire::MountContact;
+use quorumfs_wire::administer_mounts_request::Action;
+use serde::Serialize;
+
+use super::mount_requests::{confirmed_view, forward, require_support};
+use super::tokens::TokenView;
+use super::{parts, refusal};
+
+/// The locked files of a mount are counted up to this number, to bound the cost of a listing.
+const LOCKED_FILES_MAX: usize = 10_000;
+
+/// A mount. It reports its own location, version and traffic; the nodes determine the other fields.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(super) struct MountView {
+    /// The mount's session, in hexadecimal.
+    session: String,
+    /// `HOST:MOUNTPOINT`, or the description of a client that does not follow this form.
+    location: String,
+    /// The version of the mount; null if it reports none.
+    version: Option<String>,
+    /// The IP address from which it connects; null if it has not called the current leader.
+    address: Option<String>,
+    /// The token that confines the mount; null if it may access all files.
+    token: Option<TokenView>,
+    /// When the session was opened (RFC 3339).
+    opened: String,
+    /// Seconds since it last called the leader. An idle mount calls every five seconds.
+    silent_s: u64,
+    /// Bytes that applications have read since it was mounted, except from the page cache; null without a recent report.
+    read_bytes: Option<u64>,
+    /// Bytes that applications have written since it was mounted; null without a recent report.
+    written_bytes: Option<u64>,
+    /// The number of files on which it holds locks, or manages them as their only user; counted up to 10,000.
+    locked_files: usize,
+    /// A problem with the mount, and its remedy.
+    warning: Option<String>,
+}
+
+pub(super) fn routes() -> Router<Arc<Node>> {
+    Router::new()
+        .route("/mounts", get(list))
+        .route("/mounts/{session}", delete(evict))
+}
+
+/// Returns all mounts.
+#[utoipa::path(
+    get,
+    path = "/mounts",
+    tag = "mounts",
+    responses(
+        (status = 200, description = "The mounts, ordered by location", body = Vec<MountView>),
+        (status = 503, description = "There is no leader", body = ErrorBody),
+    )
+)]
+pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<MountView>>, ApiError> {
+    let view = confirmed_view(parts(&node)?).await?;
+    let mut contacts = HashMap::new();
+    if view.feature_level() >= level::MOUNT_TOKENS {
+        let heard = forward(&node, Action::List(true)).await??;
+        contacts.extend(heard.into_iter().map(|contact| (contact.session, contact)));
+    }
+    let describing = quorumfs_runtime::blocking(move || {
+        let mut mounts = Vec::new();
+        for session in view.living_sessions() {
+            mounts.extend(describe(&view, session, contacts.remove(&session.0))?);
+        }
+        mounts.sort_by(|one: &MountView, other| {
+            (&one.location, &one.opened).cmp(&(&other.location, &other.opened))
+        });
+        Ok(Json(mounts))
+    });
+    let described = describing
+        .await
+        .map_err(|_| ApiError::unavailable("the node is stopping"))?;
+    described.map_err(refusal)
+}
+
+/// Returns `None` unless `session` is the live session of a mount.
+fn describe(
+    view: &View,
+    session: SessionId,
+    contact: Option<MountContact>,
+) -> Result<Option<MountView>, Failure> {
+    let Some(record) = view.session(session)?.filter(|record| record.ended.is_none()) else {
+        return Ok(None);
+    };
+    // A client chooses its description, so a confined one must not be able to hide by posing as a node.
+    let token = match view.session_token(session) {
+        Some(id) => match view.mount_token(id) {
+            Some(token) => Some(TokenView::of_mount_token(id, token, true)),
+            // The token was revoked, and the session is about to end.
+            None => return Ok(None),
+        },
+        None if view.only_makes_content(session)
+            || Origin::of_description(&record.description) != Origin::Mount =>
+        {
+            return Ok(None);
+        }
+        None => None,
+    };
+    let contact = contact.unwrap_or_else(|| MountContact {
+        silent_s: view.silence_ms(session) / 1000,
+        ..MountContact::default()
+    });
+    let (location, version) = location_and_version(&record.description);
+    let reported = contact.description.unwrap_or_default();
+    let warning = reported.strip_prefix(&format!("{}: ", record.description));
+    Ok(Some(MountView {
+        session: session.to_string(),
+        location: location.to_string(),
+        version: version.map(str::to_string),
+        address: contact.address,
+        token,
+        opened: rfc3339(record.opened),
+        silent_s: contact.silent_s,
+        read_bytes: contact.read_bytes,
+        written_bytes: contact.written_bytes,
+        locked_files: view.files_locked_by(session, LOCKED_FILES_MAX)?,
+        warning: warning.map(str::to_string),
+    }))
+}
+
+/// Splits `mount on HOST:PATH (version VERSION, process ID)`, which is how released mounts describe themselves.
+fn location_and_version(description: &str) -> (&str, Option<&str>) {
+    let rest = description.strip_prefix("mount on ").unwrap_or(description);
+    match rest.rsplit_once(" (version ") {
+        Some((location, details)) => (location, details.split_once(',').map(|(version, _)| version)),
+        None => (rest, None),
+    }
+}
+
+/// Evicts a mount: ends its session, and so releases its locks and write leases.
+///
+/// A mount that is still running opens a new session. To keep it out, revoke its token.
+#[utoipa::path(
+    delete,
+    path = "/mounts/{session}",
+    tag = "mounts",
+    params(("session" = String, Path, description = "The mount's session, in hexadecimal")),
+    responses(
+        (status = 204, description = "The session has ended"),
+        (status = 404, description = "No mount has this session", body = ErrorBody),
+        (status = 501, description = "Not all nodes are upgraded", body = ErrorBody),
+        (status = 503, description = "There is no leader", body = ErrorBody),
+    )
+)]
+pub(super) async fn evict(
+    State(node): State<Arc<Node>>,
+    Path(text): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let unknown = || {
+        ApiError::not_found("no_such_mount", format!("no mount has the session '{text}'"))
+            .hint("`quorumfs mounts` shows the sessions")
+    };
+    let session = u64::from_str_radix(&text, 16).map_err(|_| unknown())?;
+    {
+        let view = confirmed_view(parts(&node)?).await?;
+        describe(&view, SessionId(session), None)
+            .map_err(refusal)?
+            .ok_or_else(unknown)?;
+        require_support(&view, "evicting a mount")?;
+    }
+    forward(&node, Action::EvictSession(session)).await??;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_description_gives_a_location() {
+        for (description, expected) in [
+            (
+                "mount on a:/mnt (version 0.2.0, process 7)",
+                ("a:/mnt", Some("0.2.0")),
+            ),
+            (
+                "mount on a:/x (version 2) (version 1.0, process 7)",
+                ("a:/x (version 2)", Some("1.0")),
+            ),
+            ("mount on a:/truncated (version 0.", ("a:/truncated", None)),
+            ("another client", ("another client", None)),
+        ] {
+            assert_eq!(location_and_version(description), expected);
+        }
+    }
+}
