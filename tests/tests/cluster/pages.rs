@@ -40,6 +40,13 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.wait_text("All replicas are intact.");
     browser.click("Close");
 
+    browser.click("Evict");
+    browser.click("End its session");
+    wait_for("the mount has reconnected", HANG, || {
+        mount.log().contains("opened a new session")
+    });
+    browser.wait_no_text("Evict this mount?");
+
     // Choose neither the leader, whose failure would make the mount reconnect, nor the node that serves the page.
     let victim = cluster
         .followers()

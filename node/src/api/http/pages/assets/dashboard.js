@@ -3,6 +3,7 @@
 import { html, useEffect, useRef, useState } from './preact.js';
 import { MajorityAdvice, Message, UsageBar, hasMajority } from './health.js';
 import { Disks, MaintenanceDialog, Rebalance, Tags, isLost, survivalFacts } from './layout.js';
+import { Mounts } from './mounts.js';
 import { Dialog, FormDialog } from './widgets.js';
 import { bytes, call, capitalized, counted, duration, explained, get, micros, number, post, time } from './node.js';
 
@@ -184,8 +185,7 @@ export function Dashboard() {
   if (!status) return html`<main><section class=${`banner ${problem && 'bad'}`} role="status">${problem || 'Loading…'}</section></main>`;
   if (status.health.removed) return html`<main><${HealthBanner} ...${reports} />${history && html`<${Events} history=${history} />`}</main>`;
   const space = status.cluster_space, clock = health?.clock ?? status.clock;
-  // Mounts report only to the leader.
-  const leader = nodes?.find(node => node.leader)?.report, mounts = leader && !leader.not_participating ? leader.mounts : null;
+  const leader = nodes?.find(node => node.leader)?.report;
   const lacksMajority = status.health.state === 'unavailable' && nodes?.some(node => node.voter) && !hasMajority(nodes);
   const canChange = leader && !leader.not_participating && !lacksMajority && !silentSince;
   return html`<main class=${silentSince && 'silent'}>
@@ -202,8 +202,6 @@ export function Dashboard() {
         ${recovery && html`<${Facts} rows=${[['Files and directories', number(recovery.total_files)], ['Replicas per chunk', number(recovery.replica_count)],
           space?.witness_available_bytes != null && ['Free on witnesses', bytes(space.witness_available_bytes), space.needs_witness],
           ...survivalFacts(status.health.survives)]} />`}</section>
-      <section><h2>Mounts</h2>
-        ${mounts?.length ? html`<ul class="mounts">${mounts.map(mount => html`<li>${mount.replace(/^mount on /, '')}</li>`)}</ul>` : html`<p class="soft">${mounts ? 'The filesystem is not mounted anywhere.' : 'Not known without a leader.'}</p>`}</section>
       <section><h2>Data on this node</h2>
         ${repair && recovery && html`<${Facts} rows=${[
           ['Stored', counted(recovery.held_chunks, 'chunk')],
@@ -212,6 +210,7 @@ export function Dashboard() {
           ['Corrupt replicas', `${number(repair.found_corrupt)} found, ${number(repair.repaired)} repaired`, repair.found_corrupt > repair.repaired],
           clock?.offset_us != null && ['Clock offset', micros(Math.abs(clock.offset_us)), clock.state === 'skewed']]} />`}</section>
     </div>
+    <${Mounts} hasLeader=${Boolean(leader && !leader.not_participating)} />
     ${history && html`<div class="columns">${PLOTS.map(plot => html`<${Plot} plot=${plot} history=${history} />`)}</div><${Events} history=${history} />`}
     <${Actions} removes=${removes} layout=${layout} onClose=${() => setRemoves(null)} />
     <footer>This is node ${status.node.slot}, version ${status.version}. API: <a href="/status">status</a> · <a href="/nodes">nodes</a> · <a href="/layout">layout</a> · <a href="/health/status">health</a> · <a href="/recovery/status">recovery</a> · <a href="/repair/status">repair</a> · <a href="/metrics">metrics</a> · <a href="/metrics/tradeoffs">trade-offs</a> · <a href="/openapi.json">OpenAPI</a></footer>
