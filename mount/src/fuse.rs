@@ -22,6 +22,7 @@ mod lock_owners;
 mod name_calls;
 mod name_times;
 mod notifications;
+mod owner_map;
 mod payloads;
 mod places;
 mod readers;
@@ -51,7 +52,7 @@ use quorumfs_proto::command::{FileRange, NewKind};
 use quorumfs_proto::query::EntryDetail;
 
 use crate::statistics::Verb;
-use adapter::{name_bytes, new_file};
+use adapter::name_bytes;
 use convert::SetAttrFields;
 
 use lock_calls::LockArguments;
@@ -129,8 +130,8 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     ) {
         let fields = SetAttrFields {
             mode,
-            uid,
-            gid,
+            uid: uid.map(|uid| self.view.owners.users.stored(uid)),
+            gid: gid.map(|gid| self.view.owners.groups.stored(gid)),
             size,
             atime,
             mtime,
@@ -159,7 +160,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let (kind, new) = (convert::node_kind(mode, rdev), new_file(mode, umask, owner));
+        let (kind, new) = (convert::node_kind(mode, rdev), self.new_file(mode, umask, owner));
         self.make((Verb::Mknod, request, reply), parent, name, kind, new);
     }
 
@@ -173,7 +174,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let (kind, new) = (Ok(NewKind::Directory), new_file(mode, umask, owner));
+        let (kind, new) = (Ok(NewKind::Directory), self.new_file(mode, umask, owner));
         self.make((Verb::Mkdir, request, reply), parent, name, kind, new);
     }
 
@@ -187,7 +188,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         reply: ReplyEntry,
     ) {
         let target = SymlinkTarget::new(name_bytes(target.as_os_str()));
-        let (kind, new) = (target.map(NewKind::Symlink), new_file(0o777, 0, owner));
+        let (kind, new) = (target.map(NewKind::Symlink), self.new_file(0o777, 0, owner));
         self.make((Verb::Symlink, request, reply), parent, name, kind, new);
     }
 
@@ -251,7 +252,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let new = new_file(mode, umask, owner);
+        let new = self.new_file(mode, umask, owner);
         self.create_file(request, parent, name, new, flags, reply);
     }
 
@@ -266,7 +267,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.create_unnamed(request, parent, new_file(mode, umask, owner), flags, reply);
+        self.create_unnamed(request, parent, self.new_file(mode, umask, owner), flags, reply);
     }
 
     fn read(

@@ -12,13 +12,14 @@
 //! write buffer, from the caches, or through [`quorumfs_client::Client::get_chunk`] from any node that has the chunk, and
 //! verifies it (P3). For sequential readers, the following chunks are fetched in advance.
 //!
-//! - [`options`] parses the command line, and [`daemon`] moves the process into the background.
+//! - [`options`] parses the command line, [`contact`] reads the credentials, and [`daemon`] moves the process into the background.
 //! - [`serve`] runs a mount from connecting to unmounting, and [`guard`] cleans up if the process is killed.
 //! - [`mountpoint`] mounts and unmounts. [`unmount`] commits pending changes before an unmount or a remount.
 //! - [`fuse`] and [`errno`] translate the kernel's requests, and [`statistics`] counts them.
 //! - `quorumfs_fs` implements the POSIX operations, buffers and caches, independently of FUSE.
 //! - `quorumfs_client` provides sessions, exactly-once calls and chunk transfer.
 
+pub mod contact;
 pub mod daemon;
 pub mod errno;
 pub mod fuse;

@@ -9,12 +9,12 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use quorumfs_mount::contact::Contact;
 use quorumfs_mount::daemon::{self, Readiness, Report, Side};
 use quorumfs_mount::mountpoint::{MountPoint, MountPointError};
 use quorumfs_mount::options::{MountRequest, Usage};
 use quorumfs_mount::serve::{ServeError, serve};
 use quorumfs_mount::unmount::{UnmountRequest, remount};
-use quorumfs_runtime::tls::Certificates;
 use syslog_tracing::{Facility, Options, Syslog};
 use tracing_subscriber::EnvFilter;
 
@@ -96,7 +96,7 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let tls = request.tls.as_ref().map(Certificates::read).transpose()?;
+    let contact = Contact::read(request)?;
     let log = request.options.log_file.as_deref().map(open_log).transpose()?;
     let mount_point = MountPoint::find(&request.directory, request.options.stacking)?;
     if request.dry_run {
@@ -126,7 +126,7 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
     if cleared > 0 {
         tracing::warn!(cleared, directory = %mount_point.path().display(), "removed a stale mount whose process had died");
     }
-    match serve(request, &mount_point, tls, &mut readiness) {
+    match serve(request, &mount_point, contact, &mut readiness) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) => {
             let error = anyhow::Error::from(error);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::{ArgAction, Parser};
 use nix::mount::MsFlags;
 use quorumfs_fs::Synchronous;
+use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::tls::{IdentityFiles, TlsFiles};
 
 mod mount_options;
@@ -92,16 +93,19 @@ impl MountRequest {
 /// Mounts a QuorumFS cluster as a local directory.
 #[derive(Debug, Parser)]
 #[command(name = "quorumfs-mount", version)]
+#[command(override_usage = "quorumfs-mount [OPTIONS] <SPEC> <DIRECTORY>\n       \
+                            quorumfs-mount [OPTIONS] --token-file <FILE> <DIRECTORY>")]
 struct PlainArguments {
-    /// Nodes to contact and an optional subdirectory: `HOST:PORT[,HOST:PORT…][:/subdir]`
+    /// Nodes to contact and an optional subdirectory: `HOST:PORT[,HOST:PORT…][:/subdir]`. With a token file, omit it, or give
+    /// `LABEL[:/subdir]` with any label
     spec: String,
     /// The mount point
-    directory: PathBuf,
+    directory: Option<PathBuf>,
     /// Comma-separated mount options: the generic ones (ro, remount, nodev, nosuid, noexec, noatime, …), timeout=SECONDS,
     /// mount-timeout=SECONDS, durability=close|fsync, cache_ms=MILLISECONDS, cache-dir=DIRECTORY, cache-size=SIZE, allow_other,
     /// noallow_other, allow_idmap, claim-root, snapdir=NAME, nosnapdir, manage-snapshots, stack, fsname=NAME, tls-ca=FILE,
-    /// tls-cert=FILE, tls-key=FILE, log-file=FILE, snapshot=NAME. With dirsync, directory changes are durable when the call returns;
-    /// with sync, writes are too. Both override durability=fsync
+    /// tls-cert=FILE, tls-key=FILE, token-file=FILE, uid=N, gid=N, log-file=FILE, snapshot=NAME. With dirsync, directory changes are
+    /// durable when the call returns; with sync, writes are too. Both override durability=fsync
     #[arg(short = 'o', value_name = "OPTIONS", action = ArgAction::Append)]
     options: Vec<String>,
     /// Stay in the foreground and log to standard error
@@ -121,6 +125,9 @@ struct PlainArguments {
     /// cluster)
     #[arg(long, value_name = "close|fsync")]
     durability: Option<String>,
+    /// File with the output of `quorumfs token create NAME --mount`; supplies the addresses, the CA's certificate and the token
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
     /// Certificate of the CA that signed the nodes' certificates (PEM); enables TLS
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
@@ -185,7 +192,16 @@ impl PlainArguments {
         options.tls_cert = self.tls_cert.or(options.tls_cert);
         options.tls_key = self.tls_key.or(options.tls_key);
         options.log_file = self.log_file.or(options.log_file);
-        let mut request = request_of(&self.spec, self.directory, options)?;
+        options.token_file = self.token_file.or(options.token_file);
+        let mut request = match self.directory {
+            Some(directory) => request_of(&self.spec, directory, options)?,
+            None if options.token_file.is_some() => request_of("quorumfs", self.spec.into(), options)?,
+            None => {
+                return Err(Usage::Invalid(
+                    "expected SPEC and DIRECTORY, or --token-file FILE and DIRECTORY".to_owned(),
+                ));
+            }
+        };
         let mut not_cleared = MountOptions {
             flags: MsFlags::from_bits_retain(!0),
             ..MountOptions::default()
@@ -209,6 +225,10 @@ impl HelperArguments {
         for list in &self.options {
             options.read(list, unknown)?;
         }
+        // An automounter may pass these to every filesystem.
+        if self.sloppy && options.token_file.is_none() {
+            (options.uid, options.gid) = (None, None);
+        }
         let mut request = request_of(&self.spec, self.directory, options)?;
         request.dry_run = self.fake;
         request.verbose = self.verbose;
@@ -218,9 +238,12 @@ impl HelperArguments {
 }
 
 fn request_of(spec: &str, directory: PathBuf, mut options: MountOptions) -> Result<MountRequest, Usage> {
+    check_token_options(spec, &options).map_err(|text| Usage::Invalid(text.to_owned()))?;
     // The source of a remount is not used, and may be an arbitrary `fsname`.
     let parsed = if options.remount {
         Ok(Spec::default())
+    } else if options.token_file.is_some() {
+        Spec::with_token(spec)
     } else {
         spec.parse()
     };
@@ -247,6 +270,20 @@ fn request_of(spec: &str, directory: PathBuf, mut options: MountOptions) -> Resu
         kept_flags: MsFlags::empty(),
         namespace: None,
     })
+}
+
+fn check_token_options(spec: &str, options: &MountOptions) -> Result<(), &'static str> {
+    match options.token_file {
+        _ if spec.starts_with(MountString::PREFIX) => {
+            Err("a mount string is a secret; save it in a file, and give -o token-file=FILE")
+        }
+        Some(_) if options.manages_snapshots => Err("a mount token does not permit manage-snapshots"),
+        Some(_) if options.claims_root => Err("claim-root does not work with a mount token; use chown"),
+        None if options.uid.or(options.gid).is_some() && !options.remount => {
+            Err("the options uid and gid need token-file")
+        }
+        _ => Ok(()),
+    }
 }
 
 fn tls_files(options: &MountOptions) -> Result<Option<TlsFiles>, Usage> {
@@ -338,6 +375,27 @@ mod tests {
             parse("quorumfs-mount a:1 /m --read-only --timeout 7 --durability fsync --tls-ca /ca").unwrap();
         let options = parse("quorumfs-mount a:1 /m -o ro,timeout=7,durability=fsync,tls-ca=/ca").unwrap();
         assert_eq!(flags, options);
+    }
+
+    #[test]
+    fn a_token_file_needs_no_addresses() {
+        for (line, addresses, depth) in [
+            ("quorumfs-mount --token-file /t /m", 0, 0),
+            ("mount.quorumfs desk /m -o token-file=/t", 0, 0),
+            ("mount.quorumfs quorumfs:/x/y /m -o token-file=/t", 0, 2),
+            ("quorumfs-mount a:1,b:2:/x -o token-file=/t /m", 2, 1),
+            ("quorumfs-mount quorumfs://a:1/x /m -o token-file=/t", 1, 1),
+        ] {
+            let MountRequest { spec, directory, .. } = parse(line).unwrap();
+            assert_eq!(directory, Path::new("/m"), "{line}");
+            assert_eq!(
+                (spec.addresses.len(), spec.subdirectory.len()),
+                (addresses, depth),
+                "{line}"
+            );
+        }
+        assert!(!mistake("quorumfs-mount qfsmount1.abc /m -o token-file=/t").contains("abc"));
+        assert!(mistake("quorumfs-mount a:1 /m -o uid=5").contains("need token-file"));
     }
 
     #[test]

@@ -28,6 +28,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::contact::Contact;
 use crate::daemon::{Readiness, Report};
 use crate::fuse::{FuseAdapter, serve_kernel};
 use crate::guard::Guard;
@@ -92,6 +93,9 @@ pub enum ServeError {
     /// The option `claim-root` could not be applied.
     #[error("cannot take ownership of the root directory: {0}")]
     ClaimRoot(FsError),
+    /// The option `uid` or `gid` has no owner to translate.
+    #[error("the options uid and gid need a mount token that was created with --owner")]
+    NoFixedOwner,
     /// Mounting or unmounting failed.
     #[error(transparent)]
     MountPoint(#[from] MountPointError),
@@ -111,7 +115,7 @@ impl ServeError {
 pub fn serve(
     request: &MountRequest,
     mount_point: &MountPoint,
-    tls: Option<Arc<Certificates>>,
+    contact: Contact,
     readiness: &mut Readiness,
 ) -> Result<(), ServeError> {
     // SAFETY: prctl with these arguments touches no memory.
@@ -135,7 +139,7 @@ pub fn serve(
     let serving = async {
         let mut stop = stop_requests()?;
         let (waits, mut waited_for) = mpsc::unbounded_channel();
-        let mut starting = std::pin::pin!(start(request, mount_point, tls, waits));
+        let mut starting = std::pin::pin!(start(request, mount_point, contact, waits));
         let (client, service) = loop {
             tokio::select! {
                 ready = &mut starting => break ready?,
@@ -335,11 +339,11 @@ fn open_disk_cache(directory: &Path, bytes_max: Option<u64>) -> Result<DiskCache
 async fn start(
     request: &MountRequest,
     mount_point: &MountPoint,
-    tls: Option<Arc<Certificates>>,
+    contact: Contact,
     waits: mpsc::UnboundedSender<String>,
 ) -> Result<(Client, Service<Client>), ServeError> {
     let tasks = Arc::new(Tasks::default());
-    if let Some(tls) = &tls {
+    if let Some(tls) = &contact.tls {
         tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
     }
     let disk_cache = match &request.options.cache_directory {
@@ -347,21 +351,28 @@ async fn start(
         None => None,
     };
     let client = Client::connect(ClientOptions {
-        addresses: request.spec.addresses.clone(),
+        addresses: contact.addresses,
         description: description(mount_point),
         call_timeout: request.options.call_timeout,
         connect_timeout: request.mount_timeout,
         waits: Some(waits),
-        tls,
+        tls: contact.tls,
+        token: contact.token,
         disk_cache,
         tasks: tasks.clone(),
         ..ClientOptions::default()
     })
     .await
     .map_err(ServeError::Connect)?;
+    let scope = client.scope();
+    let mut flags = request.options.flags;
+    if scope.is_some_and(|scope| scope.is_read_only) {
+        flags |= MsFlags::MS_RDONLY;
+    }
+    let top = scope.map_or(InodeNumber::ROOT, |scope| scope.root);
     let top = match &request.options.snapshot {
-        Some(name) => resolve_snapshot(&client, name).await?,
-        None => InodeNumber::ROOT,
+        Some(name) => resolve_snapshot(&client, top, name).await?,
+        None => top,
     };
     let root = resolve_root(&client, top, &request.spec.subdirectory).await?;
     let durability = choose_durability(&client, request).await;
@@ -371,13 +382,19 @@ async fn start(
         &tasks,
     );
 
-    let adapter = FuseAdapter::new(
+    let mut adapter = FuseAdapter::new(
         Arc::clone(&filesystem),
         root,
         request.options.kernel_cache,
         tasks,
         tokio::runtime::Handle::current(),
     );
+    let (uid, gid) = (request.options.uid, request.options.gid);
+    match scope.and_then(|scope| scope.owner) {
+        Some(owner) => adapter.map_owner(owner, uid, gid),
+        None if uid.or(gid).is_some() => return Err(ServeError::NoFixedOwner),
+        None => {}
+    }
     let (counted, statistics) = (Arc::downgrade(&filesystem), Arc::clone(&adapter.statistics));
     client.set_statistics_source(move || {
         let filesystem = counted.upgrade();
@@ -397,13 +414,10 @@ async fn start(
         });
     let noatime = Arc::clone(&adapter.noatime);
     noatime.store(
-        request
-            .options
-            .flags
-            .intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME),
+        flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME),
         Ordering::Relaxed,
     );
-    let (mounted, device) = mount_point.mount(&request.source, request.options.flags, access)?;
+    let (mounted, device) = mount_point.mount(&request.source, flags, access)?;
     // From here on, accesses to the directory wait for this process. The root is claimed before the kernel can cache its owner.
     if request.options.claims_root
         && !request.options.flags.contains(MsFlags::MS_RDONLY)
@@ -481,9 +495,9 @@ fn description(mount_point: &MountPoint) -> String {
     )
 }
 
-/// Returns the root directory of the snapshot `name`.
-async fn resolve_snapshot(client: &Client, name: &Name) -> Result<InodeNumber, ServeError> {
-    let list = InodeNumber::ROOT.in_snapshot(SnapshotId::LIST);
+/// Returns the directory `top` as it is in the snapshot `name`.
+async fn resolve_snapshot(client: &Client, top: InodeNumber, name: &Name) -> Result<InodeNumber, ServeError> {
+    let list = top.in_snapshot(SnapshotId::LIST);
     let found = client.ask(Query::lookup(list, name.clone())).await;
     found
         .map(|root| root.inode)

@@ -11,7 +11,9 @@ use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use quorumfs_proto::codec;
 use quorumfs_proto::lease::{Recall, RecallScope};
-use quorumfs_proto::{ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, limits};
+use quorumfs_proto::{
+    ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, Reply, SessionId, limits,
+};
 use quorumfs_wire::calls::with_notices;
 use quorumfs_wire::chunk_stream::Channel;
 use quorumfs_wire::file_system_client::FileSystemClient;
@@ -52,7 +54,7 @@ impl Protocol for Calls {
     ) -> Result<Response<Streaming<CallResponse>>, Status> {
         let mut request = with_notices(requests);
         cluster.nodes(|nodes| nodes.groups().announce(&mut request));
-        client.calls(request).await
+        client.calls(cluster.connector().with_token(request)).await
     }
 
     fn take_report(report: &CallResponse, cluster: &Cluster) {
@@ -212,6 +214,11 @@ impl LeaderLink<Calls> {
             // The response to a resent call may reflect an earlier state.
             lease: lease.filter(|_| sends == 1),
         };
+        if let ClientResponse::Reply(Ok(Reply::Extents(page))) = &reply.value
+            && !response.tickets.is_empty()
+        {
+            self.cluster().tickets.keep(&page.extents, &response.tickets);
+        }
         Some((reply, sends))
     }
 

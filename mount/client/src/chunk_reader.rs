@@ -21,15 +21,17 @@ use quorumfs_flow::{LinkMeter, Window};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, ChunkRange, FsError};
 use quorumfs_wire::calls::{NodeCalls, NodeLimits};
-use quorumfs_wire::{ChunkStatus, DiscoverRequest, GetChunkRequest, GetChunkResponse};
+use quorumfs_wire::{ChunkStatus, DiscoverRequest, GetChunkRequest, GetChunkResponse, Ticket};
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Request, Status};
 
 use crate::chunk_file::ChunkFiles;
 use crate::cluster::Cluster;
 use crate::connector::{Backoff, Connector, Purpose};
 use crate::disk_cache::DiskCache;
+use crate::interface::ChunkPart;
 use crate::sources::{self, Health};
+use crate::tickets::covers;
 
 /// Maximum time without data from a node before the next node is tried. With one of three nodes stopped, one read is delayed by this
 /// time.
@@ -78,6 +80,8 @@ enum ReadError {
     Corrupt(String),
     /// The request is invalid; other nodes would refuse it too.
     Invalid(String),
+    /// The request lacks a ticket.
+    Denied,
     /// The node did not respond, or could not serve the read.
     Failed(String),
 }
@@ -157,6 +161,12 @@ impl ChunkReader {
             return Ok(bytes);
         }
         let (began, transfer) = (Instant::now(), self.cluster.downloads.begin(length as usize));
+        let part = ChunkPart {
+            chunk: id,
+            offset,
+            length,
+        };
+        let ticket = self.cluster.ticket(part);
         let mut backoff = Backoff::new();
         let mut has_left_slow_node = false;
         let mut unanswered_rounds = 0;
@@ -167,7 +177,7 @@ impl ChunkReader {
                 round.nodes += 1;
                 let fetched = tokio::select! {
                     biased;
-                    fetched = reader.fetch(session, id, offset, length, &self.files) => fetched,
+                    fetched = reader.fetch(session, part, ticket, &self.files) => fetched,
                     // A read abandons a slow node only once, because that node may have the only replica.
                     () = reader.outpaced_by(&readers[place + 1..]), if !has_left_slow_node => {
                         has_left_slow_node = true;
@@ -177,11 +187,12 @@ impl ChunkReader {
                 match fetched {
                     Ok((bytes, blocks)) => {
                         transfer.complete();
-                        if let (Some(disk), Some(blocks)) = (&self.disk, blocks) {
+                        if let (Some(disk), Some(blocks)) = (&self.disk, unmasked(blocks, ticket)) {
                             disk.keep(vec![(id, blocks)]);
                         }
                         return Ok(bytes);
                     }
+                    Err(ReadError::Denied) => return Err(FsError::Stale),
                     Err(ReadError::NotFound) => round.not_found += 1,
                     Err(ReadError::Unreachable(reason)) => round.unreachable = Some(reason),
                     Err(ReadError::Corrupt(reason)) => {
@@ -310,9 +321,10 @@ impl NodeReader {
         let arrivals = cluster.read_progress.part();
         let calls = NodeCalls::new(LIMITS, arrivals.clone(), move |requests| {
             let client = connect.watched_client(&at, Purpose::Bulk, arrivals.clone());
+            let request = connect.with_token(Request::new(requests));
             async move {
                 let mut client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
-                client.get_chunks(requests).await
+                client.get_chunks(request).await
             }
         });
         Arc::new(NodeReader {
@@ -331,11 +343,11 @@ impl NodeReader {
     async fn fetch(
         &self,
         session: u64,
-        id: ChunkId,
-        offset: u32,
-        length: u32,
+        part: ChunkPart,
+        ticket: Option<Ticket>,
         files: &ChunkFiles,
     ) -> Result<(Bytes, Option<ChunkRange>), ReadError> {
+        let (id, offset, length) = (part.chunk, part.offset, part.length);
         let mut request = GetChunkRequest {
             call_id: 0,
             chunk: Some(id.into()),
@@ -344,6 +356,7 @@ impl NodeReader {
             session,
             accepts_place: self.may_have_files() && is_worth_locating(offset, length),
             parts: Vec::new(),
+            ticket,
         };
         let answer = self.ask(request.clone()).await?;
         if answer.place.is_none() {
@@ -402,6 +415,7 @@ impl NodeReader {
             Err(ReadError::Failed(_)) => self.health.lock().failed(now),
             Err(
                 ReadError::NotFound
+                | ReadError::Denied
                 | ReadError::Unreachable(_)
                 | ReadError::Corrupt(_)
                 | ReadError::Invalid(_),
@@ -451,7 +465,8 @@ impl NodeReader {
             let back = match reader.connector.client(&reader.address, Purpose::Control) {
                 Ok(mut client) => {
                     let limit = Duration::from_millis(PROBE_TIMEOUT_MS);
-                    let answer = timeout(limit, client.discover(DiscoverRequest {})).await;
+                    let request = reader.connector.with_token(Request::new(DiscoverRequest {}));
+                    let answer = timeout(limit, client.discover(request)).await;
                     matches!(answer, Ok(Ok(_)))
                 }
                 Err(_) => false,
@@ -465,6 +480,13 @@ fn is_worth_locating(offset: u32, length: u32) -> bool {
     offset > 0 || length > SMALL_BYTES_MAX
 }
 
+/// Returns `blocks` unless they reach beyond `ticket`, where a node sends zeros that must not be cached.
+fn unmasked(blocks: Option<ChunkRange>, ticket: Option<Ticket>) -> Option<ChunkRange> {
+    blocks.filter(|blocks| {
+        ticket.is_none_or(|ticket| covers(&ticket, blocks.offset(), blocks.payload().len() as u32))
+    })
+}
+
 /// Converts the status of a response.
 fn good_reply(answer: GetChunkResponse) -> Result<GetChunkResponse, ReadError> {
     match answer.status() {
@@ -472,6 +494,7 @@ fn good_reply(answer: GetChunkResponse) -> Result<GetChunkResponse, ReadError> {
         ChunkStatus::NotFound => Err(ReadError::NotFound),
         ChunkStatus::Corrupt if answer.holders_unreachable => Err(ReadError::Unreachable(answer.detail)),
         ChunkStatus::Corrupt => Err(ReadError::Corrupt(answer.detail)),
+        ChunkStatus::Denied => Err(ReadError::Denied),
         ChunkStatus::Invalid => Err(ReadError::Invalid(answer.detail)),
         status => {
             let reason = format!("{}: {}", status.as_str_name(), answer.detail);

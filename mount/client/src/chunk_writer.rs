@@ -45,9 +45,10 @@ impl<const IS_BULK: bool> Protocol for Puts<IS_BULK> {
     async fn open(
         client: &mut FileSystemClient<Channel>,
         requests: ReceiverStream<PutChunkRequest>,
-        _: &Cluster,
+        cluster: &Cluster,
     ) -> Result<Response<Streaming<PutChunkResponse>>, Status> {
-        client.put_chunks(chunk_stream::request(requests)).await
+        let request = cluster.connector().with_token(chunk_stream::request(requests));
+        client.put_chunks(request).await
     }
 
     fn progressed(cluster: &Cluster) {
@@ -96,7 +97,7 @@ impl ChunkWriter {
     ///
     /// # Errors
     /// [`FsError::NoSpace`], [`FsError::InvalidArgument`] if the leader refuses the chunk, or [`FsError::Io`] if the client is
-    /// being closed or the chunk is corrupt.
+    /// being closed or the chunk is corrupt. With a mount token, [`FsError::ChunkDead`] if the chunk's session has ended.
     pub(crate) async fn put(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         let room = self.window.admit(chunk.payload().len()).await;
         self.checksums.compute(chunk).await;
@@ -146,6 +147,7 @@ impl ChunkWriter {
             match response.status() {
                 ChunkStatus::Ok => return Ok(()),
                 ChunkStatus::NoSpace => return Err(FsError::NoSpace),
+                ChunkStatus::Denied => return Err(FsError::ChunkDead),
                 ChunkStatus::Corrupt if corrupt < CORRUPT_MAX => corrupt += 1,
                 status => {
                     tracing::warn!(

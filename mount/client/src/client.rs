@@ -8,14 +8,14 @@ use bytes::Bytes;
 use quorumfs_flow::Activity;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::lease::{WriteLease, WriteTerms};
+use quorumfs_proto::scope::Scope;
 use quorumfs_proto::statistics::ClientStatistics;
 use quorumfs_proto::{
     ChunkId, ClientRequest, ClientResponse, ClusterId, Command, FsError, InodeNumber, Outcome, Query,
     Refusal, Reply, SessionId, SessionSecret, Timestamp, codec,
 };
 use quorumfs_runtime::Tasks;
-use quorumfs_runtime::tls::Certificates;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -25,108 +25,27 @@ use crate::chunk_reader::ChunkReader;
 use crate::chunk_writer::ChunkWriter;
 use crate::cluster::Cluster;
 use crate::connector::{Connector, Purpose};
-use crate::disk_cache::DiskCache;
 use crate::interface::{
     ChunkPart, Cluster as _, Covered, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder,
 };
 use crate::keep_alive::KeepAlive;
 use crate::leader_link::{LeaderLink, Protocol};
 use crate::mutation::{Abandoned, Mutator};
+use crate::options::{ClientOptions, ConnectError};
 use crate::renewal::renew_leases;
 use crate::session::Sessions;
 use crate::time_limit::has_time_limit;
 
-/// Time for which [`Client::connect`] looks for a leader if no `call_timeout` is set: long enough for a cluster that
-/// is starting, short enough to report a mistyped address.
-const CONNECT_TIMEOUT_MS: u64 = 30_000;
 /// Delay before a slow connection attempt is reported to the user.
 const NOTICE_AFTER_MS: u64 = 2_000;
 /// Delay before probing whether the nodes require TLS. A working cluster responds sooner.
 const ASK_FOR_TLS_AFTER_MS: u64 = 250;
 /// Time for which [`Client::close`] waits for the cluster. If it does not respond, the session expires by itself.
 const CLOSE_TIMEOUT_MS: u64 = 3_000;
-/// Default maximum of the window of bytes in flight, separate for puts and gets: enough to fill a fast connection, and an upper bound
-/// of memory use.
-const BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
-
-/// How a client connects to its cluster.
-#[derive(Clone, Debug)]
-pub struct ClientOptions {
-    /// `host:port` of some nodes, nearest first; the client learns the others from them.
-    pub addresses: Vec<String>,
-    /// Description for administrators: host, process, mount point.
-    pub description: String,
-    /// Maximum time of a call, after which it fails with [`FsError::TimedOut`]; `None` means no limit (P6). For the transfer of a
-    /// chunk it is the maximum time without progress.
-    pub call_timeout: Option<Duration>,
-    /// Maximum time for [`Client::connect`] to find the leader.
-    pub connect_timeout: Duration,
-    /// Receives the reason, once, if [`Client::connect`] takes longer than 2 s.
-    pub waits: Option<mpsc::UnboundedSender<String>>,
-    /// Mutual TLS; `None` means plain text.
-    pub tls: Option<Arc<Certificates>>,
-    /// Maximum total size of chunks in flight in each direction, clamped to 32 KiB to 256 MiB; less than one chunk (1 MiB) is
-    /// slow.
-    pub bytes_in_flight_max: usize,
-    /// Caches chunks that were read on a local disk.
-    pub disk_cache: Option<Arc<DiskCache>>,
-    /// The supervisor of the client's background tasks.
-    pub tasks: Arc<Tasks>,
-}
-
-impl Default for ClientOptions {
-    fn default() -> ClientOptions {
-        ClientOptions {
-            addresses: Vec::new(),
-            description: String::new(),
-            call_timeout: None,
-            connect_timeout: Duration::from_millis(CONNECT_TIMEOUT_MS),
-            waits: None,
-            tls: None,
-            bytes_in_flight_max: BYTES_IN_FLIGHT_MAX,
-            disk_cache: None,
-            tasks: Arc::default(),
-        }
-    }
-}
-
-/// Why [`Client::connect`] failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConnectError {
-    /// The list of addresses is empty.
-    #[error("no node address is given")]
-    NoAddress,
-    /// An address is malformed.
-    #[error("invalid node address '{address}', expected host:port: {reason}")]
-    BadAddress {
-        /// The address as given.
-        address: String,
-        /// What is wrong with the address.
-        reason: String,
-    },
-    /// The cluster uses TLS, and this client does not.
-    #[error(
-        "{0} requires TLS: give -o tls-ca=FILE,tls-cert=FILE,tls-key=FILE (`quorumfs tls mount NAME` makes them)"
-    )]
-    NeedsTls(String),
-    /// No leader was found in time.
-    #[error("found no leader within {} s ({problems})", .waited.as_secs())]
-    NoLeader {
-        /// Time spent looking for a leader.
-        waited: Duration,
-        /// The state of each node: its response, or why it did not respond.
-        problems: String,
-    },
-    /// The leader refused to open a session.
-    #[error("the cluster refused to open a session: {reason}")]
-    Refused {
-        /// The reason that the leader gave.
-        reason: String,
-    },
-}
 
 /// A client of a cluster: one session, its calls and its chunks. Clones share it. It ends with [`Client::close`], or
-/// when the last clone is dropped; the session then expires in the cluster.
+/// when the last clone is dropped; the session then expires in the cluster. Once its mount token is revoked or has expired, all calls
+/// fail with [`FsError::AccessDenied`].
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -166,7 +85,7 @@ impl Client {
         if options.addresses.is_empty() {
             return Err(ConnectError::NoAddress);
         }
-        let connector = Connector::new(options.tls);
+        let connector = Connector::new(options.tls, options.token);
         for address in &options.addresses {
             if let Err(error) = connector.client(address, Purpose::Calls) {
                 return Err(ConnectError::BadAddress {
@@ -177,7 +96,7 @@ impl Client {
         }
         let closing = CancellationToken::new();
         let guard = closing.clone().drop_guard();
-        let cluster = Cluster::new(options.addresses, connector);
+        let cluster = Cluster::new(options.addresses, connector, closing.clone());
         let calls = LeaderLink::new(cluster.clone());
         let chunk_writer = ChunkWriter::new(cluster.clone(), options.bytes_in_flight_max);
         let tasks = &options.tasks;
@@ -209,8 +128,11 @@ impl Client {
                 .first_that_demands_tls(cluster.addresses())
                 .await
         };
-        let refused = |reason: Option<String>| ConnectError::Refused {
-            reason: reason.unwrap_or_else(|| String::from("the client was closed")),
+        let refused = |reason: Option<String>| match cluster.denial() {
+            Some(denial) => ConnectError::Denied(denial.to_owned()),
+            None => ConnectError::Refused {
+                reason: reason.unwrap_or_else(|| String::from("the client was closed")),
+            },
         };
         let open = async {
             tokio::select! {
@@ -332,11 +254,24 @@ impl Client {
     /// [`FsError::NoSpace`] if they have no space and can free none, [`FsError::ChunkDead`] if the session of the chunk has ended,
     /// [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
     pub async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
-        if chunk.id().session != self.session() {
+        let sessions = &self.inner.mutator.sessions;
+        let epoch = sessions.current();
+        if chunk.id().session != epoch.session {
             return Err(FsError::ChunkDead);
         }
-        self.bounded_by_silence(self.put_progress(), self.inner.mutator.chunk_writer.put(chunk))
-            .await
+        if self.scope().is_some_and(|scope| scope.is_read_only) {
+            return Err(FsError::ReadOnly);
+        }
+        self.bounded_by_silence(self.put_progress(), async {
+            let put = self.inner.mutator.chunk_writer.put(chunk).await;
+            if put == Err(FsError::ChunkDead) {
+                // The caller creates the chunk again, which helps only under the next session.
+                sessions.mark_lost(&epoch, "the cluster no longer accepts its chunks");
+                sessions.wait_until_open().await;
+            }
+            put
+        })
+        .await
     }
 
     /// Returns `length` bytes of a chunk at `offset`, verified.
@@ -419,7 +354,10 @@ impl Client {
             None => open.await,
             Some(limit) => progress.timeout(limit, open).await.ok_or(FsError::TimedOut)?,
         };
-        done.unwrap_or(Err(FsError::Io))
+        done.unwrap_or_else(|| match self.inner.cluster.denial() {
+            Some(_) => Err(FsError::AccessDenied),
+            None => Err(FsError::Io),
+        })
     }
 }
 
@@ -497,6 +435,15 @@ impl crate::interface::Cluster for Client {
         Box::pin(self.bounded_by_silence(self.read_progress(), reading)).await
     }
 
+    fn scope(&self) -> Option<Scope> {
+        self.inner.cluster.grant().map(|grant| grant.scope)
+    }
+
+    fn may_read(&self, part: ChunkPart) -> bool {
+        let cluster = &self.inner.cluster;
+        !cluster.needs_ticket(part.chunk) || cluster.tickets.find(part).is_some()
+    }
+
     fn lease(&self) -> Option<(Duration, u64)> {
         self.inner.cluster.lease().held()
     }
@@ -520,7 +467,14 @@ impl crate::interface::Cluster for Client {
     }
 
     fn write_terms(&self) -> Option<WriteTerms> {
-        self.inner.cluster.lease().write_terms()
+        let cluster = &self.inner.cluster;
+        if cluster
+            .grant()
+            .is_some_and(|grant| grant.is_about_to_expire(self.now()))
+        {
+            return None;
+        }
+        cluster.lease().write_terms()
     }
 
     fn on_changed_locks(&self, handler: LockHandler) {

@@ -10,8 +10,8 @@
 //! This module does not know calls, sessions or chunks.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -19,18 +19,23 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use quorumfs_flow::{Activity, LinkMeter};
-use quorumfs_proto::{ClusterId, Member, NodeId, SessionId, SessionSecret};
+use quorumfs_proto::{ChunkId, ClusterId, Member, NodeId, SessionId, SessionSecret};
 use quorumfs_wire::calls::describe;
 use quorumfs_wire::chunk_stream::Channel;
 use quorumfs_wire::file_system_client::FileSystemClient;
-use quorumfs_wire::{DiscoverRequest, DiscoverResponse, SessionHello};
+use quorumfs_wire::{DiscoverRequest, DiscoverResponse, SessionHello, Ticket};
 use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Request, Status};
 
 use crate::clock::LeaderClock;
 use crate::connector::{Backoff, Connector, Purpose};
 use crate::discovery::{Replies, Search, Suspect};
+use crate::grant::Grant;
+use crate::interface::ChunkPart;
 use crate::lease::Lease;
 use crate::node_addresses::NodeAddresses;
+use crate::tickets::Tickets;
 
 /// Timeout of a `Discover` request. A slower node is ignored in this round.
 const DISCOVER_TIMEOUT_MS: u64 = 1_000;
@@ -73,6 +78,13 @@ pub(crate) struct Cluster {
     pub(crate) space_progress: Activity,
     /// Whether the leader has announced that it checks the space for allocations.
     pub(crate) checks_allocations: AtomicBool,
+    /// With a mount token, this is set before the first leader is known.
+    grant: OnceLock<Grant>,
+    pub(crate) tickets: Tickets,
+    /// See [`Cluster::deny`].
+    denial: OnceLock<String>,
+    /// Ends all calls and tasks of the client.
+    closing: CancellationToken,
 }
 
 #[derive(Debug)]
@@ -105,7 +117,11 @@ struct State {
 
 impl Cluster {
     /// Creates the state without contacting a node; `addresses` must not be empty.
-    pub(crate) fn new(addresses: Vec<String>, connector: Connector) -> Arc<Cluster> {
+    pub(crate) fn new(
+        addresses: Vec<String>,
+        connector: Connector,
+        closing: CancellationToken,
+    ) -> Arc<Cluster> {
         let state = State {
             nodes: NodeAddresses::new(addresses),
             phase: Phase::Searching { hint: None },
@@ -132,7 +148,51 @@ impl Cluster {
             read_progress: Activity::default(),
             space_progress: Activity::default(),
             checks_allocations: AtomicBool::new(false),
+            grant: OnceLock::new(),
+            tickets: Tickets::default(),
+            denial: OnceLock::new(),
+            closing,
         })
+    }
+
+    pub(crate) fn grant(&self) -> Option<&Grant> {
+        self.grant.get()
+    }
+
+    pub(crate) fn needs_ticket(&self, chunk: ChunkId) -> bool {
+        self.connector.has_token() && chunk.session.0 != self.lease.session()
+    }
+
+    /// Returns the ticket to send with a read of `part`.
+    pub(crate) fn ticket(&self, part: ChunkPart) -> Option<Ticket> {
+        self.needs_ticket(part.chunk).then(|| self.tickets.find(part))?
+    }
+
+    /// Ends the client, because the cluster has permanently refused it.
+    pub(crate) fn deny(&self, reason: &str) {
+        if self.denial.set(reason.to_owned()).is_ok() && self.hello().is_some() {
+            tracing::error!(
+                reason,
+                "this mount has lost its access; all calls fail with EACCES until it is unmounted"
+            );
+        }
+        self.lease.give_up();
+        self.closing.cancel();
+    }
+
+    pub(crate) fn denial(&self) -> Option<&str> {
+        self.denial.get().map(String::as_str)
+    }
+
+    /// Describes the `status` with which `address` refused a request, and ends the client if the refusal is final. Only a member can end
+    /// a running client, because a configured address may belong to another cluster by now.
+    pub(crate) fn note_refusal(&self, address: &str, status: &Status) -> String {
+        if status.code() == Code::Unauthenticated
+            && (self.id().is_none() || (self.connector.has_token() && self.has_member_at(address)))
+        {
+            self.deny(status.message());
+        }
+        describe(status)
     }
 
     pub(crate) fn lease(&self) -> &Lease {
@@ -429,7 +489,7 @@ impl Cluster {
                     }
                 }
                 let client = clients.get(&address)?.clone();
-                Some(discover(client, address))
+                Some(discover(self, client, address))
             })
             .collect();
         let mut grace = Duration::from_millis(DISCOVER_TIMEOUT_MS);
@@ -469,8 +529,16 @@ impl Cluster {
         (leader, address)
     }
 
-    fn learn(&self, address: &str, answer: DiscoverResponse) -> Result<(NodeId, Option<Member>), String> {
-        self.state.lock().nodes.learn(address, answer)
+    fn learn(&self, address: &str, mut answer: DiscoverResponse) -> Result<(NodeId, Option<Member>), String> {
+        let grant = answer.grant.take();
+        if self.connector.has_token() && grant.is_none() {
+            return Err(String::from("the node is too old for mount tokens; upgrade it"));
+        }
+        let learned = self.state.lock().nodes.learn(address, answer)?;
+        if let Some(grant) = grant {
+            self.grant.get_or_init(|| Grant::learn(&grant));
+        }
+        Ok(learned)
     }
 
     fn note_problem(&self, address: &str, problem: String) {
@@ -486,13 +554,15 @@ impl State {
 }
 
 async fn discover(
+    cluster: &Cluster,
     mut client: FileSystemClient<Channel>,
     address: String,
 ) -> (String, Result<DiscoverResponse, String>) {
     let limit = Duration::from_millis(DISCOVER_TIMEOUT_MS);
-    let answer = match tokio::time::timeout(limit, client.discover(DiscoverRequest {})).await {
+    let request = cluster.connector.with_token(Request::new(DiscoverRequest {}));
+    let answer = match tokio::time::timeout(limit, client.discover(request)).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(describe(&status)),
+        Ok(Err(status)) => Err(cluster.note_refusal(&address, &status)),
         Err(_) => Err(format!("no response in {DISCOVER_TIMEOUT_MS} ms")),
     };
     (address, answer)

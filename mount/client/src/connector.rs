@@ -22,7 +22,9 @@ use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_runtime::tls::{Certificates, demands_tls};
 use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::file_system_client::FileSystemClient;
+use quorumfs_wire::mount_token::MountToken;
 use tokio_util::either::Either;
+use tonic::Request;
 use tonic::transport::{Error, Uri};
 
 use crate::retired::{RetiredSockets, Socket};
@@ -54,17 +56,31 @@ pub(crate) enum Purpose {
 #[derive(Clone, Debug)]
 pub(crate) struct Connector {
     tls: Option<Arc<Certificates>>,
+    token: Option<MountToken>,
     /// Local addresses of the newest [`LOCAL_ADDRESSES_MAX`] connections for calls.
     local: Arc<Mutex<VecDeque<SocketAddr>>>,
     retired: RetiredSockets,
 }
 
 impl Connector {
-    pub(crate) fn new(tls: Option<Arc<Certificates>>) -> Connector {
+    pub(crate) fn new(tls: Option<Arc<Certificates>>, token: Option<MountToken>) -> Connector {
         Connector {
             tls,
+            token,
             local: Arc::default(),
             retired: RetiredSockets::default(),
+        }
+    }
+
+    pub(crate) fn has_token(&self) -> bool {
+        self.token.is_some()
+    }
+
+    /// Adds the mount token, if there is one, to `request`. Every request must pass through here.
+    pub(crate) fn with_token<T>(&self, request: Request<T>) -> Request<T> {
+        match &self.token {
+            Some(token) => token.attach(request),
+            None => request,
         }
     }
 
@@ -119,7 +135,9 @@ impl Connector {
         let endpoint = chunk_stream::endpoint(address, PING_INTERVAL, purpose == Purpose::Bulk)?;
         let connector = self.clone();
         let connect = move |uri: Uri| {
-            let Connector { tls, local, retired } = connector.clone();
+            let Connector {
+                tls, local, retired, ..
+            } = connector.clone();
             let arrivals = arrivals.clone();
             async move {
                 let host = uri.host().unwrap_or_default();
@@ -186,7 +204,7 @@ mod tests {
 
     #[test]
     fn an_address_that_cannot_be_one_is_refused() {
-        let connector = Connector::new(None);
+        let connector = Connector::new(None, None);
         assert!(connector.client("no address", Purpose::Calls).is_err());
     }
 }

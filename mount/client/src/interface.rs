@@ -12,6 +12,7 @@ use crate::chunk::FreshChunk;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::lease::{RecalledInode, WriteLease, WriteTerms};
 use quorumfs_proto::query::{Reply, TakeReply, TypedQuery};
+use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{
     ChunkId, Command, FsError, InodeNumber, NewChunk, Outcome, Query, SessionId, Timestamp,
 };
@@ -175,7 +176,7 @@ pub trait Cluster: Send + Sync + 'static {
     /// Returns exactly `length` bytes of a chunk at `offset`, verified.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if no node has the chunk (any more).
+    /// [`FsError::Stale`] if no node has the chunk (any more), or its ticket is missing: query the extents again.
     fn get_chunk(
         &self,
         id: ChunkId,
@@ -189,6 +190,17 @@ pub trait Cluster: Send + Sync + 'static {
             .iter()
             .map(|part| self.get_chunk(part.chunk, part.offset, part.length));
         futures::future::try_join_all(Vec::from_iter(reads))
+    }
+
+    /// Returns the rights of this client's mount token, if it has one.
+    fn scope(&self) -> Option<Scope> {
+        None
+    }
+
+    /// Whether `part` is known to be readable as one range. With a mount token, the bytes of a chunk that lie between or before
+    /// the extents of a file may not be.
+    fn may_read(&self, _part: ChunkPart) -> bool {
+        true
     }
 
     /// Returns the remaining time and the number of this session's lease, if it holds one. [`Covered`] values with that number
@@ -209,7 +221,7 @@ pub trait Cluster: Send + Sync + 'static {
         None
     }
 
-    /// Returns the terms under which write leases were granted last.
+    /// Returns the terms under which write leases were granted last; `None` if nothing may be deferred.
     fn write_terms(&self) -> Option<WriteTerms> {
         None
     }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorumfs_wire::calls::{
-    CallError, Limits, Multiplexer, Numbered, OnSend, ProgressReport, Resend, describe, next_reply,
+    CallError, Limits, Multiplexer, Numbered, OnSend, ProgressReport, Resend, next_reply,
 };
 use quorumfs_wire::chunk_stream::Channel;
 use quorumfs_wire::file_system_client::FileSystemClient;
@@ -305,7 +305,7 @@ impl<P: Protocol> Stream<'_, P> {
         let open = P::open(&mut client, calls.attach(), cluster);
         let mut answers = match tokio::time::timeout(Duration::from_millis(OPEN_TIMEOUT_MS), open).await {
             Ok(Ok(answers)) => answers.into_inner(),
-            Ok(Err(status)) => return End::Broken(describe(&status)),
+            Ok(Err(status)) => return End::Broken(cluster.note_refusal(address, &status)),
             Err(_) => {
                 return End::Broken(format!(
                     "the node did not accept a stream in {OPEN_TIMEOUT_MS} ms"

@@ -31,6 +31,7 @@
 //!   keeps their addresses.
 //! - `renewal`: renews the leases. `lease`: how long this client may serve from its caches. `clock`: an estimate of the leader's
 //!   clock.
+//! - `grant`, `tickets`: the rights of a mount token, and the proofs with which it reads chunks.
 //! - `connector`: connections and backoff.
 //!
 //! This crate does not know FUSE, file buffers and caches, or the implementation of a node.
@@ -48,6 +49,7 @@ mod cluster;
 mod connector;
 mod discovery;
 mod disk_cache;
+mod grant;
 mod interface;
 mod keep_alive;
 mod lanes;
@@ -55,19 +57,23 @@ mod leader_link;
 mod lease;
 mod mutation;
 mod node_addresses;
+mod options;
 mod renewal;
 mod retired;
 mod session;
 mod sources;
 mod stand_ins;
+mod tickets;
 mod time_limit;
 
 pub use chunk::FreshChunk;
-pub use client::{Client, ClientOptions, ConnectError};
+pub use client::Client;
 pub use disk_cache::DiskCache;
 pub use interface::{
     ChunkPart, Cluster, Covered, FreshContent, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder,
     take_reply,
 };
+pub use options::{ClientOptions, ConnectError};
 pub use quorumfs_flow::Activity;
+pub use quorumfs_wire::mount_token::MountToken;
 pub use time_limit::{has_time_limit, without_time_limit};

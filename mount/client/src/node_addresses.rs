@@ -267,6 +267,7 @@ mod tests {
         DiscoverResponse {
             cluster_id: vec![cluster; 16].into(),
             abstains: false,
+            grant: None,
             node: Some(member(node).into()),
             leader: Some(member(1).into()),
             members: members.iter().map(|slot| member(*slot).into()).collect(),

@@ -136,9 +136,10 @@ impl StandIns {
         let (at, connector) = (address.to_string(), self.cluster.connector().clone());
         let calls = NodeCalls::new(LIMITS, Activity::default(), move |requests| {
             let client = connector.client(&at, Purpose::Bulk);
+            let request = connector.with_token(chunk_stream::request(requests));
             async move {
                 let mut client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
-                client.put_chunks(chunk_stream::request(requests)).await
+                client.put_chunks(request).await
             }
         });
         Arc::new(StandIn {

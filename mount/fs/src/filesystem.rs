@@ -104,7 +104,7 @@ impl<C: Cluster> Filesystem<C> {
         let pages = KernelPages::new(&open, &access_times, &leases, &reads);
         let locks = FileLocks::new(&cluster, &open, &lock_table, &committer, &metadata, &pages);
         let directories = Directories::new(&cluster, &options, &recent_lookups, &metadata, &pages);
-        let snapshots = Snapshots::new(&options, &metadata);
+        let snapshots = Snapshots::new(&options, &metadata, cluster.scope().map(|scope| scope.root));
         let reclaimer = Reclaimer::new(&open, &unlinked, &recent_lookups, &leases, &metadata);
         let filesystem = Arc::new(Filesystem {
             cluster,

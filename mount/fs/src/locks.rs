@@ -111,6 +111,11 @@ impl<C: Cluster> FileLocks<C> {
         if node.inode.is_past() {
             return Ok(());
         }
+        // Under a delegation, the nodes would reject the lock only when this mount reports it, and other mounts would wait for that report.
+        if wanted.mode == LockMode::Exclusive && self.cluster.scope().is_some_and(|scope| scope.is_read_only)
+        {
+            return Err(FsError::ReadOnly);
+        }
         let file = self.locked_file(node.inode);
         self.give_up_for_conversion(&file, wanted).await?;
         let mut may_be_closing = !matches!(wanted.owner, LockOwner::Process(_));

@@ -14,13 +14,20 @@ use crate::{Cluster, FsOptions};
 pub struct Snapshots<C: Cluster> {
     options: Arc<FsOptions>,
     metadata: Arc<Metadata<C>>,
+    /// The directory of the mount token, above which nothing is visible.
+    boundary: Option<InodeNumber>,
 }
 
 impl<C: Cluster> Snapshots<C> {
-    pub(crate) fn new(options: &Arc<FsOptions>, metadata: &Arc<Metadata<C>>) -> Arc<Self> {
+    pub(crate) fn new(
+        options: &Arc<FsOptions>,
+        metadata: &Arc<Metadata<C>>,
+        boundary: Option<InodeNumber>,
+    ) -> Arc<Self> {
         Arc::new(Snapshots {
             options: Arc::clone(options),
             metadata: Arc::clone(metadata),
+            boundary,
         })
     }
 
@@ -66,10 +73,11 @@ impl<C: Cluster> Snapshots<C> {
     }
 
     /// Whether mkdir and rmdir in `directory` create and delete snapshots. Snapshots cover the whole cluster, so a mount of a
-    /// subdirectory must opt in.
+    /// subdirectory must opt in, and a mount token never permits it.
     pub fn manages_snapshots_in(&self, directory: InodeNumber) -> bool {
         let root = self.options.root;
         directory == root.in_snapshot(SnapshotId::LIST)
+            && self.boundary.is_none()
             && (root == InodeNumber::ROOT || self.options.manages_snapshots)
     }
 
@@ -87,7 +95,7 @@ impl<C: Cluster> Snapshots<C> {
         };
         let (mut inode, mut parent) = (directory.inode, directory.parent);
         let mut is_above_root = false;
-        while inode.in_present() != InodeNumber::ROOT {
+        while inode.in_present() != self.boundary.unwrap_or(InodeNumber::ROOT) {
             is_above_root |= inode.in_present() == self.options.root;
             let above = match self
                 .metadata

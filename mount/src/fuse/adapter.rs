@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use quorumfs_client::LeaseHolder;
 use quorumfs_measure::Ending;
 use quorumfs_proto::lease::RecalledInode;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, scope};
 use quorumfs_runtime::Tasks;
 
 use super::convert;
@@ -25,6 +25,7 @@ use super::inode_use::InodeUse;
 use super::kernel_caches::{KernelCaches, KernelLeases};
 use super::lock_owners::LockOwners;
 use super::notifications::Notifications;
+use super::owner_map::OwnerMap;
 use super::payloads::WaitingPayloads;
 use super::replies::{View, reply_xattr};
 use crate::errno::errno;
@@ -146,6 +147,7 @@ impl<C: Cluster> FuseAdapter<C> {
             filesystem,
             view: View {
                 inodes,
+                owners: OwnerMap::default(),
                 places: Arc::default(),
                 dentries: Arc::default(),
                 entrances: Arc::default(),
@@ -158,6 +160,23 @@ impl<C: Cluster> FuseAdapter<C> {
             runtime,
             statistics: Arc::new(Statistics::new(tasks)),
             payloads: WaitingPayloads::new(),
+        }
+    }
+
+    /// Gives all new files to the token's `owner`, and shows that owner as `uid` and `gid`. These default to the mounting user's, who
+    /// could otherwise not use the new files. Root needs no such help.
+    pub(crate) fn map_owner(&mut self, owner: scope::Owner, uid: Option<u32>, gid: Option<u32>) {
+        let user = Some(nix::unistd::geteuid()).filter(|user| !user.is_root());
+        let group = user.map(|_| nix::unistd::getegid().as_raw());
+        self.view.owners = OwnerMap::new(owner, uid.or(user.map(u32::from)), gid.or(group));
+    }
+
+    pub(super) fn new_file(&self, mode: u32, umask: u32, owner: Owner) -> NewFile {
+        NewFile {
+            mode: convert::permissions(mode),
+            umask: convert::permissions(umask),
+            uid: self.view.owners.users.stored(owner.uid),
+            gid: self.view.owners.groups.stored(owner.gid),
         }
     }
 
@@ -299,15 +318,6 @@ fn interrupted_by(verb: Verb) -> InterruptedBy {
         Verb::GetLock | Verb::SetLock => InterruptedBy::AnySignal,
         Verb::Flush => InterruptedBy::FatalSignalsOrExit,
         _ => InterruptedBy::FatalSignals,
-    }
-}
-
-pub(super) fn new_file(mode: u32, umask: u32, owner: Owner) -> NewFile {
-    NewFile {
-        mode: convert::permissions(mode),
-        umask: convert::permissions(umask),
-        uid: owner.uid,
-        gid: owner.gid,
     }
 }
 

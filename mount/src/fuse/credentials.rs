@@ -9,26 +9,30 @@ use std::fs;
 
 use fuser::Request;
 
+use super::owner_map::OwnerMap;
+
 /// The caller of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Credentials {
     thread: u32,
     uid: Option<u32>,
     gid: Option<u32>,
+    owners: OwnerMap,
 }
 
 impl Credentials {
-    pub fn of(request: &Request) -> Credentials {
+    pub fn of(request: &Request, owners: OwnerMap) -> Credentials {
         Credentials {
             thread: request.pid(),
             uid: request.uid(),
             gid: request.gid(),
+            owners,
         }
     }
 
-    /// Returns the user id, or `None` for an anonymous caller.
+    /// Returns the user id as the cluster knows it, or `None` for an anonymous caller.
     pub fn uid(self) -> Option<u32> {
-        self.uid
+        self.uid.map(|uid| self.owners.users.swap(uid))
     }
 
     pub fn is_root(self) -> bool {
@@ -38,6 +42,7 @@ impl Credentials {
 
     /// Whether the caller is a member of group `gid`. Unknown membership counts as false.
     pub fn is_in(self, gid: u32) -> bool {
+        let gid = self.owners.groups.swap(gid);
         self.gid
             .is_some_and(|own| own == gid || ids_in(&self.status(), "Groups:").any(|group| group == gid))
     }

@@ -121,7 +121,10 @@ impl<C: Cluster> FuseAdapter<C> {
         changes: AttributeChanges,
         reply: ReplyAttr,
     ) {
-        let (caller, inode) = (Credentials::of(request), self.cluster_inode(inode));
+        let (caller, inode) = (
+            Credentials::of(request, self.view.owners),
+            self.cluster_inode(inode),
+        );
         let may_clear_setgid = changes.size.is_some() && changes.privileges == Some(Privileges::Drop);
         self.serve(
             (Verb::SetAttributes, request, reply),
@@ -155,7 +158,7 @@ impl<C: Cluster> FuseAdapter<C> {
         }
         let (order, thread) = (Order(request.request_id().0), request.pid());
         let (position, privileges) = convert::write_terms(offset, flags.0, write_flags);
-        let caller = Credentials::of(request);
+        let caller = Credentials::of(request, self.view.owners);
         self.serve_write((request, reply), data, move |fs, data| async move {
             let position = write_call::with_rest(position, thread, data.len()).await;
             let written = fs.write(handle.0, position, data, privileges, order).await?;
@@ -199,7 +202,7 @@ impl<C: Cluster> FuseAdapter<C> {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let caller = Credentials::of(request);
+        let caller = Credentials::of(request, self.view.owners);
         let privileges = privileges_of(caller);
         self.serve(
             (Verb::Allocate, request, reply),
@@ -220,7 +223,7 @@ impl<C: Cluster> FuseAdapter<C> {
         (to, to_offset): (FileHandle, u64),
         reply: ReplyWrite,
     ) {
-        let caller = Credentials::of(request);
+        let caller = Credentials::of(request, self.view.owners);
         let privileges = privileges_of(caller);
         self.serve_moving(
             (Verb::CopyRange, request, reply),

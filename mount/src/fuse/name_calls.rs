@@ -26,7 +26,7 @@ impl<C: Cluster> FuseAdapter<C> {
         let enters_snapshot = parent.is_ok_and(|parent| parent.snapshot() == Some(SnapshotId::LIST))
             && name != "."
             && name != "..";
-        let visitor = Credentials::of(request);
+        let visitor = Credentials::of(request, self.view.owners);
         self.serve(
             (Verb::Lookup, request, reply),
             move |fs| async move {

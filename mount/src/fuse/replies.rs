@@ -17,6 +17,7 @@ use super::convert::{self, XattrFit};
 use super::dentries::Dentries;
 use super::inode_map::InodeMap;
 use super::kernel_caches::{KernelCaches, ReplyGuard};
+use super::owner_map::OwnerMap;
 use super::places::{EntryLocation, Places, is_tagged};
 use super::snapshot_inodes::{Entrances, entrance_of};
 use crate::errno::errno;
@@ -32,6 +33,7 @@ const BYTES_PER_INODE: u64 = 1024;
 #[derive(Clone)]
 pub struct View {
     pub inodes: InodeMap,
+    pub owners: OwnerMap,
     pub places: Arc<Places>,
     pub entrances: Arc<Entrances>,
     pub dentries: Arc<Dentries>,
@@ -81,7 +83,11 @@ impl View {
 
     /// Returns `attributes` in the kernel's form.
     pub fn attr(&self, attributes: &Attributes) -> FileAttr {
-        convert::file_attr(attributes, self.inodes.to_kernel(attributes.inode))
+        FileAttr {
+            uid: self.owners.users.swap(attributes.uid),
+            gid: self.owners.groups.swap(attributes.gid),
+            ..convert::file_attr(attributes, self.inodes.to_kernel(attributes.inode))
+        }
     }
 }
 

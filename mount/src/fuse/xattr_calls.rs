@@ -11,6 +11,7 @@ use quorumfs_proto::{AclKind, FsError};
 use super::adapter::FuseAdapter;
 use super::convert;
 use super::credentials::Credentials;
+use super::owner_map::OwnerMap;
 use super::replies::{reply_ok, reply_xattr};
 use crate::quota_text;
 use crate::statistics::{ATTRIBUTE, Verb};
@@ -18,7 +19,7 @@ use crate::unmount::{LEAVING, SYNC};
 
 /// Only root may change quotas.
 fn require_root(request: &Request) -> Result<(), FsError> {
-    let is_root = Credentials::of(request).is_root();
+    let is_root = Credentials::of(request, OwnerMap::default()).is_root();
     is_root.then_some(()).ok_or(FsError::NotPermitted)
 }
 
@@ -50,7 +51,7 @@ impl<C: Cluster> FuseAdapter<C> {
             convert::xattr_name(name.as_bytes()),
             Bytes::copy_from_slice(value),
         );
-        let caller = Credentials::of(request);
+        let caller = Credentials::of(request, self.view.owners);
         self.serve(
             call,
             move |fs| async move {

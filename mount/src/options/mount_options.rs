@@ -60,6 +60,12 @@ pub struct MountOptions {
     pub tls_cert: Option<PathBuf>,
     /// `tls-key=FILE`
     pub tls_key: Option<PathBuf>,
+    /// `token-file=FILE`: the file that contains a mount string.
+    pub token_file: Option<PathBuf>,
+    /// `uid=N`: the local user as whom the token's fixed owner appears.
+    pub uid: Option<u32>,
+    /// `gid=N`: the same for the group.
+    pub gid: Option<u32>,
     /// `log-file=FILE`
     pub log_file: Option<PathBuf>,
     /// `cache_ms=N`: minimum time that the kernel caches names and attributes. Changes by other mounts may appear that much
@@ -95,6 +101,9 @@ impl Default for MountOptions {
             tls_ca: None,
             tls_cert: None,
             tls_key: None,
+            token_file: None,
+            uid: None,
+            gid: None,
             log_file: None,
             kernel_cache: Duration::ZERO,
             cache_directory: None,
@@ -253,6 +262,16 @@ impl MountOptions {
             "tls-ca" | "tls_ca" => self.tls_ca = path()?,
             "tls-cert" | "tls_cert" => self.tls_cert = path()?,
             "tls-key" | "tls_key" => self.tls_key = path()?,
+            "token-file" | "token_file" => self.token_file = path()?,
+            "uid" | "gid" => {
+                let text = needed("1000")?;
+                let id = text.parse::<u32>().ok().filter(|id| *id != u32::MAX);
+                let id = Some(id.ok_or_else(|| bad(text, "a numeric ID"))?);
+                match key {
+                    "uid" => self.uid = id,
+                    _ => self.gid = id,
+                }
+            }
             "log-file" | "log_file" => self.log_file = path()?,
             // The kernel always checks permissions, and the type is always fuse.quorumfs.
             "default_permissions" => plain()?,

@@ -8,7 +8,7 @@ use quorumfs_proto::Name;
 /// A parsed spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Spec {
-    /// `HOST:PORT` of the nodes. Empty only for a remount, which does not parse its source.
+    /// `HOST:PORT` of the nodes. Empty if a mount string supplies them, and for a remount, which does not parse its source.
     pub addresses: Vec<String>,
     /// The directory in the filesystem that becomes the root of the mount, outermost name first; empty for the whole
     /// filesystem.
@@ -64,18 +64,34 @@ impl std::str::FromStr for Spec {
         if addresses.is_empty() {
             return Err(SpecError::NoAddress(text.to_owned()));
         }
-        let subdirectory = path
-            .split('/')
-            .filter(|part| !part.is_empty() && *part != ".")
-            .map(|part| {
-                Name::new(part.as_bytes().to_vec()).map_err(|_| SpecError::BadSubdirectory(path.to_owned()))
-            })
-            .collect::<Result<Vec<Name>, SpecError>>()?;
         Ok(Spec {
             addresses,
-            subdirectory,
+            subdirectory: subdirectory(path)?,
         })
     }
+}
+
+impl Spec {
+    /// Parses the source of a mount with a token file, which may have any label without a colon in place of the addresses.
+    pub(crate) fn with_token(text: &str) -> Result<Spec, SpecError> {
+        let (label, path) = text.split_once(":/").unwrap_or((text, ""));
+        if label.contains([':', '/']) || text.starts_with("quorumfs://") {
+            return text.parse();
+        }
+        Ok(Spec {
+            addresses: Vec::new(),
+            subdirectory: subdirectory(path)?,
+        })
+    }
+}
+
+fn subdirectory(path: &str) -> Result<Vec<Name>, SpecError> {
+    path.split('/')
+        .filter(|part| !part.is_empty() && *part != ".")
+        .map(|part| {
+            Name::new(part.as_bytes().to_vec()).map_err(|_| SpecError::BadSubdirectory(path.to_owned()))
+        })
+        .collect()
 }
 
 fn check_address(address: &str) -> Result<(), SpecError> {

@@ -16,7 +16,7 @@ use quorumfs_proto::FsError;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_wire::{GetChunkRequest, GetChunkResponse};
 
-use super::{ChunkReader, NodeReader, good_reply, is_worth_locating, requested_range};
+use super::{ChunkReader, NodeReader, good_reply, is_worth_locating, requested_range, unmasked};
 use crate::interface::ChunkPart;
 
 /// Maximum number of concurrent single reads for one batch.
@@ -152,6 +152,7 @@ impl ChunkReader {
         let (mut rest, mut located, mut blocks) = (missing(batch), 0, Vec::new());
         while !rest.is_empty() {
             let request = self.request_for(&rest, accepts_places);
+            let tickets = Vec::from_iter(request.parts.iter().map(|part| part.ticket));
             let responses = tokio::select! {
                 biased;
                 response = reader.ask(request) => response.map(|response| response.parts).unwrap_or_default(),
@@ -160,7 +161,9 @@ impl ChunkReader {
             if !(1..=rest.len()).contains(&responses.len()) {
                 break;
             }
-            for ((part, bytes), response) in rest.drain(..responses.len()).zip(responses) {
+            for (((part, bytes), response), ticket) in
+                rest.drain(..responses.len()).zip(responses).zip(tickets)
+            {
                 match good_reply(response) {
                     Ok(response @ GetChunkResponse { place: Some(_), .. }) => {
                         self.files.remember(part.chunk, response);
@@ -169,7 +172,7 @@ impl ChunkReader {
                     Ok(response) => {
                         if let Ok((data, range)) = requested_range(response, part.offset, part.length) {
                             *bytes = Some(data);
-                            blocks.extend(range.map(|range| (part.chunk, range)));
+                            blocks.extend(unmasked(range, ticket).map(|range| (part.chunk, range)));
                         }
                     }
                     Err(_) => {}
@@ -190,6 +193,7 @@ impl ChunkReader {
             offset: part.offset,
             length: part.length,
             accepts_place: accepts_places && is_worth_locating(part.offset, part.length),
+            ticket: self.cluster.ticket(*part),
         }));
         // An older node ignores `parts`. Requesting one valid byte as well keeps it from counting the request as failed.
         let first_byte = quorumfs_wire::ChunkPart {

@@ -41,7 +41,7 @@ pub fn is_scattered(extents: &[(Extent, u32)]) -> bool {
 /// use the rest of it.
 pub fn dense_chunk_bytes(extents: &[Extent], is_whole_file: bool) -> Option<u64> {
     let (mut used, mut spanned, mut total) = (0, 0, 0);
-    for of_chunk in parts_of(extents).chunk_by(|a, b| a.chunk == b.chunk) {
+    for of_chunk in parts_of(extents, |_| true).chunk_by(|a, b| a.chunk == b.chunk) {
         let (first, last) = (of_chunk.first()?, of_chunk.last()?);
         used += of_chunk.iter().map(|part| u64::from(part.length)).sum::<u64>();
         spanned += u64::from(last.offset + last.length - first.offset);
@@ -54,18 +54,23 @@ pub fn dense_chunk_bytes(extents: &[Extent], is_whole_file: bool) -> Option<u64>
     (3 * used >= 2 * spanned).then_some(total)
 }
 
-/// Returns the ranges of chunks that contain `extents`, sorted. Ranges that are less than a block apart are joined.
-pub fn parts_of(extents: &[Extent]) -> Vec<ChunkPart> {
+/// Returns the ranges of chunks that contain `extents`, sorted. Ranges that are less than a block apart are joined, if
+/// `may_read` accepts the result.
+pub fn parts_of(extents: &[Extent], may_read: impl Fn(ChunkPart) -> bool) -> Vec<ChunkPart> {
     let mut parts = Vec::from_iter(extents.iter().map(|extent| ChunkPart {
         chunk: extent.chunk,
         offset: extent.chunk_offset,
         length: extent.length,
     }));
-    parts.sort_unstable_by_key(|part| (part.chunk, part.offset));
+    parts.sort_unstable_by_key(|part| (part.chunk, part.offset, part.length));
     parts.dedup_by(|next, part| {
-        let joins = next.chunk == part.chunk && next.offset < part.offset + part.length + BLOCK_BYTES;
+        if next.chunk != part.chunk || next.offset >= part.offset + part.length + BLOCK_BYTES {
+            return false;
+        }
+        let length = part.length.max(next.offset + next.length - part.offset);
+        let joins = may_read(ChunkPart { length, ..*part });
         if joins {
-            part.length = part.length.max(next.offset + next.length - part.offset);
+            part.length = length;
         }
         joins
     });
@@ -83,7 +88,8 @@ pub struct Gathered {
 impl Gathered {
     /// Assembles `extents` from the bytes of their [`parts_of`].
     pub fn new(extents: Vec<Extent>, mut parts: Vec<(ChunkPart, Bytes)>) -> Gathered {
-        parts.sort_by_key(|(part, _)| (part.chunk, part.offset));
+        // Of several parts with the same start, the last one is used, so it must be the longest.
+        parts.sort_by_key(|(part, _)| (part.chunk, part.offset, part.length));
         let start = extents.first().map_or(0, |first| first.file_offset);
         let end = extents.last().map_or(0, Extent::file_end);
         let mut bytes = BytesMut::with_capacity((end - start) as usize);

@@ -254,6 +254,7 @@ impl ChunkCache {
         &self,
         inode: InodeNumber,
         extents: Vec<Extent>,
+        may_read: impl Fn(ChunkPart) -> bool,
         fetch: impl FnOnce(Vec<ChunkPart>) -> Fetching,
     ) -> Result<Arc<Gathered>, FsError>
     where
@@ -276,7 +277,7 @@ impl ChunkCache {
             }
         };
         let (mut parts, mut missing) = (Vec::new(), Vec::new());
-        for part in parts_of(&extents) {
+        for part in parts_of(&extents, may_read) {
             match self.cached(part.chunk, part.offset..part.offset + part.length) {
                 Some(bytes) => parts.push((part, bytes)),
                 None => missing.push(part),

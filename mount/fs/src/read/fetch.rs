@@ -1,7 +1,8 @@
 //! Fetches committed data into the cache, cell by cell, for a read or ahead of it.
 //!
 //! A sequential reader fetches whole chunks, unless the cell is scattered ([`crate::caches::cell`]) and its chunks would not stay in
-//! the cache until the rest of them is read. A random reader fetches blocks.
+//! the cache until the rest of them is read. A random reader fetches blocks. If a mount token permits only parts of a chunk, a sequential
+//! reader treats the cell as scattered, and a random reader fetches exactly the bytes that it needs.
 //!
 //! Invariant: these choices affect only the speed. A read gets the bytes of exactly the extents in its view.
 
@@ -46,15 +47,15 @@ impl<C: Cluster> Reads<C> {
             let is_sequential = pattern == Pattern::Sequential;
             let fits_query = wanted.len() as u64 * CELL_BYTES
                 <= u64::from(EXTENTS_PER_QUERY_MAX) * (range.end - range.start);
-            if !self.chunks_fit(node) {
+            if !self.chunks_fit(node) || self.is_restricted(&view.extents) {
                 scattered = if is_sequential
                     && fits_query
                     && let Some(all) = Box::pin(self.cell_extents(node, &cell)).await?
                 {
                     // The query may have shown that the chunks fit.
-                    (!self.chunks_fit(node) && is_scattered(&all)).then(|| clipped(&all, &cell))
+                    self.is_gathered(node, &all).then(|| clipped(&all, &cell))
                 } else {
-                    (wanted.len() > CONCURRENT_FETCHES_MAX && is_scattered(&view.extents))
+                    (wanted.len() > CONCURRENT_FETCHES_MAX && self.is_gathered(node, &view.extents))
                         .then(|| wanted.clone())
                 };
             }
@@ -112,13 +113,20 @@ impl<C: Cluster> Reads<C> {
 
     async fn gather(&self, node: &OpenInode<C>, extents: Vec<Extent>) -> Result<Arc<Gathered>, FsError> {
         let get = |parts: Vec<ChunkPart>| async move { self.cluster.get_parts(&parts).await };
-        self.chunks.gather(node.inode, extents, get).await
+        let may_read = |part| self.cluster.may_read(part);
+        self.chunks.gather(node.inode, extents, may_read, get).await
     }
 
     /// Returns the bytes of `part` and their offset in the file. The file uses its chunk up to `used_end`.
     async fn fetch(&self, part: Extent, used_end: u32, pattern: Pattern) -> Result<(u64, Bytes), FsError> {
         let range = part.chunk_offset..part.chunk_offset + part.length;
         let get = |offset, length| self.cluster.get_chunk(part.chunk, offset, length);
+        if self.is_restricted(&[(part, used_end)]) {
+            return Ok((
+                part.file_offset,
+                Box::pin(get(part.chunk_offset, part.length)).await?,
+            ));
+        }
         let bytes = self
             .chunks
             .read(part.chunk, range, used_end, pattern, get)
@@ -141,7 +149,7 @@ impl<C: Cluster> Reads<C> {
                 let Ok(Some(mut extents)) = reads.cell_extents(&node, &cell).await else {
                     return;
                 };
-                let is_gathered = !reads.chunks_fit(&node) && is_scattered(&extents);
+                let is_gathered = reads.is_gathered(&node, &extents);
                 let (reads, node, range) = (Arc::clone(&reads), Arc::clone(&node), range.clone());
                 quorumfs_runtime::spawn(async move {
                     if is_gathered {
@@ -172,6 +180,22 @@ impl<C: Cluster> Reads<C> {
         if let Err(error) = fetch.await {
             tracing::debug!(%error, "cannot fetch data ahead of its reader");
         }
+    }
+
+    /// Whether `extents` are better fetched as ranges than as whole chunks.
+    fn is_gathered(&self, node: &OpenInode<C>, extents: &[(Extent, u32)]) -> bool {
+        (!self.chunks_fit(node) && is_scattered(extents)) || self.is_restricted(extents)
+    }
+
+    /// Whether a chunk of `extents` cannot be read from its start, which is how the cache stores chunks.
+    fn is_restricted(&self, extents: &[(Extent, u32)]) -> bool {
+        extents.iter().any(|(extent, used_end)| {
+            !self.cluster.may_read(ChunkPart {
+                chunk: extent.chunk,
+                offset: 0,
+                length: *used_end,
+            })
+        })
     }
 
     /// Whether the file's chunks stay in the cache until a sequential reader has used most of their bytes.

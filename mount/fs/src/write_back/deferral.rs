@@ -13,6 +13,7 @@ use quorumfs_proto::command::{NameUse, Signature, Target};
 use quorumfs_proto::lease::{Allowance, WriteTerms};
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, REMOVING_MS, RESERVED_INODES_MAX};
 use quorumfs_proto::query::{DirectoryPage, EntryDetail};
+use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Outcome, Query};
 
 use super::WriteBack;
@@ -38,7 +39,8 @@ impl<C: Cluster> WriteBack<C> {
             }
             (Durability::Close, _) => how == Deferral::UntilClose,
         };
-        if !may_return {
+        let scope = self.cluster.scope();
+        if !may_return || scope.is_some_and(|scope| !is_surely_permitted(scope, operation)) {
             return None;
         }
         let (lease, now) = (self.leases.lease_number()?, self.cluster.now());
@@ -260,6 +262,15 @@ impl<C: Cluster> WriteBack<C> {
             quorumfs_runtime::spawn(listing);
         }
     }
+}
+
+/// Whether `scope` permits `operation` on any inode inside it. A fixed owner permits the setgid bit only on directories.
+fn is_surely_permitted(scope: Scope, operation: &Operation) -> bool {
+    let sets_group_id = match operation {
+        Operation::SetAttributes { changes, .. } => changes.mode.is_some_and(|mode| mode & 0o2000 != 0),
+        _ => false,
+    };
+    scope.permits(operation).is_ok() && !(sets_group_id && scope.owner.is_some())
 }
 
 /// Whether `operation` may remove, replace or truncate something.

@@ -2,7 +2,7 @@
 //! `/quorumfs-recovered/TIME-SESSION/home/ann/notes`.
 //!
 //! Files keep their owner and mode. Their parent directories belong to root and have mode 0700, because the original directories may
-//! have restricted access.
+//! have restricted access. With a mount token, the recovery directory is in the token's directory, and a fixed owner replaces all others.
 //!
 //! All commands here bypass the write-back queue, because this module is called while that queue is being committed. Each step can
 //! be repeated after a failure.
@@ -74,6 +74,19 @@ impl<C: Cluster> RecoveryDirectory<C> {
         })
     }
 
+    /// Returns the outermost directory that this mount can reach.
+    fn top(&self) -> InodeNumber {
+        self.cluster.scope().map_or(InodeNumber::ROOT, |scope| scope.root)
+    }
+
+    /// Adapts `inode` to a mount token with a fixed owner, which permits no other owner and no set-ID bits.
+    fn permitted(&self, mut inode: NewInode) -> NewInode {
+        if let Some(owner) = self.cluster.scope().and_then(|scope| scope.owner) {
+            (inode.uid, inode.gid, inode.mode) = (owner.uid, owner.gid, inode.mode & 0o1777);
+        }
+        inode
+    }
+
     /// Records the name of the file `inode`, so that a copy in the recovery directory can have the same name. This is called after
     /// a lookup, creation or rename. It is also called when a file is opened for writing, because the kernel skips the lookup for
     /// files that it knows from a listing.
@@ -121,7 +134,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
         });
         let (parent, name) = match place {
             Some(place) => place,
-            None => (InodeNumber::ROOT, name_by_number("file", inode)?),
+            None => (self.top(), name_by_number("file", inode)?),
         };
         for _ in 0..ATTEMPTS_MAX {
             let original = unless_rejected(self.cluster.ask(Query::attributes(inode)).await)?;
@@ -179,7 +192,9 @@ impl<C: Cluster> RecoveryDirectory<C> {
             gid: seen.gid,
         };
         let mirror = self.mirror(parent, recovery).await?;
-        let copy = self.create_beside(&mirror, name, &new, None).await?;
+        let copy = self
+            .create_beside(&mirror, name, &self.permitted(new), None)
+            .await?;
         recovery.copy = Some((seen.inode, copy.clone()));
         Ok(copy)
     }
@@ -232,7 +247,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
             if let Some(mirror) = recovery.mirrors.get(&at) {
                 break mirror.clone();
             }
-            let (parent, name) = if at == InodeNumber::ROOT {
+            let (parent, name) = if at == self.top() {
                 let incident = self.create_incident_directory().await?;
                 recovery.mirrors.insert(at, incident.clone());
                 break incident;
@@ -240,14 +255,14 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 place
             } else {
                 // Another mount has removed it.
-                (InodeNumber::ROOT, name_by_number("directory", at)?)
+                (self.top(), name_by_number("directory", at)?)
             };
             missing.push((at, name));
             at = parent;
         };
         for (directory, name) in missing.into_iter().rev() {
             mirror = self
-                .create_beside(&mirror, &name, &PRIVATE_DIRECTORY, None)
+                .create_beside(&mirror, &name, &self.permitted(PRIVATE_DIRECTORY), None)
                 .await?;
             recovery.mirrors.insert(directory, mirror.clone());
         }
@@ -258,21 +273,26 @@ impl<C: Cluster> RecoveryDirectory<C> {
         let time = jiff::Timestamp::from_second(self.cluster.now().seconds).unwrap_or_default();
         let mut name = format!("{}-{}", time.strftime("%Y%m%dT%H%M%SZ"), self.cluster.session());
         let create = Operation::Create {
-            parent: Target::Inode(InodeNumber::ROOT),
+            parent: Target::Inode(self.top()),
             name: Name::new(RECOVERY_DIRECTORY)?,
-            inode: PRIVATE_DIRECTORY,
+            inode: self.permitted(PRIVATE_DIRECTORY),
             existing: IfExists::Open,
         };
         let parent = match self.send_alone(create).await {
             // A file has taken the name.
             Err(FsError::NotDirectory) => {
                 name = format!("{RECOVERY_DIRECTORY}-{name}");
-                (InodeNumber::ROOT, String::new())
+                (self.top(), String::new())
             }
             outcome => (entry_of(&outcome?)?.inode, format!("/{RECOVERY_DIRECTORY}")),
         };
-        self.create_beside(&parent, &Name::new(name)?, &PRIVATE_DIRECTORY, None)
-            .await
+        self.create_beside(
+            &parent,
+            &Name::new(name)?,
+            &self.permitted(PRIVATE_DIRECTORY),
+            None,
+        )
+        .await
     }
 
     /// Returns the parent and the name of a directory; `None` if the directory is no longer in its parent's listing.
@@ -357,6 +377,8 @@ fn after_attempt<T>(result: Result<T, FsError>, recovery: &mut Recovery) -> Resu
         Ok(value) => Ok(Some(value)),
         Err(FsError::NoSpace | FsError::QuotaExceeded) => Err(FsError::NoSpace),
         Err(error) if error.is_undecided() => Err(error),
+        // The client has already logged that the mount has lost its access.
+        Err(FsError::AccessDenied) => Ok(None),
         Err(error) => {
             tracing::error!(%error, "cannot store a file in the recovery directory");
             *recovery = Recovery::default();

@@ -1,5 +1,5 @@
-//! Handles entries that the cluster rejects. That happens only if the disks are full, or if this mount was evicted and another
-//! mount made a conflicting change.
+//! Handles entries that the cluster rejects. That happens only if the disks are full, if the mount token is revoked, or if this mount
+//! was evicted and another mount made a conflicting change.
 //!
 //! Applications were told that the entry succeeded and may have acted on that; `gzip`, for example, has removed its input. Therefore:
 //! - Later entries in the queue do not remove, replace or overwrite anything.
@@ -12,9 +12,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use bytes::Bytes;
-use quorumfs_proto::command::{NameUse, Target};
+use quorumfs_proto::command::NameUse;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
-use quorumfs_proto::{Command, FsError, InodeNumber, Name, Operation, Query};
+use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Query};
 
 use super::WriteBack;
 use super::recovery::{Recovery, unless_rejected};
@@ -231,22 +231,24 @@ impl<C: Cluster> WriteBack<C> {
     /// earlier attempt (`was_sent`) took effect.
     async fn is_in_effect(&self, change: &Change, was_sent: bool) -> Result<bool, FsError> {
         let [_, operation] = &change.operations;
-        let inode_of = async |(parent, name): (Target, &Name)| match parent.number() {
-            Some(parent) => unless_rejected(self.cluster.ask(Query::lookup(parent, name.clone())).await),
-            None => Ok(None),
-        };
         let Some((parent, name, used)) = operation.signature().names().last() else {
             return Ok(false);
+        };
+        let lookup = async {
+            let parent = parent.number().ok_or(FsError::NotFound)?;
+            self.cluster.ask(Query::lookup(parent, name.clone())).await
         };
         Ok(match used {
             NameUse::New => {
                 was_sent
                     && unless_rejected(self.cluster.ask(Query::attributes(change.subject)).await)?.is_some()
             }
-            NameUse::Removed => inode_of((parent, name)).await?.is_none(),
-            _ => inode_of((parent, name))
-                .await?
-                .is_some_and(|found| found.inode == change.subject),
+            NameUse::Removed => match lookup.await {
+                // A mount that has lost its access learns nothing about the name.
+                Err(FsError::AccessDenied) => false,
+                found => unless_rejected(found)?.is_none(),
+            },
+            _ => unless_rejected(lookup.await)?.is_some_and(|found| found.inode == change.subject),
         })
     }
 
@@ -277,6 +279,7 @@ fn explain(error: Option<FsError>) -> &'static str {
     match error {
         None => "an earlier change was rejected, so this one must not remove or overwrite anything",
         Some(FsError::NoSpace) => "the disks are full",
+        Some(FsError::AccessDenied) => "this mount has lost its access",
         Some(_) => "this mount was evicted, and another mount has changed the same files",
     }
 }
