@@ -3,12 +3,14 @@
 mod disk;
 mod members;
 mod mounts;
+mod setup;
 mod snapshot_protection;
 mod volumes;
 
 pub use disk::DiskAction;
 pub use members::{LayoutAction, MembersAction};
 pub use mounts::MountsAction;
+pub use setup::{InitArgs, InviteArgs, JoinArgs, NodeOptions, host};
 pub use snapshot_protection::{LockArgs, SettingsChanges};
 pub use volumes::VolumePluginArgs;
 
@@ -55,7 +57,7 @@ pub struct Arguments {
 }
 
 /// The client's credentials, and the CA that it trusts.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub struct Identity {
     /// File containing an API token, such as admin-token in a node's data directory.
     ///
@@ -84,6 +86,12 @@ pub struct Identity {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Create a cluster with TLS on this machine, and print invitations for the other nodes.
+    Init(InitArgs),
+    /// Print the invitation with which another machine becomes a node or mounts the filesystem.
+    Invite(InviteArgs),
+    /// Make this machine a node, or mount the filesystem, with an invitation from standard input.
+    Join(JoinArgs),
     /// Show cluster health, nodes, disk usage and mounts.
     Status,
     /// List the cluster's nodes (the default), or change its members, leader or replica count.
@@ -236,7 +244,7 @@ pub struct TlsArgs {
     #[arg(long, default_value = "quorumfs-tls", value_name = "DIR", global = true)]
     pub dir: PathBuf,
     /// Validity period of the certificate, in days.
-    #[arg(long, default_value_t = 3650, global = true, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    #[arg(long, default_value_t = crate::settings::CERTIFICATE_DAYS, global = true, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     pub days: u32,
     /// Renew an existing certificate, keeping its key and host names.
     #[arg(long, global = true)]

@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use self::CheckResult::{Good, Notice, Problem};
 use crate::ATTENTION;
-use crate::output::say;
+use crate::output::{complain, say};
 use crate::settings::Settings;
 
 /// Timeout for connecting to another member.
@@ -62,8 +62,57 @@ impl Examination {
     }
 }
 
-/// Checks this machine, and the settings of a node in `file`. The exit code says whether there is a problem.
-pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
+/// Checks the machine before the node with the settings in `file` starts. Prints the notices, and fails with the problems.
+pub fn before_start(file: &Path) -> anyhow::Result<()> {
+    let mut problems = String::new();
+    for Finding {
+        verdict,
+        subject,
+        text,
+    } in examine(file).0
+    {
+        match (verdict, subject.as_str()) {
+            (Problem, _) => problems += &format!("\n  {subject}: {text}"),
+            // The node is not running, so another process has its port.
+            (Notice, "gRPC" | "HTTP") => {
+                let (cause, _) = text.split_once(';').unwrap_or((&text, ""));
+                problems += &format!(
+                    "\n  {subject}: {cause}; stop the process that `ss -ltnp` shows, or choose another port (see --help)"
+                );
+            }
+            // The other notices are about peers, which need not have joined yet.
+            (Notice, "data" | "disk" | "clock" | "TLS") => complain!("{subject}: {text}"),
+            _ => {}
+        }
+    }
+    anyhow::ensure!(problems.is_empty(), "this machine cannot run the node:{problems}");
+    Ok(())
+}
+
+/// Checks that this user can mount, and that one of the nodes at `addresses` is reachable.
+pub fn before_mount(addresses: &[String]) -> anyhow::Result<()> {
+    fuse::check()?;
+    let mut problems = Vec::new();
+    for address in addresses {
+        let connects = |found: &SocketAddr| TcpStream::connect_timeout(found, CONNECT_TIMEOUT).is_ok();
+        match resolved(address) {
+            Ok(found) if found.iter().any(connects) => return Ok(()),
+            Ok(_) => problems.push(format!(
+                "{address} cannot be reached; if that node is running, check the firewall"
+            )),
+            Err(error) => problems.push(format!(
+                "{address}: {error}; its name must be in DNS or in /etc/hosts"
+            )),
+        }
+    }
+    anyhow::bail!(
+        "this machine cannot reach the cluster:\n  {}",
+        problems.join("\n  ")
+    )
+}
+
+/// Runs the checks that concern the node with the settings in `file`.
+fn examine(file: &Path) -> Examination {
     let mut found = Examination::default();
     match Settings::read(file) {
         Ok(Some(settings)) => {
@@ -91,6 +140,12 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
         ),
     }
     clock(&mut found);
+    found
+}
+
+/// Checks this machine, and the settings of a node in `file`. The exit code says whether there is a problem.
+pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
+    let mut found = examine(file);
     match fuse::check() {
         Ok(text) => found.note(Good, "FUSE", text),
         Err(error) => found.note(
@@ -125,6 +180,10 @@ fn node_config_error(file: &Path) -> Option<String> {
     let asked = std::process::Command::new(program)
         .args(["--check", "--config"])
         .arg(file)
+        // To this command, these variables name the administrator's credentials, not the node's.
+        .env_remove("QUORUMFS_TLS_CA")
+        .env_remove("QUORUMFS_TLS_CERT")
+        .env_remove("QUORUMFS_TLS_KEY")
         .output()
         .ok()?;
     let said = String::from_utf8_lossy(&asked.stderr);
@@ -147,7 +206,7 @@ fn node(found: &mut Examination, settings: &Settings) {
             None => found.note(
                 Problem,
                 what,
-                "this node's address is not configured; set slot, members and http",
+                "this node's address is not configured; run `quorumfs init` or `quorumfs join`, or set slot, members and http",
             ),
         }
     }
@@ -212,6 +271,17 @@ fn names(found: &mut Examination, settings: &Settings) {
     }
     let Some(own) = settings.own() else { return };
     let here = resolved(own).unwrap_or_default();
+    let listened = settings
+        .listen_grpc
+        .as_deref()
+        .and_then(|address| resolved(address).ok());
+    if listened
+        .iter()
+        .flatten()
+        .any(|address| address.ip().is_unspecified())
+    {
+        return;
+    }
     // Debian's installer maps the host name to 127.0.1.1 in /etc/hosts.
     if elsewhere && !here.is_empty() && here.iter().all(|address| address.ip().is_loopback()) {
         let text = format!(

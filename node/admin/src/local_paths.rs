@@ -112,6 +112,7 @@ fn paths_of(command: &Command) -> Vec<&String> {
         | Command::Quota {
             action: QuotaAction::Get { path } | QuotaAction::Set { path, .. } | QuotaAction::Remove { path },
         } => vec![path],
+        Command::Invite(invite) => invite.directory.iter().collect(),
         Command::Ls(listing) => vec![&listing.prefix],
         Command::Rm { paths, .. } => paths.iter().collect(),
         Command::Restore(restore) => std::iter::once(&restore.path).chain(&restore.to).collect(),

@@ -27,6 +27,7 @@ mod output;
 mod progress;
 mod quota;
 mod settings;
+mod setup;
 mod snapshot;
 mod status;
 mod tar_members;
@@ -87,6 +88,9 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
     let (node, json) = (|| Node::of(arguments), arguments.json);
     local_paths::check(&arguments.command, node)?;
     match &arguments.command {
+        Command::Init(wanted) => setup::init::run(arguments, wanted)?,
+        Command::Invite(wanted) => setup::invite::run(arguments, wanted)?,
+        Command::Join(wanted) => setup::join::run(arguments, wanted)?,
         Command::Status => return status::show(&node()?, json),
         Command::Members { action } => members::run(&node()?, action.as_ref(), json)?,
         Command::Layout { action } => layout::run(&node()?, action.as_ref(), json)?,

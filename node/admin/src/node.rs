@@ -127,7 +127,8 @@ impl Node {
         Node::new(&addresses, &identity, is_local)
     }
 
-    fn new(addresses: &[String], identity: &Identity, is_local: bool) -> anyhow::Result<Node> {
+    /// Creates a client for these HTTP addresses. With `is_local`, it bypasses proxies.
+    pub fn new(addresses: &[String], identity: &Identity, is_local: bool) -> anyhow::Result<Node> {
         quorumfs_runtime::tls::install_crypto_provider();
         // Only the cluster's CA is trusted, never the system's.
         let mut client = Client::builder()

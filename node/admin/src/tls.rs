@@ -24,8 +24,8 @@ const PRIVATE: u32 = 0o600;
 /// The mode of a certificate, which the daemon must read too.
 const PUBLIC: u32 = 0o644;
 /// The file names of the CA's certificate and private key.
-const CA_CERT: &str = "ca.pem";
-const CA_KEY: &str = "ca-key.pem";
+pub const CA_CERT: &str = "ca.pem";
+pub const CA_KEY: &str = "ca-key.pem";
 /// The host list of certificates that do not identify a server.
 const NO_HOSTS: &[String] = &[];
 
@@ -58,12 +58,31 @@ pub fn run(options: &TlsArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn init(dir: &Path) -> anyhow::Result<()> {
+/// Issues a certificate and a key for the node on `host`, in the CA's directory.
+pub fn issue_for_node(dir: &Path, host: &str) -> anyhow::Result<()> {
+    let hosts = [host.to_string()];
+    let options = TlsArgs {
+        dir: dir.into(),
+        days: crate::settings::CERTIFICATE_DAYS,
+        renew: false,
+        action: TlsAction::Node {
+            hosts: hosts.to_vec(),
+        },
+    };
+    sign(&options, host, "quorumfs:node", &hosts)
+}
+
+/// Creates a CA's key and certificate in `dir`.
+pub fn create_ca(dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
     let key = KeyPair::generate()?;
     let certificate = ca_parameters()?.self_signed(&key)?;
     write(dir, CA_KEY, &key.serialize_pem(), PRIVATE)?;
-    write(dir, CA_CERT, &certificate.pem(), PUBLIC)?;
+    write(dir, CA_CERT, &certificate.pem(), PUBLIC)
+}
+
+fn init(dir: &Path) -> anyhow::Result<()> {
+    create_ca(dir)?;
     say!(
         "{} is the private key of the cluster's CA: keep it secret, and back it up.\nNext, issue a certificate for \
          each node: quorumfs tls node HOST",
@@ -178,5 +197,6 @@ fn write(dir: &Path, name: &str, text: &str, mode: u32) -> anyhow::Result<()> {
     let file = options.write(true).create_new(true).mode(mode).open(&path);
     let mut file = file.with_context(|| format!("cannot create {}", path.display()))?;
     file.write_all(text.as_bytes())
+        .and_then(|()| file.sync_all())
         .with_context(|| format!("cannot write {}", path.display()))
 }

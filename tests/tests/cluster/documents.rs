@@ -70,6 +70,11 @@ pub fn volume_example() -> String {
     block(CONTAINERS, "podman volume create")
 }
 
+/// Returns the README's commands that set up a cluster.
+pub fn setup_example() -> String {
+    block(README, "quorumfs init a b c")
+}
+
 /// Returns all shell examples of the page on layouts.
 pub fn layout_examples() -> String {
     blocks(LAYOUTS, "sh").concat()
@@ -296,7 +301,7 @@ fn the_installation_steps_produce_a_valid_configuration() {
 }
 
 /// Returns the directory of the binaries under test.
-fn programs() -> PathBuf {
+pub fn programs() -> PathBuf {
     let node = binary("quorumfs-node");
     node.parent()
         .expect("a binary has a parent directory")

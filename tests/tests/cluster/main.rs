@@ -52,6 +52,7 @@ mod requests;
 mod rest;
 mod scattered;
 mod sessions;
+mod setup;
 mod snapshot_management;
 mod snapshots;
 mod sync_options;

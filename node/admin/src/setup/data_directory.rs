@@ -1,0 +1,73 @@
+//! Tells whether the local data directory has ever belonged to a cluster. Anything that is not known to be worthless counts as data.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, ensure};
+use serde::Deserialize;
+
+use super::system;
+use crate::settings::{DEFAULT_FILE, Settings};
+
+pub const DEFAULT: &str = "/var/lib/quorumfs";
+/// The files that a node creates before it has a cluster. The identity comes last, because a node refuses the others without it.
+const FIRST_FILES: [&str; 6] = [
+    "admin-token",
+    "begins-table",
+    "history.json",
+    "last-program",
+    "lock",
+    "identity.toml",
+];
+
+/// The subset of identity.toml that setup uses. All fields are `None` before the node's first start.
+#[derive(Deserialize)]
+pub struct Identity {
+    pub slot: Option<u16>,
+    pub incarnation: Option<String>,
+    pub cluster: Option<String>,
+}
+
+pub struct DataDirectory(pub PathBuf);
+
+impl DataDirectory {
+    pub fn configured() -> anyhow::Result<DataDirectory> {
+        let path = Settings::read(DEFAULT_FILE.as_ref())?.and_then(|settings| settings.data);
+        Ok(DataDirectory(path.unwrap_or_else(|| DEFAULT.into())))
+    }
+
+    pub fn identity(&self) -> anyhow::Result<Identity> {
+        let file = self.0.join("identity.toml");
+        toml::from_str(&system::read(&file)?).with_context(|| file.display().to_string())
+    }
+
+    /// Fails if the directory contains anything but the remains of a node that never had a cluster.
+    pub fn require_unused(&self) -> anyhow::Result<()> {
+        let path = self.0.display();
+        ensure!(
+            self.identity()?.cluster.is_none(),
+            "the node in {path} already belongs to a cluster"
+        );
+        let entries = match std::fs::read_dir(&self.0) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            entries => entries.with_context(|| format!("cannot list {path}"))?,
+        };
+        for entry in entries {
+            let name = entry?.file_name();
+            ensure!(
+                name == "lost+found" || FIRST_FILES.iter().any(|first| name == *first),
+                "the data directory {path} contains {}, but a new node needs an empty one",
+                name.display()
+            );
+        }
+        Ok(())
+    }
+
+    /// Empties an unused directory, so that it can get another slot. The node must be stopped.
+    pub fn clear(&self) -> anyhow::Result<()> {
+        self.require_unused()?;
+        FIRST_FILES
+            .iter()
+            .try_for_each(|name| system::remove(&self.0.join(name)))
+    }
+}

@@ -1,0 +1,89 @@
+//! The string that invites a node: a prefix with the version, then JSON, compressed with zlib and encoded as URL-safe Base64.
+//!
+//! It contains the node's private key, so no message quotes it. zlib's checksum detects an incomplete copy.
+
+use std::io::Read as _;
+
+use anyhow::{Context as _, ensure};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use flate2::Compression;
+use flate2::read::{ZlibDecoder, ZlibEncoder};
+use serde::{Deserialize, Serialize};
+
+pub const PREFIX: &str = "qfsnode1.";
+/// Maximum size of an invitation, both encoded and decoded.
+pub const BYTES_MAX: u64 = 1 << 20;
+
+/// A node's TLS files, in PEM format.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Credentials {
+    pub ca: String,
+    pub certificate: String,
+    pub key: String,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub struct Invitation {
+    pub cluster: String,
+    pub slot: u16,
+    /// The gRPC address of the invited node.
+    pub address: String,
+    pub witness: bool,
+    /// The HTTP addresses of the members.
+    pub http: Vec<String>,
+    /// The gRPC addresses of the nodes that were invited together with this one.
+    pub invited: Vec<String>,
+    pub credentials: Credentials,
+}
+
+impl Invitation {
+    pub fn encode(&self) -> anyhow::Result<String> {
+        let mut bytes = Vec::new();
+        ZlibEncoder::new(&serde_json::to_vec(self)?[..], Compression::best()).read_to_end(&mut bytes)?;
+        Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes)))
+    }
+
+    pub fn decode(text: &str) -> anyhow::Result<Invitation> {
+        let encoded = text.strip_prefix(PREFIX).context(
+            "this is not an invitation, or one of a newer version; give only the line that `quorumfs invite` printed, which begins with qfs",
+        )?;
+        let decode = || {
+            let (bytes, mut json) = (BASE64_URL_SAFE_NO_PAD.decode(encoded)?, Vec::new());
+            ZlibDecoder::new(&bytes[..])
+                .take(BYTES_MAX)
+                .read_to_end(&mut json)?;
+            let invitation: Invitation = serde_json::from_slice(&json)?;
+            ensure!(!invitation.http.is_empty());
+            Ok(invitation)
+        };
+        decode()
+            .ok()
+            .context("the invitation is incomplete or corrupt; copy it again, as one line")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_truncated_or_changed_string_never_becomes_another_invitation() {
+        let invitation = Invitation {
+            slot: 7,
+            http: vec!["a:8081".into()],
+            ..Invitation::default()
+        };
+        let text = invitation.encode().unwrap();
+        assert_eq!(Invitation::decode(&text).unwrap().slot, 7);
+        for at in 0..text.len() {
+            for changed in [
+                text[..at].to_string(),
+                format!("{}A{}", &text[..at], &text[at + 1..]),
+            ] {
+                if let Ok(decoded) = Invitation::decode(&changed) {
+                    assert_eq!(decoded.encode().unwrap(), text);
+                }
+            }
+        }
+    }
+}

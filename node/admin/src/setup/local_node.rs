@@ -1,0 +1,255 @@
+//! The steps that `init` and `join` share: configure this machine's node, start it, wait for it, and undo an attempt.
+//!
+//! Invariant: the settings are written after the files that they name, and removed before them. A machine with generated settings
+//! therefore needs only to start its node.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use serde::Deserialize;
+use serde_json::Value;
+use toml::Table;
+
+use super::data_directory::{self, DataDirectory};
+use super::invitation::Credentials;
+use super::service::Service;
+use super::settings_file::SettingsFile;
+use super::{hosts, system};
+use crate::arguments::{Identity, NodeOptions};
+use crate::doctor;
+use crate::node::Node;
+use crate::output::complain;
+use crate::settings::{DEFAULT_FILE, Settings};
+
+const TLS_DIRECTORY: &str = "/etc/quorumfs/node-tls";
+/// Each TLS setting with its file, in the order of [`Credentials`].
+const TLS_FILES: [(&str, &str); 3] = [
+    ("tls-ca", "ca.pem"),
+    ("tls-cert", "node.pem"),
+    ("tls-key", "node-key.pem"),
+];
+/// Settings that would contradict the generated ones, turn tokens off, or let an invitation replace a member.
+const RESERVED: [&str; 10] = [
+    "slot", "members", "join", "grpc", "http", "tls-ca", "tls-cert", "tls-key", "replace", "open",
+];
+/// How long to wait for a node that makes no visible progress. A member keeps running afterwards.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which the reason for waiting is shown.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The subset of `GET /status` that setup uses.
+#[derive(Deserialize)]
+pub struct Status {
+    pub cluster_id: Option<String>,
+    pub node: Member,
+    pub members: Vec<Member>,
+    applied_index: Option<u64>,
+}
+
+#[derive(Deserialize)]
+pub struct Member {
+    pub slot: u16,
+    pub incarnation: String,
+    pub grpc_address: String,
+    pub http_address: String,
+}
+
+/// Sends a request that a healthy node responds to immediately.
+pub fn query<T: serde::de::DeserializeOwned>(node: &Node, path: &str) -> anyhow::Result<T> {
+    let response = node.send_with(&reqwest::Method::GET, path, |request| {
+        request.timeout(REPLY_TIMEOUT)
+    });
+    // Further lines advise --node, which has no effect on these commands.
+    let response = response
+        .map_err(|error| anyhow::anyhow!("{}", error.to_string().lines().next().unwrap_or_default()))?;
+    response.json().context("cannot parse the node's response")
+}
+
+/// Returns a client for this machine's node, whatever the environment says.
+pub fn client() -> anyhow::Result<Node> {
+    let settings = Settings::read(DEFAULT_FILE.as_ref())?.unwrap_or_default();
+    let http = settings
+        .http
+        .context("this machine has no node; create a cluster with `quorumfs init`")?;
+    let identity = Identity {
+        tls_ca: settings.tls_ca,
+        tls_cert: settings.tls_cert,
+        tls_key: settings.tls_key,
+        ..Identity::default()
+    };
+    Node::new(&[http], &identity, true)
+}
+
+/// Writes the TLS files into `directory`, readable by `group`.
+pub fn write_credentials(
+    directory: &Path,
+    credentials: &Credentials,
+    group: u32,
+) -> anyhow::Result<Identity> {
+    let files = TLS_FILES.map(|(_, name)| directory.join(name));
+    for (file, text) in files
+        .iter()
+        .zip([&credentials.ca, &credentials.certificate, &credentials.key])
+    {
+        system::write(file, text, 0o640, group)?;
+    }
+    let [tls_ca, tls_cert, tls_key] = files.map(Some);
+    Ok(Identity {
+        tls_ca,
+        tls_cert,
+        tls_key,
+        ..Identity::default()
+    })
+}
+
+/// Returns the settings of the node in `slot` at the gRPC `address`, except those that say how it finds its cluster.
+pub fn settings(
+    slot: u16,
+    address: &str,
+    peer: Option<&str>,
+    options: &NodeOptions,
+) -> anyhow::Result<Table> {
+    let (host, grpc_port) = hosts::split(address)?;
+    ensure!(
+        grpc_port != options.http_port,
+        "port {grpc_port} cannot serve both gRPC and HTTP; choose another --http-port"
+    );
+    let mut table = Table::new();
+    table.insert("slot".into(), i64::from(slot).into());
+    table.insert("data".into(), data_directory::DEFAULT.into());
+    let wildcard = hosts::wildcard(host, peer)?;
+    if wildcard.is_some() {
+        complain!(
+            "{host} resolves to a loopback address on this machine, so the node listens on all addresses"
+        );
+    }
+    for (key, port) in [("grpc", grpc_port), ("http", options.http_port)] {
+        table.insert(key.into(), hosts::address(host, port).into());
+        if let Some(wildcard) = wildcard {
+            table.insert(format!("listen-{key}"), hosts::address(wildcard, port).into());
+        }
+    }
+    for (key, name) in TLS_FILES {
+        table.insert(key.into(), format!("{TLS_DIRECTORY}/{name}").into());
+    }
+    if let Some(zone) = &options.zone {
+        table.insert("zone".into(), zone.as_str().into());
+    }
+    Ok(table)
+}
+
+/// This machine's node, which was not configured manually.
+pub struct LocalNode {
+    pub service: Service,
+    pub data: DataDirectory,
+    pub file: SettingsFile,
+}
+
+impl LocalNode {
+    pub fn find() -> anyhow::Result<LocalNode> {
+        let file = SettingsFile::read()?;
+        let manual = file.manual()?;
+        if file.generated.is_empty()
+            && let Some(key) = RESERVED.iter().find(|key| manual.contains_key(**key))
+        {
+            bail!(
+                "{DEFAULT_FILE} sets `{key}`, so this node was configured manually; remove the setting if no node uses it"
+            );
+        }
+        Ok(LocalNode {
+            service: Service::find()?,
+            data: DataDirectory::configured()?,
+            file,
+        })
+    }
+
+    /// Returns the gRPC address in the generated settings.
+    pub fn address(&self) -> Option<&str> {
+        self.file.generated.get("grpc")?.as_str()
+    }
+
+    /// Writes the TLS files and the settings. The administrator's own settings take precedence.
+    pub fn configure(&mut self, mut settings: Table, credentials: &Credentials) -> anyhow::Result<()> {
+        for (key, value) in self.file.manual()? {
+            let is_different = settings.remove(&key).is_some_and(|ours| ours != value);
+            ensure!(
+                !is_different || key == "data" || key.starts_with("listen-"),
+                "{DEFAULT_FILE} has another value for `{key}`; remove that setting"
+            );
+        }
+        let (user, data) = (&self.service.user, &self.data.0);
+        let made = std::fs::create_dir_all(data)
+            .and_then(|()| Ok(nix::unistd::chown(data, Some(user.uid), Some(user.gid))?));
+        made.with_context(|| format!("cannot create {} for the user quorumfs", data.display()))?;
+        write_credentials(TLS_DIRECTORY.as_ref(), credentials, user.gid.as_raw())?;
+        self.file.generated = settings;
+        self.file.write()
+    }
+
+    /// Checks the machine and starts the node, unless it is running. Returns when it serves requests.
+    pub fn start(&self) -> anyhow::Result<()> {
+        if !self.service.is_running() {
+            doctor::before_start(DEFAULT_FILE.as_ref())?;
+        }
+        self.service.start()?;
+        wait_until_ready(&self.service)
+    }
+
+    /// Removes what an attempt has left. Fails, and leaves the node running, if it belongs to a cluster or `may_undo` objects.
+    pub fn undo(&mut self, may_undo: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+        self.data.require_unused()?;
+        let was_running = self.service.is_running();
+        self.service.stop()?;
+        // The node may have joined until the moment at which it stopped.
+        if let Err(error) = may_undo().and_then(|()| self.data.clear()) {
+            if was_running {
+                self.service.start()?;
+            }
+            return Err(error);
+        }
+        self.service.disable()?;
+        self.file = SettingsFile::read()?;
+        if !std::mem::take(&mut self.file.generated).is_empty() {
+            self.file.write()?;
+        }
+        for (_, name) in TLS_FILES {
+            system::remove(&Path::new(TLS_DIRECTORY).join(name))?;
+        }
+        // The directory stays if the administrator keeps other files in it.
+        let _ = std::fs::remove_dir(TLS_DIRECTORY);
+        Ok(())
+    }
+}
+
+/// Waits until the local node serves reads and writes, for as long as it makes progress.
+pub fn wait_until_ready(service: &Service) -> anyhow::Result<()> {
+    let node = client()?;
+    let (mut applied, mut since, mut has_explained) = (None, Instant::now(), false);
+    while let Err(reason) = query::<Value>(&node, "/readyz") {
+        ensure!(
+            service.is_running(),
+            "the node has stopped:\n{}",
+            service.last_lines()
+        );
+        let status = query::<Status>(&node, "/status").ok();
+        let now_applied = status.as_ref().and_then(|status| status.applied_index);
+        if now_applied > applied {
+            (applied, since) = (now_applied, Instant::now());
+        }
+        if since.elapsed() > EXPLAIN_AFTER && !std::mem::replace(&mut has_explained, true) {
+            complain!("waiting for the node: {reason}");
+        }
+        if since.elapsed() > SILENCE_TIMEOUT {
+            let address = status.map_or("this node".into(), |status| status.node.grpc_address);
+            bail!(
+                "the node is not ready yet: {reason}\nCheck that the other nodes can resolve and reach {address}, and that it \
+                 can reach them. In a large cluster, it may still be receiving the metadata."
+            );
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}

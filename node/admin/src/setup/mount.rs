@@ -1,0 +1,165 @@
+//! Sets up a mount: its token file, its line in fstab, and the mount itself.
+//!
+//! Invariants: the token is only in a file that root alone can read. No existing line of fstab is changed, and a failed attempt
+//! restores the previous token.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow, ensure};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use quorumfs_runtime::mount_string::MountString;
+use quorumfs_runtime::mount_table;
+
+use super::system;
+use crate::doctor;
+
+const FSTAB: &str = "/etc/fstab";
+const TOKENS: &str = "/etc/quorumfs/mounts";
+const HELPER: &str = "/sbin/mount.quorumfs";
+/// The manual's page on mounting explains these options.
+const OPTIONS: &str = "_netdev,nofail,x-systemd.automount,x-systemd.after=quorumfs-node.service";
+
+/// Mounts at `directory`, now and at each boot. Returns its absolute path.
+pub fn set_up(invitation: &MountString, directory: &str) -> anyhow::Result<String> {
+    ensure!(
+        Path::new(HELPER).exists(),
+        "{HELPER} does not exist; install the package quorumfs-mount"
+    );
+    doctor::before_mount(&invitation.addresses)?;
+    let _lock = system::lock()?;
+    let path = resolved(&std::path::absolute(directory)?)?;
+    let directory = path.to_str().filter(|text| !text.contains(char::is_control));
+    let directory =
+        directory.context("the directory's path has characters that fstab cannot hold; choose another")?;
+    let file = token_file(directory);
+    let (token, old_token) = (invitation.encode() + "\n", system::read(&file)?);
+    let old_fstab = system::read(FSTAB)?;
+    let fstab = with_entry(&old_fstab, directory, &file)?;
+    match mount_table::topmost(&mount_table::read()?, &path) {
+        Some(mount) if mount.kind == "autofs" && fstab.is_none() => {}
+        Some(mount) => {
+            ensure!(
+                mount.kind == "fuse.quorumfs" && token == old_token && fstab.is_none(),
+                "{directory} is already a mount point; unmount it first, or choose another directory"
+            );
+            let listed = fs::read_dir(&path).and_then(|mut entries| entries.next().transpose());
+            listed.with_context(|| {
+                format!("the mount at {directory} does not work; unmount it, and repeat the command")
+            })?;
+            return Ok(directory.to_string());
+        }
+        None => ensure!(
+            !path.exists() || fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none()),
+            "{directory} is not an empty directory, and a mount would hide what it contains; choose another"
+        ),
+    }
+    let created = Vec::from_iter(path.ancestors().take_while(|directory| !directory.exists()));
+    let attempt = || {
+        if !created.is_empty() {
+            fs::create_dir_all(&path).with_context(|| format!("cannot create {directory}"))?;
+        }
+        system::write(file.as_ref(), &token, 0o600, 0)?;
+        if let Some(fstab) = &fstab {
+            system::rewrite(FSTAB, fstab)?;
+        }
+        mount(directory)
+    };
+    let undo = || {
+        // An edit that somebody made in the meantime is not reverted.
+        if fstab == Some(system::read(FSTAB)?) {
+            system::rewrite(FSTAB, &old_fstab)?;
+            if system::has_systemd() {
+                let _ = system::run("systemctl", &["reset-failed", directory]);
+                system::run("systemctl", &["daemon-reload"])?;
+            }
+        }
+        for directory in &created {
+            let _ = fs::remove_dir(directory);
+        }
+        if old_token.is_empty() {
+            system::remove(file.as_ref())
+        } else {
+            system::write(file.as_ref(), &old_token, 0o600, 0)
+        }
+    };
+    attempt().map_err(|error| system::after_undo(&error, undo()))?;
+    Ok(directory.to_string())
+}
+
+fn mount(directory: &str) -> anyhow::Result<()> {
+    if !system::has_systemd() {
+        return system::run("mount", &["--target", directory]).map(drop);
+    }
+    // As a unit, the mount's process outlives the login session.
+    let unit = system::run("systemd-escape", &["--path", "--suffix=mount", directory])?;
+    system::run("systemctl", &["daemon-reload"])?;
+    let _ = system::run("systemctl", &["reset-failed", &unit]);
+    let started = system::run("systemctl", &["start", &unit]);
+    started
+        .map(drop)
+        .map_err(|error| anyhow!("{error:#}\n{}", system::journal(&unit)))
+}
+
+/// Resolves the symbolic links in an absolute path whose end may not exist.
+fn resolved(path: &Path) -> anyhow::Result<PathBuf> {
+    match (path.canonicalize(), path.parent().zip(path.file_name())) {
+        (Err(_), Some((parent, name))) => Ok(resolved(parent)?.join(name)),
+        (found, _) => found.with_context(|| format!("cannot resolve {}", path.display())),
+    }
+}
+
+/// Returns a path that differs for each mount point, and needs no escaping in fstab or in a unit.
+fn token_file(directory: &str) -> String {
+    let name = utf8_percent_encode(directory.trim_start_matches('/'), NON_ALPHANUMERIC).to_string();
+    format!("{TOKENS}/{}.token", name.replace("%2F", "-").replace('%', "_"))
+}
+
+/// Returns `fstab` with a line for `directory`, or `None` if it already has one that uses the token `file`.
+fn with_entry(fstab: &str, directory: &str, file: &str) -> anyhow::Result<Option<String>> {
+    let escaped = directory.replace('\\', "\\134").replace(' ', "\\040");
+    let option = format!("token-file={file}");
+    for line in fstab.lines() {
+        if let [source, target, rest @ ..] = &Vec::from_iter(line.split_ascii_whitespace())[..]
+            && !source.starts_with('#')
+            && Path::new(target) == Path::new(&escaped)
+        {
+            ensure!(
+                rest.get(1)
+                    .is_some_and(|options| options.split(',').any(|found| found == option)),
+                "{FSTAB} already has another line for {directory}; remove it, or choose another directory"
+            );
+            return Ok(None);
+        }
+    }
+    let separator = if fstab.is_empty() || fstab.ends_with('\n') {
+        ""
+    } else {
+        "\n"
+    };
+    Ok(Some(format!(
+        "{fstab}{separator}quorumfs {escaped} quorumfs {option},{OPTIONS} 0 0\n"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fstab_gets_one_line_and_keeps_the_others() {
+        let old = "#x /mnt/a\\040b ext4\n/dev/sda /srv/ ext4 defaults";
+        let new = with_entry(old, "/mnt/a b", "/t").unwrap().unwrap();
+        assert!(new.starts_with(&format!("{old}\nquorumfs /mnt/a\\040b quorumfs token-file=/t,")));
+        assert_eq!(with_entry(&new, "/mnt/a b", "/t").unwrap(), None);
+        assert!(with_entry(&new, "/srv", "/t").is_err());
+    }
+
+    #[test]
+    fn mount_points_never_share_a_token_file() {
+        assert_eq!(
+            token_file("/mnt/a-b,c"),
+            "/etc/quorumfs/mounts/mnt-a_2Db_2Cc.token"
+        );
+    }
+}

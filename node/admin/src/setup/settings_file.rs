@@ -1,0 +1,47 @@
+//! Maintains a marked block of settings at the top of the node's config file. The rest of the file is never changed.
+
+use anyhow::Context as _;
+use toml::Table;
+
+use super::system;
+use crate::settings::DEFAULT_FILE;
+
+const BEGIN: &str = "# Written by `quorumfs init` or `quorumfs join`. You may change these settings.\n";
+const END: &str = "# End of the generated settings.\n";
+
+pub struct SettingsFile {
+    /// Empty if the file has no such block.
+    pub generated: Table,
+    rest: String,
+}
+
+impl SettingsFile {
+    pub fn read() -> anyhow::Result<SettingsFile> {
+        let text = system::read(DEFAULT_FILE)?;
+        let text = text.trim_start_matches('\u{feff}');
+        let (above, block) = text.split_once(BEGIN).unwrap_or_default();
+        let (block, rest) = match block.split_once(END) {
+            Some((block, below)) => (block, format!("{above}{below}")),
+            None => ("", text.to_string()),
+        };
+        Ok(SettingsFile {
+            generated: toml::from_str(block).context(DEFAULT_FILE)?,
+            rest,
+        })
+    }
+
+    /// Returns the settings outside the block.
+    pub fn manual(&self) -> anyhow::Result<Table> {
+        toml::from_str(&self.rest).context(DEFAULT_FILE)
+    }
+
+    pub fn write(&self) -> anyhow::Result<()> {
+        if self.generated.is_empty() {
+            return system::rewrite(DEFAULT_FILE, &self.rest);
+        }
+        system::rewrite(
+            DEFAULT_FILE,
+            &format!("{BEGIN}{}{END}{}", self.generated, self.rest),
+        )
+    }
+}

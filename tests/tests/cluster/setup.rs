@@ -1,0 +1,132 @@
+//! `quorumfs init`, `invite` and `join` on four machines without systemd. Each has its own /etc, /run, /var/lib and /var/log.
+
+use quorumfs_tests::Sandbox;
+use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::machines::{Machine, machines};
+use quorumfs_tests::shell::FAILS;
+
+use crate::documents::{programs, setup_example};
+
+/// Does what the packages do, and maps the host name to 127.0.1.1 as Debian's installer does. The binaries are mounted where the
+/// user quorumfs can reach them.
+const INSTALL: &str = r#"
+mount -t tmpfs -o mode=755 run /run
+mount -t tmpfs log /var/log
+mkdir /run/bin
+mount --bind "$(dirname "$(command -v quorumfs)")" /run/bin
+sed "s/.* $(hostname)$/127.0.1.1 $(hostname)/" /etc/hosts >hosts
+for name in etc sbin; do
+  mkdir /run/$name /run/$name.work
+  mount -t overlay -o lowerdir=/$name/,upperdir=/run/$name,workdir=/run/$name.work overlay /$name/
+done
+rm -rf /etc/hosts /etc/fstab /etc/quorumfs
+cp hosts /etc/hosts
+echo '# no filesystems' >/etc/fstab
+mkdir /etc/quorumfs
+echo 'ntp = "none"' | tee node.toml >/etc/quorumfs/node.toml
+getent passwd quorumfs || useradd --system quorumfs
+ln -sf /run/bin/quorumfs-mount /sbin/mount.quorumfs
+"#;
+
+/// Checks that an attempt has left nothing behind.
+const IS_UNTOUCHED: &str = r#"cmp node.toml /etc/quorumfs/node.toml
+test "$(find /etc/quorumfs /var/lib -type f)" = /etc/quorumfs/node.toml"#;
+
+#[track_caller]
+fn run(machine: &Machine, script: &str) -> String {
+    machine.run_checked(&format!("PATH=/run/bin:$PATH\n{FAILS}\n{script}"))
+}
+
+#[test]
+fn six_commands_of_the_readme_give_three_nodes_and_a_mount() {
+    const NAMES: [&str; 4] = ["a", "b", "c", "desk"];
+    let sandbox = Sandbox::heavy("setup");
+    let all = machines(&sandbox, &programs(), NAMES);
+    let [a, b, c, desk] = &all;
+    for machine in &all {
+        machine.run_checked(INSTALL);
+    }
+    run(a, "fails 'was undone' quorumfs init a b c --zone ''");
+    run(a, IS_UNTOUCHED);
+
+    let example = setup_example();
+    assert!(example.lines().count() <= 6);
+    let mut guests = all[1..].iter();
+    for line in example.lines() {
+        let (command, comment) = line.split_once("# on ").expect("a comment names the machine");
+        let at = NAMES
+            .iter()
+            .position(|name| comment.starts_with(&format!("{name}:")));
+        let machine = &all[at.expect("a known machine")];
+        let script = match command.trim() {
+            "quorumfs status" => {
+                wait_for("the cluster is healthy", HANG, || {
+                    machine.run(command).status.success()
+                });
+                continue;
+            }
+            "quorumfs join" => format!(
+                "fails 'was undone' {command} --zone '' <invitation\n{IS_UNTOUCHED}\n{command} <invitation"
+            ),
+            _ if comment.contains("paste") => format!("{command} <invitation"),
+            _ => command.to_string(),
+        };
+        for invitation in run(machine, &script)
+            .lines()
+            .filter(|line| line.starts_with("qfs"))
+        {
+            let guest = guests.next().expect("one invitation for each machine");
+            std::fs::write(guest.home().join("invitation"), invitation).expect("pass the invitation on");
+        }
+    }
+    let has_three_voters = || {
+        let members = b.run("quorumfs --json members").stdout;
+        let members = String::from_utf8_lossy(&members);
+        members.matches("\"voter\":true").count() == 3 && !members.contains("\"voter\":false")
+    };
+    wait_for("all nodes vote", HANG, has_three_voters);
+    run(
+        desk,
+        "echo hello >/mnt/shared/greeting; sync /mnt/shared/greeting",
+    );
+
+    // Repetitions change nothing, and secrets stay private.
+    run(a, "cp /etc/quorumfs/node.toml before; quorumfs init a b c; cmp before /etc/quorumfs/node.toml; quorumfs doctor
+        fails 'already node 2' quorumfs invite b
+        fails denied setpriv --reuid quorumfs --regid quorumfs --clear-groups cat /etc/quorumfs/ca/ca-key.pem");
+    run(
+        b,
+        "quorumfs join <invitation; fails 'already belongs' quorumfs init
+        fails 'another machine' quorumfs join <../../c/home/invitation",
+    );
+    run(
+        desk,
+        "cp /etc/fstab before; quorumfs join /mnt/shared <invitation; cmp before /etc/fstab
+        test $(stat -c %a /etc/quorumfs/mounts/mnt-shared.token) = 600
+        test $(cat /etc/fstab /proc/mounts | grep -cFf invitation) = 0",
+    );
+
+    // The first node rejoins after the loss of its disk, instead of bootstrapping another cluster.
+    a.kill("quorumfs-node");
+    run(a, "rm -r /var/lib/quorumfs/*; quorumfs init");
+    assert_eq!(run(a, "quorumfs get greeting"), "hello\n");
+    wait_for("the first node votes again", HANG, has_three_voters);
+
+    c.kill("quorumfs-node");
+    run(c, "rm -r /var/lib/quorumfs/*; cp node.toml /etc/quorumfs");
+    wait_for("a used invitation is refused", HANG, || {
+        let refused = c.run("/run/bin/quorumfs join <invitation");
+        assert!(!refused.status.success());
+        String::from_utf8_lossy(&refused.stderr).contains("never replaces a member")
+    });
+
+    run(
+        a,
+        "quorumfs token revoke $(quorumfs token list | awk '/desk/ { print $1 }')",
+    );
+    run(
+        desk,
+        "fails 'was undone' quorumfs join /mnt/other <invitation; cmp before /etc/fstab
+        test ! -e /mnt/other; test ! -e /etc/quorumfs/mounts/mnt-other.token",
+    );
+}
