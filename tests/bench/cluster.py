@@ -90,6 +90,22 @@ class Cluster:
         wait_until("the mount", lambda: " %s fuse.quorumfs " % at in Path("/proc/mounts").read_text(), self.processes)
         return at
 
+    def confine(self):
+        """Creates a directory with a mount token, and returns the mount option that uses the token."""
+        def post(path, body):
+            url = "http://127.0.0.1:%d%s" % (self.http[0], path)
+            request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+            with urllib.request.urlopen(request, timeout=30) as answer:
+                return answer.read()
+        is_raised = lambda: any("the feature level was raised" in log.read_text() for log in self.folder.glob("node-*.log"))
+        wait_until("the feature level", is_raised, self.processes)
+        post("/upload/scope/placeholder", "")
+        created = post("/tokens", {"name": "bench", "mount": True, "scope": "write", "directory": "scope"})
+        file = self.folder / "token"
+        file.touch(0o600)
+        file.write_text(json.loads(created)["token"])
+        return "token-file=%s" % file
+
     def unmount_last(self):
         subprocess.run(["umount", self.mounts.pop()], check=True, timeout=60)
         self.processes.pop().wait(20)

@@ -43,6 +43,7 @@ pub mod http;
 pub mod latency;
 pub mod machines;
 pub mod mount;
+pub mod mount_tokens;
 pub mod posix;
 pub mod prober;
 pub mod process;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt as _, TryFutureExt as _};
-use quorumfs_client::{Client, ClientOptions, LeaseHolder};
+use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder, MountToken};
 use quorumfs_fs::{
     Durability, Filesystem, FsOptions, Handle, NewFile, Order, Reader, WantedLock, WritePosition,
 };
@@ -66,13 +66,25 @@ impl LeaseHolder for NoKernel {
 impl Mount {
     /// Starts a mount that is exempt from faults.
     pub async fn new(addresses: Vec<String>, durability: Durability) -> Mount {
-        Mount::at_risk(addresses, durability, Risk::new(durability == Durability::Fsync)).await
+        Mount::at_risk(
+            addresses,
+            None,
+            durability,
+            Risk::new(durability == Durability::Fsync),
+        )
+        .await
     }
 
-    pub async fn at_risk(addresses: Vec<String>, durability: Durability, risk: &'static Risk) -> Mount {
+    pub async fn at_risk(
+        addresses: Vec<String>,
+        token: Option<MountToken>,
+        durability: Durability,
+        risk: &'static Risk,
+    ) -> Mount {
         let tasks = Arc::new(Tasks::default());
         let options = ClientOptions {
             addresses,
+            token,
             connect_timeout: Duration::from_secs(600),
             tasks: tasks.clone(),
             ..ClientOptions::default()
@@ -86,6 +98,7 @@ impl Mount {
         client.set_statistics_source(Default::default);
         let options = FsOptions {
             durability,
+            root: client.scope().map_or(InodeNumber::ROOT, |scope| scope.root),
             ..FsOptions::default()
         };
         let fs = Filesystem::with_leases(client.clone(), options, &tasks);

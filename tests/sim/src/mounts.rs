@@ -130,7 +130,7 @@ impl Mounts {
     async fn work(&self, durability: Durability, risk: &'static Risk) {
         let mut addresses = self.addresses.clone();
         addresses.shuffle(&mut rand::rng());
-        let mount = &Mount::at_risk(addresses, durability, risk).await;
+        let mount = &Mount::at_risk(addresses, None, durability, risk).await;
         join_all(self.programs.iter().map(async |program| {
             // Frequently changed inodes are not leased, so both fast and slow workloads are needed.
             let pause_ms_max = one_of(&[300, 1_000, 3_000]);

@@ -4,6 +4,7 @@
 mod audit;
 mod chains;
 mod compaction;
+mod confined;
 mod damage;
 mod failover;
 mod groups;

@@ -5,8 +5,8 @@ use std::fs;
 use std::process::Command;
 
 use quorumfs_tests::environment::tool;
-use quorumfs_tests::mount::MountOptions;
-use quorumfs_tests::{Cluster, Random, Sandbox};
+use quorumfs_tests::mount_tokens::MountToken;
+use quorumfs_tests::{Cluster, Mount, Random, Sandbox};
 
 /// The pjdfstest cases that are expected to fail, each with its reason. A case that passes must be removed from the list.
 const KNOWN_FAILURES: &[(&str, &str)] = &[];
@@ -34,22 +34,30 @@ const LEADERS_KILLED: usize = 20;
 
 #[test]
 fn pjdfstest_finds_nothing_new() {
-    pjdfstest("pj", None);
+    pjdfstest("pj", |_, cluster| cluster.mount());
 }
 
 #[test]
 fn pjdfstest_finds_nothing_new_with_durability_fsync() {
-    pjdfstest("pjf", Some("durability=fsync"));
+    pjdfstest("pjf", |_, cluster| cluster.mount_by_default());
 }
 
-/// Runs the suite on a mount with these options. `label` is short, since a socket's path is limited to 107 bytes, and the suite's own
+#[test]
+fn pjdfstest_finds_nothing_new_inside_a_scope() {
+    pjdfstest("pjs", |sandbox, cluster| {
+        cluster.http(1).post("/upload/a/file", "").expect(&[201]);
+        let fields = serde_json::json!({"name": "a", "directory": "a", "scope": "write"});
+        MountToken::create(sandbox, cluster, fields).mount(sandbox, "")
+    });
+}
+
+/// Runs the suite on the result of `mount`. `label` is short, since a socket's path is limited to 107 bytes, and the suite's own
 /// names are long.
-fn pjdfstest(label: &str, options: Option<&str>) {
+fn pjdfstest(label: &str, mount: fn(&Sandbox, &Cluster) -> Mount) {
     let Some(program) = tool("pjdfstest") else { return };
     let sandbox = Sandbox::heavy(label);
     let cluster = Cluster::start(&sandbox);
-    let options = options.map(MountOptions::options).unwrap_or_default();
-    let mount = cluster.mount_with(options);
+    let mount = mount(&sandbox, &cluster);
     let (configuration, place) = (sandbox.path("pjdfstest.toml"), mount.path("p"));
     fs::write(&configuration, PJDFSTEST_CONFIGURATION).expect("write");
     fs::create_dir(&place).expect("mkdir");

@@ -75,6 +75,11 @@ pub fn setup_example() -> String {
     block(README, "quorumfs init a b c")
 }
 
+/// Returns the example that mounts with a token.
+pub fn token_mount_example() -> String {
+    block(MOUNTING, "--token-file desk.token")
+}
+
 /// Returns all shell examples of the page on layouts.
 pub fn layout_examples() -> String {
     blocks(LAYOUTS, "sh").concat()

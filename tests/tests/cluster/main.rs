@@ -8,6 +8,7 @@ mod bad_day;
 mod bad_disk;
 mod bad_input;
 mod clocks;
+mod confined_mounts;
 mod conformance;
 mod costs;
 mod deferred;

@@ -4,11 +4,14 @@ use std::fmt::Display;
 
 use quorumfs_fs::Durability;
 use quorumfs_proto::Attributes;
+use quorumfs_runtime::mount_string::MountString;
 use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::HANG;
+use quorumfs_tests::mount_tokens::MountToken;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::files::{self, Outcome};
+use crate::risk::Risk;
 
 pub struct Mount {
     files: files::Mount,
@@ -21,13 +24,29 @@ impl Mount {
     }
 
     pub fn at_addresses(addresses: Vec<String>) -> Mount {
+        Mount::start(files::Mount::new(addresses, Durability::Close))
+    }
+
+    /// Mounts with `token`, and defers changes.
+    pub fn confined(token: &MountToken) -> Mount {
+        let string = MountString::read(&token.file).expect("a mount string");
+        let token = quorumfs_client::MountToken::new(&string.token);
+        Mount::start(files::Mount::at_risk(
+            string.addresses,
+            token,
+            Durability::Fsync,
+            Risk::new(true),
+        ))
+    }
+
+    fn start(mounting: impl Future<Output = files::Mount>) -> Mount {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .expect("start a runtime");
         Mount {
-            files: runtime.block_on(files::Mount::new(addresses, Durability::Close)),
+            files: runtime.block_on(mounting),
             runtime,
         }
     }
