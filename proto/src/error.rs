@@ -85,9 +85,11 @@ pub enum FsError {
     /// EDQUOT: a directory would hold more than its quota permits.
     #[error("disk quota exceeded")]
     QuotaExceeded,
-    /// EXDEV: the operation would move a non-empty directory, or one of several hard links, across a quota boundary, or a
-    /// non-empty directory out of a directory that is excluded from snapshots.
-    #[error("the two directories have different quotas, or only the source is excluded from snapshots")]
+    /// EXDEV: the operation would move a non-empty directory, or one of several hard links, across the boundary of a quota or a
+    /// mount token, or a non-empty directory out of a directory that is excluded from snapshots.
+    #[error(
+        "the two directories have different quotas or mount tokens, or only the source is excluded from snapshots"
+    )]
     CrossesQuota,
 }
 

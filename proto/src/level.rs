@@ -41,5 +41,8 @@ pub const RECORDS: u32 = 15;
 pub const SPACE: u32 = 16;
 /// The layout table (`LogBody::ChangeLayout`).
 pub const LAYOUT: u32 = 17;
+/// Mount tokens (`LogBody::CreateMountToken`, `LogBody::RemoveMountToken`, `LogBody::OpenScopedSession`) and the cluster key. A quota
+/// directory does not move into another quota during a recount.
+pub const MOUNT_TOKENS: u32 = 18;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = LAYOUT;
+pub const NEWEST: u32 = MOUNT_TOKENS;

@@ -30,6 +30,7 @@ pub mod outcome;
 pub mod path_lock;
 pub mod query;
 pub mod quota;
+pub mod scope;
 pub mod settings_text;
 pub mod snapshot;
 pub mod statistics;

@@ -85,7 +85,7 @@ use self::state_machine::{Outlets, StateMachine};
 use self::succession::Succession;
 use self::types::{TypeConfig, VoterId, member};
 use quorumfs_content::ContentStore;
-use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore, StorageFault, View};
+use quorumfs_metadata::{ApplyResult, LogCommand, MetadataStore, StorageFault, View};
 use quorumfs_runtime::ToEnd;
 use quorumfs_transport::Transport;
 
@@ -477,7 +477,7 @@ impl Consensus {
         self.0.meters.effects.through_index.load(Ordering::Acquire)
     }
 
-    /// Takes the state at the last [`LogBody::Audit`]. The caller should drop it soon, since it keeps old pages in use.
+    /// Takes the state at the last [`quorumfs_metadata::LogBody::Audit`]. The caller should drop it soon, since it keeps old pages in use.
     pub fn take_audited(&self) -> Option<View> {
         self.0.audited.lock().take()
     }
@@ -557,40 +557,6 @@ impl Consensus {
         } else {
             Err("the state is being recovered from the log".to_string())
         }
-    }
-}
-
-/// Whether `command` can increase disk usage. Opening a session takes a few hundred bytes but does not count, because a new client
-/// needs a session to delete files.
-fn takes_space(command: &LogCommand) -> bool {
-    match &command.body {
-        LogBody::Call(mutation) => !mutation.command.frees_space(),
-        LogBody::Rewrite { .. } => true,
-        LogBody::OpenSession { .. }
-        | LogBody::EndSession { .. }
-        | LogBody::WriteLeases { .. }
-        | LogBody::ForgetSession { .. }
-        | LogBody::ReclaimUnlinked { .. }
-        | LogBody::Refuse { .. }
-        | LogBody::SetReplicas { .. }
-        | LogBody::RaiseFeatureLevel { .. }
-        | LogBody::Audit
-        | LogBody::ChangeLayout { .. }
-        | LogBody::ObserveTime { .. }
-        | LogBody::SetTimeBack
-        | LogBody::Settle { .. }
-        | LogBody::Relocate { .. }
-        | LogBody::OpenSessionWithKey { .. }
-        | LogBody::OpenContentSession { .. }
-        | LogBody::UnlinkedReplies { .. }
-        | LogBody::Reclaim { .. }
-        | LogBody::NoteSilences { .. }
-        | LogBody::WalkOmissions { .. }
-        | LogBody::FinishPurge { .. }
-        | LogBody::CountForQuotas { .. }
-        | LogBody::Snapshot(_)
-        | LogBody::PruneHistory { .. }
-        | LogBody::SetToken { .. } => false,
     }
 }
 

@@ -10,7 +10,7 @@ use openraft::async_runtime::WatchReceiver;
 use quorumfs_blocks::disk::{Disk, reserve};
 use quorumfs_metadata::{LogBody, LogCommand};
 
-use super::{Consensus, Ordering, takes_space};
+use super::{Consensus, Ordering};
 
 /// Interval of the maintenance. It also bounds the delay until a hanging flush is noticed.
 const TICK: Duration = Duration::from_millis(200);
@@ -104,7 +104,7 @@ impl Consensus {
                 call.command.frees_space() || self.has_metadata_reserve()
             }
             LogBody::Call(call) if call.command.adds_history() && has_snapshots() => false,
-            _ => !takes_space(command),
+            _ => !command.takes_space(),
         }
     }
 

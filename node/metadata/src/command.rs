@@ -16,7 +16,7 @@ use quorumfs_proto::{
 use serde::{Deserialize, Serialize};
 
 use super::retention::{ClockReading, ScheduleState};
-use super::tokens::{Token, TokenId};
+use super::tokens::{ClusterKey, MountToken, Token, TokenId};
 
 /// The payload of one log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +25,45 @@ pub struct LogCommand {
     pub stamp: Timestamp,
     /// The entry's action.
     pub body: LogBody,
+}
+
+impl LogCommand {
+    /// Whether the entry can increase disk usage. Opening a session takes a few hundred bytes but does not count, because a new client
+    /// needs a session to delete files.
+    pub fn takes_space(&self) -> bool {
+        match &self.body {
+            LogBody::Call(mutation) => !mutation.command.frees_space(),
+            LogBody::Rewrite { .. } => true,
+            LogBody::OpenSession { .. }
+            | LogBody::EndSession { .. }
+            | LogBody::WriteLeases { .. }
+            | LogBody::ForgetSession { .. }
+            | LogBody::ReclaimUnlinked { .. }
+            | LogBody::Refuse { .. }
+            | LogBody::SetReplicas { .. }
+            | LogBody::RaiseFeatureLevel { .. }
+            | LogBody::Audit
+            | LogBody::ChangeLayout { .. }
+            | LogBody::ObserveTime { .. }
+            | LogBody::SetTimeBack
+            | LogBody::Settle { .. }
+            | LogBody::Relocate { .. }
+            | LogBody::OpenSessionWithKey { .. }
+            | LogBody::OpenContentSession { .. }
+            | LogBody::UnlinkedReplies { .. }
+            | LogBody::Reclaim { .. }
+            | LogBody::NoteSilences { .. }
+            | LogBody::WalkOmissions { .. }
+            | LogBody::FinishPurge { .. }
+            | LogBody::CountForQuotas { .. }
+            | LogBody::Snapshot(_)
+            | LogBody::PruneHistory { .. }
+            | LogBody::CreateMountToken { .. }
+            | LogBody::RemoveMountToken { .. }
+            | LogBody::OpenScopedSession { .. }
+            | LogBody::SetToken { .. } => false,
+        }
+    }
 }
 
 /// The action of an entry. The order of the variants is part of the encoding: append, never reorder.
@@ -202,6 +241,33 @@ pub enum LogBody {
         /// The change.
         change: LayoutChange,
     },
+    /// Creates a mount token, which works once [`super::View::is_mount_token_ready`] is true. Repeating the entry has no effect. The
+    /// result is [`FsError::Exists`] if the ID is in use, and [`FsError::NoSpace`] if there are too many tokens or quotas.
+    CreateMountToken {
+        /// ID of the token.
+        id: TokenId,
+        /// The token. Its creation time is replaced by the time of the command.
+        token: MountToken,
+        /// A random key, which is stored if the cluster has none yet.
+        cluster_key: ClusterKey,
+    },
+    /// Removes a mount token, if it exists. Its sessions can change nothing more, and the leader ends them.
+    RemoveMountToken {
+        /// ID of the token.
+        id: TokenId,
+    },
+    /// Like [`LogBody::OpenSessionWithKey`], for a session that is confined to the scope of a mount token. The result is
+    /// [`ApplyResult::WrongKey`] if the ID was used without this token, and [`ApplyResult::UnknownSession`] if the token does not work.
+    OpenScopedSession {
+        /// Random ID chosen by the client.
+        session: SessionId,
+        /// Human-readable description.
+        description: String,
+        /// The key with which the client proves its identity.
+        key: SessionKey,
+        /// The token that the client has presented.
+        token: TokenId,
+    },
 }
 
 /// Bytes that move to a new chunk, and where the extents that refer to them are.
@@ -346,6 +412,7 @@ impl fmt::Display for LogCommand {
             }
             LogBody::OpenSession { session, .. }
             | LogBody::OpenSessionWithKey { session, .. }
+            | LogBody::OpenScopedSession { session, .. }
             | LogBody::OpenContentSession { session, .. } => {
                 write!(f, "open session {session}")
             }
@@ -372,6 +439,8 @@ impl fmt::Display for LogCommand {
             LogBody::SetTimeBack => f.write_str("set the time back"),
             LogBody::PruneHistory { rows } => write!(f, "prune the history of {} rows", rows.len()),
             LogBody::WriteLeases { session, .. } => write!(f, "record the write leases of session {session}"),
+            LogBody::CreateMountToken { id, .. } => write!(f, "create mount token {:016x}", id.0),
+            LogBody::RemoveMountToken { id } => write!(f, "remove mount token {:016x}", id.0),
             LogBody::SetToken { id, token: None } => write!(f, "remove token {:016x}", id.0),
             LogBody::SetToken { id, .. } => write!(f, "set token {:016x}", id.0),
         }

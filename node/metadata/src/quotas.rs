@@ -40,7 +40,7 @@ impl Summary {
     ) -> Result<InodeNumber, StorageFault> {
         let mut at = directory;
         for _ in 0..ANCESTORS_MAX {
-            if self.quotas.is_empty() || self.has_quota(at) {
+            if self.quotas.is_empty() || self.is_boundary(at) {
                 break;
             }
             // The parent of a removed directory may be gone, but nothing can be created there anyway.
@@ -56,7 +56,27 @@ impl Summary {
             }
             at = record.attributes.parent;
         }
-        Ok(if self.has_quota(at) { at } else { NO_DIRECTORY })
+        Ok(if self.is_boundary(at) { at } else { NO_DIRECTORY })
+    }
+
+    /// Whether the directory has a quota or a mount token, so that the inodes below it record it.
+    pub(super) fn is_boundary(&self, directory: InodeNumber) -> bool {
+        self.has_quota(directory) || self.scopes.roots.contains_key(&directory)
+    }
+
+    /// Returns the first directory with a mount token among `boundary` and the boundaries around it.
+    pub(super) fn innermost_scope(&self, boundary: InodeNumber) -> Option<InodeNumber> {
+        self.chain(boundary).find(|at| self.scopes.roots.contains_key(at))
+    }
+
+    /// Whether an inode would leave the scope of a mount token if it recorded the boundary `to` instead of `from`.
+    pub(super) fn leaves_scope(&self, from: InodeNumber, to: InodeNumber) -> bool {
+        self.innermost_scope(from)
+            .is_some_and(|root| self.chain(to).all(|at| at != root))
+    }
+
+    fn chain(&self, boundary: InodeNumber) -> impl Iterator<Item = InodeNumber> {
+        std::iter::successors(Some(boundary), |at| self.quotas.get(at).map(|quota| quota.around))
     }
 
     /// Whether the directory has a quota of its own.
@@ -67,7 +87,8 @@ impl Summary {
 }
 
 impl View {
-    /// Returns the quotas that apply to an inode, innermost first, including a directory's own quota.
+    /// Returns the quotas that apply to an inode, innermost first, including a directory's own quota. The directory of a mount
+    /// token counts as a quota without limits, so that no mount defers a rename or link across it.
     pub fn quotas(&self, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
         let record = self.inode(inode)?;
         let mut at = match record.attributes.kind {
@@ -78,9 +99,9 @@ impl View {
         };
         let mut quotas = Vec::new();
         while let Some(quota) = self.summary.quotas.get(&at) {
-            quotas.extend(quota.limits.map(|limits| Quota {
+            quotas.extend(self.summary.is_boundary(at).then_some(Quota {
                 directory: at,
-                limits,
+                limits: quota.limits.unwrap_or_default(),
                 used: quota.used,
                 is_counting: self.summary.counts_for_quotas,
             }));

@@ -14,6 +14,7 @@ use super::marks::MarkTable;
 use super::omission_index::OmissionIndex;
 use super::overlay::Layers;
 use super::retention::RetentionRecord;
+use super::scope_index::ScopeIndex;
 use super::tables::{
     FORMAT, Format, LayoutRow, Marks, Meta, MetaRecord, Omissions, QuotaCount, QuotaRecord, Quotas, Replicas,
     ReservedBytes, Retention, Sessions, Silences, SnapshotCounter, SnapshotLock, SnapshotLocks,
@@ -69,6 +70,7 @@ pub(super) struct Summary {
     pub(super) quotas: OrdMap<InodeNumber, QuotaRecord>,
     /// Whether a quota recount is in progress, during which the quota directory in an inode's record may be stale.
     pub(super) counts_for_quotas: bool,
+    pub(super) scopes: Arc<ScopeIndex>,
     pub(super) snapshot_locks: OrdMap<SnapshotId, SnapshotLock>,
     pub(super) snapshot_settings: SnapshotSettings,
     pub(super) retention: Arc<RetentionRecord>,
@@ -114,6 +116,7 @@ impl Summary {
             partial_releases: 0,
             reserved_bytes: layers.get::<ReservedBytes>(&())?.unwrap_or(0),
             quotas,
+            scopes: Arc::new(ScopeIndex::load(layers)?),
             retention: Arc::new(layers.get::<Retention>(&())?.unwrap_or_default()),
             omissions: OmissionIndex::new(layers.scan_all::<Omissions>()?.collect::<Result<_, _>>()?),
             counts_for_quotas: layers.contains::<QuotaCount>(&())?,

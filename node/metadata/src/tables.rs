@@ -27,10 +27,11 @@ pub(super) use omissions::{Omissions, PurgedChunks, WalkKind, Walks};
 pub(super) use past::{History, HistoryKey, SnapshotLocks, Snapshots};
 pub use records::{ChunkRecord, Replicas, SessionRecord};
 pub(super) use records::{
-    Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NO_CHUNK, OPEN_END, OmissionKey,
-    OmissionRecord, OrphanRecord, QuotaRecord, SnapshotCounter, SnapshotLock, SnapshotSet, UnlinkedRecord,
-    WalkRecord,
+    Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NO_CHUNK, NumberBlock, OPEN_END,
+    OmissionKey, OmissionRecord, OrphanRecord, QuotaRecord, ScopeRecord, SnapshotCounter, SnapshotLock,
+    SnapshotSet, UnlinkedRecord, WalkRecord,
 };
+pub(super) use scopes::{ClusterKeyRow, MountTokens, RemovedTokens, Reservations, Scopes, SessionTokens};
 pub(super) use versions::{Record, decode};
 
 /// The version of the tables as a whole; stored in the first row of `meta`.
@@ -95,6 +96,10 @@ tables! {
     31 Omissions "omissions",
     32 Walks "walks",
     33 PurgedChunks "purged_chunks",
+    34 MountTokens "mount_tokens",
+    35 Scopes "scopes",
+    36 SessionTokens "session_tokens",
+    37 Reservations "reservations",
 }
 
 impl Table {
@@ -124,7 +129,7 @@ pub(super) type RowOf<R> = (<R as Rows>::Key, <R as Rows>::Value);
 macro_rules! rows_by_number {
     ($(#[$doc:meta])* $rows:ident, $key:ident, $value:ty) => {
         $(#[$doc])*
-        pub(super) struct $rows;
+        pub(crate) struct $rows;
         impl Rows for $rows {
             const TABLE: Table = Table::$rows;
             type Key = $key;
@@ -202,7 +207,7 @@ rows_by_number!(
 macro_rules! row_of_meta {
     ($(#[$doc:meta])* $row:ident, $key:literal, $value:ty) => {
         $(#[$doc])*
-        pub(super) struct $row;
+        pub(crate) struct $row;
         impl Rows for $row {
             const TABLE: Table = Table::Meta;
             type Key = ();
@@ -301,6 +306,9 @@ row_of_meta!(
     b"schedule",
     Schedule
 );
+
+// This module follows the macros that it uses.
+mod scopes;
 
 /// Path locks, keyed by the absolute path with a trailing slash, so that a path's key is a prefix of its descendants' keys.
 pub(super) struct PathLocks;

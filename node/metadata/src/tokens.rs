@@ -1,5 +1,6 @@
-//! API tokens. This crate stores them, and the HTTP layer checks them.
+//! API tokens and mount tokens. This crate stores them, and the API layer checks their secrets.
 
+use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{Name, Sha256, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -33,4 +34,38 @@ pub struct Token {
     pub created: Timestamp,
     /// The expiry time, if any.
     pub expires: Option<Timestamp>,
+}
+
+/// A token with which a machine may mount one directory. It gives no access over HTTP.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountToken {
+    /// Digest of the secret part.
+    pub secret: Sha256,
+    /// A human-readable label.
+    pub name: String,
+    /// The path that the directory had when the token was created. It is only displayed: the token follows the inode.
+    pub directory: Vec<Name>,
+    /// The token's rights.
+    pub scope: Scope,
+    /// The time of the command that created the token.
+    pub created: Timestamp,
+    /// The expiry time, if any.
+    pub expires: Option<Timestamp>,
+}
+
+impl MountToken {
+    /// Whether the token is no longer valid at `now`.
+    pub fn has_expired(&self, now: Timestamp) -> bool {
+        self.expires.is_some_and(|expires| expires <= now)
+    }
+}
+
+/// A random secret that all nodes share and that no client learns.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterKey(pub [u8; 32]);
+
+impl std::fmt::Debug for ClusterKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ClusterKey(..)")
+    }
 }

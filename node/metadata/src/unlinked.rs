@@ -6,7 +6,9 @@ use quorumfs_proto::{FileKind, InodeNumber, SessionId};
 use super::fault::Failure;
 use super::overlay::{Direction, KeyRange};
 use super::summary::Summary;
-use super::tables::{Departed, Holds, Inodes, Orphans, Pins, Reclaimable, Rows, UnlinkedQueue};
+use super::tables::{
+    Departed, Holds, Inodes, Orphans, Pins, Reclaimable, RemovedTokens, Rows, UnlinkedQueue,
+};
 use super::view::View;
 
 /// Maximum number of inodes that are examined to find a removed tree.
@@ -128,6 +130,7 @@ impl View {
                 .scan::<Reclaimable>(self.summary.reclaimable(), Direction::Up)?
                 .next()
                 .is_some()
+            || self.layers.contains::<RemovedTokens>(&())?
             || self.layers.scan_all::<Departed>()?.next().is_some())
     }
 

@@ -68,7 +68,11 @@ impl View {
             Query::Space | Query::SpaceAdvice => Err(FsError::NotSupported.into()),
             Query::Locks { inode } => Ok(Reply::Locks(self.locks(*inode)?)),
             Query::Quotas { inode } if inode.is_past() => Ok(Reply::Quotas(Vec::new())),
-            Query::Quotas { inode } => Ok(Reply::Quotas(self.quotas(*inode)?)),
+            Query::Quotas { inode } => {
+                let mut quotas = self.quotas(*inode)?;
+                quotas.retain(|quota| self.summary.has_quota(quota.directory));
+                Ok(Reply::Quotas(quotas))
+            }
             Query::PathLocks { path } => Ok(Reply::PathLocks(self.path_locks(path)?)),
             Query::Past(query) => self.query_snapshots(query),
             Query::Durability => Ok(Reply::Durability(self.durability()?)),

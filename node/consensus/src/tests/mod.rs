@@ -50,5 +50,5 @@ async fn append(log: &LogStore, entries: Vec<Entry>) {
 
 #[test]
 fn who_comes_anew_can_delete_on_a_full_disk() {
-    assert!(!super::takes_space(&open_session(1, "a mount")));
+    assert!(!open_session(1, "a mount").takes_space());
 }

@@ -27,6 +27,9 @@ impl Transaction<'_> {
         self.writer.saving.kept_for = KeptFor::None;
         for (inode, time) in files {
             let time = valid_time(*time)?.min(self.now);
+            if self.is_outside(*inode)? {
+                continue;
+            }
             let record = self.writer.get::<Inodes>(inode)?;
             if let Some(mut record) = record.filter(|record| record.attributes.atime < time) {
                 record.attributes.atime = time;
@@ -45,6 +48,7 @@ impl Transaction<'_> {
     ) -> Result<(), Failure> {
         match privileges {
             Privileges::Drop => drop_privileges(self, inode),
+            Privileges::Keep if self.has_fixed_owner() => drop_privileges(self, inode),
             Privileges::Keep if self.bounded_work() => self.drop_capability(inode),
             Privileges::Keep => Ok(()),
         }

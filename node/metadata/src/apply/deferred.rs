@@ -165,9 +165,10 @@ impl Transaction<'_> {
         }
     }
 
-    /// Applies [`Operation::ReserveInodes`]. The owner of the numbers is not recorded, so a mount that dies leaves nothing to free.
+    /// Applies [`Operation::ReserveInodes`]. The owner of the numbers is recorded only if it is a mount token.
     pub(super) fn reserve_inodes(&mut self, count: u32) -> Result<OperationResult, Failure> {
         let first = self.take_numbers(count)?;
+        self.record_reservation(first, count)?;
         Ok(OperationResult::Reserved { first })
     }
 

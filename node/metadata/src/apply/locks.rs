@@ -33,8 +33,13 @@ impl Transaction<'_> {
     ) -> Result<OperationResult, Failure> {
         let session = self.session()?;
         let result = match (self.peek(inode)?, action) {
-            (Some(_), _) => self.writer.change_locks(session, inode, action)?,
-            (None, LockAction::Take { .. }) => return Err(FsError::Stale.into()),
+            (Some(_), _) if !self.is_outside(inode)? => self.writer.change_locks(session, inode, action)?,
+            (_, LockAction::Take { .. }) => return Err(FsError::Stale.into()),
+            // The file may have been moved out of the scope while the session had locks on it.
+            (Some(_), _) => {
+                self.writer.drop_session_locks(session, inode)?;
+                LockResult::Released
+            }
             // The locks were removed together with the file.
             (None, _) => LockResult::Released,
         };
@@ -230,15 +235,21 @@ impl RowWriter {
         let locked = self.collect_keys::<LockSessions>(prefix, max as usize)?;
         let dropped = locked.len() as u32;
         for (_, inode) in locked {
-            let before = self.get::<Locks>(&inode)?.unwrap_or_default();
-            let mut file = before.clone();
-            file.decider = file.decider.filter(|decider| *decider != session);
-            file.held.release_all(session);
-            file.queue.retain(|queued| queued.lock.session != session);
-            self.grant_queued(inode, &mut file)?;
-            self.put_locks(inode, &before, &file);
+            self.drop_session_locks(session, inode)?;
         }
         Ok((Left::after(dropped, max), dropped))
+    }
+
+    /// Releases the locks and requests of `session` on one file.
+    fn drop_session_locks(&mut self, session: SessionId, inode: InodeNumber) -> Result<(), StorageFault> {
+        let before = self.get::<Locks>(&inode)?.unwrap_or_default();
+        let mut file = before.clone();
+        file.decider = file.decider.filter(|decider| *decider != session);
+        file.held.release_all(session);
+        file.queue.retain(|queued| queued.lock.session != session);
+        self.grant_queued(inode, &mut file)?;
+        self.put_locks(inode, &before, &file);
+        Ok(())
     }
 
     /// Releases all locks on a file that is being freed.

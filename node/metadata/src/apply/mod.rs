@@ -8,11 +8,13 @@
 mod acl;
 mod attributes;
 mod conditions;
+mod confinement;
 mod content;
 mod deferred;
 mod exclusions;
 mod layout;
 mod locks;
+mod mount_tokens;
 mod orphans;
 mod path_locks;
 mod purge;
@@ -84,7 +86,15 @@ impl RowWriter {
         match &entry.body {
             LogBody::Call(mutation) => self.decide(&mutation.request, |writer, low_water| {
                 let mark = writer.mark();
-                let run = Transaction::run(writer, index, now, mutation, low_water);
+                // Tokens expire by the leader's clock, because `now` stays in the future after a wrong date.
+                let run = match writer
+                    .summary
+                    .scopes
+                    .of_session(mutation.request.session, entry.stamp)
+                {
+                    Ok(confinement) => Transaction::run(writer, index, now, mutation, low_water, confinement),
+                    Err(error) => Err(error.into()),
+                };
                 let decided = match Failure::split(run)? {
                     Ok((outcome, effects)) => (Ok(outcome), effects),
                     Err(verdict) => {
@@ -104,6 +114,11 @@ impl RowWriter {
             LogBody::Refuse { request, verdict } => self.decide(request, |_, _| {
                 Ok(Decision::Made(Err(*verdict), Effects::default()))
             }),
+            LogBody::OpenSession { session, .. } | LogBody::OpenSessionWithKey { session, .. }
+                if self.summary.scopes.sessions.contains_key(session) =>
+            {
+                Ok(without_effects(ApplyResult::WrongKey))
+            }
             LogBody::OpenSession { session, description } => {
                 self.open_session(now, *session, description).map(without_effects)
             }
@@ -215,6 +230,25 @@ impl RowWriter {
                 Ok(without_effects(ApplyResult::Done))
             }
             LogBody::SetToken { id, token } => self.set_token(now, *id, token.as_ref()).map(without_effects),
+            LogBody::CreateMountToken {
+                id,
+                token,
+                cluster_key,
+            } => self
+                .create_mount_token(now, *id, token, *cluster_key)
+                .map(without_effects),
+            LogBody::RemoveMountToken { id } => {
+                self.remove_mount_token(*id)?;
+                Ok(without_effects(ApplyResult::Done))
+            }
+            LogBody::OpenScopedSession {
+                session,
+                description,
+                key,
+                token,
+            } => self
+                .open_scoped_session((now, entry.stamp), *session, description, key, *token)
+                .map(without_effects),
             LogBody::Snapshot(action) => {
                 let outcome = Failure::split(self.change_snapshots(now, action))?.map(|result| Outcome {
                     results: vec![result],

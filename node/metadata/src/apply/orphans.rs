@@ -42,7 +42,7 @@ impl Transaction<'_> {
         }
         let maker = self.session()?;
         let inode = self.make_inode(new, None)?;
-        self.inode_mut(inode)?.attributes.links = 0;
+        self.make_unnamed(inode)?;
         if self.writer.summary.feature_level >= level::BOUNDED_WORK {
             self.hold_unnamed(inode, maker);
             return Ok(OperationResult::Entry { inode, created: true });

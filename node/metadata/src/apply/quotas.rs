@@ -9,6 +9,9 @@
 //! filesystem in key order. During this recount, a new or moved inode finds its quota by walking up to the root, because its
 //! parent's record may be stale.
 //!
+//! The directory of a mount token is a boundary too, with or without limits, and [`crate::scopes`] relies on these records. A file
+//! whose hard links are older than a boundary between them stays in the first scope that it enters.
+//!
 //! Invariant: a quota's `used` is the sum over all linked inodes that record its directory, plus all quotas directly inside it.
 
 use std::collections::BTreeMap;
@@ -21,10 +24,10 @@ use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Timestamp}
 
 use super::super::command::Effects;
 use super::super::fault::{Failure, StorageFault};
-use super::super::limits::QUOTAS_MAX;
+use super::super::limits::{QUOTAS_MAX, level};
 use super::super::overlay::KeyRange;
 use super::super::quotas::Counted;
-use super::super::tables::{Dirents, QuotaCount, QuotaRecord, Quotas, Rows as _};
+use super::super::tables::{Dirents, Inodes, QuotaCount, QuotaRecord, Quotas, Rows as _};
 use super::saving::KeptFor;
 use super::transaction::Transaction;
 use super::writer::RowWriter;
@@ -92,25 +95,50 @@ impl Transaction<'_> {
         limits: Option<QuotaLimits>,
     ) -> Result<OperationResult, Failure> {
         quorumfs_rules::names::directory(self, Target::Inode(directory))?;
-        let record = self.inode(directory)?;
-        let (has_entries, around) = (record.attributes.size > 0, record.quota_directory);
-        let known = self.writer.summary.quotas.get(&directory).cloned();
-        let had_limits = known.as_ref().is_some_and(|quota| quota.limits.is_some());
-        if !had_limits && limits.is_none() {
+        if limits.is_none() && !self.writer.summary.has_quota(directory) {
             return Err(FsError::NoAttribute.into());
         }
+        let was_boundary = self.writer.summary.is_boundary(directory);
+        self.put_boundary(directory, limits)?;
+        if self.inode(directory)?.attributes.size > 0
+            && was_boundary != self.writer.summary.is_boundary(directory)
+        {
+            self.writer.begin_recount();
+        }
+        Ok(OperationResult::Done)
+    }
+
+    /// Writes the quota record of a directory, and keeps its usage.
+    pub(super) fn put_boundary(
+        &mut self,
+        directory: InodeNumber,
+        limits: Option<QuotaLimits>,
+    ) -> Result<(), Failure> {
+        let record = self.inode(directory)?;
+        let (parent, around) = (record.attributes.parent, record.quota_directory);
+        let known = self.writer.summary.quotas.get(&directory);
         if known.is_none() && self.writer.summary.quotas.len() >= QUOTAS_MAX {
             return Err(FsError::NoSpace.into());
         }
         let used = known.map(|quota| quota.used).unwrap_or_default();
-        let quota = QuotaRecord { limits, used, around };
-        self.writer.put_quota(directory, quota);
-        if has_entries && had_limits != limits.is_some() {
-            // Restart from the first entry, even if a recount is already in progress.
-            self.writer.put::<QuotaCount>(&(), &Bytes::new());
-            self.writer.summary.counts_for_quotas = true;
+        self.writer
+            .put_quota(directory, QuotaRecord { limits, used, around });
+        let summary = &self.writer.summary;
+        if summary.feature_level >= level::MOUNT_TOKENS
+            && summary.counts_for_quotas
+            && directory != InodeNumber::ROOT
+        {
+            // A stale record may name a former boundary that is now below this directory, which would close a cycle.
+            let towards = self.quota_within(parent)?;
+            if towards != around {
+                // Sessions cannot see this field of a directory, so the inode is not reported as changed.
+                let record = &mut self.load(directory)?.record;
+                record.quota_directory = towards;
+                let record = record.clone();
+                self.writer.put::<Inodes>(&directory, &record);
+            }
         }
-        Ok(OperationResult::Done)
+        Ok(())
     }
 
     /// Assigns an inode that is being linked into `directory` to that directory's quota. The inode keeps `names_left` other names.
@@ -129,18 +157,34 @@ impl Transaction<'_> {
         let towards = self.quota_within(directory)?;
         let record = self.inode(inode)?;
         let attributes = &record.attributes;
-        let is_known = record.quota_directory == towards;
+        let (before, is_known) = (record.quota_directory, record.quota_directory == towards);
         let (kind, parent, has_entries) = (attributes.kind, attributes.parent, attributes.size > 0);
         let summary = &self.writer.summary;
+        // Until a recount ends, the inodes that record a directory need not be the ones below it, so they cannot move with it.
+        let is_unsettled = || {
+            summary.feature_level >= level::MOUNT_TOKENS
+                && summary.quotas.contains_key(&inode)
+                && (summary.counts_for_quotas || !summary.is_boundary(inode))
+        };
+        let takes_stale_entries =
+            kind == FileKind::Directory && has_entries && !is_known && !summary.is_boundary(inode);
         let leaves_others = match kind {
             // The subtree of a directory with its own quota stays in that quota.
-            FileKind::Directory if !has_entries || summary.has_quota(inode) => false,
+            FileKind::Directory if (!has_entries || summary.is_boundary(inode)) && !is_unsettled() => false,
             // The subtree may not have been recounted yet, so the record is not reliable.
             FileKind::Directory => self.quota_within(parent)? != towards,
-            _ => names_left > 0 && !is_known && !summary.counts_for_quotas,
+            _ => {
+                names_left > 0
+                    && !is_known
+                    && (!summary.counts_for_quotas || summary.leaves_scope(before, towards))
+            }
         };
         if leaves_others {
             return Err(FsError::CrossesQuota.into());
+        }
+        // A detached tree that was begun before the boundary existed does not record it yet.
+        if takes_stale_entries && !summary.counts_for_quotas && summary.innermost_scope(towards).is_some() {
+            self.writer.begin_recount();
         }
         if !is_known {
             self.inode_mut(inode)?.quota_directory = towards;
@@ -211,7 +255,11 @@ impl Transaction<'_> {
         let Some(after) = writer.get::<QuotaCount>(&())? else {
             return Ok(Effects::default());
         };
-        writer.saving.kept_for = KeptFor::None;
+        // Directories may have moved since a snapshot, so today's boundaries would put its files into the wrong scopes.
+        let newest = writer.summary.snapshots.get_max();
+        if !newest.is_some_and(|(id, _)| writer.summary.scopes.depends_on(*id)) {
+            writer.saving.kept_for = KeptFor::None;
+        }
         let mut step = Transaction::new(writer, now, 0);
         let done = step.count_some(&after, entries_max.max(1) as usize);
         step.finish_step(done, index, "counting for quotas")
@@ -230,8 +278,14 @@ impl Transaction<'_> {
                 _ => self.quota_within(key.directory)?,
             };
             known = Some((key.directory, towards));
-            let record = self.peek(entry.inode)?;
-            if record.is_some_and(|record| record.quota_directory != towards) {
+            let Some(record) = self
+                .peek(entry.inode)?
+                .filter(|record| record.quota_directory != towards)
+            else {
+                continue;
+            };
+            let has_other_names = entry.kind != FileKind::Directory && record.attributes.links > 1;
+            if !(has_other_names && self.writer.summary.leaves_scope(record.quota_directory, towards)) {
                 self.inode_mut(entry.inode)?.quota_directory = towards;
             }
         }
@@ -240,6 +294,7 @@ impl Transaction<'_> {
             None => {
                 self.writer.remove::<QuotaCount>(&());
                 self.writer.summary.counts_for_quotas = false;
+                self.writer.finish_scopes();
             }
         }
         Ok(())
@@ -247,9 +302,18 @@ impl Transaction<'_> {
 }
 
 impl RowWriter {
-    /// Writes a quota, or removes it if it has no limits and nothing counts towards it.
-    fn put_quota(&mut self, directory: InodeNumber, quota: QuotaRecord) {
-        if quota.limits.is_none() && quota.used == QuotaUse::default() {
+    /// Starts a recount from the first entry, even if one is already in progress.
+    pub(super) fn begin_recount(&mut self) {
+        self.put::<QuotaCount>(&(), &Bytes::new());
+        self.summary.counts_for_quotas = true;
+    }
+
+    /// Writes a quota, or removes it if its directory is not a boundary and nothing counts towards it.
+    pub(super) fn put_quota(&mut self, directory: InodeNumber, quota: QuotaRecord) {
+        if quota.limits.is_none()
+            && quota.used == QuotaUse::default()
+            && !self.summary.scopes.roots.contains_key(&directory)
+        {
             self.remove::<Quotas>(&directory);
             self.summary.quotas.remove(&directory);
         } else {

@@ -132,6 +132,9 @@ impl Transaction<'_> {
             let source = self.file_with_ranges(from)?;
             return Ok((None, self.inode(source)?.clone()));
         };
+        if self.is_outside(past)? {
+            return Err(FsError::Stale.into());
+        }
         let moment = self.writer.summary.moment_of(past)?;
         let record = self.writer.layers.shown_inode(&self.writer.summary, past)?;
         match record.attributes.kind {

@@ -1,7 +1,7 @@
 //! Connects [`quorumfs_rules`] to the tables, and implements the accounting hooks that only a node can perform.
 
 use quorumfs_proto::command::{NewInode, NewKind, Privileges, Target};
-use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Timestamp};
+use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Timestamp, level};
 use quorumfs_rules::{Accounting, Entry, Rows};
 
 use super::super::fault::{Failure, StorageFault};
@@ -86,7 +86,10 @@ impl Transaction<'_> {
             None => None,
         };
         let inode = match self.deferred {
-            Some(deferred) => deferred.inode,
+            Some(deferred) => {
+                self.use_reservation(deferred.inode)?;
+                deferred.inode
+            }
             None => self.take_numbers(1)?,
         };
         let attributes = new.attributes(inode, directory.as_ref(), now);
@@ -120,11 +123,18 @@ impl Transaction<'_> {
                 return Ok(());
             }
             self.ancestors_left = self.ancestors_left.checked_sub(1).ok_or(FsError::NameTooLong)?;
-            ancestor = self
-                .peek(ancestor)?
-                .ok_or_else(|| StorageFault::inconsistent(format!("directory {ancestor} is missing")))?
-                .attributes
-                .parent;
+            ancestor = match self.peek(ancestor)? {
+                Some(record) => record.attributes.parent,
+                // `into` is deep in a removed tree whose top has been freed already.
+                None if self.writer.summary.feature_level >= level::MOUNT_TOKENS => {
+                    return Err(FsError::NotFound.into());
+                }
+                None => {
+                    return Err(
+                        StorageFault::inconsistent(format!("directory {ancestor} is missing")).into(),
+                    );
+                }
+            };
         }
         Err(StorageFault::inconsistent(format!("directory {into} does not lead to the root")).into())
     }

@@ -18,7 +18,7 @@ pub(super) enum KeptFor {
     All,
     /// Only snapshots older than this log index, at which the inode lost its last name. Newer snapshots must not retain its data.
     Before(u64),
-    /// No snapshot. Used for access times and quota recounts, since otherwise one `grep -r` would copy every inode.
+    /// No snapshot. Used for access times and most quota recounts, since otherwise one `grep -r` would copy every inode.
     None,
 }
 

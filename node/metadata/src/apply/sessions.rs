@@ -127,6 +127,7 @@ impl RowWriter {
         for (lane, _) in self.collect::<Lanes>(lanes, usize::MAX)? {
             self.remove::<Lanes>(&lane);
         }
+        self.unbind_session(session);
         self.remove::<Sessions>(&session);
         Ok(ApplyResult::Done)
     }

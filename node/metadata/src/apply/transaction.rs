@@ -19,6 +19,7 @@ use super::super::command::{Effects, InlineChunk, TooFragmented};
 use super::super::fault::{Failure, StorageFault};
 use super::super::limits::{COMMAND_FREED_EXTENTS_MAX, level};
 use super::super::quotas::Counted;
+use super::super::scope_index::Confinement;
 use super::super::tables::{
     ChunkRecord, Chunks, DefaultDurability, ExtentRecord, InodeRecord, Inodes, ReservedBytes,
 };
@@ -29,7 +30,7 @@ const COMMAND_ANCESTORS_MAX: u64 = if cfg!(test) { 40 } else { 16_384 };
 
 /// An inode that the mutation has loaded.
 pub(super) struct Loaded {
-    record: InodeRecord,
+    pub(super) record: InodeRecord,
     state: LoadedState,
     /// Its ctime before the mutation.
     ctime_before: Timestamp,
@@ -98,6 +99,8 @@ pub(super) struct Transaction<'w> {
     pub(super) writer: &'w mut RowWriter,
     /// `None` for the cluster's own maintenance.
     pub(super) session: Option<SessionId>,
+    /// `None` unless the session was opened with a mount token.
+    pub(super) confinement: Option<Confinement>,
     pub(super) now: Timestamp,
     pub(super) inodes: BTreeMap<InodeNumber, Loaded>,
     /// The names written so far, by directory.
@@ -134,12 +137,15 @@ impl<'w> Transaction<'w> {
         now: Timestamp,
         mutation: &'w Mutation,
         low_water: u64,
+        confinement: Option<Confinement>,
     ) -> Result<(Outcome, Effects), Failure> {
         let session = mutation.request.session;
         let command = &mutation.command;
         command.validate(session)?;
         let mut transaction = Transaction::new(writer, now, COMMAND_FREED_EXTENTS_MAX);
         transaction.session = Some(session);
+        transaction.confinement = confinement;
+        transaction.require_permitted(command)?;
         transaction.is_within_allowance =
             transaction.writer.summary.feature_level >= level::WRITE_LEASES && command.is_within_allowance();
         let recalled = cfg!(debug_assertions).then(|| transaction.recalled_for(command));
@@ -168,6 +174,7 @@ impl<'w> Transaction<'w> {
                 Some(deferred) => transaction.operate_deferred(operation, deferred)?,
                 None => transaction.operate(operation)?,
             };
+            transaction.restrict_privileges(operation)?;
             transaction.results.push(result);
         }
         if let Some(recalled) = recalled {
@@ -181,6 +188,7 @@ impl<'w> Transaction<'w> {
         Transaction {
             writer,
             session: None,
+            confinement: None,
             now,
             inodes: BTreeMap::new(),
             names: BTreeMap::new(),
@@ -239,6 +247,9 @@ impl<'w> Transaction<'w> {
                 }
             }
             touched.push(loaded.record.reply());
+        }
+        if let Some(confinement) = &self.confinement {
+            touched.iter_mut().for_each(|used| confinement.hide_parent(used));
         }
         if self.reserved_change != 0 {
             let before = self.writer.summary.reserved_bytes;
@@ -502,7 +513,7 @@ impl<'w> Transaction<'w> {
         let loaded = match self.inodes.entry(inode) {
             std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
             std::collections::btree_map::Entry::Vacant(entry) => {
-                let record = self.writer.get::<Inodes>(&inode)?.ok_or(FsError::Stale)?;
+                let record = self.writer.load_inode(self.confinement.as_ref(), inode)?;
                 entry.insert(Loaded {
                     ctime_before: record.attributes.ctime,
                     version_before: record.attributes.content_version,

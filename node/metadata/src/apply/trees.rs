@@ -51,9 +51,7 @@ impl Transaction<'_> {
         let parent = directory(self, parent)?;
         let inode = self.make_inode(new, Some(parent))?;
         if is_file {
-            // Like every file without a name, it counts towards a quota only once it is linked.
-            let record = self.inode_mut(inode)?;
-            (record.attributes.links, record.quota_directory) = (0, InodeNumber(0));
+            self.make_unnamed(inode)?;
         }
         self.hold_unnamed(inode, maker);
         Ok(OperationResult::Entry { inode, created: true })

@@ -30,6 +30,7 @@ impl Transaction<'_> {
     /// Records that the inode has lost its last name. Every session with a mark is queried about it, including the sender,
     /// regardless of `held`.
     pub(super) fn make_unlinked(&mut self, inode: InodeNumber, held: Held) -> Result<(), Failure> {
+        self.keep_in_scope(inode)?;
         // `None` if the cluster itself frees a tree.
         let sender = self.session;
         let since = self.writer.index;
@@ -85,6 +86,8 @@ impl Transaction<'_> {
         let session = self.session()?;
         if self.writer.layers.contains::<Holds>(&(session, inode))?
             && self.writer.drop_hold(session, inode)? == Holding::Nobody
+            // Freeing may touch inodes that have left the scope, so it is left to the leader.
+            && self.confinement.is_none()
         {
             self.reclaim(inode)?;
         }
@@ -108,6 +111,7 @@ impl Transaction<'_> {
         work_max: u32,
     ) -> Result<Effects, StorageFault> {
         let work_left = writer.drop_departed(work_max.max(1))?;
+        let work_left = writer.drop_reservations(work_left)?;
         let mut step = Transaction::new(writer, now, work_left);
         let done = step.reclaim_ready().and_then(|()| step.reclaim_answered());
         step.finish_step(done, index, "reclaiming")

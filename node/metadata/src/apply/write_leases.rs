@@ -90,13 +90,25 @@ impl Transaction<'_> {
         inodes: &[InodeNumber],
         new_kinds: &[FileKind],
     ) -> Result<(), Failure> {
+        if self
+            .confinement
+            .is_some_and(|confinement| confinement.scope.is_read_only)
+        {
+            return Ok(());
+        }
+        let mut recorded = Vec::with_capacity(inodes.len());
+        for &inode in inodes {
+            if !self.is_outside(inode)? {
+                recorded.push(inode);
+            }
+        }
         let created = self
             .inodes
             .iter()
             .filter(|(_, loaded)| loaded.is_new() && new_kinds.contains(&loaded.kind()));
-        let inodes = Vec::from_iter(inodes.iter().chain(created.map(|(inode, _)| inode)).copied());
+        recorded.extend(created.map(|(inode, _)| *inode));
         let (session, index) = (self.session()?, self.writer.index);
-        self.writer.record_write_leases(session, index, &inodes);
+        self.writer.record_write_leases(session, index, &recorded);
         Ok(())
     }
 }

@@ -51,7 +51,7 @@ pub(crate) struct InodeRecord {
     pub(crate) cuts: Vec<Cut>,
     /// The file offset at which freeing extents resumes, after a truncation or after the last name was removed.
     pub(crate) trim_cursor: u64,
-    /// The innermost directory above the inode that has a quota, or 0 if there is none.
+    /// The innermost directory above the inode that has a quota or a mount token, or 0 if there is none.
     pub(crate) quota_directory: InodeNumber,
     /// For a removed directory that is being emptied, the cookie at which removing entries resumes.
     pub(crate) removal_cursor: Option<u64>,
@@ -250,7 +250,7 @@ pub(crate) struct WalkRecord {
 /// The quota of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QuotaRecord {
-    /// `None` after the quota was removed, until nothing is counted towards it any more.
+    /// `None` if the directory has only mount tokens, or if it is no longer a boundary but inodes still count towards it.
     pub(crate) limits: Option<QuotaLimits>,
     /// The usage, including that of nested quotas.
     pub(crate) used: QuotaUse,
@@ -272,4 +272,38 @@ pub(crate) struct SnapshotCounter {
     pub(crate) last: SnapshotId,
     /// The automatic snapshot since which nothing has changed, if there is one.
     pub(crate) unchanged_since: Option<SnapshotId>,
+}
+
+/// The directory of one or more mount tokens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ScopeRecord {
+    /// The number of tokens; never 0.
+    pub(crate) tokens: u32,
+    /// The last snapshot that was created before the directory's tree had been counted, or `None` while it is being counted.
+    pub(crate) hidden_through: Option<SnapshotId>,
+}
+
+/// A set of inode numbers within one aligned block of 1,024.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NumberBlock([u64; 16]);
+
+impl NumberBlock {
+    /// The size of a block.
+    pub(crate) const NUMBERS: u64 = 1024;
+
+    pub(crate) fn insert(&mut self, number: u64) {
+        *self.word(number) |= 1 << (number % 64);
+    }
+
+    /// Returns whether the set contained the number.
+    pub(crate) fn remove(&mut self, number: u64) -> bool {
+        let (word, bit) = (self.word(number), 1u64 << (number % 64));
+        let was_set = *word & bit != 0;
+        *word &= !bit;
+        was_set
+    }
+
+    fn word(&mut self, number: u64) -> &mut u64 {
+        &mut self.0[(number % NumberBlock::NUMBERS / 64) as usize]
+    }
 }

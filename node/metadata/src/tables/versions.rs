@@ -20,11 +20,12 @@ use quorumfs_proto::{
 use serde::{Deserialize, Serialize};
 
 use super::records::{
-    ChunkRecord, Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, OmissionRecord,
-    OrphanRecord, QuotaRecord, SessionRecord, SnapshotCounter, SnapshotLock, UnlinkedRecord, WalkRecord,
+    ChunkRecord, Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NumberBlock,
+    OmissionRecord, OrphanRecord, QuotaRecord, ScopeRecord, SessionRecord, SnapshotCounter, SnapshotLock,
+    UnlinkedRecord, WalkRecord,
 };
 use crate::command::SessionKey;
-use crate::tokens::Token;
+use crate::tokens::{ClusterKey, MountToken, Token, TokenId};
 
 /// A value in a table.
 pub(crate) trait Record: Sized {
@@ -62,7 +63,7 @@ macro_rules! single_layout {
 single_layout! {
     crate::retention::RetentionRecord,
     quorumfs_proto::layout::LayoutTable,
-    OmissionRecord, WalkRecord,
+    OmissionRecord, WalkRecord, ClusterKey, MountToken, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>,
     (), u32, u64, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
     MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget, Token,
     UnlinkedRecord, quorumfs_proto::Durability, quorumfs_proto::durability::WriteBackSettings, SnapshotLock, SnapshotSettings,

@@ -25,6 +25,7 @@ mod ranges;
 mod records;
 mod retained;
 mod rewriting;
+mod scopes;
 mod scripts;
 mod signatures;
 mod snapshot_locks;

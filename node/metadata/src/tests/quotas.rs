@@ -16,15 +16,15 @@ use super::support::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
-fn limits(bytes: Option<u64>, inodes: Option<u64>) -> Option<QuotaLimits> {
+pub(super) fn limits(bytes: Option<u64>, inodes: Option<u64>) -> Option<QuotaLimits> {
     Some(QuotaLimits { bytes, inodes })
 }
 
-fn set_quota(directory: InodeNumber, limits: Option<QuotaLimits>) -> Operation {
+pub(super) fn set_quota(directory: InodeNumber, limits: Option<QuotaLimits>) -> Operation {
     Operation::SetQuota { directory, limits }
 }
 
-fn rename(from: (InodeNumber, &str), to: (InodeNumber, &str)) -> Operation {
+pub(super) fn rename(from: (InodeNumber, &str), to: (InodeNumber, &str)) -> Operation {
     Operation::Rename {
         from_parent: Target::Inode(from.0),
         from_name: name(from.1),
@@ -35,7 +35,7 @@ fn rename(from: (InodeNumber, &str), to: (InodeNumber, &str)) -> Operation {
     }
 }
 
-fn link(inode: InodeNumber, to: (InodeNumber, &str)) -> Operation {
+pub(super) fn link(inode: InodeNumber, to: (InodeNumber, &str)) -> Operation {
     Operation::Link {
         inode: Target::Inode(inode),
         parent: Target::Inode(to.0),
@@ -45,12 +45,12 @@ fn link(inode: InodeNumber, to: (InodeNumber, &str)) -> Operation {
 }
 
 /// Makes the directory `text` in `parent`.
-fn directory(node: &mut Node, parent: InodeNumber, text: &str) -> InodeNumber {
+pub(super) fn directory(node: &mut Node, parent: InodeNumber, text: &str) -> InodeNumber {
     node.entry(create(parent, text, NewKind::Directory))
 }
 
 /// Counts until nothing is left to count.
-fn count_all(node: &mut Node, entries_max: u32) {
+pub(super) fn count_all(node: &mut Node, entries_max: u32) {
     while node.view().counts_for_quotas() {
         node.apply(LogBody::CountForQuotas { entries_max });
     }
@@ -65,7 +65,7 @@ fn used(node: &Node, directory: InodeNumber) -> QuotaUse {
 /// Checks each quota's usage against the inodes that are charged to it. If no count is in progress, also checks that each linked
 /// inode is charged to the innermost directory with a quota. The files in `linked` have had several names, and may be charged to the
 /// location of any one of them.
-fn check_quotas(view: &View, linked: &BTreeSet<InodeNumber>) {
+pub(super) fn check_quotas(view: &View, linked: &BTreeSet<InodeNumber>) {
     let all = || KeyRange::prefix(&[]);
     let quotas = &view.summary.quotas;
     let mut counted: BTreeMap<InodeNumber, QuotaUse> = BTreeMap::new();
@@ -93,10 +93,10 @@ fn check_quotas(view: &View, linked: &BTreeSet<InodeNumber>) {
     for row in view.layers.scan::<Dirents>(all(), Direction::Up).unwrap() {
         let (key, entry) = row.unwrap();
         let mut at = key.directory;
-        while at != ROOT && !view.summary.has_quota(at) {
+        while at != ROOT && !view.summary.is_boundary(at) {
             at = view.attributes(at).unwrap().parent;
         }
-        let expected = if view.summary.has_quota(at) {
+        let expected = if view.summary.is_boundary(at) {
             at
         } else {
             NO_DIRECTORY
@@ -294,6 +294,51 @@ fn only_what_can_be_counted_at_once_moves_between_quotas() {
     node.operate(rename((one, "full"), (ROOT, "full"))).unwrap();
     assert_eq!(used(&node, one), QuotaUse::default());
     check_quotas(&node.view(), &BTreeSet::new());
+}
+
+#[test]
+fn quotas_never_enclose_each_other_during_a_recount() {
+    let mut node = Node::at_newest_level(1);
+    let former = directory(&mut node, ROOT, "former");
+    node.operate(set_quota(former, limits(None, None))).unwrap();
+    let between = directory(&mut node, former, "between");
+    let [old, new] = ["old", "new"].map(|text| directory(&mut node, between, text));
+    node.operate(set_quota(old, limits(None, None))).unwrap();
+    node.operate(set_quota(former, None)).unwrap();
+    node.operate(rename((former, "between"), (ROOT, "between")))
+        .unwrap();
+    // Both directories still record `former`.
+    assert_eq!(
+        node.operate(rename((ROOT, "former"), (old, "former"))),
+        Err(FsError::CrossesQuota)
+    );
+    node.operate(rename((ROOT, "former"), (new, "former"))).unwrap();
+    node.operate(set_quota(new, limits(None, None))).unwrap();
+    assert_eq!(node.view().summary.quotas[&new].around, NO_DIRECTORY);
+    count_all(&mut node, 1);
+    check_quotas(&node.view(), &BTreeSet::new());
+}
+
+#[test]
+fn nothing_moves_into_a_removed_tree_whose_top_is_gone() {
+    let mut node = Node::at_newest_level(1);
+    let top = directory(&mut node, ROOT, "top");
+    let deep = (0..20).fold(top, |parent, _| directory(&mut node, parent, "below"));
+    directory(&mut node, ROOT, "moved");
+    node.operate(Operation::Remove {
+        parent: Target::Inode(ROOT),
+        name: name("top"),
+    })
+    .unwrap();
+    node.answer_all(1, &[]);
+    while node.view().attributes(top).is_ok() {
+        node.apply(LogBody::Reclaim { work_max: 10 });
+    }
+    assert!(node.attributes(deep).links > 0);
+    assert_eq!(
+        node.operate(rename((ROOT, "moved"), (deep, "moved"))),
+        Err(FsError::NotFound)
+    );
 }
 
 #[test]

@@ -315,6 +315,10 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     dump_table::<LockWaits>(view, b"", &mut rows);
     dump_table::<Quotas>(view, b"", &mut rows);
     dump_table::<Tokens>(view, b"", &mut rows);
+    dump_table::<MountTokens>(view, b"", &mut rows);
+    dump_table::<Scopes>(view, b"", &mut rows);
+    dump_table::<SessionTokens>(view, b"", &mut rows);
+    dump_table::<Reservations>(view, b"", &mut rows);
     dump_table::<PathLocks>(view, b"", &mut rows);
     dump_table::<Snapshots>(view, b"", &mut rows);
     dump_table::<History>(view, b"", &mut rows);

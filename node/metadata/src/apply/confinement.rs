@@ -1,0 +1,168 @@
+//! Confines the mutations of a session that was opened with a mount token.
+//!
+//! Invariant: a confined transaction loads no inode outside its scope, whether an operation gives its number or finds it by name
+//! ([`RowWriter::load_inode`]). Outcomes contain only loaded inodes. The few operations that use an inode without loading it call
+//! [`Transaction::is_outside`].
+
+use quorumfs_proto::{AclKind, Command, FileKind, FsError, InodeNumber, Operation};
+use quorumfs_rules::attributes::drop_privileges;
+
+use super::transaction::Transaction;
+use super::writer::RowWriter;
+use crate::fault::{Failure, StorageFault};
+use crate::quotas::NO_DIRECTORY;
+use crate::scope_index::Confinement;
+use crate::tables::{InodeRecord, Inodes, NumberBlock, Reservations};
+
+const SET_GROUP_ID: u16 = 0o2000;
+
+impl RowWriter {
+    /// Reads a live inode. Fails with [`FsError::Stale`] if it does not exist or is outside the scope.
+    pub(super) fn load_inode(
+        &self,
+        confinement: Option<&Confinement>,
+        inode: InodeNumber,
+    ) -> Result<InodeRecord, Failure> {
+        let record = self.get::<Inodes>(&inode)?.ok_or(FsError::Stale)?;
+        if let Some(Confinement { scope, .. }) = confinement
+            && inode != scope.root
+            && !self
+                .layers
+                .reaches(&self.summary, None, record.quota_directory, scope.root)?
+        {
+            return Err(FsError::Stale.into());
+        }
+        Ok(record)
+    }
+}
+
+impl Transaction<'_> {
+    /// Checks that the session may send the operations of `command`.
+    pub(super) fn require_permitted(&self, command: &Command) -> Result<(), FsError> {
+        let Some(Confinement { scope, .. }) = self.confinement else {
+            return Ok(());
+        };
+        let mut reservations = 0;
+        for operation in &command.operations {
+            // The leader appends this operation, and rejects it from a client.
+            if !matches!(operation, Operation::RecordWriteLeases { .. }) {
+                scope.permits(operation)?;
+            }
+            reservations += usize::from(matches!(operation, Operation::ReserveInodes { .. }));
+        }
+        // Commands full of reservations could use up the cluster's inode numbers.
+        if reservations > 1 {
+            Err(FsError::NotPermitted)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Whether the session is confined, and `inode` is outside its scope or does not exist.
+    pub(super) fn is_outside(&self, inode: InodeNumber) -> Result<bool, StorageFault> {
+        match &self.confinement {
+            Some(confinement) if !self.inodes.contains_key(&inode) => {
+                Ok(!self
+                    .writer
+                    .layers
+                    .is_inside(&self.writer.summary, confinement, inode)?)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    pub(super) fn has_fixed_owner(&self) -> bool {
+        self.confinement
+            .is_some_and(|confinement| confinement.scope.owner.is_some())
+    }
+
+    /// Runs after each operation. A session with a fixed owner must not give more users access to a device or a privileged
+    /// executable that an administrator has put into its directory.
+    pub(super) fn restrict_privileges(&mut self, operation: &Operation) -> Result<(), Failure> {
+        let (target, mode) = match operation {
+            _ if !self.has_fixed_owner() => return Ok(()),
+            Operation::SetAttributes { inode, changes }
+                if changes.mode.is_some() || changes.uid.is_some() || changes.gid.is_some() =>
+            {
+                (inode, changes.mode.unwrap_or(0))
+            }
+            Operation::SetXattr { inode, name, .. } | Operation::RemoveXattr { inode, name }
+                if AclKind::of(name).is_some() =>
+            {
+                (inode, 0)
+            }
+            _ => return Ok(()),
+        };
+        let inode = self.resolve(*target)?;
+        match self.inode(inode)?.attributes.kind {
+            FileKind::Directory => Ok(()),
+            FileKind::CharacterDevice | FileKind::BlockDevice => Err(FsError::NotPermitted.into()),
+            _ if mode & SET_GROUP_ID != 0 => Err(FsError::NotPermitted.into()),
+            _ => drop_privileges(self, inode),
+        }
+    }
+
+    /// Makes a new file unnamed. It is inside the session's scope, but counts towards a quota only once it is linked.
+    pub(super) fn make_unnamed(&mut self, inode: InodeNumber) -> Result<(), Failure> {
+        let root = self.confinement.map(|confinement| confinement.scope.root);
+        let record = self.inode_mut(inode)?;
+        record.attributes.links = 0;
+        record.quota_directory = root
+            .filter(|root| *root != InodeNumber::ROOT)
+            .unwrap_or(NO_DIRECTORY);
+        Ok(())
+    }
+
+    /// Keeps an inode that has lost its last name in its scope, even if a quota directory in between is removed while it is open.
+    pub(super) fn keep_in_scope(&mut self, inode: InodeNumber) -> Result<(), Failure> {
+        if self.writer.summary.scopes.roots.is_empty() {
+            return Ok(());
+        }
+        let boundary = self.inode(inode)?.quota_directory;
+        if let Some(root) = self.writer.summary.innermost_scope(boundary) {
+            self.inode_mut(inode)?.quota_directory = root;
+        }
+        Ok(())
+    }
+
+    /// Records reserved inode numbers for the session's token. A mount keeps its numbers when it opens a new session.
+    pub(super) fn record_reservation(&mut self, first: InodeNumber, count: u32) -> Result<(), StorageFault> {
+        let Some(Confinement { token, .. }) = self.confinement else {
+            return Ok(());
+        };
+        let numbers = first.0..first.0 + u64::from(count);
+        for block in numbers.start / NumberBlock::NUMBERS..numbers.end.div_ceil(NumberBlock::NUMBERS) {
+            let mut unused = self
+                .writer
+                .get::<Reservations>(&(token, block))?
+                .unwrap_or_default();
+            for number in numbers
+                .clone()
+                .filter(|number| number / NumberBlock::NUMBERS == block)
+            {
+                unused.insert(number);
+            }
+            self.writer.put::<Reservations>(&(token, block), &unused);
+        }
+        Ok(())
+    }
+
+    /// Uses up a number of the session's token, or fails with [`FsError::Stale`]. A number works only once, because its inode may
+    /// leave the scope, and other mounts may still refer to it after it has been freed.
+    pub(super) fn use_reservation(&mut self, inode: InodeNumber) -> Result<(), Failure> {
+        let Some(Confinement { token, .. }) = self.confinement else {
+            return Ok(());
+        };
+        let key = (token, inode.0 / NumberBlock::NUMBERS);
+        let mut unused = self.writer.get::<Reservations>(&key)?.unwrap_or_default();
+        if !unused.remove(inode.0) {
+            return Err(FsError::Stale.into());
+        }
+        if unused == NumberBlock::default() {
+            self.writer.remove::<Reservations>(&key);
+        } else {
+            self.writer.put::<Reservations>(&key, &unused);
+        }
+        Ok(())
+    }
+}
