@@ -17,7 +17,7 @@ use subtle::ConstantTimeEq as _;
 use tokio::sync::mpsc;
 
 use crate::connection_info::Connection;
-use quorumfs_metadata::{Failure, MetadataStore, SessionKey};
+use quorumfs_metadata::{Failure, MetadataStore, SessionKey, TokenId};
 
 /// Maximum number of sessions that one stream may claim. A client has one at a time, and opens another if it loses that one.
 const CLAIMS_MAX: usize = 4;
@@ -32,6 +32,8 @@ pub struct CallStream {
     /// The most recently authenticated session, or 0.
     proven: AtomicU64,
     connection: Option<Connection>,
+    /// The client's mount token. With one, the stream can act only for sessions that were opened with it.
+    token: Option<TokenId>,
     /// Whether the client is connected directly, without a proxy.
     is_direct: AtomicBool,
     nudges: mpsc::Sender<()>,
@@ -70,7 +72,7 @@ struct Claim {
 
 impl CallStream {
     /// Creates an unauthenticated stream and the receivers for its notices.
-    pub fn new(connection: Option<Connection>) -> (CallStream, Notices) {
+    pub fn new(connection: Option<Connection>, token: Option<TokenId>) -> (CallStream, Notices) {
         // One pending keep-alive request is enough.
         let (nudges, nudged) = mpsc::channel(1);
         let (notices, noticed) = mpsc::channel(NOTICES_QUEUED_MAX);
@@ -78,6 +80,7 @@ impl CallStream {
             claims: Mutex::new(Vec::new()),
             proven: AtomicU64::new(0),
             connection,
+            token,
             is_direct: AtomicBool::new(false),
             nudges,
             notices,
@@ -141,15 +144,18 @@ impl CallStream {
         if view.session(session)?.is_none() {
             return Ok(Err(Refusal::UnknownSession));
         }
+        let has_same_token = view.session_token(session) == self.token;
         match view.session_key(session)? {
-            Some(key) if self.shows(session, &key) => self.proven.store(session.0, Ordering::Relaxed),
-            Some(_) => {
+            Some(key) if has_same_token && self.shows(session, &key) => {
+                self.proven.store(session.0, Ordering::Relaxed)
+            }
+            // Not cached, because the session may get a key later.
+            None if has_same_token => {}
+            _ => {
                 return Ok(Err(Refusal::Invalid {
                     reason: format!("session {session} belongs to another client"),
                 }));
             }
-            // Not cached, because the session may get a key later.
-            None => {}
         }
         Ok(Ok(()))
     }
@@ -183,6 +189,11 @@ impl CallStream {
     /// Whether the client is known to be connected without a proxy.
     pub fn is_direct(&self) -> bool {
         self.is_direct.load(Ordering::Relaxed)
+    }
+
+    /// Returns the mount token that confines the client.
+    pub fn token(&self) -> Option<TokenId> {
+        self.token
     }
 
     /// Returns the connection that carries this stream.
@@ -225,11 +236,11 @@ mod tests {
     #[test]
     fn a_session_is_shown_by_its_secret_whatever_its_certificate_was() {
         let certificate = Some(Sha256::of(b"certificate"));
-        let (opened, _) = CallStream::new(None);
+        let (opened, _) = CallStream::new(None, None);
         let key = opened.key_of_new(SESSION, &SECRET);
         assert!(opened.shows(SESSION, &key));
 
-        let (other, _) = CallStream::new(None);
+        let (other, _) = CallStream::new(None, None);
         assert!(!other.shows(SESSION, &key), "nothing was shown");
         other.hello(&hello(&[2; 32]));
         assert!(!other.shows(SESSION, &key), "another secret");
@@ -243,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_session_without_a_key_gets_one_only_on_the_stream_that_opened_it() {
-        let (opened, _) = CallStream::new(None);
+        let (opened, _) = CallStream::new(None, None);
         let key = opened.key_of_new(SESSION, &SECRET);
         assert_eq!(opened.key_of_opened(SESSION), None, "it was there before");
         opened.has_opened(SESSION);
@@ -251,7 +262,7 @@ mod tests {
         assert_eq!(opened.key_of_opened(SESSION), Some(key));
 
         // Another client knows the session's ID, but not its secret.
-        let (other, _) = CallStream::new(None);
+        let (other, _) = CallStream::new(None, None);
         other.hello(&hello(&[2; 32]));
         assert_eq!(other.key_of_opened(SESSION), None);
         other.key_of_new(SESSION, &SessionSecret([2; 32]));
@@ -262,7 +273,7 @@ mod tests {
 
     #[test]
     fn claims_are_bounded_and_the_oldest_go() {
-        let (stream, _) = CallStream::new(None);
+        let (stream, _) = CallStream::new(None, None);
         let keys: Vec<SessionKey> = (1..=2 * CLAIMS_MAX as u64)
             .map(|session| stream.key_of_new(SessionId(session), &SECRET))
             .collect();

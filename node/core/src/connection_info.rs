@@ -1,7 +1,8 @@
 //! Accepts gRPC connections and tracks each one's peer address, whether the peer has closed it, and the role in its TLS certificate.
 //!
 //! A certificate's role is a URI among its subject alternative names. Only node certificates may use the peer service, because anyone
-//! who can send Raft messages can overwrite the log.
+//! who can send Raft messages can overwrite the log. A client without a certificate has no role, and loses its connection unless it
+//! soon presents a valid mount token.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,7 +11,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use futures::{Stream, StreamExt as _};
@@ -39,6 +40,8 @@ const ADMINISTRATOR_URI: &str = "quorumfs:admin";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection is closed, and its resources are freed, after this much silence. The server pings idle clients every five seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Time within which a client without a certificate must present a valid mount token.
+const ANONYMOUS_TIME_MAX: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent handshakes; further connections wait. The limit is high so that stalled handshakes do not lock out
 /// nodes and mounts.
 const HANDSHAKES_MAX: usize = 4096;
@@ -88,6 +91,7 @@ pub fn require_role_of_node(tls: &IdentityFiles, data: &Path) -> anyhow::Result<
 pub struct Connection {
     peer: Option<SocketAddr>,
     ended: Arc<AtomicBool>,
+    has_token: Arc<AtomicBool>,
     arrivals: Activity,
 }
 
@@ -100,6 +104,11 @@ impl Connection {
     /// Returns the address of the peer.
     pub fn peer(&self) -> Option<SocketAddr> {
         self.peer
+    }
+
+    /// Records that the client has presented a valid mount token.
+    pub fn note_token(&self) {
+        self.has_token.store(true, Ordering::Relaxed);
     }
 
     /// Whether both are the same connection.
@@ -122,6 +131,7 @@ impl Connection {
         Connection {
             peer: None,
             ended,
+            has_token: Arc::default(),
             arrivals: Activity::default(),
         }
     }
@@ -145,20 +155,19 @@ pub fn reports_for<T, A: ProgressReport>(request: &Request<T>, work: Activity) -
     Some(Reports::new(connection.arrivals, work))
 }
 
-/// Returns the role of a request's client. Without TLS nobody is authenticated, so every client has the rights of a node.
-pub fn role_of_client(extensions: &Extensions) -> Role {
+/// Returns the role of a request's client, or `None` if it has no certificate. Without TLS nobody is authenticated, so every client has
+/// the rights of a node.
+pub fn role_of_client(extensions: &Extensions) -> Option<Role> {
     let Some(tls) = extensions.get::<TlsConnectInfo<Connection>>() else {
-        return Role::Node;
+        return Some(Role::Node);
     };
-    let role = tls
-        .peer_certs()
-        .and_then(|certificates| certificates.first().map(role_of));
-    role.unwrap_or(Role::Mount)
+    tls.peer_certs()
+        .and_then(|certificates| certificates.first().map(role_of))
 }
 
 /// Rejects a TLS request unless the client has a node certificate.
 pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
-    if role_of_client(request.extensions()) == Role::Node {
+    if role_of_client(request.extensions()) == Some(Role::Node) {
         Ok(request)
     } else {
         Err(Status::permission_denied(format!(
@@ -174,10 +183,15 @@ pub fn incoming(listener: TcpListener) -> impl Stream<Item = io::Result<Incoming
         let connection = Connection {
             peer: stream.peer_addr().ok(),
             ended: Arc::default(),
+            has_token: Arc::default(),
             arrivals: Activity::default(),
         };
         let stream = Watched::new(stream, SILENCE_MAX, connection.arrivals.clone());
-        Ok(Incoming { stream, connection })
+        Ok(Incoming {
+            stream,
+            connection,
+            token_due: None,
+        })
     })
 }
 
@@ -197,7 +211,13 @@ pub fn protected(
             };
             let from = stream.connection.peer.map(|peer| peer.ip().to_canonical());
             let reason = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-                Ok(Ok(stream)) => return Some(Ok(stream)),
+                Ok(Ok(mut stream)) => {
+                    let (incoming, tls) = stream.get_mut();
+                    if tls.peer_certificates().is_none() {
+                        incoming.token_due = Some(Instant::now() + ANONYMOUS_TIME_MAX);
+                    }
+                    return Some(Ok(stream));
+                }
                 // The peer was only checking whether the port is open.
                 Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => return None,
                 Ok(Err(error)) => error.to_string(),
@@ -221,6 +241,8 @@ pub fn protected(
 pub struct Incoming {
     stream: Watched,
     connection: Connection,
+    /// The deadline for a client without a certificate. It needs no timer, because the replies to pings cause reads.
+    token_due: Option<Instant>,
 }
 
 impl Incoming {
@@ -246,6 +268,12 @@ impl AsyncRead for Incoming {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self
+            .token_due
+            .is_some_and(|due| !self.connection.has_token.load(Ordering::Relaxed) && due <= Instant::now())
+        {
+            return Poll::Ready(Err(io::ErrorKind::PermissionDenied.into()));
+        }
         let (before, room) = (buffer.filled().len(), buffer.remaining());
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         match &read {
@@ -307,6 +335,17 @@ mod tests {
         drop(client);
         assert_eq!(accepted.read(&mut [0; 8]).await.unwrap(), 0);
         assert!(connection.was_ended_by_peer());
+    }
+
+    #[tokio::test]
+    async fn a_connection_without_a_certificate_lasts_only_with_a_token() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        drop(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let mut accepted = Box::pin(incoming(listener)).next().await.unwrap().unwrap();
+        accepted.token_due = Some(Instant::now());
+        assert!(accepted.read(&mut [0; 8]).await.is_err());
+        accepted.connect_info().note_token();
+        assert_eq!(accepted.read(&mut [0; 8]).await.unwrap(), 0);
     }
 
     #[test]

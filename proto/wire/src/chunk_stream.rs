@@ -14,7 +14,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _};
 use http_body::Frame;
-use http_body_util::{BodyExt as _, StreamBody};
+use http_body_util::{BodyExt as _, Limited, StreamBody};
 use parking_lot::Mutex;
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
@@ -39,6 +39,9 @@ const METHODS: [&str; 2] = [
     "/quorumfs.v1.FileSystem/PutChunks",
     "/quorumfs.v1.Peer/PushChunks",
 ];
+/// The only method whose request tonic reads before the client is authenticated, and the maximum size of that request.
+const DISCOVER: &str = "/quorumfs.v1.FileSystem/Discover";
+const DISCOVER_BYTES_MAX: usize = 4096;
 
 type Rewrite = fn(http::Request<Body>) -> http::Request<Body>;
 
@@ -79,12 +82,15 @@ pub fn request(
     request
 }
 
-/// Returns the server layer that lets [`receive`] read chunk streams without tonic's codec.
+/// Returns the server layer that lets [`receive`] read chunk streams without tonic's codec. It also limits the memory that an
+/// unauthenticated request can occupy.
 pub fn server_layer() -> MapRequestLayer<Rewrite> {
     MapRequestLayer::new(|mut request| {
         if METHODS.contains(&request.uri().path()) {
             let body = std::mem::take(request.body_mut());
             detach(request.extensions_mut(), body);
+        } else if request.uri().path() == DISCOVER {
+            return request.map(|body| Body::new(Limited::new(body, DISCOVER_BYTES_MAX)));
         }
         request
     })

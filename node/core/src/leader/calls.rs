@@ -1,6 +1,8 @@
 //! Runs a session's commands and queries under the lease protocol. The leader recalls conflicting write leases first, delays the
 //! response until no other session can serve stale data, and then grants new leases.
 //!
+//! A call that its mount token does not permit neither recalls nor gets a lease.
+//!
 //! Streams, authentication and metrics belong to the API layer.
 
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use futures::FutureExt as _;
 use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
-use quorumfs_metadata::{ApplyResult, LeaseRecordChange, LogBody, View, level};
+use quorumfs_metadata::{ApplyResult, Failure, LeaseRecordChange, LogBody, TokenId, View, level};
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
@@ -93,11 +95,25 @@ impl LeaderCalls {
     pub async fn mutate(
         &self,
         mut mutation: Mutation,
+        token: Option<TokenId>,
         call: Option<LeaseCall>,
         request: &CallRequest,
     ) -> Result<Granted, Refusal> {
         let (leases, session) = (&self.leases, mutation.request.session);
         debug!(target: "requests", "arrived: {}", mutation.command);
+        if let Some(token) = token {
+            let checked = Failure::split(self.view()?.check_command(token, &mutation.command));
+            if let Err(error) = checked.map_err(Refusal::unavailable)? {
+                let reply = self.write_path.reject(mutation.request, error).await;
+                // A retry gets the outcome of its first execution, whose recalls may still be open.
+                if let ClientResponse::Outcome(Ok(outcome)) = &reply {
+                    leases
+                        .settle(session, &ShownInodes::by_outcome(outcome), outcome.index)
+                        .await;
+                }
+                return Ok((reply, None));
+            }
+        }
         let _piggyback = self.admit_piggyback(session, &mut mutation.command)?;
         let command = &mutation.command;
         if let [Operation::Snapshot(action) | Operation::AdministerSnapshots(action)] =
@@ -169,6 +185,12 @@ impl LeaderCalls {
             leases.settle(session, &shown, as_of).await;
         }
         debug!(target: "requests", "answered: no other session caches the previous state");
+        // A rejected command may name inodes that do not exist yet, and that will be created outside the token's directory.
+        let shown = if token.is_some() && !work.has_succeeded {
+            ShownInodes::Any
+        } else {
+            shown
+        };
         let wanted = wanted.filter(|_| work.has_succeeded);
         let offer = wanted.and_then(|wanted| self.offer(session, &wanted, Some(as_of), holding));
         Ok((reply, call.map(|call| leases.grant(&call, &shown, as_of, offer))))
@@ -185,7 +207,10 @@ impl LeaderCalls {
         if !command.has_piggyback() {
             return Ok(None);
         }
-        let admitted = if footprint::quotas_of(&self.view()?, command).is_empty() {
+        let view = self.view()?;
+        let admitted = if footprint::quotas_of(&view, command).is_empty()
+            && !footprint::changes_quotas(&view, command)
+        {
             let taking = async {
                 let used = self.names.take(names_of(command), command.finds_by_name()).await;
                 (
@@ -281,17 +306,20 @@ impl LeaderCalls {
         &self,
         session: SessionId,
         query: &Query,
+        token: Option<TokenId>,
         mut call: Option<LeaseCall>,
         request: &CallRequest,
     ) -> Result<Granted, Refusal> {
-        if matches!(query, Query::SpaceAdvice) {
+        if matches!(query, Query::SpaceAdvice) && token.is_none() {
             let advice = space_advice(&self.snapshots, &self.read_path.metadata);
             return Ok((
                 ClientResponse::Reply(advice.map(Reply::SpaceAdvice).ok_or(FsError::Io)),
                 None,
             ));
         }
-        self.snapshots.note_read(query);
+        if token.is_none() {
+            self.snapshots.note_read(query);
+        }
         let mut _needed = None;
         let mut is_leased = call.as_mut().is_some_and(|call| call.skip_confirmation(request));
         let (answer, as_of, shown) = loop {
@@ -299,7 +327,14 @@ impl LeaderCalls {
             if !std::mem::take(&mut is_leased) {
                 self.read_path.barrier().await?;
             }
-            let (mut answer, as_of, mut shown) = self.read_path.query(query).await?;
+            let (mut answer, as_of, shown) = self.read_path.query(query, token).await?;
+            let Some(mut shown) = shown else {
+                return Ok((ClientResponse::Reply(answer), None));
+            };
+            // Reading a snapshot delays its deletion, so only a permitted query counts.
+            if token.is_some() {
+                self.snapshots.note_read(query);
+            }
             if let Ok(Reply::SnapshotDetails(details)) = &mut answer {
                 self.snapshots.complete(details);
             }

@@ -63,7 +63,8 @@ pub fn quota_spaces_of(view: &View, inode: InodeNumber) -> Vec<QuotaSpace> {
     Vec::from_iter(quotas.iter().map(QuotaSpace::from))
 }
 
-/// Returns the directories whose quotas `command` may change.
+/// Returns the directories whose quotas `command` may change. A quota without limits, such as the directory of a mount token, is
+/// left out, because nothing has to wait for it.
 pub fn quotas_of(view: &View, command: &Command) -> Vec<InodeNumber> {
     if !view.has_quotas() {
         return Vec::new();
@@ -75,6 +76,7 @@ pub fn quotas_of(view: &View, command: &Command) -> Vec<InodeNumber> {
     Vec::from_iter(
         quota_spaces_of_all(view, &inodes)
             .iter()
+            .filter(|space| space.left.bytes.min(space.left.inodes) < u64::MAX)
             .map(|space| space.directory),
     )
 }

@@ -30,7 +30,7 @@ use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentError;
-use quorumfs_metadata::{Failure, MetadataStore, StorageFault, View};
+use quorumfs_metadata::{Failure, MetadataStore, StorageFault, TokenId, View};
 
 /// Time after which the next peer is queried as well, unless bytes are arriving. A client gives this node two seconds.
 const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
@@ -39,7 +39,7 @@ const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
 const UNREFERENCED_SEARCH_TIME: Duration = Duration::from_millis(100);
 
 /// A query's result, the log index that it reflects, and the inodes that it shows.
-type QueryResult = (Result<Reply, FsError>, u64, ShownInodes);
+type QueryResult = (Result<Reply, FsError>, u64, Option<ShownInodes>);
 
 /// The read path of a node.
 pub struct ReadPath {
@@ -67,21 +67,26 @@ pub struct ReadPath {
 
 impl ReadPath {
     /// Executes a query against this node's metadata, which the caller must know to be current (P5). Returns the result, the log
-    /// index that it reflects, and the inodes that it shows.
+    /// index that it reflects, and the inodes that it shows. A query that the mount `token` does not permit shows none.
     ///
     /// # Errors
     /// [`Refusal`] if the metadata cannot be read.
-    pub async fn query(&self, query: &Query) -> Result<QueryResult, Refusal> {
+    pub async fn query(&self, query: &Query, token: Option<TokenId>) -> Result<QueryResult, Refusal> {
         let unreadable = |fault: StorageFault| {
             error!(%fault, "cannot read the metadata for a query");
             self.consensus.unreadable(&fault);
             Refusal::unavailable(fault)
         };
         let view = self.metadata.view().map_err(unreadable)?;
+        if let Some(token) = token
+            && let Err(error) = Failure::split(view.check_query(token, query)).map_err(unreadable)?
+        {
+            return Ok((Err(error), view.index(), None));
+        }
         let (as_of, passed) = (view.index(), view.passed_by(query));
-        let answer = self.answer_from(view, query).await.map_err(unreadable)?;
+        let answer = self.answer_from(view, query, token).await.map_err(unreadable)?;
         let shown = ShownInodes::by_query(query, answer.as_ref().ok(), passed);
-        Ok((answer, as_of, shown))
+        Ok((answer, as_of, Some(shown)))
     }
 
     /// Waits until this node is confirmed as leader and has applied everything that was acknowledged before the call.
@@ -95,7 +100,12 @@ impl ReadPath {
         Ok(self.consensus.barrier().await?)
     }
 
-    async fn answer_from(&self, view: View, query: &Query) -> Result<Result<Reply, FsError>, StorageFault> {
+    async fn answer_from(
+        &self,
+        view: View,
+        query: &Query,
+        token: Option<TokenId>,
+    ) -> Result<Result<Reply, FsError>, StorageFault> {
         if matches!(query, Query::Space) {
             let (capacity_bytes, available_bytes) = self.space.usable_bytes();
             return Ok(Ok(Reply::Space(Space {
@@ -114,11 +124,15 @@ impl ReadPath {
                 schedule: Schedule::USUAL,
             })));
         }
+        let answer = move |view: &View, query: &Query| match token {
+            Some(token) => view.answer_scoped(token, query),
+            None => view.answer(query),
+        };
         if !view.is_long(query) {
-            return Failure::split(view.answer(query));
+            return Failure::split(answer(&view, query));
         }
         let query = query.clone();
-        match self.query_reads.run(move || view.answer(&query)).await {
+        match self.query_reads.run(move || answer(&view, &query)).await {
             Ok(answer) => Failure::split(answer),
             Err(unfinished) => std::panic::resume_unwind(Box::new(unfinished)),
         }

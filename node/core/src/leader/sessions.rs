@@ -6,7 +6,7 @@
 //! the term. Sessions are ended by a log entry, so all nodes agree.
 //!
 //! A session ends early if its process has evidently exited: its host closed the connection, no proxy is involved, and the client did
-//! not reconnect within [`RECONNECT_MS_MAX`].
+//! not reconnect within [`RECONNECT_MS_MAX`]. It also ends when its mount token is revoked or expires.
 
 mod contacts;
 
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, SESSION_TIMEOUT_MS};
-use quorumfs_proto::{InodeNumber, Refusal, SessionId};
+use quorumfs_proto::{InodeNumber, Refusal, SessionId, Timestamp};
 use quorumfs_wire as wire;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::{info, warn};
@@ -136,6 +136,11 @@ impl SessionTracker {
             answers_due: tokio::sync::Mutex::new(answers_due),
             freeable: Notify::new(),
         })
+    }
+
+    /// Returns the time by which mount tokens expire.
+    pub fn now(&self) -> Timestamp {
+        self.stamps.now()
     }
 
     /// Records a call of `session` on a stream that acts for it.
@@ -332,7 +337,14 @@ impl SessionTracker {
     async fn end_silent_sessions(&self, term: &Term) -> Result<(), Failure> {
         let view = self.metadata.view()?;
         let mut silences = Vec::new();
-        let mut over = Vec::new();
+        // A clock that has not been compared with the others must not let tokens expire.
+        let now = if self.stamps.is_compared() {
+            self.now()
+        } else {
+            self.metadata.last_stamp()
+        };
+        let revoked = view.revoked_sessions(now).into_iter();
+        let mut over = Vec::from_iter(revoked.map(|session| (session, "its mount token is no longer valid")));
         {
             let mut contacts = self.contacts.lock();
             // Prune by age rather than by the view, which may lack a session that was just opened.

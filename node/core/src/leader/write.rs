@@ -342,22 +342,35 @@ impl WritePath {
         self.stamps.told()
     }
 
-    /// Opens a session. If `key` is given, it is stored to authenticate the session's client.
+    /// Opens a session. If `key` is given, it is stored to authenticate the session's client. A session with a mount `token` needs
+    /// a key.
     pub async fn open_session(
         &self,
         session: SessionId,
         mut description: String,
         key: Option<SessionKey>,
+        token: Option<TokenId>,
     ) -> ClientResponse {
         // Limit the length: the description is only informational, and must be stored even on a full disk.
         description.truncate(description.floor_char_boundary(SESSION_DESCRIPTION_BYTES_MAX));
-        let body = match key.filter(|_| self.placement.feature_level() >= level::BOUNDED_WORK) {
-            Some(key) => LogBody::OpenSessionWithKey {
+        let has_keys = self.placement.feature_level() >= level::BOUNDED_WORK;
+        let body = match (key, token) {
+            (Some(key), Some(token)) => LogBody::OpenScopedSession {
+                session,
+                description,
+                key,
+                token,
+            },
+            (None, Some(_)) => {
+                let reason = String::from("a session with a mount token needs a secret");
+                return Refusal::Invalid { reason }.into();
+            }
+            (Some(key), None) if has_keys => LogBody::OpenSessionWithKey {
                 session,
                 description,
                 key,
             },
-            None => LogBody::OpenSession { session, description },
+            (_, None) => LogBody::OpenSession { session, description },
         };
         self.propose(body).await
     }

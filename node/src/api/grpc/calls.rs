@@ -4,14 +4,16 @@
 
 use std::time::{Duration, Instant};
 
-use quorumfs_metadata::{Failure, SessionKey, UnlinkedReply, level};
+use quorumfs_metadata::{Failure, SessionKey, TokenId, UnlinkedReply, View, level};
 use quorumfs_proto::call::SessionState;
 use quorumfs_proto::{
-    ClientRequest, ClientResponse, FsError, Operation, Refusal, SessionId, Timestamp, codec,
+    ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Refusal, Reply, SessionId, Timestamp,
+    codec,
 };
 use quorumfs_wire as wire;
 use tracing::error;
 
+use super::access::Confinement;
 use quorumfs_node_core::call_stream::CallStream;
 use quorumfs_node_core::connection_info::Role;
 use quorumfs_node_core::leader::leases::LeaseCall;
@@ -27,7 +29,8 @@ pub(super) async fn answer(
     node: &Node,
     stream: &CallStream,
     role: Role,
-    request: wire::CallRequest,
+    confinement: Option<&Confinement>,
+    mut request: wire::CallRequest,
 ) -> wire::CallResponse {
     enum Counted {
         Command(CountedCommand),
@@ -66,7 +69,18 @@ pub(super) async fn answer(
         ClientRequest::CloseSession { .. } | ClientRequest::CloseSessionWithKey { .. }
     );
     let began = Instant::now();
-    let executed = execute(node, stream, role, call, &request, &mut response).await;
+    let executed = match confinement.map(|confinement| admit_confined(node, confinement, &call, &mut request))
+    {
+        Some(Err(refusal)) => Err(refusal),
+        _ => execute(node, stream, role, call, &request, &mut response).await,
+    };
+    if let (Some(confinement), Ok(ClientResponse::Reply(Ok(Reply::Extents(page))))) = (confinement, &executed)
+    {
+        let (extents, key) = (page.extents.iter(), &confinement.tickets);
+        response.tickets = extents
+            .map(|extent| key.issue(extent.chunk, extent.chunk_offset, extent.length))
+            .collect();
+    }
     let (reply, took) = (&executed.unwrap_or_else(ClientResponse::from), began.elapsed());
     response.reply = codec::encode(reply);
     // Only the leader's time may be sent, and a node that refuses a call might not be the leader.
@@ -102,6 +116,53 @@ pub(super) async fn answer(
         }
     }
     response
+}
+
+/// Checks that a mount token is still valid, and that its holder does not pose as one of the nodes' own sessions.
+fn admit_confined(
+    node: &Node,
+    confinement: &Confinement,
+    call: &ClientRequest,
+    request: &mut wire::CallRequest,
+) -> Result<(), Refusal> {
+    let parts = node
+        .parts()
+        .ok_or_else(|| Refusal::unavailable(node.not_ready()))?;
+    confinement
+        .check(parts)
+        .map_err(|status| Refusal::unavailable(status.message()))?;
+    request.takes_write_leases &= !confinement.token.scope.is_read_only;
+    // Otherwise the client could raise a warning in the cluster's status.
+    request.certificate_ends_unix_s = None;
+    let poses_as_node = match call {
+        ClientRequest::OpenSessionWithKey {
+            session, description, ..
+        } => session.0 == 0 || Origin::of_description(description) != Origin::Mount,
+        // See `View::only_makes_content`.
+        ClientRequest::UnlinkedReplies { through, .. } => *through == u64::MAX,
+        _ => false,
+    };
+    if poses_as_node {
+        let reason = String::from("a mount token does not permit a session like those of the nodes");
+        return Err(Refusal::Invalid { reason });
+    }
+    Ok(())
+}
+
+/// Returns those of `inodes` that a client with this mount `token` may know of.
+fn visible(
+    view: &View,
+    token: Option<TokenId>,
+    inodes: Vec<InodeNumber>,
+) -> Result<Vec<InodeNumber>, Failure> {
+    let Some(token) = token else { return Ok(inodes) };
+    let mut inside = Vec::new();
+    for inode in inodes {
+        if view.is_in_scope(token, inode)? {
+            inside.push(inode);
+        }
+    }
+    Ok(inside)
 }
 
 /// Appended to the description of a mount that is not allowed to defer changes because it predates recorded write leases.
@@ -157,7 +218,10 @@ async fn execute(
                     .await);
             }
             let call = begin_lease_call(node, parts, stream, session, request).await?;
-            let (reply, lease) = parts.calls.mutate(mutation, call, request).await?;
+            let (reply, lease) = parts
+                .calls
+                .mutate(mutation, stream.token(), call, request)
+                .await?;
             response.lease = lease;
             Ok(reply)
         }
@@ -178,7 +242,10 @@ async fn execute(
                 }
                 Err(refusal) => return Err(refusal),
             };
-            let (reply, lease) = parts.calls.query(session, &query, call, request).await?;
+            let (reply, lease) = parts
+                .calls
+                .query(session, &query, stream.token(), call, request)
+                .await?;
             response.lease = lease;
             Ok(reply)
         }
@@ -237,6 +304,10 @@ async fn execute(
                 let reason = String::from("the reply lists more inodes than were queried");
                 return Err(Refusal::Invalid { reason });
             }
+            let view = parts.metadata.view().map_err(Failure::from);
+            let held = view
+                .and_then(|view| visible(&view, stream.token(), held))
+                .map_err(|fault| unreadable(&fault))?;
             let answer = UnlinkedReply {
                 session,
                 from,
@@ -335,7 +406,10 @@ async fn open_session(
         .map_err(Failure::from)
         .and_then(|view| Ok(view.session(session)?.is_some()));
     let origin = description.clone();
-    let reply = parts.write_path.open_session(session, description, key).await;
+    let reply = parts
+        .write_path
+        .open_session(session, description, key, stream.token())
+        .await;
     if matches!(reply, ClientResponse::Session(_)) {
         // If the session exists already, another client may have opened it.
         if matches!(was_known, Ok(false)) {
@@ -357,13 +431,19 @@ async fn keep_alive(
     response: &mut wire::CallResponse,
     asked_min: usize,
 ) -> Result<ClientResponse, Refusal> {
-    let found = session_state(parts, session, request.answers_unlinked);
+    let found = session_state(
+        parts,
+        session,
+        stream.token(),
+        request.answers_unlinked,
+        asked_min,
+    );
     // The session was authenticated, so `None` means that it has ended. Every later leader will agree.
     let (state, question) = found
         .map_err(|fault| unreadable(&fault))?
         .ok_or(Refusal::UnknownSession)?;
     parts.sessions.note_keep_alive(session, stream, request).await?;
-    response.unlinked = question.filter(|question| question.inodes.len() >= asked_min);
+    response.unlinked = question;
     Ok(ClientResponse::Session(state))
 }
 
@@ -371,7 +451,9 @@ async fn keep_alive(
 fn session_state(
     parts: &Components,
     session: SessionId,
+    token: Option<TokenId>,
     answers_unlinked: bool,
+    asked_min: usize,
 ) -> Result<Option<(SessionState, Option<wire::UnlinkedQuestion>)>, Failure> {
     let view = parts.metadata.view()?;
     match view.session(session)? {
@@ -385,10 +467,17 @@ fn session_state(
     } else {
         None
     };
-    let question = page.map(|page| wire::UnlinkedQuestion {
-        from: page.from,
-        through: page.through,
-        inodes: page.inodes.into_iter().map(|inode| inode.0).collect(),
-    });
+    let question = match page.filter(|page| page.inodes.len() >= asked_min) {
+        // The question is asked even if none of its inodes is visible, because they are freed only after every session has replied.
+        Some(page) => Some(wire::UnlinkedQuestion {
+            from: page.from,
+            through: page.through,
+            inodes: visible(&view, token, page.inodes)?
+                .into_iter()
+                .map(|inode| inode.0)
+                .collect(),
+        }),
+        None => None,
+    };
     Ok(Some((SessionState { unlinked }, question)))
 }

@@ -2,6 +2,8 @@
 //!
 //! The service decodes a request, calls the write or read path, and encodes the response. Each stream has a limit on concurrent
 //! requests. Further requests wait in the connection's flow-control window, so a client cannot exhaust the node's memory.
+//!
+//! Every method begins with [`admit`], because the TLS handshake also accepts clients without a certificate.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,14 +22,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Streaming};
 
 use super::Rpc;
+use super::access::{Confinement, admit, while_valid};
 use super::calls::{self, origin_of};
+use super::chunk_access::{admit_put, admit_read};
 use super::chunk_parts::{get_parts, served_bytes};
 use super::cluster_view;
 use super::transfer_budget::{PutBudget, TransferBudget};
 use quorumfs_node_core::call_stream::{CallStream, Notice};
-use quorumfs_node_core::connection_info::{connection_of, reports_for, role_of_client};
+use quorumfs_node_core::connection_info::{Role, connection_of, reports_for, role_of_client};
 use quorumfs_node_core::leader::write::PutError;
-use quorumfs_node_core::node::{Node, NodeHandle};
+use quorumfs_node_core::node::{Components, Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::kinds::OperationKind;
 use quorumfs_node_core::replication::messages::{get_error, place_response, put_status, requested_range};
 
@@ -79,10 +83,14 @@ impl FileSystem for FileSystemService {
         &self,
         request: Request<Streaming<wire::CallRequest>>,
     ) -> Rpc<ReplyStream<wire::CallResponse>> {
-        let node = self.node.clone();
+        let confinement = admit(self.node.clone(), &request).await?;
+        let (node, confined) = (self.node.clone(), confinement.clone());
         let extensions = request.extensions();
-        let role = role_of_client(extensions);
-        let (stream, notices) = CallStream::new(connection_of(extensions));
+        let token = confinement.as_ref().map(|confinement| confinement.id);
+        let role = role_of_client(extensions)
+            .filter(|_| token.is_none())
+            .unwrap_or(Role::Mount);
+        let (stream, notices) = CallStream::new(connection_of(extensions), token);
         let waiting = node.parts().map(|parts| parts.write_path.waiting.clone());
         let reports = reports_for(&request, waiting.unwrap_or_default());
         if wants_notices(&request) {
@@ -95,13 +103,13 @@ impl FileSystem for FileSystemService {
         }
         let stream = Arc::new(stream);
         let answer = move |mut request: wire::CallRequest| {
-            let (node, stream) = (node.clone(), stream.clone());
+            let (node, stream, confined) = (node.clone(), stream.clone(), confined.clone());
             // Handle the hello before spawning the request's task, because the following requests depend on it.
             if let Some(hello) = request.hello.take() {
                 stream.hello(&hello);
                 stream.comes_from(&request.local_addresses);
             }
-            async move { calls::answer(&node, &stream, role, request).await }
+            async move { calls::answer(&node, &stream, role, confined.as_deref(), request).await }
         };
         let answers = answer_calls(request.into_inner(), CALLS_PER_STREAM_MAX, (), reports, answer);
         let node = self.node.clone();
@@ -114,11 +122,17 @@ impl FileSystem for FileSystemService {
             keep_alive_now: true,
             ..wire::CallResponse::default()
         });
-        let others = ReceiverStream::new(notices.notices).map(|notice| match notice {
-            Notice::Recall(recall) => wire::CallResponse {
-                recall: codec::encode(&recall),
-                ..wire::CallResponse::default()
-            },
+        let (node, confined) = (self.node.clone(), confinement.clone());
+        let others = ReceiverStream::new(notices.notices).map(move |notice| match notice {
+            Notice::Recall(mut recall) => {
+                if let (Some(confinement), Some(parts)) = (&confined, node.parts()) {
+                    confinement.hide_names(parts, &mut recall);
+                }
+                wire::CallResponse {
+                    recall: codec::encode(&recall),
+                    ..wire::CallResponse::default()
+                }
+            }
             Notice::Cluster(view) => wire::CallResponse {
                 cluster: Some(view),
                 ..wire::CallResponse::default()
@@ -136,28 +150,33 @@ impl FileSystem for FileSystemService {
         // A recall must be sent before later responses, which may already show the change.
         let prefer_notices = |_: &mut ()| PollNext::Left;
         let responses = stream::select_with_strategy(notices, answers, prefer_notices);
-        Ok(Response::new(Box::pin(responses)))
+        Ok(Response::new(while_valid(
+            self.node.clone(),
+            confinement,
+            responses,
+        )))
     }
 
     async fn put_chunks(
         &self,
         request: Request<Streaming<wire::PutChunkRequest>>,
     ) -> Rpc<ReplyStream<wire::PutChunkResponse>> {
+        let confinement = admit(self.node.clone(), &request).await?;
         let peers = self.node.parts().map(|parts| &parts.read_path.peers);
         let (pushes, inbound) = peers
             .map(|peers| (peers.push_progress(), peers.inbound.clone()))
             .unwrap_or_default();
         let reports = reports_for(&request, pushes);
-        let node = self.node.clone();
+        let (node, confined) = (self.node.clone(), confinement.clone());
         let answer = move |request: wire::PutChunkRequest| {
-            let node = node.clone();
+            let (node, confined) = (node.clone(), confined.clone());
             async move {
                 if request.report.is_some() {
-                    return put_chunk(&node, request).await;
+                    return put_chunk(&node, confined.as_deref(), request).await;
                 }
                 let (began, bytes) = (Instant::now(), request.payload.len() as u64);
                 let session = request.chunk.as_ref().map_or(0, |chunk| chunk.session);
-                let response = put_chunk(&node, request).await;
+                let response = put_chunk(&node, confined.as_deref(), request).await;
                 count_chunk(
                     &node,
                     OperationKind::PutChunk,
@@ -179,19 +198,24 @@ impl FileSystem for FileSystemService {
             reports,
             answer,
         );
-        Ok(Response::new(Box::pin(responses)))
+        Ok(Response::new(while_valid(
+            self.node.clone(),
+            confinement,
+            responses,
+        )))
     }
 
     async fn get_chunks(
         &self,
         request: Request<Streaming<wire::GetChunkRequest>>,
     ) -> Rpc<ReplyStream<wire::GetChunkResponse>> {
-        let node = self.node.clone();
-        let answer = move |request: wire::GetChunkRequest| {
-            let node = node.clone();
+        let confinement = admit(self.node.clone(), &request).await?;
+        let (node, confined) = (self.node.clone(), confinement.clone());
+        let answer = move |mut request: wire::GetChunkRequest| {
+            let (node, confined) = (node.clone(), confined.clone());
             async move {
                 let (began, session) = (Instant::now(), request.session);
-                let response = get_chunk(&node, &request).await;
+                let response = get_chunk(&node, confined.as_deref(), &mut request).await;
                 let (status, bytes) = (response.status(), served_bytes(&request, &response));
                 count_chunk(&node, OperationKind::Read, session, status, bytes, began);
                 response
@@ -204,10 +228,16 @@ impl FileSystem for FileSystemService {
             None,
             answer,
         );
-        Ok(Response::new(Box::pin(responses)))
+        Ok(Response::new(while_valid(
+            self.node.clone(),
+            confinement,
+            responses,
+        )))
     }
 
-    async fn discover(&self, _: Request<wire::DiscoverRequest>) -> Rpc<wire::DiscoverResponse> {
+    async fn discover(&self, request: Request<wire::DiscoverRequest>) -> Rpc<wire::DiscoverResponse> {
+        let confinement = admit(self.node.clone(), &request).await?;
+        let grant = confinement.map(|confinement| confinement.grant());
         let own = Some(self.node.own().clone().into());
         let answer = match self.node.parts() {
             None => wire::DiscoverResponse {
@@ -216,6 +246,7 @@ impl FileSystem for FileSystemService {
                 leader: None,
                 members: Vec::new(),
                 abstains: false,
+                grant,
             },
             Some(parts) => {
                 // Clients follow the leader that most nodes name. Members without a vote could outnumber the voters, and keep naming a
@@ -233,6 +264,7 @@ impl FileSystem for FileSystemService {
                     leader: parts.consensus.leader().filter(|_| !abstains).map(Into::into),
                     members: parts.consensus.members().into_iter().map(Into::into).collect(),
                     abstains,
+                    grant,
                 }
             }
         };
@@ -258,10 +290,28 @@ fn count_chunk(
         .record(ending, bytes, began.elapsed());
 }
 
-async fn get_chunk(node: &Node, request: &wire::GetChunkRequest) -> wire::GetChunkResponse {
+async fn get_chunk(
+    node: &Node,
+    confinement: Option<&Confinement>,
+    request: &mut wire::GetChunkRequest,
+) -> wire::GetChunkResponse {
     let Some(parts) = node.parts() else {
         return get_error(wire::ChunkStatus::Unavailable, node.not_ready());
     };
+    let Some(confinement) = confinement else {
+        return read_chunk(parts, request).await;
+    };
+    match admit_read(parts, confinement, request).await {
+        Ok(limits) => {
+            let mut response = read_chunk(parts, request).await;
+            limits.apply(&mut response);
+            response
+        }
+        Err((status, detail)) => get_error(status, detail),
+    }
+}
+
+async fn read_chunk(parts: &Components, request: &wire::GetChunkRequest) -> wire::GetChunkResponse {
     if !request.parts.is_empty() {
         return get_parts(&parts.read_path, request).await;
     }
@@ -278,11 +328,20 @@ async fn get_chunk(node: &Node, request: &wire::GetChunkRequest) -> wire::GetChu
     parts.read_path.chunk(id, offset, length).await
 }
 
-async fn put_chunk(node: &Node, request: wire::PutChunkRequest) -> wire::PutChunkResponse {
+async fn put_chunk(
+    node: &Node,
+    confinement: Option<&Confinement>,
+    mut request: wire::PutChunkRequest,
+) -> wire::PutChunkResponse {
     use wire::ChunkStatus;
     let Some(parts) = node.parts() else {
         return put_status(ChunkStatus::Unavailable, node.not_ready());
     };
+    if let Some(confinement) = confinement
+        && let Err((status, detail)) = admit_put(parts, confinement, &mut request).await
+    {
+        return put_status(status, detail);
+    }
     let place = (request.inode != 0).then_some(FilePlace {
         inode: InodeNumber(request.inode),
         offset: request.file_offset,

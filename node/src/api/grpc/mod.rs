@@ -1,10 +1,13 @@
 //! The gRPC services for mounts and for other nodes.
 
+mod access;
 mod calls;
+mod chunk_access;
 mod chunk_parts;
 mod cluster_view;
 pub mod filesystem;
 pub mod peer;
+mod tickets;
 pub mod transfer_budget;
 
 /// The result of a gRPC method.

@@ -165,7 +165,7 @@ impl Material {
         };
         Ok(Material {
             client: Arc::new(client),
-            grpc: server(clients.clone(), &["h2"])?,
+            grpc: server(clients.clone().allow_unauthenticated(), &["h2"])?,
             http: server(clients.allow_unauthenticated(), &["h2", "http/1.1"])?,
             texts,
             uris,

@@ -52,12 +52,12 @@ pub struct IdentityFiles {
     pub key: PathBuf,
 }
 
-/// The protocol of a listening port.
+/// The protocol of a listening port. On both, a client may omit its certificate, and the service must then require a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// gRPC: a client certificate is required.
+    /// gRPC, which needs HTTP/2.
     Grpc,
-    /// HTTP: a client may authenticate with a token instead.
+    /// HTTP/1.1 or HTTP/2.
     Http,
 }
 

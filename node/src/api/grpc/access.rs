@@ -1,0 +1,194 @@
+//! Decides whether a client may use the service for mounts, and whether a mount token confines it.
+//!
+//! Invariants:
+//! - With TLS, a client without a certificate gets nothing unless it has a valid mount token.
+//! - The token is checked again for each request, because a client that reads no responses never sees its stream end.
+//! - A mount gives up after UNAUTHENTICATED, so a node that may merely be behind, or have a wrong clock, returns UNAVAILABLE.
+//!
+//! The metadata decides which inodes a token covers, and `chunk_access` decides about chunks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{Stream, StreamExt as _, stream};
+use quorumfs_metadata::{MountToken, TokenId, View};
+use quorumfs_node_core::connection_info::{connection_of, role_of_client};
+use quorumfs_node_core::node::{Components, NodeHandle};
+use quorumfs_proto::InodeNumber;
+use quorumfs_proto::lease::{OtherNames, Recall, RecallScope};
+use quorumfs_wire::calls::ReplyStream;
+use quorumfs_wire::{MountGrant, Owner, mount_token};
+use tonic::{Request, Status};
+
+use super::tickets::TicketKey;
+use crate::api::token_text::TokenText;
+
+/// The interval at which an open stream checks whether its token is still valid.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const REMEDY: &str = "get a new one with `quorumfs token create NAME --mount`";
+
+/// A mount token whose secret the client has presented.
+pub(super) struct Confinement {
+    pub(super) id: TokenId,
+    pub(super) token: MountToken,
+    pub(super) tickets: TicketKey,
+}
+
+/// Authenticates the client of `request`. Resolves to `None` if it may use the entire filesystem.
+pub(super) fn admit<T>(
+    node: NodeHandle,
+    request: &Request<T>,
+) -> impl Future<Output = Result<Option<Arc<Confinement>>, Status>> + use<T> {
+    let header = request.metadata().get(mount_token::HEADER).cloned();
+    let has_role = role_of_client(request.extensions()).is_some();
+    let connection = connection_of(request.extensions());
+    async move {
+        let Some(header) = header else {
+            return has_role.then_some(None).ok_or_else(|| {
+                Status::unauthenticated(
+                    "this node requires a client certificate (tls-cert and tls-key) or a mount token (token-file)",
+                )
+            });
+        };
+        let text = header.to_str().ok().and_then(|text| text.parse().ok());
+        let text =
+            text.ok_or_else(|| Status::unauthenticated(format!("the mount token is malformed; {REMEDY}")))?;
+        let parts = node
+            .parts()
+            .ok_or_else(|| Status::unavailable("this node is not ready to check mount tokens"))?;
+        let confinement = Confinement::of(parts, &text).await?;
+        if let Some(connection) = connection {
+            connection.note_token();
+        }
+        Ok(Some(Arc::new(confinement)))
+    }
+}
+
+fn view_of(parts: &Components) -> Result<View, Status> {
+    parts
+        .metadata
+        .view()
+        .map_err(|_| Status::unavailable("this node cannot read its metadata"))
+}
+
+impl Confinement {
+    async fn of(parts: &Components, text: &TokenText) -> Result<Confinement, Status> {
+        let id = text.id;
+        let is_known = view_of(parts)?.mount_token(id).is_some();
+        if !is_known && parts.read_path.barrier().await.is_err() {
+            return Err(Status::unavailable(
+                "this node does not know the mount token: either the token was revoked, or the node is behind",
+            ));
+        }
+        let view = view_of(parts)?;
+        let Some(token) = view
+            .mount_token(id)
+            .filter(|token| text.has_digest(&token.secret))
+        else {
+            return Err(Status::unauthenticated(format!(
+                "the token was revoked, is not a mount token, or belongs to another cluster; {REMEDY}"
+            )));
+        };
+        let Some(key) = view.cluster_key().filter(|_| view.is_mount_token_ready(id)) else {
+            return Err(Status::unavailable(
+                "the mount token works once the cluster has counted the files of its directory",
+            ));
+        };
+        let confinement = Confinement {
+            id,
+            token: token.clone(),
+            tickets: TicketKey::new(&key, id),
+        };
+        confinement.check(parts)?;
+        Ok(confinement)
+    }
+
+    /// Returns the current state, unless the token has been revoked or has expired.
+    pub(super) fn check(&self, parts: &Components) -> Result<View, Status> {
+        let view = view_of(parts)?;
+        let ended = |how: &str| format!("the mount token \"{}\" {how}; {REMEDY}", self.token.name);
+        // This node has known the token, so it cannot be behind.
+        if view.mount_token(self.id).is_none() {
+            return Err(Status::unauthenticated(ended("was revoked")));
+        }
+        if self.token.expires.is_some() && self.token.has_expired(parts.sessions.now()) {
+            let is_certain = parts.consensus.is_leader() && parts.write_path.time().is_some();
+            let message = ended("has expired");
+            return Err(if is_certain {
+                Status::unauthenticated(message)
+            } else {
+                Status::unavailable(message)
+            });
+        }
+        Ok(view)
+    }
+
+    /// Describes the token's rights to its holder.
+    pub(super) fn grant(&self) -> MountGrant {
+        let MountToken {
+            scope,
+            directory,
+            name,
+            expires,
+            ..
+        } = &self.token;
+        let names = directory
+            .iter()
+            .map(|name| String::from_utf8_lossy(name.as_bytes()));
+        MountGrant {
+            root: scope.root.0,
+            read_only: scope.is_read_only,
+            owner: scope.owner.map(|owner| Owner {
+                uid: owner.uid,
+                gid: owner.gid,
+            }),
+            directory: Vec::from_iter(names).join("/"),
+            name: name.clone(),
+            expires_unix_s: expires.map(|expires| expires.seconds),
+        }
+    }
+
+    /// Whether `inode` is known to be in the token's directory.
+    pub(super) fn covers(&self, view: &View, inode: InodeNumber) -> bool {
+        view.is_in_scope(self.id, inode).unwrap_or(false)
+    }
+
+    /// Removes from `recall` the names in directories that have left the token's directory, since a lease survives such a move.
+    pub(super) fn hide_names(&self, parts: &Components, recall: &mut Recall) {
+        let RecallScope::Inodes(inodes) = &mut recall.scope else {
+            return;
+        };
+        let view = parts.metadata.view();
+        for recalled in inodes.iter_mut().filter(|recalled| !recalled.names.is_empty()) {
+            if !view.as_ref().is_ok_and(|view| self.covers(view, recalled.inode)) {
+                recalled.names.clear();
+                recalled.other_names = OtherNames::Gone;
+            }
+        }
+    }
+}
+
+/// Ends `responses` with the reason once the client's token, if it has one, is no longer valid.
+pub(super) fn while_valid<A: Send + 'static>(
+    node: NodeHandle,
+    confinement: Option<Arc<Confinement>>,
+    responses: impl Stream<Item = Result<A, Status>> + Send + 'static,
+) -> ReplyStream<A> {
+    let responses: ReplyStream<A> = Box::pin(responses);
+    let Some(confinement) = confinement else {
+        return responses;
+    };
+    let ended = Box::pin(async move {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if let Some(status) = node.parts().and_then(|parts| confinement.check(parts).err()) {
+                return status;
+            }
+        }
+    });
+    let mut responses = responses.take_until(ended);
+    Box::pin(stream::poll_fn(move |context| {
+        let next = responses.poll_next_unpin(context);
+        next.map(|next| next.or_else(|| responses.take_result().map(Err)))
+    }))
+}
