@@ -9,6 +9,7 @@ mod bad_disk;
 mod bad_input;
 mod clocks;
 mod confined_mounts;
+mod confinement;
 mod conformance;
 mod costs;
 mod deferred;
