@@ -76,10 +76,7 @@ pub(super) async fn answer(
     };
     if let (Some(confinement), Ok(ClientResponse::Reply(Ok(Reply::Extents(page))))) = (confinement, &executed)
     {
-        let (extents, key) = (page.extents.iter(), &confinement.tickets);
-        response.tickets = extents
-            .map(|extent| key.issue(extent.chunk, extent.chunk_offset, extent.length))
-            .collect();
+        response.tickets = confinement.tickets.issue_for(&page.extents);
     }
     let (reply, took) = (&executed.unwrap_or_else(ClientResponse::from), began.elapsed());
     response.reply = codec::encode(reply);

@@ -4,8 +4,8 @@
 //! the chunk and a range of bytes, and a response reveals nothing outside that range, not even through its CRCs.
 
 use quorumfs_metadata::{ClusterKey, TokenId};
-use quorumfs_proto::ChunkId;
 use quorumfs_proto::chunk::block_crcs;
+use quorumfs_proto::{ChunkId, Extent};
 use quorumfs_wire::{GetChunkResponse, Ticket};
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
@@ -23,7 +23,26 @@ impl TicketKey {
         TicketKey(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
     }
 
-    pub(super) fn issue(&self, chunk: ChunkId, offset: u32, length: u32) -> Ticket {
+    /// Returns a ticket for each of `extents`. Extents that are adjacent in their chunk get the same one, so that the client can read
+    /// them with one request.
+    pub(super) fn issue_for(&self, extents: &[Extent]) -> Vec<Ticket> {
+        let end = |extent: &Extent| extent.chunk_offset + extent.length;
+        let mut sorted = Vec::from_iter(extents.iter().enumerate());
+        sorted.sort_unstable_by_key(|(_, extent)| (extent.chunk, extent.chunk_offset));
+        let mut tickets = vec![Ticket::default(); extents.len()];
+        for run in
+            sorted.chunk_by(|(_, one), (_, next)| one.chunk == next.chunk && end(one) == next.chunk_offset)
+        {
+            let (first, last) = (run[0].1, run[run.len() - 1].1);
+            let ticket = self.issue(first.chunk, first.chunk_offset, end(last) - first.chunk_offset);
+            for (at, _) in run {
+                tickets[*at] = ticket;
+            }
+        }
+        tickets
+    }
+
+    fn issue(&self, chunk: ChunkId, offset: u32, length: u32) -> Ticket {
         let words = [chunk.session.0, chunk.counter, offset.into(), length.into()].map(u64::to_be_bytes);
         let mac = hmac::sign(&self.0, words.as_flattened());
         let (words, _) = mac.as_ref().as_chunks::<8>();
@@ -70,6 +89,19 @@ mod tests {
 
     fn key(cluster: u8, token: u64) -> TicketKey {
         TicketKey::new(&ClusterKey([cluster; 32]), TokenId(token))
+    }
+
+    #[test]
+    fn only_adjacent_extents_of_one_chunk_share_a_ticket() {
+        let extents = [(1, 10), (2, 31), (1, 21), (1, 0)].map(|(counter, chunk_offset)| Extent {
+            file_offset: 0,
+            length: 10,
+            chunk: ChunkId { counter, ..CHUNK },
+            chunk_offset,
+        });
+        let tickets = key(1, 1).issue_for(&extents);
+        let ranges = Vec::from_iter(tickets.iter().map(|ticket| (ticket.offset, ticket.length)));
+        assert_eq!(ranges, [(0, 20), (31, 10), (21, 10), (0, 20)]);
     }
 
     #[test]
