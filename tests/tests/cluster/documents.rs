@@ -30,7 +30,10 @@ const SNAPSHOTS: &str = "node/docs/snapshots.md";
 const TOUR: &str = "node/docs/tour.md";
 
 /// Commands that no test runs, and why.
-const NOT_RUN: [(&str, &str); 4] = [
+const NOT_RUN: [(&str, &str); 7] = [
+    ("smbpasswd -a", "it changes the accounts of the machine"),
+    ("qemu-system-x86_64", "booting a guest takes minutes without KVM"),
+    ("cryptsetup luksFormat", "it needs the device mapper and systemd"),
     ("scripts/test.sh  ", "it runs this test"),
     (
         "apt install ./quorumfs_*.deb ./quorumfs-node_*.deb\n",
