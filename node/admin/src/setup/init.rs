@@ -29,6 +29,11 @@ pub fn run(arguments: &Arguments, wanted: &InitArgs) -> anyhow::Result<()> {
             "this machine already belongs to a cluster; invite further nodes on the machine that has {CA_DIRECTORY}"
         );
         complain!("this machine is already the node {address}, and keeps its settings in {DEFAULT_FILE}");
+        if local.data.identity()?.cluster.is_none() {
+            complain!(
+                "its data directory is empty, so it rejoins its peers; for a new cluster, stop the node and delete the generated settings"
+            );
+        }
         local.start()?;
     } else {
         let peer = guests.first().map(|guest| guest.host.as_str());

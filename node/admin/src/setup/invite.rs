@@ -82,6 +82,9 @@ fn mount(node: &Node, wanted: &InviteArgs) -> anyhow::Result<String> {
             let directory = directory.trim_matches('/');
             files::make_directory(node, &encoded(directory))?;
             complain!("created the directory /{directory}");
+            if let Some(owner) = &wanted.owner {
+                complain!("it belongs to root; after mounting, run `chown {owner} DIRECTORY`");
+            }
             token::create(node, &request)?
         }
         (made, _) => made?,

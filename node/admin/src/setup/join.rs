@@ -203,7 +203,7 @@ fn cluster_status(invitation: &Invitation, is_current: bool) -> anyhow::Result<S
         });
     }
     bail!(
-        "cannot reach the cluster (check its status, its host names and the firewall): {}",
+        "cannot reach the cluster (check its status, its host names and the firewall, and that the invitation is for it): {}",
         problems.join("; ")
     )
 }

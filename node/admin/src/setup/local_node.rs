@@ -159,8 +159,13 @@ impl LocalNode {
                 "{DEFAULT_FILE} sets `{key}`, so this node was configured manually; remove the setting if no node uses it"
             );
         }
+        let service = Service::find()?;
+        ensure!(
+            !file.generated.is_empty() || !service.is_running(),
+            "a node with other settings is running on this machine; stop it if it is no longer needed"
+        );
         Ok(LocalNode {
-            service: Service::find()?,
+            service,
             data: DataDirectory::configured()?,
             file,
         })

@@ -18,7 +18,7 @@ const FSTAB: &str = "/etc/fstab";
 const TOKENS: &str = "/etc/quorumfs/mounts";
 const HELPER: &str = "/sbin/mount.quorumfs";
 /// The manual's page on mounting explains these options.
-const OPTIONS: &str = "_netdev,nofail,x-systemd.automount,x-systemd.after=quorumfs-node.service";
+const OPTIONS: &str = "_netdev,nofail,x-systemd.after=quorumfs-node.service";
 
 /// Mounts at `directory`, now and at each boot. Returns its absolute path.
 pub fn set_up(invitation: &MountString, directory: &str) -> anyhow::Result<String> {
@@ -132,13 +132,20 @@ fn with_entry(fstab: &str, directory: &str, file: &str) -> anyhow::Result<Option
             return Ok(None);
         }
     }
+    // Without autofs, as in many containers, systemd would not mount an automount entry at all. The mount then waits for a cluster
+    // that boots at the same time.
+    let at_boot = if Path::new("/dev/autofs").exists() {
+        "x-systemd.automount"
+    } else {
+        "mount-timeout=80"
+    };
     let separator = if fstab.is_empty() || fstab.ends_with('\n') {
         ""
     } else {
         "\n"
     };
     Ok(Some(format!(
-        "{fstab}{separator}quorumfs {escaped} quorumfs {option},{OPTIONS} 0 0\n"
+        "{fstab}{separator}quorumfs {escaped} quorumfs {option},{OPTIONS},{at_boot} 0 0\n"
     )))
 }
 
