@@ -88,7 +88,8 @@ impl Disks {
         self.home.clone()
     }
 
-    /// Returns a counter that increases whenever a disk enters or leaves service, so that any chunk may have appeared or vanished.
+    /// Returns a counter that increases whenever a disk enters or leaves service, or finishes a write that nobody waits for any
+    /// more, so that chunks may have appeared or vanished unnoticed.
     pub fn generation(&self) -> watch::Receiver<u64> {
         self.generation.subscribe()
     }
@@ -218,9 +219,14 @@ impl Disks {
             };
             let Some(result) = ended else {
                 let (duplicates, id) = (self.duplicates.clone(), chunk.id());
+                let (others, generation) = (stores.clone(), self.generation.clone());
                 quorumfs_runtime::spawn(async move {
                     if put.await.is_ok() {
                         duplicates.add(id);
+                        // If the chunk was deleted meanwhile, it has now reappeared, like the chunks of a disk that returns.
+                        if !others.iter().any(|other| other.content.contains(id)) {
+                            generation.send_modify(|generation| *generation += 1);
+                        }
                     }
                 });
                 // The store is chosen again if all others reject the chunk.
