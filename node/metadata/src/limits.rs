@@ -10,6 +10,10 @@ pub(super) const PATH_LOCKS_MAX: usize = if cfg!(test) { 4 } else { 4096 };
 /// Maximum number of tokens. It is limited because a command that sets a token reads the keys of all tokens.
 pub(super) const TOKENS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
 
+/// How far the deferred changes of confined sessions may exceed a quota: the full queues of eight evicted mounts.
+pub(super) const OVERDRAFT_BYTES_MAX: u64 = 64 << 20;
+pub(super) const OVERDRAFT_INODES_MAX: u64 = if cfg!(test) { 2 } else { 16_384 };
+
 /// Maximum number of quotas. It is limited because all quotas are kept in memory.
 pub(super) const QUOTAS_MAX: usize = if cfg!(test) { 4 } else { 10_000 };
 

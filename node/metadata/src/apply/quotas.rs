@@ -24,7 +24,7 @@ use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Timestamp}
 
 use super::super::command::Effects;
 use super::super::fault::{Failure, StorageFault};
-use super::super::limits::{QUOTAS_MAX, level};
+use super::super::limits::{OVERDRAFT_BYTES_MAX, OVERDRAFT_INODES_MAX, QUOTAS_MAX, level};
 use super::super::overlay::KeyRange;
 use super::super::quotas::Counted;
 use super::super::tables::{Dirents, Inodes, QuotaCount, QuotaRecord, Quotas, Rows as _};
@@ -201,7 +201,8 @@ impl Transaction<'_> {
     ///
     /// # Errors
     /// [`FsError::QuotaExceeded`] if usage grows and ends up above a limit, unless that growth was admitted under a write lease or
-    /// is the temporary excess of a restore. Steps without a session, such as a recount, are never rejected.
+    /// is the temporary excess of a restore. The excess of a confined session is limited. Steps without a session, such as a
+    /// recount, are never rejected.
     pub(super) fn count_changes(&mut self) -> Result<(), Failure> {
         if self.writer.summary.quotas.is_empty() {
             return Ok(());
@@ -225,18 +226,29 @@ impl Transaction<'_> {
                 }
             }
         }
+        let overdraft = |is_admitted: bool, confined_max: u64| match (is_admitted, self.confinement) {
+            (false, _) => 0,
+            // The log does not record allowances, so a client can claim one that it never got.
+            (true, Some(_)) => confined_max,
+            (true, None) => u64::MAX,
+        };
+        let extra_bytes = overdraft(self.is_within_allowance, OVERDRAFT_BYTES_MAX);
+        // A deferred creation may share its command with data that was not deferred.
+        let extra_inodes = overdraft(
+            self.is_within_allowance || self.has_deferred,
+            OVERDRAFT_INODES_MAX,
+        );
         for (directory, quota) in ledger.changed {
             let used_before = before.get(&directory).map(|quota| quota.used).unwrap_or_default();
             let limits = quota
                 .limits
-                .filter(|_| self.session.is_some() && !self.is_within_allowance)
+                .filter(|_| self.session.is_some())
                 .unwrap_or_default();
-            let exceeds = |used: u64, before: u64, limit: Option<u64>| {
-                used > before && limit.is_some_and(|limit| used > limit)
+            let exceeds = |used: u64, before: u64, limit: Option<u64>, overdraft: u64| {
+                used > before && limit.is_some_and(|limit| used > limit.saturating_add(overdraft))
             };
-            // A deferred creation may share its command with data that was not deferred.
-            if exceeds(quota.used.bytes, used_before.bytes, limits.bytes)
-                || (!self.has_deferred && exceeds(quota.used.inodes, used_before.inodes, limits.inodes))
+            if exceeds(quota.used.bytes, used_before.bytes, limits.bytes, extra_bytes)
+                || exceeds(quota.used.inodes, used_before.inodes, limits.inodes, extra_inodes)
             {
                 return Err(FsError::QuotaExceeded.into());
             }

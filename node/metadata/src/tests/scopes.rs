@@ -1,5 +1,7 @@
 //! Mount tokens: random trees against a walk of each scope, and single rules. Session 1 is not confined.
 
+mod resources;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;

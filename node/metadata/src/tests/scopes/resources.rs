@@ -1,0 +1,43 @@
+//! The limits on what the holder of a mount token can take from the rest of the cluster.
+
+use super::*;
+
+/// Returns `operation` with the marker of a deferred change to `inode`.
+fn deferred(at: Timestamp, inode: InodeNumber, operation: Operation) -> Command {
+    let other = None;
+    Command::of(vec![Operation::Deferred { at, inode, other }, operation])
+}
+
+fn reserve(node: &mut Node, count: u32) -> Result<u64, FsError> {
+    let first = node.view().summary.next_inode;
+    run(node, Operation::ReserveInodes { count }).map(|_| first)
+}
+
+#[test]
+fn deferred_changes_exceed_a_quota_only_by_a_fixed_amount() {
+    let (mut node, [a, _, own, _]) = projects();
+    node.operate(set_quota(a, limits(Some(0), Some(1)))).unwrap();
+    mount(&mut node, 2, writable(a));
+    let mut write = |session, mib: u64| {
+        let mut command = write_chunks(Target::Inode(own), session, mib, &[mib << 20], 1 << 20);
+        let marker = Operation::DeferredWriteV1 {
+            inode: own,
+            content_version: node.attributes(own).content_version,
+        };
+        command.operations.insert(0, marker);
+        node.call(session, command).0.err()
+    };
+    for mib in 1..=64 {
+        assert_eq!(write(2, mib), None);
+    }
+    assert_eq!([write(2, 65), write(1, 65)], [Some(FsError::QuotaExceeded), None]);
+
+    let first = reserve(&mut node, 3).unwrap();
+    let errors = [first, first + 1, first + 2].map(|number| {
+        let creation = create(a, &number.to_string(), NewKind::File);
+        node.call(2, deferred(EXPIRY, InodeNumber(number), creation))
+            .0
+            .err()
+    });
+    assert_eq!(errors, [None, None, Some(FsError::QuotaExceeded)]);
+}
