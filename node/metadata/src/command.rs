@@ -258,6 +258,7 @@ pub enum LogBody {
     },
     /// Like [`LogBody::OpenSessionWithKey`], for a session that is confined to the scope of a mount token. The result is
     /// [`ApplyResult::WrongKey`] if the ID was used without this token, and [`ApplyResult::UnknownSession`] if the token does not work.
+    /// It is [`FsError::NoSpace`] if there are too many confined sessions.
     OpenScopedSession {
         /// Random ID chosen by the client.
         session: SessionId,

@@ -14,6 +14,13 @@ pub(super) const TOKENS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
 pub(super) const OVERDRAFT_BYTES_MAX: u64 = 64 << 20;
 pub(super) const OVERDRAFT_INODES_MAX: u64 = if cfg!(test) { 2 } else { 16_384 };
 
+/// Maximum number of live sessions of one mount token, and of all mount tokens. The rest is left for other mounts and the nodes.
+pub(super) const TOKEN_SESSIONS_MAX: usize = if cfg!(test) { 3 } else { 1024 };
+pub(super) const CONFINED_SESSIONS_MAX: usize = if cfg!(test) { 5 } else { 3584 };
+
+/// A mount token with this many blocks of unused inode numbers gets no more. A mount leaves one or two behind when it ends.
+pub(super) const RESERVED_BLOCKS_MAX: usize = if cfg!(test) { 4 } else { 16_384 };
+
 /// Maximum number of quotas. It is limited because all quotas are kept in memory.
 pub(super) const QUOTAS_MAX: usize = if cfg!(test) { 4 } else { 10_000 };
 

@@ -372,7 +372,16 @@ impl WritePath {
             },
             (_, None) => LogBody::OpenSession { session, description },
         };
-        self.propose(body).await
+        match self.propose(body).await {
+            ClientResponse::Outcome(Err(FsError::NoSpace)) => {
+                let reason = String::from(
+                    "too many mounts use this mount token, or mount tokens in general: unmount some, or wait a minute if \
+                     some have ended",
+                );
+                Refusal::Invalid { reason }.into()
+            }
+            reply => reply,
+        }
     }
 
     /// Sets the number of replicas of each chunk. The effective number is limited by the number of nodes that store data.

@@ -10,6 +10,8 @@ use quorumfs_rules::attributes::drop_privileges;
 use super::transaction::Transaction;
 use super::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
+use crate::limits::RESERVED_BLOCKS_MAX;
+use crate::overlay::KeyRange;
 use crate::quotas::NO_DIRECTORY;
 use crate::scope_index::Confinement;
 use crate::tables::{InodeRecord, Inodes, NumberBlock, Reservations};
@@ -126,10 +128,18 @@ impl Transaction<'_> {
     }
 
     /// Records reserved inode numbers for the session's token. A mount keeps its numbers when it opens a new session.
-    pub(super) fn record_reservation(&mut self, first: InodeNumber, count: u32) -> Result<(), StorageFault> {
+    pub(super) fn record_reservation(&mut self, first: InodeNumber, count: u32) -> Result<(), Failure> {
         let Some(Confinement { token, .. }) = self.confinement else {
             return Ok(());
         };
+        // Old numbers cannot be dropped instead, because a mount may have given them to files that it has yet to commit.
+        let blocks = KeyRange::prefix(&token.0.to_be_bytes());
+        let blocks = self
+            .writer
+            .collect_keys::<Reservations>(blocks, RESERVED_BLOCKS_MAX)?;
+        if blocks.len() == RESERVED_BLOCKS_MAX {
+            return Err(FsError::NoSpace.into());
+        }
         let numbers = first.0..first.0 + u64::from(count);
         for block in numbers.start / NumberBlock::NUMBERS..numbers.end.div_ceil(NumberBlock::NUMBERS) {
             let mut unused = self

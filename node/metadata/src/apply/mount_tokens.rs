@@ -15,7 +15,7 @@ use super::transaction::Transaction;
 use super::writer::RowWriter;
 use crate::command::{ApplyResult, SessionKey};
 use crate::fault::{Failure, StorageFault};
-use crate::limits::{TOKENS_MAX, level};
+use crate::limits::{CONFINED_SESSIONS_MAX, TOKEN_SESSIONS_MAX, TOKENS_MAX, level};
 use crate::overlay::KeyRange;
 use crate::scope_index::ScopeIndex;
 use crate::tables::{
@@ -163,6 +163,14 @@ impl RowWriter {
         };
         if is_foreign {
             return Ok(ApplyResult::WrongKey);
+        }
+        if !scopes.sessions.contains_key(&session) {
+            let living = self.summary.living.keys();
+            let tokens = Vec::from_iter(living.filter_map(|other| scopes.sessions.get(other).copied()));
+            let own = tokens.iter().filter(|other| **other == token).count();
+            if own >= TOKEN_SESSIONS_MAX || tokens.len() >= CONFINED_SESSIONS_MAX {
+                return Ok(ApplyResult::Outcome(Err(FsError::NoSpace)));
+            }
         }
         self.put::<SessionTokens>(&session, &token);
         self.scopes_mut().sessions.insert(session, token);

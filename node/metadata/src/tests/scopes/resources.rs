@@ -41,3 +41,27 @@ fn deferred_changes_exceed_a_quota_only_by_a_fixed_amount() {
     });
     assert_eq!(errors, [None, None, Some(FsError::QuotaExceeded)]);
 }
+
+#[test]
+fn tokens_cannot_use_up_the_sessions() {
+    let (mut node, [a, b, ..]) = projects();
+    mount(&mut node, 2, writable(a));
+    mount(&mut node, 3, writable(b));
+    let is_opened = [(4, 2), (5, 2), (6, 2), (7, 3), (8, 3), (5, 2)]
+        .map(|(session, token)| open(&mut node, session, token) == ApplyResult::Done);
+    assert_eq!(is_opened, [true, true, false, true, false, true]);
+    let session = SessionId(4);
+    node.apply(LogBody::EndSession { session });
+    assert_eq!(open(&mut node, 6, 2), ApplyResult::Done);
+}
+
+#[test]
+fn a_token_cannot_use_up_the_inode_numbers() {
+    let (mut node, [a, ..]) = projects();
+    mount(&mut node, 2, writable(a));
+    let [first, _, last] = [(); 3].map(|()| reserve(&mut node, 1024).unwrap());
+    assert_eq!(reserve(&mut node, 1024), Err(FsError::NoSpace));
+    assert_eq!(node.view().summary.next_inode, last + 1024);
+    let creation = deferred(EXPIRY, InodeNumber(first), create(a, "new", NewKind::File));
+    node.call(2, creation).0.unwrap();
+}
