@@ -2,7 +2,8 @@
 //!
 //! If only one session has locks on a file, it becomes the *decider* and manages them locally, without commands. When another
 //! session requests a lock, the request is queued and the decider is told to report its locks. From then on each lock operation is
-//! a command, until only one session is left again.
+//! a command, until only one session is left again. A session with a read-only mount token never becomes the decider, because a
+//! decider that does not report blocks every request, as an exclusive lock would.
 //!
 //! Queued requests are granted in order, and their sessions are notified ([`RowWriter::lock_news`]). A request that can neither be
 //! granted nor wait is dropped from the queue. Its session then retries and receives the error.
@@ -13,6 +14,7 @@ use std::collections::BTreeSet;
 
 use quorumfs_proto::limits::FILE_LOCKS_MAX;
 use quorumfs_proto::lock::{FileLocks, Lock, LockAction, LockOwner, LockResult, QueuedLock};
+use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId};
 
 use super::super::fault::{Failure, StorageFault};
@@ -33,7 +35,10 @@ impl Transaction<'_> {
     ) -> Result<OperationResult, Failure> {
         let session = self.session()?;
         let result = match (self.peek(inode)?, action) {
-            (Some(_), _) if !self.is_outside(inode)? => self.writer.change_locks(session, inode, action)?,
+            (Some(_), _) if !self.is_outside(inode)? => {
+                let scope = self.confinement.map(|confinement| confinement.scope);
+                self.writer.change_locks(session, scope, inode, action)?
+            }
             (_, LockAction::Take { .. }) => return Err(FsError::Stale.into()),
             // The file may have been moved out of the scope while the session had locks on it.
             (Some(_), _) => {
@@ -51,6 +56,7 @@ impl RowWriter {
     fn change_locks(
         &mut self,
         session: SessionId,
+        scope: Option<Scope>,
         inode: InodeNumber,
         action: &LockAction,
     ) -> Result<LockResult, Failure> {
@@ -62,7 +68,10 @@ impl RowWriter {
             file.decider = None;
         }
         let result = match action {
-            LockAction::Take { lock, waits } => self.take_lock(inode, &mut file, lock, *waits)?,
+            LockAction::Take { lock, waits } => {
+                let may_decide = scope.is_none_or(|scope| !scope.is_read_only);
+                self.take_lock(inode, &mut file, lock, *waits, may_decide)?
+            }
             LockAction::Release { owner, range } => {
                 file.held.release(session, *owner, *range);
                 if file.held.len() > 2 * FILE_LOCKS_MAX {
@@ -86,6 +95,10 @@ impl RowWriter {
                     }
                     file.held.take(*lock);
                 }
+                // Otherwise each of a token's sessions could add a full report, and the work for this file would be unbounded.
+                if scope.is_some() && file.held.len() > before.held.len().max(2 * FILE_LOCKS_MAX) {
+                    return Err(FsError::NoLocks.into());
+                }
                 LockResult::Released
             }
         };
@@ -100,6 +113,7 @@ impl RowWriter {
         file: &mut FileLocks,
         lock: &Lock,
         waits: bool,
+        may_decide: bool,
     ) -> Result<LockResult, Failure> {
         if let Some(decider) = file.decider {
             queue(file, lock, waits)?;
@@ -122,9 +136,10 @@ impl RowWriter {
             return Err(FsError::NoLocks.into());
         }
         let is_alone = file.queue.is_empty() && file.held.iter().all(|held| held.session == lock.session);
-        file.decider = is_alone.then_some(lock.session);
+        let decides = is_alone && may_decide;
+        file.decider = decides.then_some(lock.session);
         Ok(LockResult::Taken {
-            decides: is_alone.then(|| file.held.clone()),
+            decides: decides.then(|| file.held.clone()),
         })
     }
 

@@ -430,6 +430,7 @@ fn a_read_token_takes_only_shared_locks_and_can_always_give_them_up() {
         assert_eq!(run(&mut node, operation), Err(FsError::ReadOnly));
     }
     run(&mut node, lock(own, LockMode::Shared)).unwrap();
+    assert_eq!(node.view().locks(own).unwrap().decider, None);
     node.operate(rename((a, "f"), (b, "moved"))).unwrap();
     let action = LockAction::State { locks: Vec::new() };
     run(&mut node, Operation::Locks { inode: own, action }).unwrap();

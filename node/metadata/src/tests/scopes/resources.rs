@@ -65,3 +65,24 @@ fn a_token_cannot_use_up_the_inode_numbers() {
     let creation = deferred(EXPIRY, InodeNumber(first), create(a, "new", NewKind::File));
     node.call(2, creation).0.unwrap();
 }
+
+#[test]
+fn reports_cannot_add_locks_without_limit() {
+    let (mut node, [a, _, inode, _]) = projects();
+    mount(&mut node, 2, writable(a));
+    open(&mut node, 3, 2);
+    let errors = [(2, 2048), (3, 1)].map(|(session, count)| {
+        let locks = Vec::from_iter((0..count).map(|owner| Lock {
+            session: SessionId(session),
+            owner: LockOwner::Flock(owner),
+            range: LockRange::WHOLE,
+            mode: LockMode::Shared,
+            process: 1,
+        }));
+        let action = LockAction::State { locks };
+        node.call(session, Command::single(Operation::Locks { inode, action }))
+            .0
+            .err()
+    });
+    assert_eq!(errors, [None, Some(FsError::NoLocks)]);
+}
