@@ -75,6 +75,16 @@ impl Summary {
             .is_some_and(|root| self.chain(to).all(|at| at != root))
     }
 
+    /// Whether an inode that records the boundary `from` is certainly outside a scope that contains `to`, even during a recount.
+    pub(super) fn enters_counted_scope(&self, from: InodeNumber, to: InodeNumber) -> bool {
+        let is_counted = |at: &InodeNumber| {
+            let scope = self.scopes.roots.get(at);
+            scope.is_some_and(|scope| scope.hidden_through.is_some())
+        };
+        let root = self.chain(to).find(is_counted);
+        root.is_some_and(|root| self.chain(from).all(|at| at != root))
+    }
+
     fn chain(&self, boundary: InodeNumber) -> impl Iterator<Item = InodeNumber> {
         std::iter::successors(Some(boundary), |at| self.quotas.get(at).map(|quota| quota.around))
     }

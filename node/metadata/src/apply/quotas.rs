@@ -14,6 +14,7 @@
 //!
 //! Invariant: a quota's `used` is the sum over all linked inodes that record its directory, plus all quotas directly inside it.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -24,7 +25,9 @@ use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Timestamp}
 
 use super::super::command::Effects;
 use super::super::fault::{Failure, StorageFault};
-use super::super::limits::{OVERDRAFT_BYTES_MAX, OVERDRAFT_INODES_MAX, QUOTAS_MAX, level};
+use super::super::limits::{
+    COUNTED_ANCESTORS_MAX, OVERDRAFT_BYTES_MAX, OVERDRAFT_INODES_MAX, QUOTAS_MAX, level,
+};
 use super::super::overlay::KeyRange;
 use super::super::quotas::Counted;
 use super::super::tables::{Dirents, Inodes, QuotaCount, QuotaRecord, Quotas, Rows as _};
@@ -176,7 +179,9 @@ impl Transaction<'_> {
             _ => {
                 names_left > 0
                     && !is_known
-                    && (!summary.counts_for_quotas || summary.leaves_scope(before, towards))
+                    && (!summary.counts_for_quotas
+                        || summary.leaves_scope(before, towards)
+                        || summary.enters_counted_scope(before, towards))
             }
         };
         if leaves_others {
@@ -282,12 +287,21 @@ impl Transaction<'_> {
         let rest = if after.is_empty() { all } else { all.after(after) };
         let rows = self.writer.collect::<Dirents>(rest, entries_max)?;
         let last = rows.last().filter(|_| rows.len() == entries_max);
-        let last = last.map(|(key, _)| Bytes::copy_from_slice(&Dirents::key(key)));
+        let mut last = last.map(|(key, _)| Bytes::copy_from_slice(&Dirents::key(key)));
         let mut known = None;
-        for (key, entry) in rows {
+        let ancestors = Cell::new(0u32);
+        let is_bounded = self.writer.summary.feature_level >= level::MOUNT_TOKENS;
+        for (at, (key, entry)) in rows.iter().enumerate() {
+            if is_bounded && ancestors.get() >= COUNTED_ANCESTORS_MAX {
+                last = Some(Bytes::copy_from_slice(&Dirents::key(&rows[at - 1].0)));
+                break;
+            }
             let towards = match known {
                 Some((directory, towards)) if directory == key.directory => towards,
-                _ => self.quota_within(key.directory)?,
+                _ => self.writer.summary.quota_within(key.directory, |inode| {
+                    ancestors.set(ancestors.get().saturating_add(1));
+                    self.peek(inode)
+                })?,
             };
             known = Some((key.directory, towards));
             let Some(record) = self

@@ -483,3 +483,12 @@ fn an_enclosing_quota_shows_only_its_free_space() {
         .map(|quota| (quota.directory, quota.used.inodes, quota.limits.inodes));
     assert_eq!(Vec::from_iter(shown), [(a, 1, Some(7))]);
 }
+
+#[test]
+fn no_hard_link_enters_a_scope_during_a_recount() {
+    let (mut node, [a, _, own, other]) = projects();
+    mount(&mut node, 2, writable(a));
+    node.operate(set_quota(ROOT, limits(None, None))).unwrap();
+    assert_eq!(node.operate(link(other, (a, "new"))), Err(FsError::CrossesQuota));
+    node.operate(link(own, (a, "new"))).unwrap();
+}

@@ -86,3 +86,15 @@ fn reports_cannot_add_locks_without_limit() {
     });
     assert_eq!(errors, [None, Some(FsError::NoLocks)]);
 }
+
+#[test]
+fn a_deep_tree_is_counted_in_short_steps() {
+    let (mut node, [a, ..]) = projects();
+    let deepest = (0..30).fold(a, |parent, _| directory(&mut node, parent, "d"));
+    create_token(&mut node, 2, writable(a));
+    node.apply(LogBody::CountForQuotas { entries_max: 4096 });
+    assert!(node.view().counts_for_quotas());
+    count_all(&mut node, 4096);
+    assert!(node.view().is_in_scope(TOKEN, deepest).unwrap());
+    check_quotas(&node.view(), &BTreeSet::new());
+}
