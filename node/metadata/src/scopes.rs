@@ -128,7 +128,9 @@ impl View {
         }
         // Names in a directory that is inside need no lookup: the mount may recall their leases by listing it anyway.
         for inode in command.concerned_inodes(|_, _| None) {
-            let may_be_new = !inode.is_past() && !self.layers.contains::<Inodes>(&inode)?;
+            // To the lease table, the number 0 means every inode.
+            let may_be_new =
+                inode != NO_DIRECTORY && !inode.is_past() && !self.layers.contains::<Inodes>(&inode)?;
             if !may_be_new && !self.layers.is_inside(&self.summary, &confinement, inode)? {
                 return Err(FsError::Stale.into());
             }

@@ -348,6 +348,12 @@ impl Clients {
 
         let requests = [
             opening(session),
+            // A new leader does not wait for the leases of a session with this description.
+            ClientRequest::OpenSessionWithKey {
+                session: SessionId(2),
+                description: String::from("REST of node 1"),
+                secret: SECRET,
+            },
             ClientRequest::OpenSession {
                 session: SessionId(1),
                 description: String::new(),

@@ -9,6 +9,7 @@ use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Timestamp,
 };
 use quorumfs_rules::Rows as _;
+use quorumfs_rules::attributes::valid_time;
 use quorumfs_rules::names::directory;
 
 use super::super::fault::Failure;
@@ -23,6 +24,10 @@ impl Transaction<'_> {
         inode: InodeNumber,
         other: Option<InodeNumber>,
     ) -> Result<OperationResult, Failure> {
+        // The time ends up in attributes that other mounts read.
+        if self.confinement.is_some() {
+            valid_time(at)?;
+        }
         self.deferred = Some(Deferred { at, inode, other });
         self.has_deferred = true;
         Ok(OperationResult::Done)

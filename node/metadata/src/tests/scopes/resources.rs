@@ -98,3 +98,19 @@ fn a_deep_tree_is_counted_in_short_steps() {
     assert!(node.view().is_in_scope(TOKEN, deepest).unwrap());
     check_quotas(&node.view(), &BTreeSet::new());
 }
+
+#[test]
+fn impossible_times_and_inode_numbers_are_rejected() {
+    let (mut node, [a, ..]) = projects();
+    mount(&mut node, 2, writable(a));
+    let at = Timestamp {
+        seconds: -1,
+        nanoseconds: u32::MAX,
+    };
+    assert_eq!(
+        node.call(2, deferred(at, a, chmod(a, 0o700))).0,
+        Err(FsError::InvalidArgument)
+    );
+    let wildcard = Command::single(chmod(InodeNumber(0), 0o700));
+    assert!(node.view().check_command(TOKEN, &wildcard).is_err());
+}
