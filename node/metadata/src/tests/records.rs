@@ -7,12 +7,13 @@ use bytes::Bytes;
 use quorumfs_proto::codec::DecodeError;
 use quorumfs_proto::command::NewKind;
 use quorumfs_proto::quota::QuotaLimits;
-use quorumfs_proto::snapshot::{SnapshotAction, SnapshotKind};
+use quorumfs_proto::scope::{Owner, Scope};
+use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::*;
 
 use super::super::overlay::{Direction, KeyRange};
 use super::super::tables::*;
-use super::super::{LogBody, Row, View};
+use super::super::{ClusterKey, LogBody, MountToken, Row, SessionKey, TokenId, View};
 use super::support::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
@@ -125,6 +126,64 @@ fn stored_results_and_replies_keep_their_released_bytes() {
     }
     let reply = ClientResponse::Reply(Ok(Reply::Attributes(attributes)));
     assert_eq!(codec::encode(&reply), [&[1, 1, 0, 0], &bytes[..]].concat());
+}
+
+#[test]
+fn the_rows_and_log_entries_of_mount_tokens_keep_their_released_bytes() {
+    let time = |seconds, nanoseconds| Timestamp { seconds, nanoseconds };
+    let (id, cluster_key, secret) = (TokenId(20), ClusterKey([21; 32]), Sha256([2; 32]));
+    let token = MountToken {
+        secret,
+        name: String::from("n"),
+        directory: vec![name("d")],
+        scope: Scope {
+            root: InodeNumber(3),
+            is_read_only: false,
+            owner: Some(Owner { uid: 4, gid: 5 }),
+        },
+        created: time(3, 7),
+        expires: Some(time(4, 9)),
+    };
+    let bytes = [
+        &secret.0[..],
+        &[1, b'n', 1, 1, b'd', 3, 0, 1, 4, 5, 6, 7, 1, 8, 9],
+    ]
+    .concat();
+    let scope = ScopeRecord {
+        tokens: 2,
+        hidden_through: Some(SnapshotId(3)),
+    };
+    let mut block = NumberBlock::default();
+    block.insert(1024 + 64 + 2);
+    assert_layout(&token, level::MOUNT_TOKENS, &[&[1], &bytes]);
+    assert_layout(&scope, level::MOUNT_TOKENS, &[&[1, 2, 1, 3]]);
+    assert_layout(&block, level::MOUNT_TOKENS, &[&[1, 0, 4], &[0; 14]]);
+    assert_layout(&cluster_key, level::MOUNT_TOKENS, &[&[1], &[21; 32]]);
+    assert_layout(&id, level::MOUNT_TOKENS, &[&[1, 20]]);
+    assert_layout(&vec![id], level::MOUNT_TOKENS, &[&[1, 1, 20]]);
+    assert_eq!(
+        Reservations::key(&(id, 2)).to_vec(),
+        [20, 2].map(u64::to_be_bytes).concat()
+    );
+
+    let assert_entry = |body: LogBody, parts: &[&[u8]]| assert_eq!(codec::encode(&body), parts.concat());
+    let creation = LogBody::CreateMountToken {
+        id,
+        token,
+        cluster_key,
+    };
+    assert_entry(creation, &[&[1, 27, 20], &bytes, &[21; 32]]);
+    assert_entry(LogBody::RemoveMountToken { id }, &[&[1, 28, 20]]);
+    let opening = LogBody::OpenScopedSession {
+        session: SessionId(3),
+        description: String::from("d"),
+        key: SessionKey {
+            secret,
+            certificate: None,
+        },
+        token: id,
+    };
+    assert_entry(opening, &[&[1, 29, 3, 1, b'd'], &[2; 32], &[0, 20]]);
 }
 
 /// Returns a node below [`level::RECORDS`], and a file that is under a quota and has changed since a snapshot.
