@@ -121,6 +121,12 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
     assert_eq!(run(a, "quorumfs get volumes/data/file"), "first\nsecond\nthird\n");
     assert_eq!(run(a, "quorumfs token list | grep -c 'volume on'"), "2\n");
 
+    // Only the last machine that has used a volume deletes it.
+    run(
+        b,
+        "fails 'kept for a' podman volume rm data; quorumfs get volumes/data/file
+        quorumfs put plugin.pid volumes/older/file; fails 'files are kept' call Remove older; quorumfs rm -r volumes/older",
+    );
     run(a, "podman volume rm data");
     run(b, "call Remove data");
     assert_eq!(

@@ -131,9 +131,7 @@ impl<'a> Catalog<'a> {
     /// A stored string would go out of date when the members or the CA change, or when another directory takes the volume's name.
     /// The old token is revoked last, because a directory that loses its last token must be counted again.
     pub fn renew_token(&self, name: &VolumeName) -> anyhow::Result<String> {
-        let host =
-            std::fs::read_to_string("/proc/sys/kernel/hostname").context("cannot read the host name")?;
-        let own = format!("{TOKEN_PREFIX}{}", host.trim());
+        let own = own_token_name()?;
         let mut old = self.tokens(name)?;
         old.retain(|token| token.name == own);
         let wanted = json!({"name": own, "scope": "write", "mount": true, "directory": self.path(name)});
@@ -152,10 +150,13 @@ impl<'a> Catalog<'a> {
             .to_string())
     }
 
-    /// Deletes a volume with its files and tokens, unless a machine has mounted it.
+    /// Gives up this machine's token for a volume that is not mounted anywhere, and deletes the files if it was the last one.
+    ///
+    /// An engine prunes every volume that its own containers do not need, so its request cannot speak for other machines.
     pub fn remove(&self, name: &VolumeName) -> anyhow::Result<()> {
         let tokens = retry(SESSION_TIMEOUT, || {
-            let (tokens, used) = (self.tokens(name)?, self.tokens_in_use()?);
+            // Listing the mounts makes a lagging node catch up, so that it knows all tokens.
+            let (used, tokens) = (self.tokens_in_use()?, self.tokens(name)?);
             for token in &tokens {
                 let Some(host) = token.name.strip_prefix(TOKEN_PREFIX) else {
                     bail!(
@@ -171,11 +172,26 @@ impl<'a> Catalog<'a> {
             }
             Ok(tokens)
         })?;
-        self.revoke(&tokens)?;
-        if self.exists(name)? {
-            unless("not_found", files::remove(&self.node, &[self.path(name)], true))?;
+        if !self.exists(name)? {
+            return self.revoke(&tokens);
         }
-        Ok(())
+        let (path, own_name) = (self.path(name), own_token_name()?);
+        let (own, others): (Vec<Token>, Vec<Token>) =
+            tokens.into_iter().partition(|token| token.name == own_name);
+        if let Some(other) = others.first() {
+            self.revoke(&own)?;
+            bail!(
+                "this machine has given up the volume {name}, but its files are kept for {}; remove it there too, or run `quorumfs rm -r {path}`",
+                other.name.trim_start_matches(TOKEN_PREFIX)
+            );
+        }
+        ensure!(
+            !own.is_empty(),
+            "this machine has no token for the volume {name}, so its files are kept; to delete them, run `quorumfs rm -r {path}`"
+        );
+        // The token goes last, so that an interrupted removal can be repeated.
+        unless("not_found", files::remove(&self.node, &[path], true))?;
+        self.revoke(&own)
     }
 
     /// Returns the mount tokens for a volume and for the directories in it.
@@ -206,6 +222,11 @@ impl<'a> Catalog<'a> {
         }
         Ok(())
     }
+}
+
+fn own_token_name() -> anyhow::Result<String> {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").context("cannot read the host name")?;
+    Ok(format!("{TOKEN_PREFIX}{}", host.trim()))
 }
 
 /// Turns the error response with this code into `None`.
