@@ -106,6 +106,17 @@ fn six_commands_of_the_readme_give_three_nodes_and_a_mount() {
         test $(cat /etc/fstab /proc/mounts | grep -cFf invitation) = 0",
     );
 
+    // An invitation replaces no key, and contains no certificate that the cluster would reject.
+    run(
+        a,
+        "quorumfs tls init --dir other; echo precious >other/desk-key.pem
+        fails 'no certificate beside it' quorumfs invite desk --ca-dir other
+        grep precious other/desk-key.pem; rm other/desk-key.pem
+        fails 'valid node certificate' quorumfs invite desk --ca-dir other
+        quorumfs tls mount desk --dir /etc/quorumfs/ca
+        fails 'valid node certificate' quorumfs invite desk; cmp before /etc/quorumfs/node.toml",
+    );
+
     // The first node rejoins after the loss of its disk, instead of bootstrapping another cluster.
     a.kill("quorumfs-node");
     run(a, "rm -r /var/lib/quorumfs/*; quorumfs init");

@@ -141,6 +141,19 @@ pub fn nodes(ca: &Path, guests: &[Guest]) -> anyhow::Result<Vec<String>> {
             invited: invited.iter().take(ADDRESSES_MAX).cloned().collect(),
             credentials: credentials(ca, &guest.host)?,
         };
+        // The directory may hold another CA, or a certificate that has expired or is for a mount.
+        local_node::client_with(
+            std::slice::from_ref(&status.node.http_address),
+            &invitation.credentials,
+        )
+        .and_then(|client| query::<serde_json::Value>(&client, "/tokens"))
+        .with_context(|| {
+            format!(
+                "cannot use {}.pem in {} (it must be a valid node certificate from this cluster's CA)",
+                guest.host,
+                ca.display()
+            )
+        })?;
         invitations.push(invitation.encode()?);
     }
     system::rewrite(&file, &toml::to_string(&slots)?)?;
@@ -164,8 +177,13 @@ fn reserve(slots: &mut BTreeMap<String, u16>, taken: &BTreeSet<u16>, host: &str)
 /// Returns the TLS files of the node on `host`, and issues them if necessary. They stay beside the CA, for renewals.
 pub fn credentials(ca: &Path, host: &str) -> anyhow::Result<Credentials> {
     let (certificate, key) = (ca.join(format!("{host}.pem")), ca.join(format!("{host}-key.pem")));
-    // The key is written first, so without a certificate it has never been used.
+    // An interruption or a full disk may have left empty files.
     if system::read(&certificate)?.is_empty() {
+        ensure!(
+            system::read(&key)?.is_empty(),
+            "{} has no certificate beside it; restore that, or move the key away to get a new one",
+            key.display()
+        );
         system::remove(&certificate)?;
         system::remove(&key)?;
         tls::issue_for_node(ca, host)?;

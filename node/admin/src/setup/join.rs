@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Read as _};
-use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
@@ -181,12 +180,7 @@ fn settings(invitation: &Invitation, status: &Status, options: &NodeOptions) -> 
 
 /// Returns the status of a member of the invitation's cluster. With `is_current`, that member must be in touch with a majority.
 fn cluster_status(invitation: &Invitation, is_current: bool) -> anyhow::Result<Status> {
-    let files = tempfile::Builder::new()
-        .permissions(std::fs::Permissions::from_mode(0o700))
-        .tempdir_in("/run")?;
-    let identity = local_node::write_credentials(files.path(), &invitation.credentials, 0)?;
-    let nodes = Node::new(&invitation.http, &identity, true)?;
-    drop(files);
+    let nodes = local_node::client_with(&invitation.http, &invitation.credentials)?;
     let mut problems = Vec::new();
     for address in &invitation.http {
         let node = nodes.at(address);

@@ -3,6 +3,7 @@
 //! Invariant: the settings are written after the files that they name, and removed before them. A machine with generated settings
 //! therefore needs only to start its node.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -83,12 +84,17 @@ pub fn client() -> anyhow::Result<Node> {
     Node::new(&[http], &identity, true)
 }
 
+/// Returns a client for the nodes at `addresses` that presents an invitation's certificate.
+pub fn client_with(addresses: &[String], credentials: &Credentials) -> anyhow::Result<Node> {
+    let files = tempfile::Builder::new()
+        .permissions(std::fs::Permissions::from_mode(0o700))
+        .tempdir_in("/run")?;
+    let identity = write_credentials(files.path(), credentials, 0)?;
+    Node::new(addresses, &identity, true)
+}
+
 /// Writes the TLS files into `directory`, readable by `group`.
-pub fn write_credentials(
-    directory: &Path,
-    credentials: &Credentials,
-    group: u32,
-) -> anyhow::Result<Identity> {
+fn write_credentials(directory: &Path, credentials: &Credentials, group: u32) -> anyhow::Result<Identity> {
     let files = TLS_FILES.map(|(_, name)| directory.join(name));
     for (file, text) in files
         .iter()
