@@ -147,6 +147,15 @@ pub fn settings(
     Ok(table)
 }
 
+/// Whether the next attempt decides this setting anew. Any other setting in the generated block is the administrator's.
+fn is_generated(key: &str, value: &toml::Value) -> bool {
+    match key {
+        "data" => value.as_str() == Some(data_directory::DEFAULT),
+        "listen-grpc" | "listen-http" | "witness" | "zone" => true,
+        _ => RESERVED.contains(&key),
+    }
+}
+
 /// This machine's node, which was not configured manually.
 pub struct LocalNode {
     pub service: Service,
@@ -223,7 +232,8 @@ impl LocalNode {
         }
         self.service.disable()?;
         self.file = SettingsFile::read()?;
-        if !std::mem::take(&mut self.file.generated).is_empty() {
+        if !self.file.generated.is_empty() {
+            self.file.dissolve_block(is_generated);
             self.file.write()?;
         }
         for (_, name) in TLS_FILES {

@@ -1,4 +1,4 @@
-//! Maintains a marked block of settings at the top of the node's config file. The rest of the file is never changed.
+//! Maintains a marked block of settings at the top of the node's config file. The other lines are never changed.
 
 use anyhow::Context as _;
 use toml::Table;
@@ -35,6 +35,18 @@ impl SettingsFile {
         toml::from_str(&self.rest).context(DEFAULT_FILE)
     }
 
+    /// Removes the block. Its settings stay in the file unless `is_generated` selects them.
+    pub fn dissolve_block(&mut self, is_generated: impl Fn(&str, &toml::Value) -> bool) {
+        let block = std::mem::take(&mut self.generated);
+        let kept: Table = block
+            .into_iter()
+            .filter(|(key, value)| !is_generated(key, value))
+            .collect();
+        if !kept.is_empty() {
+            self.rest.insert_str(0, &kept.to_string());
+        }
+    }
+
     pub fn write(&self) -> anyhow::Result<()> {
         if self.generated.is_empty() {
             return system::rewrite(DEFAULT_FILE, &self.rest);
@@ -43,5 +55,21 @@ impl SettingsFile {
             DEFAULT_FILE,
             &format!("{BEGIN}{}{END}{}", self.generated, self.rest),
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_that_was_added_to_the_block_outlives_it() {
+        let mut file = SettingsFile {
+            generated: toml::from_str("slot = 2\nleader-priority = 3").unwrap(),
+            rest: "# A comment\n".into(),
+        };
+        file.dissolve_block(|key, _| key == "slot");
+        assert!(file.generated.is_empty());
+        assert_eq!(file.rest, "leader-priority = 3\n# A comment\n");
     }
 }
