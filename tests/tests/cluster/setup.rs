@@ -46,6 +46,11 @@ fn six_commands_of_the_readme_give_three_nodes_and_a_mount() {
     for machine in &all {
         machine.run_checked(INSTALL);
     }
+    // A first start on a full disk leaves this file.
+    run(
+        a,
+        "mkdir /var/lib/quorumfs; touch /var/lib/quorumfs/identity.toml.new",
+    );
     run(a, "fails 'was undone' quorumfs init a b c --zone ''");
     run(a, IS_UNTOUCHED);
 

@@ -11,14 +11,22 @@ use crate::settings::{DEFAULT_FILE, Settings};
 
 pub const DEFAULT: &str = "/var/lib/quorumfs";
 /// The files that a node creates before it has a cluster. The identity comes last, because a node refuses the others without it.
-const FIRST_FILES: [&str; 6] = [
+const FIRST_FILES: [&str; 7] = [
     "admin-token",
     "begins-table",
     "history.json",
+    "history.new",
     "last-program",
     "lock",
     "identity.toml",
 ];
+
+/// Returns [`FIRST_FILES`], each after the draft that a full disk or a crash may leave of it.
+fn first_files() -> impl Iterator<Item = String> {
+    FIRST_FILES
+        .into_iter()
+        .flat_map(|name| [format!("{name}.new"), name.to_string()])
+}
 
 /// The subset of identity.toml that setup uses. All fields are `None` before the node's first start.
 #[derive(Deserialize)]
@@ -55,7 +63,7 @@ impl DataDirectory {
         for entry in entries {
             let name = entry?.file_name();
             ensure!(
-                name == "lost+found" || FIRST_FILES.iter().any(|first| name == *first),
+                name == "lost+found" || first_files().any(|first| name == first.as_str()),
                 "the data directory {path} contains {}, but a new node needs an empty one",
                 name.display()
             );
@@ -66,8 +74,6 @@ impl DataDirectory {
     /// Empties an unused directory, so that it can get another slot. The node must be stopped.
     pub fn clear(&self) -> anyhow::Result<()> {
         self.require_unused()?;
-        FIRST_FILES
-            .iter()
-            .try_for_each(|name| system::remove(&self.0.join(name)))
+        first_files().try_for_each(|name| system::remove(&self.0.join(name)))
     }
 }
