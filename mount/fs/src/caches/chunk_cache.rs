@@ -43,7 +43,7 @@ const SHORT_ENTRIES_MAX: usize = 4;
 enum Span {
     /// The chunk from its start.
     Whole,
-    /// The block at this multiple of [`BLOCK_FETCH_BYTES`].
+    /// The chunk from this offset, at most up to the next multiple of [`BLOCK_FETCH_BYTES`].
     Block(u32),
 }
 
@@ -130,8 +130,8 @@ impl ChunkCache {
 
     /// Returns the bytes `range` of `chunk` if one entry has all of them.
     pub fn cached(&self, chunk: ChunkId, range: Range<u32>) -> Option<Bytes> {
-        let block = range.start / BLOCK_FETCH_BYTES;
-        let found = [(Span::Whole, 0), (Span::Block(block), block * BLOCK_FETCH_BYTES)]
+        let block = range.start - range.start % BLOCK_FETCH_BYTES;
+        let found = [(Span::Whole, 0), (Span::Block(block), block)]
             .into_iter()
             .find_map(|(span, start)| {
                 let in_entry = (range.start - start) as usize..(range.end - start) as usize;
@@ -172,12 +172,27 @@ impl ChunkCache {
                 .read_entry((chunk, Span::Whole), range, used_end, &fetch)
                 .await;
         }
+        self.read_blocks(chunk, range, 0..used_end, fetch).await
+    }
+
+    /// Like [`Self::read`] for a random reader, but fetches nothing outside `bounds`, which contain `range`.
+    pub(crate) async fn read_blocks<F, Fetching>(
+        &self,
+        chunk: ChunkId,
+        range: Range<u32>,
+        bounds: Range<u32>,
+        fetch: F,
+    ) -> Result<Bytes, FsError>
+    where
+        F: Fn(u32, u32) -> Fetching + Sync,
+        Fetching: Future<Output = Result<Bytes, FsError>> + Send,
+    {
         let blocks = range.start / BLOCK_FETCH_BYTES..range.end.div_ceil(BLOCK_FETCH_BYTES);
         let mut parts = try_join_all(blocks.map(|number| {
-            let start = number * BLOCK_FETCH_BYTES;
-            let end = (start + BLOCK_FETCH_BYTES).min(used_end);
+            let start = (number * BLOCK_FETCH_BYTES).max(bounds.start);
+            let end = ((number + 1) * BLOCK_FETCH_BYTES).min(bounds.end);
             let part = range.start.max(start)..range.end.min(end);
-            self.read_entry((chunk, Span::Block(number)), part, end, &fetch)
+            self.read_entry((chunk, Span::Block(start)), part, end, &fetch)
         }))
         .await?;
         if parts.len() == 1
@@ -204,7 +219,7 @@ impl ChunkCache {
     {
         let start = match key.1 {
             Span::Whole => 0,
-            Span::Block(number) => number * BLOCK_FETCH_BYTES,
+            Span::Block(start) => start,
         };
         let in_entry = (range.start - start) as usize..(range.end - start) as usize;
         self.lookups.fetch_add(1, Ordering::Relaxed);
@@ -363,6 +378,23 @@ mod tests {
             .unwrap();
         let later = cache.read(chunk(1), 5..50, 60, Pattern::Sequential, fetch).await;
         assert_eq!(later, Ok(content(5, 45)));
+    }
+
+    #[tokio::test]
+    async fn blocks_are_cached_within_their_bounds() {
+        let (cache, fetches) = (ChunkCache::new(64 << 20), Mutex::new(Vec::new()));
+        let fetch = |offset, length| {
+            fetches.lock().push((offset, length));
+            async move { Ok(content(offset, length)) }
+        };
+        for at in [65_500, 1000, 69_900] {
+            let read = cache
+                .read_blocks(chunk(1), at..at + 100, 1000..70_000, fetch)
+                .await;
+            assert_eq!(read, Ok(content(at, 100)));
+        }
+        assert_eq!(*fetches.lock(), [(1000, 64_536), (65_536, 4464)]);
+        assert_eq!(cache.cached(chunk(1), 0..10), None);
     }
 
     #[tokio::test]

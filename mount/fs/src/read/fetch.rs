@@ -2,7 +2,7 @@
 //!
 //! A sequential reader fetches whole chunks, unless the cell is scattered ([`crate::caches::cell`]) and its chunks would not stay in
 //! the cache until the rest of them is read. A random reader fetches blocks. If a mount token permits only parts of a chunk, a sequential
-//! reader treats the cell as scattered, and a random reader fetches exactly the bytes that it needs.
+//! reader treats the cell as scattered, and a random reader clips the blocks to their extent.
 //!
 //! Invariant: these choices affect only the speed. A read gets the bytes of exactly the extents in its view.
 
@@ -81,10 +81,10 @@ impl<C: Cluster> Reads<C> {
                 .cached(part.chunk, part.chunk_offset..part.chunk_offset + part.length)
             {
                 Some(bytes) => pieces.push((part.file_offset, bytes)),
-                None => fetches.push((part, *used_end)),
+                None => fetches.push((part, (*extent, *used_end))),
             }
         }
-        let fetches = stream::iter(fetches).map(|(part, used_end)| self.fetch(part, used_end, pattern));
+        let fetches = stream::iter(fetches).map(|(part, whole)| self.fetch(part, whole, pattern));
         pieces.extend(
             fetches
                 .buffer_unordered(CONCURRENT_FETCHES_MAX)
@@ -117,15 +117,28 @@ impl<C: Cluster> Reads<C> {
         self.chunks.gather(node.inode, extents, may_read, get).await
     }
 
-    /// Returns the bytes of `part` and their offset in the file. The file uses its chunk up to `used_end`.
-    async fn fetch(&self, part: Extent, used_end: u32, pattern: Pattern) -> Result<(u64, Bytes), FsError> {
+    /// Returns the bytes of `part` of `extent`, and their offset in the file. The file uses its chunk up to `used_end`.
+    async fn fetch(
+        &self,
+        part: Extent,
+        (extent, used_end): (Extent, u32),
+        pattern: Pattern,
+    ) -> Result<(u64, Bytes), FsError> {
         let range = part.chunk_offset..part.chunk_offset + part.length;
         let get = |offset, length| self.cluster.get_chunk(part.chunk, offset, length);
         if self.is_restricted(&[(part, used_end)]) {
-            return Ok((
-                part.file_offset,
-                Box::pin(get(part.chunk_offset, part.length)).await?,
-            ));
+            let whole = ChunkPart {
+                chunk: extent.chunk,
+                offset: extent.chunk_offset,
+                length: extent.length,
+            };
+            let bounds = if self.cluster.may_read(whole) {
+                whole.offset..whole.offset + whole.length
+            } else {
+                range.clone()
+            };
+            let bytes = Box::pin(self.chunks.read_blocks(part.chunk, range, bounds, get)).await?;
+            return Ok((part.file_offset, bytes));
         }
         let bytes = self
             .chunks
@@ -162,7 +175,7 @@ impl<C: Cluster> Reads<C> {
                     let fetch = |(extent, used_end): (Extent, u32)| {
                         reads.ahead(reads.fetch(
                             Extent { length: 1, ..extent },
-                            used_end,
+                            (extent, used_end),
                             Pattern::Sequential,
                         ))
                     };
