@@ -86,19 +86,27 @@ pub struct Gathered {
 }
 
 impl Gathered {
-    /// Assembles `extents` from the bytes of their [`parts_of`].
-    pub fn new(extents: Vec<Extent>, mut parts: Vec<(ChunkPart, Bytes)>) -> Gathered {
+    /// Assembles `extents` from the bytes that `kept` returns, and from the [`parts_of`] the other extents.
+    pub fn new(
+        extents: Vec<Extent>,
+        kept: impl Fn(&Extent) -> Option<Bytes>,
+        mut parts: Vec<(ChunkPart, Bytes)>,
+    ) -> Gathered {
         // Of several parts with the same start, the last one is used, so it must be the longest.
         parts.sort_by_key(|(part, _)| (part.chunk, part.offset, part.length));
         let start = extents.first().map_or(0, |first| first.file_offset);
         let end = extents.last().map_or(0, Extent::file_end);
         let mut bytes = BytesMut::with_capacity((end - start) as usize);
         for extent in &extents {
+            bytes.resize((extent.file_offset - start) as usize, 0);
+            if let Some(data) = kept(extent) {
+                bytes.extend_from_slice(&data);
+                continue;
+            }
             let after = parts.partition_point(|(part, _)| {
                 (part.chunk, part.offset) <= (extent.chunk, extent.chunk_offset)
             });
             let (part, data) = &parts[after - 1];
-            bytes.resize((extent.file_offset - start) as usize, 0);
             bytes.extend_from_slice(
                 &data[(extent.chunk_offset - part.offset) as usize..][..extent.length as usize],
             );

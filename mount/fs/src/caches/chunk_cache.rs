@@ -280,19 +280,23 @@ impl ChunkCache {
             extents.first().map_or(0, |first| first.file_offset / CELL_BYTES),
         );
         self.lookups.fetch_add(1, Ordering::Relaxed);
+        let mut outdated = None;
         let vacancy = loop {
             match self.entries.get_value_or_guard_async(&key).await {
                 Ok(Entry::Cell(cell)) if cell.slice(&extents).is_some() => return Ok(cell),
                 // The cell has been written to or compacted since.
-                Ok(_) => drop(
+                Ok(entry) => {
+                    outdated = Some(entry);
                     self.entries
-                        .remove_if(&key, |held| held.extents(&extents).is_none()),
-                ),
+                        .remove_if(&key, |held| held.extents(&extents).is_none());
+                }
                 Err(vacancy) => break vacancy,
             }
         };
+        let kept = |extent: &Extent| outdated.as_ref()?.extents(&[*extent]);
+        let changed = Vec::from_iter(extents.iter().copied().filter(|extent| kept(extent).is_none()));
         let (mut parts, mut missing) = (Vec::new(), Vec::new());
-        for part in parts_of(&extents, may_read) {
+        for part in parts_of(&changed, may_read) {
             match self.cached(part.chunk, part.offset..part.offset + part.length) {
                 Some(bytes) => parts.push((part, bytes)),
                 None => missing.push(part),
@@ -301,7 +305,7 @@ impl ChunkCache {
         self.fetches.fetch_add(1, Ordering::Relaxed);
         let fetched = fetch(missing.clone()).await?;
         parts.extend(missing.into_iter().zip(fetched));
-        let cell = Arc::new(Gathered::new(extents, parts));
+        let cell = Arc::new(Gathered::new(extents, kept, parts));
         // This fails only if the key has been removed meanwhile.
         let _ = vacancy.insert(Entry::Cell(Arc::clone(&cell)));
         Ok(cell)
@@ -395,6 +399,28 @@ mod tests {
         }
         assert_eq!(*fetches.lock(), [(1000, 64_536), (65_536, 4464)]);
         assert_eq!(cache.cached(chunk(1), 0..10), None);
+    }
+
+    #[tokio::test]
+    async fn only_the_new_extents_of_a_cell_are_fetched() {
+        let (cache, mut extents) = (ChunkCache::new(64 << 20), Vec::new());
+        for number in 0..3_u32 {
+            extents.push(Extent {
+                file_offset: u64::from(number) * 100,
+                length: 100,
+                chunk: chunk(number.into()),
+                chunk_offset: number * 100,
+            });
+            let fetch = |parts: Vec<ChunkPart>| async move {
+                assert_eq!(parts.len(), 1);
+                Ok(vec![content(parts[0].offset, parts[0].length)])
+            };
+            let cell = cache
+                .gather(InodeNumber(2), extents.clone(), |_| true, fetch)
+                .await
+                .unwrap();
+            assert_eq!(cell.slice(&extents), Some(content(0, (number + 1) * 100)));
+        }
     }
 
     #[tokio::test]
