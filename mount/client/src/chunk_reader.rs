@@ -28,10 +28,9 @@ use tonic::{Request, Status};
 use crate::chunk_file::ChunkFiles;
 use crate::cluster::Cluster;
 use crate::connector::{Backoff, Connector, Purpose};
-use crate::disk_cache::DiskCache;
+use crate::disk_cache::{DiskCache, entry_for};
 use crate::interface::ChunkPart;
 use crate::sources::{self, Health};
-use crate::tickets::covers;
 
 /// Maximum time without data from a node before the next node is tried. With one of three nodes stopped, one read is delayed by this
 /// time.
@@ -187,8 +186,8 @@ impl ChunkReader {
                 match fetched {
                     Ok((bytes, blocks)) => {
                         transfer.complete();
-                        if let (Some(disk), Some(blocks)) = (&self.disk, unmasked(blocks, ticket)) {
-                            disk.keep(vec![(id, blocks)]);
+                        if let (Some(disk), Some(blocks)) = (&self.disk, blocks) {
+                            disk.keep(Vec::from_iter(entry_for(part, blocks, ticket)));
                         }
                         return Ok(bytes);
                     }
@@ -478,13 +477,6 @@ impl NodeReader {
 
 fn is_worth_locating(offset: u32, length: u32) -> bool {
     offset > 0 || length > SMALL_BYTES_MAX
-}
-
-/// Returns `blocks` unless they reach beyond `ticket`, where a node sends zeros that must not be cached.
-fn unmasked(blocks: Option<ChunkRange>, ticket: Option<Ticket>) -> Option<ChunkRange> {
-    blocks.filter(|blocks| {
-        ticket.is_none_or(|ticket| covers(&ticket, blocks.offset(), blocks.payload().len() as u32))
-    })
 }
 
 /// Converts the status of a response.

@@ -1,7 +1,8 @@
 //! A persistent cache of chunks on a local disk.
 //!
 //! Chunks are immutable, so entries never become stale. Each chunk has one sparse file: a header with the CRC-32C of each block,
-//! followed by the blocks that were read, at their offsets.
+//! followed by the blocks that were read, at their offsets. If a mount token does not permit the whole blocks of a range, that range is
+//! stored as if it were a chunk of its own.
 //!
 //! Invariants:
 //! - Each block is verified when it is read (P3), and a mismatch is a cache miss. So nothing needs flushing, and a file may be
@@ -20,10 +21,14 @@ use bytes::Bytes;
 use nix::fcntl::{Flock, FlockArg};
 use quick_cache::sync::Cache;
 use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
-use quorumfs_proto::chunk::blocks_match;
+use quorumfs_proto::chunk::{block_crcs, blocks_match};
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
-use quorumfs_proto::{ChunkId, ChunkRange, SessionId};
+use quorumfs_proto::{ChunkId, ChunkRange, SessionId, Sha256};
+use quorumfs_wire::Ticket;
 use tokio::sync::Semaphore;
+
+use crate::interface::ChunkPart;
+use crate::tickets::covers;
 
 /// First bytes of a file.
 const MAGIC: [u8; 8] = *b"QFSCACH1";
@@ -102,6 +107,13 @@ impl DiskCache {
 
     /// Reads `length` bytes of the chunk at `offset`, if all of them are cached.
     pub(crate) async fn read(&self, id: ChunkId, offset: u32, length: u32) -> Option<Bytes> {
+        match self.read_file(id, offset, length).await {
+            None => self.read_file(id_of_range(id, offset, length), 0, length).await,
+            found => found,
+        }
+    }
+
+    async fn read_file(&self, id: ChunkId, offset: u32, length: u32) -> Option<Bytes> {
         self.files.get(&id)?;
         let path = path_of(&self.folder, id);
         let reading = quorumfs_runtime::blocking(move || read(&path, id, offset, length));
@@ -145,6 +157,32 @@ impl DiskCache {
                 }
             }
         }));
+    }
+}
+
+/// Returns what to keep of the `blocks` that a node sent for `part`. Beyond `ticket`, they have zeros instead of the chunk's data.
+pub(crate) fn entry_for(
+    part: ChunkPart,
+    blocks: ChunkRange,
+    ticket: Option<Ticket>,
+) -> Option<(ChunkId, ChunkRange)> {
+    if ticket.is_none_or(|ticket| covers(&ticket, blocks.offset(), blocks.payload().len() as u32)) {
+        return Some((part.chunk, blocks));
+    }
+    let bytes = blocks.exactly(part.offset, part.length)?;
+    let crcs = block_crcs(&bytes);
+    let range = ChunkRange::checked(0, bytes, crcs).ok()?;
+    Some((id_of_range(part.chunk, part.offset, part.length), range))
+}
+
+/// Returns the ID under which a range is stored on its own. It is a 128-bit hash, so it equals no other ID.
+fn id_of_range(chunk: ChunkId, offset: u32, length: u32) -> ChunkId {
+    let words = [chunk.session.0, chunk.counter, offset.into(), length.into()].map(u64::to_le_bytes);
+    let digest = Sha256::of(words.as_flattened());
+    let (words, _) = digest.0.as_chunks::<8>();
+    ChunkId {
+        session: SessionId(u64::from_le_bytes(words[0])),
+        counter: u64::from_le_bytes(words[1]),
     }
 }
 
@@ -301,8 +339,6 @@ fn write(path: &Path, id: ChunkId, range: ChunkRange) -> io::Result<u64> {
 
 #[cfg(test)]
 mod tests {
-    use quorumfs_proto::chunk::block_crcs;
-
     use super::*;
 
     const ID: ChunkId = ChunkId {
@@ -341,6 +377,30 @@ mod tests {
         for (offset, length) in [(8000, 200), (8192, 4096), (16384, 5001), (1 << 19, 1)] {
             assert_eq!(cache.read(ID, offset, length).await, None, "{offset}, {length}");
         }
+    }
+
+    #[tokio::test]
+    async fn only_the_permitted_bytes_of_a_block_are_kept() {
+        let folder = tempfile::tempdir().unwrap();
+        let cache = Arc::new(DiskCache::open(folder.path(), 1 << 30).unwrap());
+        let (blocks, offset, length) = (range(0, 8192), 100, 5000);
+        let part = ChunkPart {
+            chunk: ID,
+            offset,
+            length,
+        };
+        let ticket = Ticket {
+            offset,
+            length,
+            ..Ticket::default()
+        };
+        cache.keep(Vec::from_iter(entry_for(part, blocks.clone(), Some(ticket))));
+        written(&cache).await;
+        assert_eq!(
+            cache.read(ID, offset, length).await,
+            blocks.exactly(offset, length)
+        );
+        assert_eq!(cache.read(ID, 0, length).await, None);
     }
 
     #[tokio::test]

@@ -16,7 +16,8 @@ use quorumfs_proto::FsError;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_wire::{GetChunkRequest, GetChunkResponse};
 
-use super::{ChunkReader, NodeReader, good_reply, is_worth_locating, requested_range, unmasked};
+use super::{ChunkReader, NodeReader, good_reply, is_worth_locating, requested_range};
+use crate::disk_cache::entry_for;
 use crate::interface::ChunkPart;
 
 /// Maximum number of concurrent single reads for one batch.
@@ -172,7 +173,9 @@ impl ChunkReader {
                     Ok(response) => {
                         if let Ok((data, range)) = requested_range(response, part.offset, part.length) {
                             *bytes = Some(data);
-                            blocks.extend(unmasked(range, ticket).map(|range| (part.chunk, range)));
+                            if self.disk.is_some() {
+                                blocks.extend(range.and_then(|range| entry_for(*part, range, ticket)));
+                            }
                         }
                     }
                     Err(_) => {}
