@@ -130,8 +130,8 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     ) {
         let fields = SetAttrFields {
             mode,
-            uid: uid.map(|uid| self.view.owners.users.stored(uid)),
-            gid: gid.map(|gid| self.view.owners.groups.stored(gid)),
+            uid,
+            gid,
             size,
             atime,
             mtime,

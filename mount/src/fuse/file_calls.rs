@@ -125,11 +125,20 @@ impl<C: Cluster> FuseAdapter<C> {
             Credentials::of(request, self.view.owners),
             self.cluster_inode(inode),
         );
+        let owners = self.view.owners;
         let may_clear_setgid = changes.size.is_some() && changes.privileges == Some(Privileges::Drop);
         self.serve(
             (Verb::SetAttributes, request, reply),
             move |fs| async move {
                 let (inode, handle) = (inode?, handle.map(u64::from));
+                let mut changes = changes;
+                if owners.is_fixed() && changes.uid.or(changes.gid).is_some() {
+                    let current = Box::pin(fs.attributes(inode, handle)).await?;
+                    changes.uid = changes.uid.and_then(|uid| owners.users.changed(current.uid, uid));
+                    changes.gid = changes
+                        .gid
+                        .and_then(|gid| owners.groups.changed(current.gid, gid));
+                }
                 let changed = fs.set_attributes(inode, handle, changes).await?;
                 if !may_clear_setgid {
                     return Ok(changed);

@@ -1,6 +1,6 @@
 //! Translates owners for a mount token with a fixed owner. Without such a token, nothing is translated.
 //!
-//! Every owner that an application gives to a file is stored as the token's owner. The kernel checks permissions against the owners
+//! Every new owner that an application gives to a file is stored as the token's owner. The kernel checks permissions against the owners
 //! that it is shown, so the token's owner can be shown as a local user. The two then swap IDs, so that the local user does not also
 //! own the files of whoever has the same ID in the cluster.
 
@@ -17,6 +17,13 @@ impl IdMap {
     /// Returns the ID that is stored when an application gives a file to `id`.
     pub fn stored(self, id: u32) -> u32 {
         self.fixed.unwrap_or(id)
+    }
+
+    /// Returns the ID to store for a chown to `id` of a file that has `current`; `None` leaves it as it is. Editors repeat the IDs
+    /// that a file already has, such as the group of a setgid directory, and that must not replace them.
+    pub fn changed(self, current: u32, id: u32) -> Option<u32> {
+        let stored = self.stored(id);
+        (stored == current || self.swap(id) != current).then_some(stored)
     }
 
     /// Translates an ID of the cluster to the kernel's, or back.
@@ -37,6 +44,10 @@ pub struct OwnerMap {
 }
 
 impl OwnerMap {
+    pub fn is_fixed(self) -> bool {
+        self.users.fixed.is_some()
+    }
+
     /// Returns the translation that shows the token's `owner` as `uid` and `gid`, where they are given.
     pub fn new(owner: Owner, uid: Option<u32>, gid: Option<u32>) -> OwnerMap {
         let map = |fixed, local| IdMap {

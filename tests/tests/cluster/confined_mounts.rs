@@ -84,6 +84,8 @@ fn owners_snapshots_and_quotas_work_inside_a_scope() {
         fails 'not permitted' chmod g+s by-root
         fails 'not permitted' mknod device c 1 3
         chmod g+s own; sync .
+        chgrp 77 $all/private/a/own; user sh -ec 'echo a > own/edited; sed -i s/a/b/ own/edited'
+        stat -c %u:%g own/edited
         stat -c %u:%g own/file by-root $all/private/a/own/file $all/private/a/by-root
         mkdir $all/.snapshots/after; echo second > own/file
         ls .snapshots; user cat .snapshots/after/own/file
@@ -98,7 +100,7 @@ fn owners_snapshots_and_quotas_work_inside_a_scope() {
     let shown = shell(&cluster.script_in(writer.directory(), &script));
     assert_eq!(
         shown,
-        "800:801\n800:801\n700:701\n700:701\nafter\nfirst\nsecond\n2048\n"
+        "800:77\n800:801\n800:801\n700:701\n700:701\nafter\nfirst\nsecond\n2048\n"
     );
     let past = reading.mount(&sandbox, "snapshot=after");
     assert_eq!(fs::read(past.path("own/file")).expect("read"), b"first\n");
