@@ -96,6 +96,9 @@ pub enum ServeError {
     /// The option `uid` or `gid` has no owner to translate.
     #[error("the options uid and gid need a mount token that was created with --owner")]
     NoFixedOwner,
+    /// The token outlived its directory.
+    #[error("the directory of the mount token was deleted; create a new token")]
+    ScopeDeleted,
     /// Mounting or unmounting failed.
     #[error(transparent)]
     MountPoint(#[from] MountPointError),
@@ -370,6 +373,15 @@ async fn start(
         flags |= MsFlags::MS_RDONLY;
     }
     let top = scope.map_or(InodeNumber::ROOT, |scope| scope.root);
+    // A deleted directory remains without links until every mount has released it.
+    if scope.is_some()
+        && matches!(
+            client.ask(Query::attributes(top)).await.map(|found| found.links),
+            Ok(0) | Err(FsError::Stale)
+        )
+    {
+        return Err(ServeError::ScopeDeleted);
+    }
     let top = match &request.options.snapshot {
         Some(name) => resolve_snapshot(&client, top, name).await?,
         None => top,

@@ -109,6 +109,24 @@ fn owners_snapshots_and_quotas_work_inside_a_scope() {
     }
 }
 
+#[test]
+fn a_token_whose_directory_was_deleted_does_not_mount() {
+    let sandbox = Sandbox::light("confined-deleted");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let all = cluster.mount();
+    shell(&cluster.script_in(all.directory(), "mkdir a; sync ."));
+    let token = MountToken::create(
+        &sandbox,
+        &cluster,
+        json!({"name": "a", "directory": "a", "scope": "read"}),
+    );
+    shell(&cluster.script_in(all.directory(), "rmdir a; mkdir a; sync ."));
+    all.unmount();
+    let file = token.file.display();
+    let script = format!("mkdir desk; fails 'was deleted' quorumfs-mount --token-file {file} desk");
+    shell(&cluster.script_in(sandbox.folder(), &script));
+}
+
 /// Tickets cover only the bytes that a file uses, and the nodes send zeros for the rest of a block.
 #[test]
 fn files_that_use_parts_of_a_chunk_are_read_correctly() {
