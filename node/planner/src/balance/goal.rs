@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use quorumfs_proto::layout::{GROUP_COUNT, Group, LayoutTable, Participation, Slot};
 
 use crate::quorum::are_enough;
+use crate::voters;
 
 /// The requirements that are not recorded in the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +29,21 @@ impl Goal {
     pub fn can_spare(&self, table: &LayoutTable, slot: Slot) -> bool {
         let takers = table.members.iter().filter(|(_, record)| record.takes_groups());
         let mut others = BTreeSet::from_iter(takers.map(|(slot, _)| *slot));
-        !others.remove(&slot) || (others.len() >= self.copies && are_enough(table, &self.voters, &others))
+        if !others.remove(&slot) {
+            return true;
+        }
+        // If the others are all in one zone, they become enough once that zone has taken over the member's vote.
+        let later_voters = || {
+            let mut later = LayoutTable {
+                members: table.members.clone(),
+                ..LayoutTable::default()
+            };
+            later.members.entry(slot).or_default().participation = Participation::Out;
+            Vec::from_iter(voters::wanted(&later, &self.voters.iter().copied().collect()))
+        };
+        others.len() >= self.copies
+            && (are_enough(table, &self.voters, &others)
+                || (self.voters.len() > 1 && are_enough(table, &later_voters(), &others)))
     }
 }
 

@@ -450,7 +450,7 @@ fn a_member_is_spared_only_if_the_others_can_keep_all_replicas() {
     assert!(!cluster.goal().can_spare(&cluster.table, 3));
     cluster.add(member(100));
     assert!(cluster.goal().can_spare(&cluster.table, 3));
-    // With a witness in a third zone, every chunk needs the only member of the second zone.
+    // With a witness in a third zone, the first zone can replace the second by taking over its vote.
     [1, 2, 4]
         .into_iter()
         .for_each(|slot| cluster.record(slot).zone = Some("first".to_string()));
@@ -459,5 +459,10 @@ fn a_member_is_spared_only_if_the_others_can_keep_all_replicas() {
         copies: 3,
         voters: vec![1, 3, witness],
     };
-    assert!(!goal.can_spare(&cluster.table, 3) && goal.can_spare(&cluster.table, 1));
+    assert!(goal.can_spare(&cluster.table, 3) && goal.can_spare(&cluster.table, 1));
+    let alone = Goal {
+        voters: vec![3],
+        ..goal
+    };
+    assert!(!alone.can_spare(&cluster.table, 3));
 }
