@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Each request may be repeated, also on the next leader.
 //! - A token's directory becomes a boundary only while no mount has deferred changes, which might cross it.
-//! - A mount cannot delay the revocation of its token at all, and its own eviction only briefly.
+//! - A mount can delay its eviction and the revocation of its token only briefly.
 //!
 //! The caller has checked the feature level, and has initialized the lease table for this term.
 
@@ -21,7 +21,7 @@ use super::read::ReadPath;
 use super::sessions::SessionTracker;
 use super::write::WritePath;
 
-/// The time in which a mount may commit its buffered data before it is evicted.
+/// The time in which a mount may commit its buffered data before it is evicted or its token is revoked.
 const EVICTION_GRACE: Duration = Duration::from_secs(4);
 
 /// The final result of a request, or the reason to send it again.
@@ -75,6 +75,7 @@ impl MountAdministration {
 
     /// Removes a token. The session tracker then ends its sessions.
     pub async fn revoke_token(&self, id: TokenId) -> Decision {
+        self.let_mounts_commit().await;
         let decision = self.commit(LogBody::RemoveMountToken { id }).await;
         // The terms of a write lease name the enclosing boundary, which may be gone now.
         self.leases.recall_all_writes();
@@ -84,14 +85,18 @@ impl MountAdministration {
     /// Ends the session of a mount, as if it had expired. Its read leases stay in the table, because it may still be running.
     pub async fn evict(&self, session: SessionId) -> Decision {
         // A mount discards the uncommitted data of files whose locks it has lost.
-        let leases = self.leases.clone();
-        let committing = ToEnd::new(async move { leases.have_all_commit().await });
-        // The mount is often evicted because it does not respond.
-        let _ = tokio::time::timeout(EVICTION_GRACE, committing).await;
+        self.let_mounts_commit().await;
         let result = self.commit(LogBody::EndSession { session }).await?;
         self.sessions.request_keep_alive(session);
         warn!(%session, "an administrator evicted a mount");
         Ok(result)
+    }
+
+    async fn let_mounts_commit(&self) {
+        let leases = self.leases.clone();
+        let committing = ToEnd::new(async move { leases.have_all_commit().await });
+        // The mount is often evicted because it does not respond.
+        let _ = tokio::time::timeout(EVICTION_GRACE, committing).await;
     }
 
     async fn commit(&self, body: LogBody) -> Decision {

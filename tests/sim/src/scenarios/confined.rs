@@ -47,13 +47,12 @@ fn a_confined_mount_survives_faults_and_reports_a_revocation() {
     assert_ne!(session(), first);
     assert!(mount.read("before").expect("read") == data);
 
-    // The removal is acknowledged but never committed, so the sync must not report success.
+    // The removal is deferred, and the revocation must let the mount commit it.
     mount.mkdir("directory").expect("mkdir");
     mount.write("directory/file", "text").expect("write");
     mount
         .at("directory", files::Mount::sync_directory)
         .expect("fsync");
-    let directory = mount.stat("directory").expect("stat").inode;
     mount.at("directory/file", files::Mount::remove).expect("remove");
     token.revoke(&cluster);
     let revoked_at = Instant::now();
@@ -61,12 +60,7 @@ fn a_confined_mount_survives_faults_and_reports_a_revocation() {
         mount.read("foreign") == Err(FsError::AccessDenied)
     });
     assert!(revoked_at.elapsed() < Duration::from_secs(3));
-    assert!(
-        mount
-            .at("", async |files, _| files.fs.fsync_directory(directory).await)
-            .is_err()
-    );
-    cluster.http(1).get("/download/a/directory/file").expect(&[200]);
+    cluster.http(1).get("/download/a/directory/file").expect(&[404]);
 }
 
 #[test]
