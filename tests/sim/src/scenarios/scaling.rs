@@ -54,7 +54,8 @@ fn three_nodes_write_nearly_as_fast_as_their_links_allow() {
 
 #[test]
 fn four_nodes_write_nearly_as_fast_as_their_links_allow() {
-    assert_fast_writes(4, 48);
+    // This takes 25 s, like the measurement on real links.
+    assert_fast_writes(4, 128);
 }
 
 #[test]
