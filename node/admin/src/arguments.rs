@@ -2,11 +2,17 @@
 
 mod disk;
 mod members;
+mod mounts;
+mod setup;
 mod snapshot_protection;
+mod volumes;
 
 pub use disk::DiskAction;
 pub use members::{LayoutAction, MembersAction};
+pub use mounts::MountsAction;
+pub use setup::{InitArgs, InviteArgs, JoinArgs, NodeOptions, host};
 pub use snapshot_protection::{LockArgs, SettingsChanges};
+pub use volumes::VolumePluginArgs;
 
 use std::path::PathBuf;
 
@@ -51,7 +57,7 @@ pub struct Arguments {
 }
 
 /// The client's credentials, and the CA that it trusts.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub struct Identity {
     /// File containing an API token, such as admin-token in a node's data directory.
     ///
@@ -80,6 +86,12 @@ pub struct Identity {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Create a cluster with TLS on this machine, and print invitations for the other nodes.
+    Init(InitArgs),
+    /// Print the invitation with which another machine becomes a node or mounts the filesystem.
+    Invite(InviteArgs),
+    /// Make this machine a node, or mount the filesystem, with an invitation from standard input.
+    Join(JoinArgs),
     /// Show cluster health, nodes, disk usage and mounts.
     Status,
     /// List the cluster's nodes (the default), or change its members, leader or replica count.
@@ -104,7 +116,12 @@ pub enum Command {
     },
     /// Show or set the default durability mode of mounts and the write-back settings.
     Durability(DurabilityChange),
-    /// Create, list or revoke API tokens.
+    /// List the mounts, or evict one.
+    Mounts {
+        #[command(subcommand)]
+        action: Option<MountsAction>,
+    },
+    /// Create, list or revoke tokens for the API and for mounts.
     Token {
         #[command(subcommand)]
         action: TokenAction,
@@ -203,6 +220,11 @@ pub enum Command {
         #[command(subcommand)]
         action: DebugAction,
     },
+    /// Provide volumes to Docker and Podman on this machine.
+    ///
+    /// Runs until it is terminated, usually as quorumfs-volumes.service. It needs root and an administrator's credential.
+    /// Volumes stay mounted when it stops.
+    VolumePlugin(VolumePluginArgs),
     /// Print a shell completion script.
     Completions {
         /// Shell to generate the script for.
@@ -222,7 +244,7 @@ pub struct TlsArgs {
     #[arg(long, default_value = "quorumfs-tls", value_name = "DIR", global = true)]
     pub dir: PathBuf,
     /// Validity period of the certificate, in days.
-    #[arg(long, default_value_t = 3650, global = true, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    #[arg(long, default_value_t = crate::settings::CERTIFICATE_DAYS, global = true, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     pub days: u32,
     /// Renew an existing certificate, keeping its key and host names.
     #[arg(long, global = true)]
@@ -451,9 +473,15 @@ pub enum TokenAction {
     Create {
         /// A label that describes the token's purpose.
         name: String,
-        /// Permissions to grant.
-        #[arg(long, value_enum, default_value_t = Scope::Read)]
-        scope: Scope,
+        /// Create a token for mounting instead of the API. Save it in a file, and mount with `-o token-file=FILE`.
+        #[arg(long)]
+        mount: bool,
+        /// Permissions to grant. The default is read, or write with --mount.
+        #[arg(long, value_enum)]
+        scope: Option<Scope>,
+        /// Make this user and group the owner of everything that the mount creates.
+        #[arg(long, value_name = "UID:GID", requires = "mount")]
+        owner: Option<String>,
         /// Restrict the token to this directory tree. By default, it is unrestricted.
         #[arg(long)]
         directory: Option<String>,

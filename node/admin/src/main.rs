@@ -20,12 +20,14 @@ mod listing;
 mod local_paths;
 mod local_time;
 mod members;
+mod mounts;
 mod node;
 mod omissions;
 mod output;
 mod progress;
 mod quota;
 mod settings;
+mod setup;
 mod snapshot;
 mod status;
 mod tar_members;
@@ -34,6 +36,7 @@ mod token;
 mod top;
 mod undo;
 mod verify;
+mod volumes;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -64,7 +67,8 @@ fn main() -> ExitCode {
         }
         Err(error) => error.exit(),
     };
-    match run(&arguments) {
+    // The volume plugin's threads use the arguments until the process ends.
+    match run(Box::leak(Box::new(arguments))) {
         Ok(code) => code,
         Err(error) if is_closed_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
@@ -80,16 +84,20 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
     cause.is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
 }
 
-fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
     let (node, json) = (|| Node::of(arguments), arguments.json);
     local_paths::check(&arguments.command, node)?;
     match &arguments.command {
+        Command::Init(wanted) => setup::init::run(arguments, wanted)?,
+        Command::Invite(wanted) => setup::invite::run(arguments, wanted)?,
+        Command::Join(wanted) => setup::join::run(arguments, wanted)?,
         Command::Status => return status::show(&node()?, json),
         Command::Members { action } => members::run(&node()?, action.as_ref(), json)?,
         Command::Layout { action } => layout::run(&node()?, action.as_ref(), json)?,
         Command::Disk { action } => disk::run(arguments, action.as_ref())?,
         Command::Quota { action } => quota::run(&node()?, action, json)?,
         Command::Durability(change) => durability::run(&node()?, change, json)?,
+        Command::Mounts { action } => mounts::run(&node()?, action.as_ref(), json)?,
         Command::Token { action } => token::run(&node()?, action, json)?,
         Command::Tls(options) => tls::run(options)?,
         Command::Verify { path } => return verify::run(&node()?, path, json),
@@ -112,6 +120,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         Command::Debug {
             action: DebugAction::Bundle { file },
         } => bundle::write(&node()?, &arguments.config, file)?,
+        Command::VolumePlugin(options) => volumes::run(arguments, options)?,
         Command::Completions { shell } => {
             // Generate into a buffer, because `generate` panics on write errors.
             let mut script = Vec::new();

@@ -127,7 +127,8 @@ impl Node {
         Node::new(&addresses, &identity, is_local)
     }
 
-    fn new(addresses: &[String], identity: &Identity, is_local: bool) -> anyhow::Result<Node> {
+    /// Creates a client for these HTTP addresses. With `is_local`, it bypasses proxies.
+    pub fn new(addresses: &[String], identity: &Identity, is_local: bool) -> anyhow::Result<Node> {
         quorumfs_runtime::tls::install_crypto_provider();
         // Only the cluster's CA is trusted, never the system's.
         let mut client = Client::builder()
@@ -181,6 +182,23 @@ impl Node {
             addresses: vec![address.to_string()],
             ..self.clone()
         }
+    }
+
+    /// Returns a client for the first node that confirms a quorum, passing over nodes that are paused or partitioned.
+    pub fn first_ready(&self) -> anyhow::Result<Node> {
+        let mut problems = Vec::new();
+        for node in self.addresses.iter().map(|address| self.at(address)) {
+            match node.send_with(&Method::GET, "/readyz", |request| {
+                request.timeout(2 * CONNECT_TIMEOUT)
+            }) {
+                Ok(_) => return Ok(node),
+                Err(error) => problems.extend(error.to_string().lines().next().map(String::from)),
+            }
+        }
+        bail!(
+            "the cluster is unavailable; check QUORUMFS_NODE and `quorumfs status`: {}",
+            problems.join("; ")
+        )
     }
 
     fn request(&self, method: &Method, address: &str, path: &str) -> RequestBuilder {

@@ -68,7 +68,11 @@ impl View {
             Query::Space | Query::SpaceAdvice => Err(FsError::NotSupported.into()),
             Query::Locks { inode } => Ok(Reply::Locks(self.locks(*inode)?)),
             Query::Quotas { inode } if inode.is_past() => Ok(Reply::Quotas(Vec::new())),
-            Query::Quotas { inode } => Ok(Reply::Quotas(self.quotas(*inode)?)),
+            Query::Quotas { inode } => {
+                let mut quotas = self.quotas(*inode)?;
+                quotas.retain(|quota| self.summary.has_quota(quota.directory));
+                Ok(Reply::Quotas(quotas))
+            }
             Query::PathLocks { path } => Ok(Reply::PathLocks(self.path_locks(path)?)),
             Query::Past(query) => self.query_snapshots(query),
             Query::Durability => Ok(Reply::Durability(self.durability()?)),
@@ -340,6 +344,24 @@ impl View {
     pub fn locked_files(&self) -> Result<usize, Failure> {
         let rows = self.layers.scan_all::<Locks>()?;
         Ok(rows.count())
+    }
+
+    /// Counts the files on which `session` holds or manages locks, looking at no more than `max` files.
+    pub fn files_locked_by(&self, session: SessionId, max: usize) -> Result<usize, Failure> {
+        let range = KeyRange::prefix(&session.0.to_be_bytes());
+        let mut count = 0;
+        for row in self
+            .layers
+            .scan::<super::tables::LockSessions>(range, Direction::Up)?
+            .take(max)
+        {
+            let ((_, inode), ()) = row?;
+            let file = self.locks(inode)?;
+            count += usize::from(
+                file.decider == Some(session) || file.held.iter().any(|lock| lock.session == session),
+            );
+        }
+        Ok(count)
     }
 
     /// Returns all known sessions.

@@ -14,6 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const README: &str = "README.md";
 const ADMINISTRATION: &str = "node/docs/administration.md";
 const BACKUP: &str = "node/docs/backup.md";
+const CONTAINERS: &str = "node/docs/containers.md";
 const DISKS: &str = "node/docs/disks.md";
 const INSTALLATION: &str = "node/docs/installation.md";
 const LAYOUTS: &str = "node/docs/layouts.md";
@@ -29,7 +30,10 @@ const SNAPSHOTS: &str = "node/docs/snapshots.md";
 const TOUR: &str = "node/docs/tour.md";
 
 /// Commands that no test runs, and why.
-const NOT_RUN: [(&str, &str); 4] = [
+const NOT_RUN: [(&str, &str); 7] = [
+    ("smbpasswd -a", "it changes the accounts of the machine"),
+    ("qemu-system-x86_64", "booting a guest takes minutes without KVM"),
+    ("cryptsetup luksFormat", "it needs the device mapper and systemd"),
     ("scripts/test.sh  ", "it runs this test"),
     (
         "apt install ./quorumfs_*.deb ./quorumfs-node_*.deb\n",
@@ -62,6 +66,21 @@ fn block(document: &str, part: &str) -> String {
         .into_iter()
         .find(|block| block.contains(part));
     found.unwrap_or_else(|| panic!("{document} does not print {part:?} any more"))
+}
+
+/// Returns the example that creates a container volume.
+pub fn volume_example() -> String {
+    block(CONTAINERS, "podman volume create")
+}
+
+/// Returns the README's commands that set up a cluster.
+pub fn setup_example() -> String {
+    block(README, "quorumfs init a b c")
+}
+
+/// Returns the example that mounts with a token.
+pub fn token_mount_example() -> String {
+    block(MOUNTING, "--token-file desk.token")
 }
 
 /// Returns all shell examples of the page on layouts.
@@ -290,7 +309,7 @@ fn the_installation_steps_produce_a_valid_configuration() {
 }
 
 /// Returns the directory of the binaries under test.
-fn programs() -> PathBuf {
+pub fn programs() -> PathBuf {
     let node = binary("quorumfs-node");
     node.parent()
         .expect("a binary has a parent directory")

@@ -14,7 +14,7 @@ use quorumfs_leases::shown::ShownInodes;
 use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::query::Space;
 use quorumfs_proto::snapshot::{Schedule, SnapshotList};
-use quorumfs_proto::{ChunkId, ChunkRange, FsError, NodeId, Query, Refusal, Reply};
+use quorumfs_proto::{ChunkId, ChunkRange, FsError, Member, NodeId, Query, Refusal, Reply};
 use quorumfs_wire::{ChunkStatus, GetChunkResponse};
 use tokio::time::timeout;
 use tracing::{debug, error, warn};
@@ -24,13 +24,13 @@ use crate::disks::Disks;
 use crate::integrity::repair::Repair;
 use crate::replication::PeerChunks;
 use crate::replication::messages::{get_error, get_response};
-use crate::replication::peers::FetchError;
+use crate::replication::peers::{FetchError, PROGRESS_TIMEOUT};
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentError;
-use quorumfs_metadata::{Failure, MetadataStore, StorageFault, View};
+use quorumfs_metadata::{Failure, MetadataStore, StorageFault, TokenId, View};
 
 /// Time after which the next peer is queried as well, unless bytes are arriving. A client gives this node two seconds.
 const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
@@ -39,7 +39,7 @@ const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
 const UNREFERENCED_SEARCH_TIME: Duration = Duration::from_millis(100);
 
 /// A query's result, the log index that it reflects, and the inodes that it shows.
-type QueryResult = (Result<Reply, FsError>, u64, ShownInodes);
+type QueryResult = (Result<Reply, FsError>, u64, Option<ShownInodes>);
 
 /// The read path of a node.
 pub struct ReadPath {
@@ -67,21 +67,26 @@ pub struct ReadPath {
 
 impl ReadPath {
     /// Executes a query against this node's metadata, which the caller must know to be current (P5). Returns the result, the log
-    /// index that it reflects, and the inodes that it shows.
+    /// index that it reflects, and the inodes that it shows. A query that the mount `token` does not permit shows none.
     ///
     /// # Errors
     /// [`Refusal`] if the metadata cannot be read.
-    pub async fn query(&self, query: &Query) -> Result<QueryResult, Refusal> {
+    pub async fn query(&self, query: &Query, token: Option<TokenId>) -> Result<QueryResult, Refusal> {
         let unreadable = |fault: StorageFault| {
             error!(%fault, "cannot read the metadata for a query");
             self.consensus.unreadable(&fault);
             Refusal::unavailable(fault)
         };
         let view = self.metadata.view().map_err(unreadable)?;
+        if let Some(token) = token
+            && let Err(error) = Failure::split(view.check_query(token, query)).map_err(unreadable)?
+        {
+            return Ok((Err(error), view.index(), None));
+        }
         let (as_of, passed) = (view.index(), view.passed_by(query));
-        let answer = self.answer_from(view, query).await.map_err(unreadable)?;
+        let answer = self.answer_from(view, query, token).await.map_err(unreadable)?;
         let shown = ShownInodes::by_query(query, answer.as_ref().ok(), passed);
-        Ok((answer, as_of, shown))
+        Ok((answer, as_of, Some(shown)))
     }
 
     /// Waits until this node is confirmed as leader and has applied everything that was acknowledged before the call.
@@ -95,7 +100,12 @@ impl ReadPath {
         Ok(self.consensus.barrier().await?)
     }
 
-    async fn answer_from(&self, view: View, query: &Query) -> Result<Result<Reply, FsError>, StorageFault> {
+    async fn answer_from(
+        &self,
+        view: View,
+        query: &Query,
+        token: Option<TokenId>,
+    ) -> Result<Result<Reply, FsError>, StorageFault> {
         if matches!(query, Query::Space) {
             let (capacity_bytes, available_bytes) = self.space.usable_bytes();
             return Ok(Ok(Reply::Space(Space {
@@ -114,11 +124,15 @@ impl ReadPath {
                 schedule: Schedule::USUAL,
             })));
         }
+        let answer = move |view: &View, query: &Query| match token {
+            Some(token) => view.answer_scoped(token, query),
+            None => view.answer(query),
+        };
         if !view.is_long(query) {
-            return Failure::split(view.answer(query));
+            return Failure::split(answer(&view, query));
         }
         let query = query.clone();
-        match self.query_reads.run(move || view.answer(&query)).await {
+        match self.query_reads.run(move || answer(&view, &query)).await {
             Ok(answer) => Failure::split(answer),
             Err(unfinished) => std::panic::resume_unwind(Box::new(unfinished)),
         }
@@ -222,6 +236,12 @@ impl ReadPath {
         !matches!(view.and_then(|view| view.chunk(id)), Ok(None))
     }
 
+    /// Whether `member` has been silent for as long as a fetch would wait. Without a table, a quorum always includes a holder, so
+    /// a read never has to give up on one.
+    fn is_down(&self, member: &Member) -> bool {
+        self.placement.silence_of(member.id) >= PROGRESS_TIMEOUT && self.placement.table().is_some()
+    }
+
     async fn fetch_from_peers(
         &self,
         id: ChunkId,
@@ -239,15 +259,20 @@ impl ReadPath {
         };
         let search = async move {
             let mut is_next_due = true;
-            let mut latest = None;
+            let (mut latest, mut pending) = (None, Vec::new());
+            let is_quiet = |member: &Member| self.peers.fetch_silence(member) >= patience / 2;
             loop {
-                if is_next_due && let Some(member) = members.next() {
-                    asked.push(self.peers.fetch(member, id, offset, length));
+                while is_next_due && let Some(member) = members.next() {
+                    asked
+                        .push(async move { (member.id, self.peers.fetch(member, id, offset, length).await) });
                     latest = Some(member);
+                    pending.push(member);
+                    is_next_due = self.is_down(member);
                 }
                 is_next_due = match timeout(patience, asked.next()).await {
-                    Ok(Some(Ok(range))) => return Some(range),
-                    Ok(Some(Err(error))) => {
+                    Ok(Some((_, Ok(range)))) => return Some(range),
+                    Ok(Some((node, Err(error)))) => {
+                        pending.retain(|member| member.id != node);
                         debug!(chunk = %id, %error, "a peer could not serve a chunk");
                         if let FetchError::NotFound { peer } | FetchError::Corrupt { peer, .. } = &error {
                             responded.push((*peer, error.clone()));
@@ -255,11 +280,17 @@ impl ReadPath {
                         true
                     }
                     Ok(None) => return None,
-                    // A peer whose bytes keep arriving is slow rather than stuck, and a second fetch would only compete for the link.
-                    Err(_) => {
-                        !is_referenced
-                            || latest.is_none_or(|member| self.peers.fetch_silence(member) >= patience / 2)
+                    // The client would give up on this node before these fetches time out, and so never learn the result.
+                    Err(_)
+                        if members.as_slice().is_empty()
+                            && pending
+                                .iter()
+                                .all(|member| self.is_down(member) && is_quiet(member)) =>
+                    {
+                        return None;
                     }
+                    // A peer whose bytes keep arriving is slow rather than stuck, and a second fetch would only compete for the link.
+                    Err(_) => !is_referenced || latest.is_none_or(is_quiet),
                 };
             }
         };

@@ -342,24 +342,46 @@ impl WritePath {
         self.stamps.told()
     }
 
-    /// Opens a session. If `key` is given, it is stored to authenticate the session's client.
+    /// Opens a session. If `key` is given, it is stored to authenticate the session's client. A session with a mount `token` needs
+    /// a key.
     pub async fn open_session(
         &self,
         session: SessionId,
         mut description: String,
         key: Option<SessionKey>,
+        token: Option<TokenId>,
     ) -> ClientResponse {
         // Limit the length: the description is only informational, and must be stored even on a full disk.
         description.truncate(description.floor_char_boundary(SESSION_DESCRIPTION_BYTES_MAX));
-        let body = match key.filter(|_| self.placement.feature_level() >= level::BOUNDED_WORK) {
-            Some(key) => LogBody::OpenSessionWithKey {
+        let has_keys = self.placement.feature_level() >= level::BOUNDED_WORK;
+        let body = match (key, token) {
+            (Some(key), Some(token)) => LogBody::OpenScopedSession {
+                session,
+                description,
+                key,
+                token,
+            },
+            (None, Some(_)) => {
+                let reason = String::from("a session with a mount token needs a secret");
+                return Refusal::Invalid { reason }.into();
+            }
+            (Some(key), None) if has_keys => LogBody::OpenSessionWithKey {
                 session,
                 description,
                 key,
             },
-            None => LogBody::OpenSession { session, description },
+            (_, None) => LogBody::OpenSession { session, description },
         };
-        self.propose(body).await
+        match self.propose(body).await {
+            ClientResponse::Outcome(Err(FsError::NoSpace)) => {
+                let reason = String::from(
+                    "too many mounts use this mount token, or mount tokens in general: unmount some, or wait a minute if \
+                     some have ended",
+                );
+                Refusal::Invalid { reason }.into()
+            }
+            reply => reply,
+        }
     }
 
     /// Sets the number of replicas of each chunk. The effective number is limited by the number of nodes that store data.

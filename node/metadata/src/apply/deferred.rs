@@ -9,6 +9,7 @@ use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Timestamp,
 };
 use quorumfs_rules::Rows as _;
+use quorumfs_rules::attributes::valid_time;
 use quorumfs_rules::names::directory;
 
 use super::super::fault::Failure;
@@ -23,6 +24,10 @@ impl Transaction<'_> {
         inode: InodeNumber,
         other: Option<InodeNumber>,
     ) -> Result<OperationResult, Failure> {
+        // The time ends up in attributes that other mounts read.
+        if self.confinement.is_some() {
+            valid_time(at)?;
+        }
         self.deferred = Some(Deferred { at, inode, other });
         self.has_deferred = true;
         Ok(OperationResult::Done)
@@ -165,9 +170,10 @@ impl Transaction<'_> {
         }
     }
 
-    /// Applies [`Operation::ReserveInodes`]. The owner of the numbers is not recorded, so a mount that dies leaves nothing to free.
+    /// Applies [`Operation::ReserveInodes`]. The owner of the numbers is recorded only if it is a mount token.
     pub(super) fn reserve_inodes(&mut self, count: u32) -> Result<OperationResult, Failure> {
         let first = self.take_numbers(count)?;
+        self.record_reservation(first, count)?;
         Ok(OperationResult::Reserved { first })
     }
 

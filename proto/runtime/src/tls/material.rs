@@ -56,6 +56,17 @@ pub struct Texts {
 }
 
 impl Texts {
+    pub fn of_authority(pem: &str) -> Texts {
+        let authority = Text {
+            path: PathBuf::from("in the mount string"),
+            bytes: pem.into(),
+        };
+        Texts {
+            authority,
+            identity: None,
+        }
+    }
+
     pub fn read(files: &TlsFiles) -> anyhow::Result<Texts> {
         let authority = Text::read(&files.authority)?;
         let identity = match &files.identity {
@@ -63,6 +74,14 @@ impl Texts {
             None => None,
         };
         Ok(Texts { authority, identity })
+    }
+
+    pub fn authority_pem(&self) -> String {
+        const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+        const END: &str = "-----END CERTIFICATE-----";
+        let text = String::from_utf8_lossy(&self.authority.bytes);
+        let sections = text.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
+        sections.flat_map(|(body, _)| [BEGIN, body, END, "\n"]).collect()
     }
 }
 
@@ -146,7 +165,7 @@ impl Material {
         };
         Ok(Material {
             client: Arc::new(client),
-            grpc: server(clients.clone(), &["h2"])?,
+            grpc: server(clients.clone().allow_unauthenticated(), &["h2"])?,
             http: server(clients.allow_unauthenticated(), &["h2", "http/1.1"])?,
             texts,
             uris,

@@ -11,7 +11,6 @@
 pub(in crate::api) mod login;
 pub(crate) mod own_token;
 pub(in crate::api) mod requirement;
-pub(in crate::api) mod token_text;
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -31,7 +30,7 @@ use tracing::{error, warn};
 
 use self::own_token::OwnToken;
 use self::requirement::{Requirement, endpoint_of, is_public, requirement_of};
-use self::token_text::TokenText;
+use crate::api::token_text::TokenText;
 use quorumfs_node_core::connection_info::Role;
 use quorumfs_node_core::logging::RecentMessages;
 use quorumfs_node_core::node::{Node, OPEN_WARNING};
@@ -262,7 +261,8 @@ fn request_token(headers: &HeaderMap) -> Result<Option<TokenText>, ApiError> {
     .collect();
     let token = shown.iter().find_map(|text| text.parse().ok());
     if token.is_none() && !shown.is_empty() {
-        Err(refused("the supplied credential is not a token").hint("a token begins with qfs_"))
+        Err(refused("the supplied credential is not a token")
+            .hint("a token begins with qfs_; a mount token gives no access over HTTP"))
     } else {
         Ok(token)
     }
