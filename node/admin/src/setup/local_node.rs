@@ -147,7 +147,7 @@ pub fn settings(
     Ok(table)
 }
 
-/// Whether the next attempt decides this setting anew. Any other setting in the generated block is the administrator's.
+/// Whether the next attempt generates this setting again. Any other setting in the generated block is the administrator's.
 fn is_generated(key: &str, value: &toml::Value) -> bool {
     match key {
         "data" => value.as_str() == Some(data_directory::DEFAULT),
