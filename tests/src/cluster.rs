@@ -1,10 +1,11 @@
 //! A test cluster of real or simulated nodes, with methods to inspect it and inject faults.
 
 mod builder;
+mod s3;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
@@ -18,6 +19,7 @@ use crate::http::Http;
 use crate::mount::{Mount, MountOptions};
 use crate::process::{ManagedProcess, read_log};
 pub use crate::responses::{MemberView, RecoveryStatus, Status, StatusLeader, StatusNode, StatusWal};
+use crate::s3::Keys;
 use crate::shell::FAILS;
 use crate::simulated::Host;
 use crate::stopwatch::Stopwatch;
@@ -32,6 +34,8 @@ const REST_LIMIT: Duration = Duration::from_secs(60);
 struct Node {
     slot: usize,
     http: Http,
+    /// The address of its S3 port, if it has one.
+    s3: Option<String>,
     data: PathBuf,
     log: PathBuf,
     arguments: Vec<String>,
@@ -59,6 +63,7 @@ pub struct Cluster<'a> {
     leadership: Leadership,
     nodes: Vec<Node>,
     members: Vec<String>,
+    s3_keys: OnceLock<Keys>,
 }
 
 impl<'a> Cluster<'a> {
@@ -149,6 +154,7 @@ impl<'a> Cluster<'a> {
                 false => ["--join", &founders, "--grpc", self.grpc_address(slot)].to_vec(),
             })
             .args(["--http", node.http.address()])
+            .args(node.s3.iter().flat_map(|address| ["--s3", address.as_str()]))
             .arg("--data")
             .arg(&node.data)
             .args(["--log", &filter])

@@ -107,6 +107,15 @@ impl Http {
         self
     }
 
+    /// Returns a client for another port of the same node. It sends no token.
+    pub(crate) fn at(&self, address: &str) -> Http {
+        Http {
+            address: address.to_string(),
+            token: None,
+            ..self.clone()
+        }
+    }
+
     /// A request to send.
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let request = self.client.request(method, self.url(path));
@@ -125,7 +134,7 @@ impl Http {
         &self.address
     }
 
-    fn url(&self, path: &str) -> String {
+    pub(crate) fn url(&self, path: &str) -> String {
         format!("{}://{}{path}", self.scheme, self.address)
     }
 
@@ -158,12 +167,24 @@ impl Http {
     /// Any request, with more headers.
     #[track_caller]
     pub fn ask_with(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
+        self.try_ask(method, path, headers, body.as_bytes())
+            .unwrap_or_else(|e| panic!("{e}"))
+    }
+
+    /// Sends any request to a node that may be down.
+    pub fn try_ask(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Result<Reply, String> {
         let known = Method::from_bytes(method.as_bytes()).expect("a method");
-        let mut request = self.request(known, path).body(body.to_string());
+        let mut request = self.request(known, path).body(body.to_vec());
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        Self::send(request).unwrap_or_else(|e| panic!("{method} {path}: {e}"))
+        Self::send(request).map_err(|e| format!("{method} {path}: {e:?}"))
     }
 
     /// Sends a GET request to a node that may be down.

@@ -49,6 +49,7 @@ pub mod prober;
 pub mod process;
 pub mod random;
 mod responses;
+pub mod s3;
 pub mod sandbox;
 pub mod shell;
 pub mod simulated;

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 
 use super::{Cluster, Leadership, Node};
 use crate::Sandbox;
@@ -23,6 +23,7 @@ pub struct ClusterBuilder<'a> {
     arguments: Vec<String>,
     environment: Vec<(usize, String, String)>,
     guard: Option<Guard>,
+    serves_s3: bool,
 }
 
 /// The authentication of a cluster's REST API.
@@ -50,6 +51,7 @@ impl<'a> ClusterBuilder<'a> {
             arguments: Vec::new(),
             environment: Vec::new(),
             guard: None,
+            serves_s3: false,
         }
     }
 
@@ -114,6 +116,12 @@ impl<'a> ClusterBuilder<'a> {
         self
     }
 
+    /// Gives every node an S3 port, for [`Cluster::s3`].
+    pub fn s3(mut self) -> Self {
+        self.serves_s3 = true;
+        self
+    }
+
     /// An environment variable for the node of this slot.
     pub fn variable(mut self, slot: usize, name: &str, value: &str) -> Self {
         self.environment.push((slot, name.to_string(), value.to_string()));
@@ -148,6 +156,7 @@ impl<'a> ClusterBuilder<'a> {
             Node {
                 slot,
                 http,
+                s3: self.serves_s3.then(|| format!("{ip}:{}", self.sandbox.port())),
                 data,
                 log,
                 arguments: self.arguments.clone(),
@@ -179,6 +188,7 @@ impl<'a> ClusterBuilder<'a> {
             leadership: self.leadership,
             nodes: (0..self.nodes).map(node).collect(),
             members,
+            s3_keys: OnceLock::new(),
         }
     }
 
