@@ -96,6 +96,16 @@ install_tools() {
     mkdir -p "$target/tools/bin"
     ln -sf ../python/bin/schemathesis "$target/tools/bin/schemathesis"
   fi
+  local pinned=tests/s3-clients/requirements.txt clients=$target/tools/s3-clients
+  if ! cmp -s "$pinned" "$clients/installed"; then
+    step "installing S3 clients"
+    python3 -c 'import ensurepip' 2>/dev/null || apt-get install -y -qq python3-venv >/dev/null
+    python3 -m venv "$clients"
+    "$clients/bin/pip" install --quiet --disable-pip-version-check --no-compile -r "$pinned"
+    mkdir -p "$target/tools/bin"
+    ln -sf ../s3-clients/bin/aws "$target/tools/bin/pinned-aws"
+    cp "$pinned" "$clients/installed"
+  fi
   local tool
   for tool in pjdfstest fsx; do
     command -v "$tool" >/dev/null && continue

@@ -52,6 +52,8 @@ mod released;
 mod removed_in_use;
 mod requests;
 mod rest;
+mod s3_clients;
+mod s3_consistency;
 mod scattered;
 mod sessions;
 mod setup;
