@@ -13,6 +13,7 @@ use crate::lease::Tenure;
 use crate::limits;
 use crate::lock::{Lock, LockAction};
 use crate::name::{Name, XattrName};
+use crate::object::ObjectChange;
 use crate::path_lock::PathLockAction;
 use crate::quota::QuotaLimits;
 use crate::snapshot::SnapshotAction;
@@ -433,6 +434,13 @@ pub enum Operation {
     },
     /// Like [`Operation::Snapshot`], with the rights of an administrator.
     AdministerSnapshots(SnapshotAction),
+    /// Records how S3 describes a file or directory. For a file, it must follow the last change to the data. Returns `Entry`.
+    SetObject {
+        /// The file or directory.
+        inode: Target,
+        /// What to record.
+        change: ObjectChange,
+    },
 }
 
 impl Operation {
@@ -440,7 +448,9 @@ impl Operation {
     pub fn needs_administrator(&self) -> bool {
         matches!(
             self,
-            Operation::AdministerSnapshots(_) | Operation::Require(Condition::Restoring { .. })
+            Operation::AdministerSnapshots(_)
+                | Operation::SetObject { .. }
+                | Operation::Require(Condition::Restoring { .. } | Condition::Completing { .. })
         )
     }
 
@@ -491,6 +501,7 @@ impl Operation {
                 ..
             } if lock.owner.len() > limits::LOCK_OWNER_BYTES_MAX => Err(FsError::TooBig),
             Operation::Allocate { range, .. } | Operation::CopyRange { range, .. } => range.end().map(|_| ()),
+            Operation::SetObject { change, .. } => change.validate(),
             Operation::Accessed { files } if files.len() > limits::COMMAND_ACCESSED_MAX => {
                 Err(FsError::InvalidArgument)
             }

@@ -25,6 +25,7 @@ pub mod limits;
 pub mod lock;
 pub mod member;
 pub mod name;
+pub mod object;
 pub mod omission;
 pub mod outcome;
 pub mod path_lock;

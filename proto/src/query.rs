@@ -9,6 +9,7 @@ use crate::durability::{Durability, WriteBackSettings};
 use crate::ids::InodeNumber;
 use crate::lock::FileLocks;
 use crate::name::{Name, SymlinkTarget, XattrName};
+use crate::object::{ObjectDetail, ObjectLookup};
 use crate::omission::{OmissionList, PurgePreview};
 use crate::path_lock::LockedPath;
 use crate::quota::Quota;
@@ -100,6 +101,15 @@ pub enum Query {
     WriteBack,
     /// Requests an explanation of ENOSPC, for a log: [`Reply::SpaceAdvice`].
     SpaceAdvice,
+    /// Follows a path as far as it exists, from [`crate::level::OBJECTS`] on: [`Reply::Object`]. Symbolic links are not followed.
+    Object {
+        /// The inode where the path begins.
+        from: InodeNumber,
+        /// The names, outermost first; empty means `from` itself.
+        path: Vec<Name>,
+        /// The optional fields of the reply.
+        detail: ObjectDetail,
+    },
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -174,6 +184,8 @@ pub enum Reply {
     Purge(PurgePreview),
     /// The locks, settings and space of snapshots.
     SnapshotDetails(SnapshotDetails),
+    /// The inodes on a path, with what S3 has recorded about them.
+    Object(Box<ObjectLookup>),
 }
 
 impl Reply {
@@ -185,7 +197,11 @@ impl Reply {
             _ => (None, &[][..]),
         };
         let listed = entries.iter().filter_map(|entry| entry.attributes.as_ref());
-        one.into_iter().chain(listed)
+        let on_path = match self {
+            Reply::Object(lookup) => Some(lookup.attributes()),
+            _ => None,
+        };
+        one.into_iter().chain(listed).chain(on_path.into_iter().flatten())
     }
 }
 
@@ -318,6 +334,11 @@ impl Query {
     /// Requests the attributes of the inode at `path`, starting at `from`. Symbolic links are not followed.
     pub fn resolve(from: InodeNumber, path: Vec<Name>) -> TypedQuery<Attributes> {
         typed!(Attributes, Query::Resolve { from, path })
+    }
+
+    /// Follows `path` from `from` as far as it exists, and requests what S3 has recorded about its end.
+    pub fn object(from: InodeNumber, path: Vec<Name>, detail: ObjectDetail) -> TypedQuery<Box<ObjectLookup>> {
+        typed!(Object, Query::Object { from, path, detail })
     }
 
     /// Requests the entries of the directory `inode` after the cookie `after` (0 for the first), about `bytes_max` bytes of them.

@@ -91,6 +91,8 @@ impl Scope {
             | Operation::SetQuota { .. }
             | Operation::LockPath { .. }
             | Operation::Require(Condition::Unlocked { .. } | Condition::Restoring { .. })
+            | Operation::Require(Condition::Implicit { .. } | Condition::Completing { .. })
+            | Operation::SetObject { .. }
             | Operation::Snapshot(_)
             | Operation::AdministerSnapshots(_)
             | Operation::SetDurability(_)
@@ -156,7 +158,9 @@ impl Scope {
             | Query::Locks { inode }
             | Query::Quotas { inode } => Ok(Some(*inode)),
             Query::Space | Query::Durability | Query::WriteBack => Ok(None),
-            Query::PathLocks { .. } | Query::Past(_) | Query::SpaceAdvice => Err(FsError::NotPermitted),
+            Query::PathLocks { .. } | Query::Past(_) | Query::SpaceAdvice | Query::Object { .. } => {
+                Err(FsError::NotPermitted)
+            }
         }
     }
 }

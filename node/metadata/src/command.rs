@@ -61,6 +61,7 @@ impl LogCommand {
             | LogBody::CreateMountToken { .. }
             | LogBody::RemoveMountToken { .. }
             | LogBody::OpenScopedSession { .. }
+            | LogBody::SetClusterKey(_)
             | LogBody::SetToken { .. } => false,
         }
     }
@@ -269,6 +270,8 @@ pub enum LogBody {
         /// The token that the client has presented.
         token: TokenId,
     },
+    /// Stores a random key if the cluster has none yet, from [`level::OBJECTS`](crate::level::OBJECTS) on.
+    SetClusterKey(ClusterKey),
 }
 
 /// Bytes that move to a new chunk, and where the extents that refer to them are.
@@ -437,6 +440,7 @@ impl fmt::Display for LogCommand {
             LogBody::Snapshot(action) => write!(f, "snapshots: {action:?}"),
             LogBody::ChangeLayout { .. } => f.write_str("change the layout table"),
             LogBody::ObserveTime { .. } => f.write_str("record the observed time"),
+            LogBody::SetClusterKey(_) => f.write_str("set the cluster key"),
             LogBody::SetTimeBack => f.write_str("set the time back"),
             LogBody::PruneHistory { rows } => write!(f, "prune the history of {} rows", rows.len()),
             LogBody::WriteLeases { session, .. } => write!(f, "record the write leases of session {session}"),

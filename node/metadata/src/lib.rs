@@ -38,6 +38,7 @@ mod fragments;
 mod limits;
 mod marks;
 mod names;
+mod objects;
 mod omission_index;
 mod omissions;
 mod options;

@@ -26,6 +26,10 @@ impl View {
             Query::ListXattrs { inode } => {
                 attributes(*inode).is_some_and(|inode| u64::from(inode.xattr_count) > SHORT_QUERY_ROWS_MAX)
             }
+            // Each component costs four rows.
+            Query::Object { from, path, detail } => {
+                from.is_past() || detail.parts || 4 * path.len() as u64 > SHORT_QUERY_ROWS_MAX
+            }
             Query::Lookup { .. }
             | Query::Attributes { .. }
             | Query::Resolve { .. }

@@ -85,7 +85,8 @@ impl Summary {
         root.is_some_and(|root| self.chain(from).all(|at| at != root))
     }
 
-    fn chain(&self, boundary: InodeNumber) -> impl Iterator<Item = InodeNumber> {
+    /// Returns `boundary` and the boundaries around it, innermost first.
+    pub(super) fn chain(&self, boundary: InodeNumber) -> impl Iterator<Item = InodeNumber> {
         std::iter::successors(Some(boundary), |at| self.quotas.get(at).map(|quota| quota.around))
     }
 

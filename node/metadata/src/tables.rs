@@ -17,12 +17,14 @@ use super::command::SessionKey;
 use super::tokens::{Token, TokenId};
 
 mod copy_sources;
+mod hidden;
 mod omissions;
 mod past;
 mod records;
 mod versions;
 
 pub(super) use copy_sources::CopySources;
+pub(super) use hidden::HiddenRow;
 pub(super) use omissions::{Omissions, PurgedChunks, WalkKind, Walks};
 pub(super) use past::{History, HistoryKey, SnapshotLocks, Snapshots};
 pub use records::{ChunkRecord, Replicas, SessionRecord};

@@ -19,7 +19,7 @@ use super::overlay::{Direction, KeyRange, Layers};
 use super::snapshot_directories::is_list;
 use super::summary::{NamedChange, Position, Summary};
 use super::tables::{
-    ChunkRecord, Chunks, DefaultDurability, DirentKey, DirentRecord, Dirents, InodeRecord, Locks,
+    ChunkRecord, Chunks, DefaultDurability, DirentKey, DirentRecord, Dirents, HiddenRow, InodeRecord, Locks,
     OpenUntilToken, PathLocks, Pins, Reclaimable, Replicas, Rows as _, SessionRecord, Sessions, Symlinks,
     Tokens, Xattrs,
 };
@@ -56,6 +56,9 @@ impl View {
             } => self
                 .read_directory(*inode, *after, *bytes_max, *detail)
                 .map(Reply::Entries),
+            Query::Object { from, path, detail } => Ok(Reply::Object(Box::new(
+                self.look_up_object(*from, path, *detail)?,
+            ))),
             Query::ReadLink { inode } => self.read_link(*inode).map(Reply::Target),
             Query::GetXattr { inode, name } => self.xattr(*inode, name).map(Reply::XattrValue),
             Query::ListXattrs { inode } => self.xattr_names(*inode).map(Reply::XattrNames),
@@ -229,7 +232,7 @@ impl View {
 
     /// Returns the value of an extended attribute.
     pub fn xattr(&self, inode: InodeNumber, name: &XattrName) -> Result<Bytes, Failure> {
-        if self.attributes(inode)?.xattr_count == 0 {
+        if self.attributes(inode)?.xattr_count == 0 || HiddenRow::has_name(name) {
             return Err(FsError::NoAttribute.into());
         }
         let (moment, key) = (self.summary.moment_of(inode)?, (inode.in_present(), name.clone()));
@@ -243,16 +246,18 @@ impl View {
             return Ok(Vec::new());
         }
         let range = KeyRange::prefix(&inode.in_present().0.to_be_bytes());
-        if let moment @ Some(_) = self.summary.moment_of(inode)? {
+        let mut names: Vec<XattrName> = if let moment @ Some(_) = self.summary.moment_of(inode)? {
             let rows = self.layers.scan_at::<Xattrs>(moment, range)?;
             let names =
                 rows.filter_map(|row| row.map(|((_, name), value)| value.and(Some(name))).transpose());
-            return Ok(names.collect::<Result<_, _>>()?);
-        }
-        let keys = self.layers.scan_keys::<Xattrs>(range, Direction::Up)?;
-        Ok(keys
-            .map(|key| key.map(|(_, name)| name))
-            .collect::<Result<Vec<_>, _>>()?)
+            names.collect::<Result<_, _>>()?
+        } else {
+            let keys = self.layers.scan_keys::<Xattrs>(range, Direction::Up)?;
+            keys.map(|key| key.map(|(_, name)| name))
+                .collect::<Result<_, _>>()?
+        };
+        names.retain(|name| !HiddenRow::has_name(name));
+        Ok(names)
     }
 
     /// Returns a file's attributes and the extents that overlap `from..to`. The extents are not clipped to the range.

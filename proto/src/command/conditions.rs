@@ -37,6 +37,20 @@ pub enum Condition {
         /// Whether quotas do not reject the command, because the sender has found that the completed restore fits.
         overdraws_quotas: bool,
     },
+    /// The directory is implicit, so S3 may remove it once it is empty. Otherwise the command fails with [`crate::FsError::Stale`].
+    Implicit {
+        /// The directory.
+        directory: InodeNumber,
+    },
+    /// The command completes a multipart upload whose directory still has a name. Otherwise it fails with
+    /// [`crate::FsError::Stale`]. If the command removes that directory, the quotas that contain it disregard the parts, although
+    /// only later log entries free them.
+    Completing {
+        /// The directory of the parts.
+        upload: InodeNumber,
+        /// The total size of the parts.
+        part_bytes: u64,
+    },
 }
 
 /// An expected inode, optionally with its content version.

@@ -8,6 +8,7 @@ use super::{Command, Condition, Operation, RenameMode, Target};
 use crate::ids::InodeNumber;
 use crate::level;
 use crate::name::Name;
+use crate::object::ObjectChange;
 
 impl Operation {
     /// Returns the operation's signature.
@@ -60,6 +61,18 @@ impl Operation {
                 let it = it.on(parent).since(level::CONDITIONS);
                 seen.map_or(it, |seen| it.on(&Target::Inode(seen.inode)))
             }
+            Operation::Require(
+                Condition::Implicit { directory }
+                | Condition::Completing {
+                    upload: directory, ..
+                },
+            ) => it.on(&Target::Inode(*directory)).since(level::OBJECTS),
+            Operation::SetObject {
+                inode,
+                change: ObjectChange::Record { .. },
+            } => it.on(inode).grows().since(level::OBJECTS),
+            // Deleting a folder marker must work on full disks.
+            Operation::SetObject { inode, .. } => it.on(inode).since(level::OBJECTS),
             Operation::Deferred { inode, .. } => it.shown(inode).since(level::LOCKS),
             Operation::DeferredWriteV1 { inode, .. } => it.shown(inode).since(level::WRITE_BACK),
             Operation::DeferredPermissions { inode, .. } => it.shown(inode).since(level::PERMISSIONS),

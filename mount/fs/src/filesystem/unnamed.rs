@@ -11,6 +11,7 @@ use bytes::Bytes;
 use quorumfs_proto::command::{
     AttributeChanges, IfExists, NewInode, NewKind, Privileges, SetTime, Target, XattrMode,
 };
+use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::{
     Acl, Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Query,
     Sha256, Timestamp, XattrName,
@@ -30,6 +31,8 @@ use crate::{Cluster, FreshContent as _};
 
 /// Maximum number of directories created by one command, which holds at most 256 operations. Longer paths take several commands.
 const DIRECTORIES_PER_COMMAND_MAX: usize = 200;
+/// The maximum that applies if each directory is also marked as implicit.
+const IMPLICIT_DIRECTORIES_PER_COMMAND_MAX: usize = 50;
 /// The smaller maximum that applies if each directory inherits two ACLs of up to 4 KiB.
 const INHERITING_DIRECTORIES_PER_COMMAND_MAX: usize = 8;
 
@@ -51,6 +54,8 @@ pub struct Destination {
     pub attributes: Vec<(XattrName, Bytes)>,
     /// The modification time; `None` keeps the time of the write.
     pub mtime: Option<Timestamp>,
+    /// What S3 records about the file. If this is set, the directories that are created are marked as implicit.
+    pub object: Option<ObjectChange>,
     /// Operations that precede the link in the same command: conditions, and the removal of a directory that is replaced.
     pub before: Vec<Operation>,
     /// The behaviour if the name exists. [`IfExists::Open`] replaces a file, as rename(2) does.
@@ -89,6 +94,12 @@ impl Destination {
             });
             parent = Target::Created(index);
             operations.extend(lists);
+            if self.object.is_some() {
+                operations.push(Operation::SetObject {
+                    inode: parent,
+                    change: ObjectChange::ImplicitIfNew,
+                });
+            }
         }
         parent
     }
@@ -108,6 +119,11 @@ impl Destination {
             };
             operations.push(Operation::SetAttributes { inode, changes });
         }
+        operations.extend(
+            self.object
+                .clone()
+                .map(|change| Operation::SetObject { inode, change }),
+        );
         operations.extend_from_slice(&self.before);
         let parent = self.add_directories(operations, &self.missing);
         operations.push(Operation::Link {
@@ -316,6 +332,7 @@ impl<C: Cluster> Filesystem<C> {
     async fn make_excess_directories(&self, mut destination: Destination) -> Result<Destination, FsError> {
         let count_max = match destination.default_acl {
             Some(_) => INHERITING_DIRECTORIES_PER_COMMAND_MAX,
+            None if destination.object.is_some() => IMPLICIT_DIRECTORIES_PER_COMMAND_MAX,
             None => DIRECTORIES_PER_COMMAND_MAX,
         };
         while destination.missing.len() > count_max {

@@ -31,6 +31,7 @@ fn at(directory: InodeNumber, missing: &[&str], name: &str, existing: IfExists) 
         name: named(name),
         attributes: Vec::new(),
         mtime: None,
+        object: None,
         before: Vec::new(),
         existing,
     }

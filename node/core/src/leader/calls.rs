@@ -353,7 +353,7 @@ impl LeaderCalls {
             (Query::Lookup { parent: inode, .. } | Query::ReadDirectory { inode, .. }, _) => {
                 self.leases.note_use(session, [*inode]);
             }
-            (Query::Resolve { .. }, ShownInodes::These(path)) => {
+            (Query::Resolve { .. } | Query::Object { .. }, ShownInodes::These(path)) => {
                 self.leases.note_use(session, path.iter().copied())
             }
             _ => {}

@@ -2,6 +2,8 @@
 //! never lowered, and a node that does not support it cannot join.
 //!
 //! This enables rolling upgrades: until the last node is upgraded, the log contains nothing that an older version cannot apply.
+//!
+//! The leader also creates the cluster key as soon as the level allows it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use tracing::{info, warn};
 
 use crate::observe::clock::CommandClock;
 use quorumfs_consensus::Consensus;
-use quorumfs_metadata::{LogBody, LogCommand, MetadataStore, level};
+use quorumfs_metadata::{ClusterKey, LogBody, LogCommand, MetadataStore, level};
 use quorumfs_transport::{Purpose, Transport};
 
 /// Polling interval while the leader supports a higher level than the cluster's.
@@ -36,6 +38,7 @@ pub async fn run(
         if !consensus.is_leader() {
             continue;
         }
+        create_cluster_key(&consensus, &metadata, &stamps).await;
         let now = match metadata.view() {
             Ok(view) => view.feature_level(),
             Err(error) => {
@@ -70,6 +73,22 @@ pub async fn run(
             Ok(_) => info!(level, "the feature level was raised: all members support it"),
             Err(error) => warn!(%error, level, "cannot raise the feature level; will retry"),
         }
+        create_cluster_key(&consensus, &metadata, &stamps).await;
+    }
+}
+
+/// Gives the cluster the key from which S3 secrets and share links are derived, unless it has one.
+async fn create_cluster_key(consensus: &Consensus, metadata: &MetadataStore, stamps: &CommandClock) {
+    let is_due = metadata
+        .view()
+        .is_ok_and(|view| view.feature_level() >= level::OBJECTS && view.cluster_key().is_none());
+    if !is_due {
+        return;
+    }
+    let body = LogBody::SetClusterKey(ClusterKey(rand::random()));
+    let stamp = stamps.stamp().await;
+    if let Err(error) = consensus.propose(LogCommand { stamp, body }).await {
+        warn!(%error, "cannot create the cluster key; will retry");
     }
 }
 

@@ -319,6 +319,7 @@ impl Upload {
             name: name.clone(),
             attributes: target.attributes.clone(),
             mtime: self.mtime,
+            object: None,
             before: target.required.clone(),
             existing: match self.replace {
                 Replace::Allowed => IfExists::Open,

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use quorumfs_proto::command::{Privileges, Target, XattrMode};
 use quorumfs_proto::limits::{XATTR_LIST_BYTES_MAX, XATTR_NAME_BYTES_MAX};
-use quorumfs_proto::{AclKind, FsError, InodeNumber, OperationResult, Timestamp, XattrName};
+use quorumfs_proto::{AclKind, FsError, InodeNumber, OperationResult, Timestamp, XattrName, level};
 use quorumfs_rules::attributes::{drop_privileges, valid_time};
 
 use super::super::fault::{Failure, StorageFault};
 use super::super::overlay::{Direction, KeyRange};
-use super::super::tables::{Inodes, Xattrs};
+use super::super::tables::{HiddenRow, Inodes, Xattrs};
 use super::saving::KeptFor;
 use super::transaction::Transaction;
 
@@ -131,7 +131,8 @@ impl Transaction<'_> {
     ) -> Result<OperationResult, Failure> {
         let inode = self.resolve(target)?;
         self.inode(inode)?;
-        let existed = self.take_xattr(inode, name)?;
+        let is_hidden = self.writer.summary.feature_level >= level::OBJECTS && HiddenRow::has_name(name);
+        let existed = !is_hidden && self.take_xattr(inode, name)?;
         // As on local Linux filesystems, removing an absent ACL succeeds.
         let may_be_absent = self.has_acls() && AclKind::of(name).is_some();
         match existed || may_be_absent {

@@ -37,6 +37,25 @@ impl Transaction<'_> {
                 self.is_within_allowance |= *overdraws_quotas && self.fresh.is_empty();
                 Ok(OperationResult::Done)
             }
+            Condition::Implicit { directory } => {
+                let attributes = self.inode(*directory)?.attributes.clone();
+                if !self
+                    .writer
+                    .layers
+                    .object(&self.writer.summary, attributes)?
+                    .is_implicit
+                {
+                    return Err(FsError::Stale.into());
+                }
+                Ok(OperationResult::Done)
+            }
+            Condition::Completing { upload, part_bytes } => {
+                if self.inode(*upload)?.attributes.links == 0 {
+                    return Err(FsError::Stale.into());
+                }
+                self.completed_upload = Some((*upload, *part_bytes));
+                Ok(OperationResult::Done)
+            }
             Condition::Unlocked { path, change, tokens } => {
                 self.require_unlocked(path, *change, tokens)?;
                 Ok(OperationResult::Done)

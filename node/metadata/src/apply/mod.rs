@@ -15,6 +15,7 @@ mod exclusions;
 mod layout;
 mod locks;
 mod mount_tokens;
+mod objects;
 mod orphans;
 mod path_locks;
 mod purge;
@@ -237,6 +238,12 @@ impl RowWriter {
             } => self
                 .create_mount_token(now, *id, token, *cluster_key)
                 .map(without_effects),
+            LogBody::SetClusterKey(key) => {
+                if self.summary.feature_level >= level::OBJECTS {
+                    self.ensure_cluster_key(*key);
+                }
+                Ok(without_effects(ApplyResult::Done))
+            }
             LogBody::RemoveMountToken { id } => {
                 self.remove_mount_token(*id)?;
                 Ok(without_effects(ApplyResult::Done))

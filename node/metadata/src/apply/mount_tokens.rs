@@ -57,10 +57,7 @@ impl RowWriter {
                 return rejected(error);
             }
         }
-        if self.summary.scopes.cluster_key.is_none() {
-            self.put::<ClusterKeyRow>(&(), &cluster_key);
-            self.scopes_mut().cluster_key = Some(cluster_key);
-        }
+        self.ensure_cluster_key(cluster_key);
         let token = MountToken {
             created: now,
             ..token.clone()
@@ -68,6 +65,14 @@ impl RowWriter {
         self.put::<MountTokens>(&id, &token);
         self.scopes_mut().tokens.insert(id, token);
         Ok(ApplyResult::Done)
+    }
+
+    /// Stores the key unless the cluster has one. Replacing it would invalidate every secret that is derived from it.
+    pub(super) fn ensure_cluster_key(&mut self, cluster_key: ClusterKey) {
+        if self.summary.scopes.cluster_key.is_none() {
+            self.put::<ClusterKeyRow>(&(), &cluster_key);
+            self.scopes_mut().cluster_key = Some(cluster_key);
+        }
     }
 
     /// Applies [`crate::LogBody::RemoveMountToken`].

@@ -202,6 +202,22 @@ impl Transaction<'_> {
         summary.quota_within(directory, |inode| self.peek(inode))
     }
 
+    /// If the command has removed the directory of a multipart upload, returns the bytes that each quota is about to get back.
+    fn removed_parts(&self) -> BTreeMap<InodeNumber, u64> {
+        if let Some((upload, bytes)) = self.completed_upload
+            && let Some(loaded) = self.inodes.get(&upload)
+            && let (Some(before), None) = (loaded.counted_before, loaded.counted())
+        {
+            self.writer
+                .summary
+                .chain(before.towards)
+                .map(|quota| (quota, bytes))
+                .collect()
+        } else {
+            BTreeMap::new()
+        }
+    }
+
     /// Charges the mutation's changes to the quotas.
     ///
     /// # Errors
@@ -243,6 +259,7 @@ impl Transaction<'_> {
             self.is_within_allowance || self.has_deferred,
             OVERDRAFT_INODES_MAX,
         );
+        let removed_parts = self.removed_parts();
         for (directory, quota) in ledger.changed {
             let used_before = before.get(&directory).map(|quota| quota.used).unwrap_or_default();
             let limits = quota
@@ -252,8 +269,13 @@ impl Transaction<'_> {
             let exceeds = |used: u64, before: u64, limit: Option<u64>, overdraft: u64| {
                 used > before && limit.is_some_and(|limit| used > limit.saturating_add(overdraft))
             };
-            if exceeds(quota.used.bytes, used_before.bytes, limits.bytes, extra_bytes)
-                || exceeds(quota.used.inodes, used_before.inodes, limits.inodes, extra_inodes)
+            let leaving = removed_parts.get(&directory).copied().unwrap_or(0);
+            if exceeds(
+                quota.used.bytes.saturating_sub(leaving),
+                used_before.bytes,
+                limits.bytes,
+                extra_bytes,
+            ) || exceeds(quota.used.inodes, used_before.inodes, limits.inodes, extra_inodes)
             {
                 return Err(FsError::QuotaExceeded.into());
             }

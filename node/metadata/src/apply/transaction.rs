@@ -119,6 +119,8 @@ pub(super) struct Transaction<'w> {
     pub(super) has_deferred: bool,
     /// Whether the command's growth was granted with write leases or is a restore's temporary excess, so that quotas do not reject it.
     pub(super) is_within_allowance: bool,
+    /// The directory of the multipart upload that the command completes, and the size of its parts.
+    pub(super) completed_upload: Option<(InodeNumber, u64)>,
     /// The current tenure of the session, once it has been read. Each deferred removal is compared with it.
     pub(super) tenure: Option<Tenure>,
     /// How many more extents this command may free beyond those it overwrites.
@@ -200,6 +202,7 @@ impl<'w> Transaction<'w> {
             deferred: None,
             has_deferred: false,
             is_within_allowance: false,
+            completed_upload: None,
             tenure: None,
             extents_left,
             replaced_left: usize::MAX,
@@ -332,6 +335,7 @@ impl<'w> Transaction<'w> {
                 mode,
             } => self.set_xattr(*inode, name, value, *mode),
             Operation::RemoveXattr { inode, name } => self.remove_xattr(*inode, name),
+            Operation::SetObject { inode, change } => self.set_object(*inode, change),
             Operation::ReleaseUnlinked { inodes } => self.release_unlinked(inodes),
             Operation::Locks { inode, action } => self.change_locks(*inode, action),
             Operation::Deferred { at, inode, other } => self.begin_deferred(*at, *inode, *other),

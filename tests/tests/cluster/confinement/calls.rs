@@ -8,6 +8,7 @@ use quorumfs_proto::command::{
 };
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::lock::{Lock, LockAction, LockMode, LockOwner, LockRange};
+use quorumfs_proto::object::{ObjectChange, ObjectDetail};
 use quorumfs_proto::path_lock::{LockToken, PathLockAction, PathUse};
 use quorumfs_proto::query::{EntryDetail, PastQuery};
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId};
@@ -302,6 +303,15 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
         }),
         Operation::Snapshot(SnapshotAction::Delete(name("then"))),
         Operation::AdministerSnapshots(SnapshotAction::Delete(name("then"))),
+        Operation::SetObject {
+            inode: Target::Inode(tree.file),
+            change: ObjectChange::Clear,
+        },
+        Operation::Require(Condition::Implicit { directory: tree.root }),
+        Operation::Require(Condition::Completing {
+            upload: tree.root,
+            part_bytes: 1,
+        }),
         Operation::SetDurability(Durability::Close),
         Operation::SetWriteBack {
             eviction_s: Some(60),
@@ -370,5 +380,10 @@ pub fn forbidden_reads(tree: Tree) -> Vec<Query> {
     past.into_iter()
         .map(Query::Past)
         .chain([Query::PathLocks { path: path() }, Query::SpaceAdvice])
+        .chain([Query::Object {
+            from: tree.root,
+            path: path(),
+            detail: ObjectDetail::default(),
+        }])
         .collect()
 }

@@ -164,7 +164,7 @@ impl OperationKind {
             Operation::SetAttributes { .. } => OperationKind::SetAttributes,
             Operation::Write { .. } => OperationKind::Write,
             Operation::Append { .. } => OperationKind::Append,
-            Operation::SetXattr { .. } => OperationKind::SetXattr,
+            Operation::SetXattr { .. } | Operation::SetObject { .. } => OperationKind::SetXattr,
             Operation::RemoveXattr { .. } => OperationKind::RemoveXattr,
             Operation::ReleaseUnlinked { .. } => OperationKind::Release,
             Operation::Locks { .. } => OperationKind::Lock,
@@ -192,7 +192,7 @@ impl OperationKind {
     /// Returns the kind of a query.
     pub fn of_query(query: &Query) -> OperationKind {
         match query {
-            Query::Lookup { .. } | Query::Resolve { .. } => OperationKind::Lookup,
+            Query::Lookup { .. } | Query::Resolve { .. } | Query::Object { .. } => OperationKind::Lookup,
             Query::Attributes { .. } => OperationKind::GetAttributes,
             Query::ReadDirectory { .. } => OperationKind::List,
             Query::ReadLink { .. } => OperationKind::ReadLink,

@@ -117,6 +117,7 @@ impl Running {
                         name: into.name(),
                         attributes: Vec::new(),
                         mtime: Some(source.mtime),
+                        object: None,
                         before,
                         existing: IfExists::Open,
                     };

@@ -1,0 +1,37 @@
+//! The rows of `xattrs` that are not extended attributes.
+//!
+//! Invariants:
+//! - A hidden row is not counted in `xattr_count`, and no query or operation on extended attributes reaches it.
+//! - Its name sorts after all others, so that the count stays correct while an inode is freed in steps.
+
+use quorumfs_proto::{InodeNumber, XattrName};
+
+use crate::fault::StorageFault;
+
+/// A hidden row of an inode.
+#[derive(Clone, Copy)]
+pub(crate) enum HiddenRow {
+    /// The record of an S3 object, or the mark of an implicit directory.
+    Object,
+    /// The parts that belong to the record.
+    Parts,
+}
+
+impl HiddenRow {
+    fn name(self) -> &'static [u8] {
+        match self {
+            HiddenRow::Object => b"\xffobject",
+            HiddenRow::Parts => b"\xffparts",
+        }
+    }
+
+    pub(crate) fn has_name(name: &XattrName) -> bool {
+        [HiddenRow::Object.name(), HiddenRow::Parts.name()].contains(&name.as_bytes())
+    }
+
+    pub(crate) fn key(self, inode: InodeNumber) -> Result<(InodeNumber, XattrName), StorageFault> {
+        let name = XattrName::new(self.name())
+            .map_err(|error| StorageFault::inconsistent(format!("hidden row: {error}")))?;
+        Ok((inode, name))
+    }
+}
