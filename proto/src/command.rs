@@ -71,7 +71,10 @@ impl Command {
         let stands_alone = |operation: &Operation| {
             matches!(
                 operation,
-                Operation::Accessed { .. } | Operation::Snapshot(_) | Operation::AdministerSnapshots(_)
+                Operation::Accessed { .. }
+                    | Operation::Snapshot(_)
+                    | Operation::SortNames(_)
+                    | Operation::AdministerSnapshots(_)
             )
         };
         if self.operations.len() > 1 && self.operations.iter().any(stands_alone) {
@@ -441,6 +444,9 @@ pub enum Operation {
         /// What to record.
         change: ObjectChange,
     },
+    /// Takes one step towards indexing a large directory by name. It has no effect on any other inode, or once the index is
+    /// complete. It must be the only operation of its command. Returns `Done`.
+    SortNames(InodeNumber),
 }
 
 impl Operation {

@@ -18,6 +18,7 @@ pub mod command;
 pub mod durability;
 pub mod error;
 pub mod ids;
+pub mod key_listing;
 pub mod layout;
 pub mod lease;
 pub mod level;

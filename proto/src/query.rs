@@ -7,6 +7,7 @@ use crate::attributes::{Attributes, FileKind};
 use crate::chunk::Extent;
 use crate::durability::{Durability, WriteBackSettings};
 use crate::ids::InodeNumber;
+use crate::key_listing::{KeyPage, KeyQuery};
 use crate::lock::FileLocks;
 use crate::name::{Name, SymlinkTarget, XattrName};
 use crate::object::{ObjectDetail, ObjectLookup};
@@ -110,6 +111,8 @@ pub enum Query {
         /// The optional fields of the reply.
         detail: ObjectDetail,
     },
+    /// Requests S3 keys in order, from [`crate::level::OBJECTS`] on: [`Reply::Keys`].
+    ListKeys(Box<KeyQuery>),
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -186,6 +189,8 @@ pub enum Reply {
     SnapshotDetails(SnapshotDetails),
     /// The inodes on a path, with what S3 has recorded about them.
     Object(Box<ObjectLookup>),
+    /// S3 keys in order.
+    Keys(KeyPage),
 }
 
 impl Reply {
@@ -357,6 +362,11 @@ impl Query {
                 detail,
             }
         )
+    }
+
+    /// Requests S3 keys in order.
+    pub fn list_keys(query: KeyQuery) -> TypedQuery<KeyPage> {
+        typed!(Keys, Query::ListKeys(Box::new(query)))
     }
 
     /// Requests the target of the symbolic link `inode`.

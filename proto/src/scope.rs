@@ -96,6 +96,7 @@ impl Scope {
             | Operation::Snapshot(_)
             | Operation::AdministerSnapshots(_)
             | Operation::SetDurability(_)
+            | Operation::SortNames(_)
             | Operation::SetWriteBack { .. }
             | Operation::RecordWriteLeases { .. } => return Err(FsError::NotPermitted),
             Operation::Create { inode, .. }
@@ -158,9 +159,11 @@ impl Scope {
             | Query::Locks { inode }
             | Query::Quotas { inode } => Ok(Some(*inode)),
             Query::Space | Query::Durability | Query::WriteBack => Ok(None),
-            Query::PathLocks { .. } | Query::Past(_) | Query::SpaceAdvice | Query::Object { .. } => {
-                Err(FsError::NotPermitted)
-            }
+            Query::PathLocks { .. }
+            | Query::Past(_)
+            | Query::SpaceAdvice
+            | Query::Object { .. }
+            | Query::ListKeys(_) => Err(FsError::NotPermitted),
         }
     }
 }

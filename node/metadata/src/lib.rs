@@ -35,6 +35,7 @@ mod extents;
 mod fault;
 mod files;
 mod fragments;
+mod key_listing;
 mod limits;
 mod marks;
 mod names;

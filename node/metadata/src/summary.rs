@@ -18,7 +18,7 @@ use super::scope_index::ScopeIndex;
 use super::tables::{
     FORMAT, Format, LayoutRow, Marks, Meta, MetaRecord, Omissions, QuotaCount, QuotaRecord, Quotas, Replicas,
     ReservedBytes, Retention, Sessions, Silences, SnapshotCounter, SnapshotLock, SnapshotLocks,
-    SnapshotSettingsRow, SnapshotState, Snapshots,
+    SnapshotSettingsRow, SnapshotState, Snapshots, SortedDirectories,
 };
 
 /// The log position of a state. The consensus layer's part is stored as opaque bytes.
@@ -71,6 +71,8 @@ pub(super) struct Summary {
     /// Whether a quota recount is in progress, during which the quota directory in an inode's record may be stale.
     pub(super) counts_for_quotas: bool,
     pub(super) scopes: Arc<ScopeIndex>,
+    /// The directories that are indexed by name, each with its cursor while the index is incomplete.
+    pub(super) sorted_directories: OrdMap<InodeNumber, Option<Bytes>>,
     pub(super) snapshot_locks: OrdMap<SnapshotId, SnapshotLock>,
     pub(super) snapshot_settings: SnapshotSettings,
     pub(super) retention: Arc<RetentionRecord>,
@@ -117,6 +119,9 @@ impl Summary {
             reserved_bytes: layers.get::<ReservedBytes>(&())?.unwrap_or(0),
             quotas,
             scopes: Arc::new(ScopeIndex::load(layers)?),
+            sorted_directories: layers
+                .scan_all::<SortedDirectories>()?
+                .collect::<Result<_, _>>()?,
             retention: Arc::new(layers.get::<Retention>(&())?.unwrap_or_default()),
             omissions: OmissionIndex::new(layers.scan_all::<Omissions>()?.collect::<Result<_, _>>()?),
             counts_for_quotas: layers.contains::<QuotaCount>(&())?,

@@ -34,6 +34,7 @@ pub(super) use records::{
     SnapshotSet, UnlinkedRecord, WalkRecord,
 };
 pub(super) use scopes::{ClusterKeyRow, MountTokens, RemovedTokens, Reservations, Scopes, SessionTokens};
+pub(super) use sorted_names::{SortedDirectories, SortedNames, key_segment};
 pub(super) use versions::{Record, decode};
 
 /// The version of the tables as a whole; stored in the first row of `meta`.
@@ -102,6 +103,8 @@ tables! {
     35 Scopes "scopes",
     36 SessionTokens "session_tokens",
     37 Reservations "reservations",
+    38 SortedDirectories "sorted_directories",
+    39 SortedNames "sorted_names",
 }
 
 impl Table {
@@ -309,8 +312,9 @@ row_of_meta!(
     Schedule
 );
 
-// This module follows the macros that it uses.
+// These modules follow the macros that they use.
 mod scopes;
+mod sorted_names;
 
 /// Path locks, keyed by the absolute path with a trailing slash, so that a path's key is a prefix of its descendants' keys.
 pub(super) struct PathLocks;
@@ -577,23 +581,4 @@ fn unpair(key: &[u8]) -> Option<(u64, u64)> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_sort_as_their_parts_and_parse_back() {
-        let low = Extents::key(&(InodeNumber(1), u64::MAX));
-        let high = Extents::key(&(InodeNumber(2), 0));
-        assert!(low < high);
-        assert_eq!(Extents::parse(&low), Some((InodeNumber(1), u64::MAX)));
-        let name = Name::new(vec![b'x'; 255]).unwrap();
-        let key = DirentKey::new(InodeNumber(7), &name);
-        let parsed = Dirents::parse(&Dirents::key(&key)).unwrap();
-        let parts = (key.directory, key.cookie, name);
-        assert_eq!((parsed.directory, parsed.cookie, parsed.name), parts);
-        for table in Table::ALL {
-            assert_eq!(Table::from_number(table.number()), Some(table));
-        }
-        assert_eq!(Table::from_number(Table::COUNT as u8), None);
-    }
-}
+mod tests;

@@ -78,6 +78,7 @@ impl View {
             }
             Query::PathLocks { path } => Ok(Reply::PathLocks(self.path_locks(path)?)),
             Query::Past(query) => self.query_snapshots(query),
+            Query::ListKeys(query) => self.list_keys(query).map(Reply::Keys),
             Query::Durability => Ok(Reply::Durability(self.durability()?)),
             Query::WriteBack => Ok(Reply::WriteBack(self.write_back()?)),
         }
@@ -179,7 +180,7 @@ impl View {
         Ok(page)
     }
 
-    fn entries_after(&self, directory: InodeNumber, after: u64) -> Result<Entries<'_>, Failure> {
+    pub(super) fn entries_after(&self, directory: InodeNumber, after: u64) -> Result<Entries<'_>, Failure> {
         if is_list(directory) {
             let entries = self.layers.list_entries(&self.summary, directory, after)?;
             return Ok(Box::new(entries.into_iter().map(Ok)));

@@ -19,6 +19,9 @@ impl ShownInodes {
         let found = answer.into_iter().flat_map(Reply::found).map(|found| found.inode);
         let shown = passed.into_iter().chain(query.subject()).chain(found);
         let mut inodes = Vec::from_iter(shown.map(InodeNumber::leased_as));
+        if let Some(Reply::Keys(page)) = answer {
+            inodes.extend(page.shown().map(InodeNumber::leased_as));
+        }
         inodes.dedup();
         ShownInodes::These(inodes)
     }

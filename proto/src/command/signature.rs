@@ -90,6 +90,7 @@ impl Operation {
             Operation::Snapshot(action) => it.since(action.level()),
             Operation::AdministerSnapshots(_) => it.since(level::SPACE),
             Operation::ReserveInodes { .. } => it.since(level::WRITE_BACK),
+            Operation::SortNames(_) => it.grows().since(level::OBJECTS),
             Operation::SetDurability(_) => it.since(level::DURABILITY),
             Operation::RecordWriteLeases { .. } | Operation::SetWriteBack { .. } => {
                 it.since(level::WRITE_LEASES)

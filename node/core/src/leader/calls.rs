@@ -322,7 +322,7 @@ impl LeaderCalls {
         }
         let mut _needed = None;
         let mut is_leased = call.as_mut().is_some_and(|call| call.skip_confirmation(request));
-        let (answer, as_of, shown) = loop {
+        let (mut answer, as_of, shown) = loop {
             // A retry always waits for the barrier, so that it sees the changes that the query was waiting for.
             if !std::mem::take(&mut is_leased) {
                 self.read_path.barrier().await?;
@@ -357,6 +357,11 @@ impl LeaderCalls {
                 self.leases.note_use(session, path.iter().copied())
             }
             _ => {}
+        }
+        if let Ok(Reply::Keys(page)) = &mut answer {
+            // Only the leader needs them.
+            self.leases
+                .note_use(session, std::mem::take(&mut page.directories));
         }
         self.leases.settle(session, &shown, as_of).await;
         if let (Query::Locks { inode }, Ok(Reply::Locks(file))) = (query, &answer)

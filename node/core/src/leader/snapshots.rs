@@ -152,9 +152,12 @@ impl SnapshotKeeper {
     /// Marks the snapshot that `query` reads, if any, as in use. Attribute queries do not count, because `ls -l .snapshots` sends one
     /// for every snapshot.
     pub fn note_read(&self, query: &Query) {
-        if let Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } = query
-            && let Some(id) = inode.snapshot()
-        {
+        let inode = match query {
+            Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } => *inode,
+            Query::ListKeys(keys) => keys.from,
+            _ => return,
+        };
+        if let Some(id) = inode.snapshot() {
             let mut read_at = self.read_at.lock();
             read_at.insert(id, uptime());
             if read_at.len() > IN_USE_MAX

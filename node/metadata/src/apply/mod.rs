@@ -28,6 +28,7 @@ mod rows;
 mod saving;
 mod sessions;
 mod snapshots;
+mod sorted_names;
 mod tokens;
 mod transaction;
 mod trees;

@@ -401,6 +401,7 @@ impl<'w> Transaction<'w> {
                 self.writer.change_snapshots(self.now, action)
             }
             Operation::AdministerSnapshots(action) => self.writer.change_snapshots(self.now, action),
+            Operation::SortNames(directory) => self.writer.sort_names(*directory),
             Operation::SetDurability(durability) => {
                 self.writer.put::<DefaultDurability>(&(), durability);
                 Ok(OperationResult::Done)

@@ -95,6 +95,11 @@ impl RowWriter {
         {
             self.put::<History>(&key, &before);
         }
+        if matches!(table, Table::Dirents | Table::Inodes)
+            && let Err(fault) = self.keep_sorted(table, &key, &cell)
+        {
+            self.saving.fault = Some(fault);
+        }
         let previous = Arc::make_mut(&mut self.layers.active).set(table, key.clone(), cell);
         self.undo_log.push(Change { table, key, previous });
     }

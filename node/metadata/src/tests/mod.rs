@@ -13,6 +13,7 @@ mod events;
 mod freeing;
 mod full_disk;
 mod history;
+mod key_listing;
 mod levels;
 mod listing;
 mod locks;

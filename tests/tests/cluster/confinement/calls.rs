@@ -6,6 +6,7 @@ use quorumfs_proto::command::{
     AttributeChanges, Condition, FileRange, Held, IfExists, NewInode, NewKind, Privileges, RenameMode,
     Target, XattrMode,
 };
+use quorumfs_proto::key_listing::KeyQuery;
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::lock::{Lock, LockAction, LockMode, LockOwner, LockRange};
 use quorumfs_proto::object::{ObjectChange, ObjectDetail};
@@ -313,6 +314,7 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
             part_bytes: 1,
         }),
         Operation::SetDurability(Durability::Close),
+        Operation::SortNames(tree.root),
         Operation::SetWriteBack {
             eviction_s: Some(60),
             defers_appends: None,
@@ -379,6 +381,7 @@ pub fn forbidden_reads(tree: Tree) -> Vec<Query> {
     assert_complete(&past);
     past.into_iter()
         .map(Query::Past)
+        .chain([Query::ListKeys(Box::new(KeyQuery::new(tree.root, Vec::new())))])
         .chain([Query::PathLocks { path: path() }, Query::SpaceAdvice])
         .chain([Query::Object {
             from: tree.root,

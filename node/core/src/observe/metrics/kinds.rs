@@ -171,6 +171,7 @@ impl OperationKind {
             Operation::Allocate { .. } => OperationKind::Allocate,
             Operation::CopyRange { .. } => OperationKind::CopyRange,
             Operation::Accessed { .. } => OperationKind::Accessed,
+            Operation::SortNames(_) => OperationKind::List,
             Operation::SetQuota { .. } => OperationKind::SetQuota,
             Operation::Remove { .. } => OperationKind::Delete,
             Operation::CreateDetached { .. } => OperationKind::Mkdir,
@@ -194,7 +195,7 @@ impl OperationKind {
         match query {
             Query::Lookup { .. } | Query::Resolve { .. } | Query::Object { .. } => OperationKind::Lookup,
             Query::Attributes { .. } => OperationKind::GetAttributes,
-            Query::ReadDirectory { .. } => OperationKind::List,
+            Query::ReadDirectory { .. } | Query::ListKeys(_) => OperationKind::List,
             Query::ReadLink { .. } => OperationKind::ReadLink,
             Query::GetXattr { .. } => OperationKind::GetXattr,
             Query::ListXattrs { .. } => OperationKind::ListXattrs,

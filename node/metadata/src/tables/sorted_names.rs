@@ -1,0 +1,38 @@
+//! The tables that index large directories by name. They are empty below feature level 19, and snapshots do not preserve them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorumfs_proto::{FileKind, InodeNumber, Name};
+
+use super::records::DirentRecord;
+use super::{RowKey, Rows, Table};
+
+rows_by_number!(
+    /// The directories that have an index. While it is being filled, the value is the key of the last entry that was copied.
+    SortedDirectories,
+    InodeNumber,
+    Option<Bytes>
+);
+
+/// The entries of those directories: (directory, [`key_segment`]).
+pub(crate) struct SortedNames;
+
+impl Rows for SortedNames {
+    const TABLE: Table = Table::SortedNames;
+    type Key = (InodeNumber, Vec<u8>);
+    type Value = DirentRecord;
+    fn key((directory, segment): &(InodeNumber, Vec<u8>)) -> RowKey {
+        Arc::from([&directory.0.to_be_bytes()[..], segment].concat())
+    }
+    fn parse(key: &[u8]) -> Option<(InodeNumber, Vec<u8>)> {
+        let (directory, segment) = key.split_first_chunk::<8>()?;
+        Some((InodeNumber(u64::from_be_bytes(*directory)), segment.to_vec()))
+    }
+}
+
+/// Returns the bytes that an entry adds to an S3 key. The slash of a directory affects the order: `a-b` comes before `a/b`.
+pub(crate) fn key_segment(name: &Name, kind: FileKind) -> Vec<u8> {
+    let end: &[u8] = if kind == FileKind::Directory { b"/" } else { b"" };
+    [name.as_bytes(), end].concat()
+}
