@@ -258,7 +258,8 @@ impl<C: Cluster> Reads<C> {
         self.keep_extents(node, from, self.metadata.ask(query).await)
     }
 
-    fn keep_extents(
+    /// Like [`Self::look_up_extents`], for a reply that the caller has obtained.
+    pub(crate) fn keep_extents(
         &self,
         node: &OpenInode<C>,
         from: u64,

@@ -5,6 +5,8 @@ use std::time::Instant;
 
 use quorumfs_proto::command::{IfExists, NewInode, NewKind, Target};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
+use quorumfs_proto::object::{ObjectDetail, ObjectLookup};
+use quorumfs_proto::query::ExtentsPage;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
 
 use super::Filesystem;
@@ -19,6 +21,9 @@ use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum number of extents queried at open. That covers most files, and wastes little if only the end of a file is read.
 const EXTENTS_AT_OPEN_MAX: u32 = 64;
+
+/// Maximum number of lookups of an object that is replaced and released each time before the reply arrives.
+const OBJECT_LOOKUPS_MAX: u32 = 16;
 
 /// The result of an open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +89,53 @@ impl<C: Cluster> Filesystem<C> {
                 Err(error)
             }
         }
+    }
+
+    /// Looks up a path for S3. If it leads to a regular file, opens that file for reading without a second query.
+    pub async fn open_object(
+        &self,
+        from: InodeNumber,
+        path: Vec<Name>,
+        with_parts: bool,
+    ) -> Result<(Box<ObjectLookup>, Option<Handle>), FsError> {
+        let detail = ObjectDetail {
+            parts: with_parts,
+            extents: true,
+        };
+        // Another session may unlink the file before it is acquired here.
+        let _pending = self.unlinked.begin_call();
+        for _ in 0..OBJECT_LOOKUPS_MAX {
+            let mut lookup = self
+                .metadata
+                .ask(Query::object(from, path.clone(), detail))
+                .await?;
+            let attributes = lookup.found.as_ref().map(|found| found.attributes.clone());
+            let Some((attributes, (extents, known_to))) = attributes.zip(lookup.extents.take()) else {
+                return Ok((lookup, None));
+            };
+            let (node, version) = (self.open.acquire(attributes.inode), attributes.content_version);
+            // The guard does not keep this session from releasing a file that it has unlinked itself.
+            if self.recent_lookups.is_revoked(node.inode) {
+                self.open.release(&node);
+                continue;
+            }
+            if let Err(error) = self.reads.keep_extents(
+                &node,
+                0,
+                Ok(ExtentsPage {
+                    attributes,
+                    extents,
+                    known_to,
+                }),
+            ) {
+                self.open.release(&node);
+                return Err(error);
+            }
+            let drop_id = self.open.page_versions.opened(node.inode, version);
+            let opened = self.opened(node, OpenFlags::from(libc::O_RDONLY), drop_id);
+            return Ok((lookup, Some(opened.handle)));
+        }
+        Err(FsError::Stale)
     }
 
     /// Returns the id of the page drop that must happen first, if any.

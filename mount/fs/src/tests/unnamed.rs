@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use quorumfs_proto::command::IfExists;
+use quorumfs_proto::object::{ObjectChange, ObjectRecord};
 use quorumfs_proto::{FsError, InodeNumber, Name};
 
 use super::support::{
@@ -201,4 +202,41 @@ async fn a_version_is_read_whole_or_not_at_all() {
     assert_eq!(read(MIB).await, Err(FsError::Stale), "another version is known");
     assert!(cluster.gets.load(Ordering::Relaxed) > 0);
     close(&other, writer).await;
+}
+
+#[tokio::test]
+async fn an_object_is_opened_with_one_query_and_outlives_its_name() {
+    let cluster = MemoryCluster::new();
+    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let record = ObjectRecord {
+        md5: Some([1; 16]),
+        ..ObjectRecord::default()
+    };
+    let destination = Destination {
+        object: Some(ObjectChange::record(record.clone())),
+        ..at(ROOT, &["d"; 150], "file", IfExists::Refuse)
+    };
+    let mut key = destination.missing.clone();
+    key.push(destination.name.clone());
+    other.store(NEW, Bytes::from("data"), destination).await.unwrap();
+
+    let before = cluster.queries.load(Ordering::Relaxed);
+    let (lookup, handle) = fs.open_object(ROOT, key, false).await.unwrap();
+    assert!(
+        lookup.directories[1..]
+            .iter()
+            .all(|directory| directory.is_implicit)
+    );
+    let found = lookup.found.clone().unwrap();
+    assert_eq!(found.record, Some(record));
+    let version = found.attributes.content_version;
+    let read = fs.read_version(handle.unwrap(), version, 0, 4, ReadaheadLimits::default());
+    assert_eq!(read.await.unwrap(), "data");
+    assert_eq!(cluster.queries.load(Ordering::Relaxed), before + 1);
+
+    other
+        .unlink(lookup.directories[150].attributes.inode, b"file")
+        .await
+        .unwrap();
+    assert!(fs.reclaimer.not_held(&[found.attributes.inode]).is_empty());
 }
