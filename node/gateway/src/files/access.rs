@@ -34,6 +34,8 @@ pub(super) struct Access {
     pub(super) has_conditions: bool,
     /// Whether all nodes support [`quorumfs_proto::level::SPACE`].
     pub(super) has_space_level: bool,
+    /// Whether all nodes support [`quorumfs_proto::level::OBJECTS`].
+    pub(super) has_objects: bool,
     /// The directory to which the request's token is restricted. Snapshot contents that were outside it are hidden from the request.
     pub(super) home: Option<Arc<[Name]>>,
 }

@@ -269,6 +269,7 @@ impl Service {
             status: Arc::clone(&self.status),
             has_conditions: feature_level >= level::CONDITIONS,
             has_space_level: feature_level >= level::SPACE,
+            has_objects: feature_level >= level::OBJECTS,
             home: confinement::home(),
         })
     }

@@ -14,6 +14,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorumfs_client::Client;
 use quorumfs_fs::Detached;
 use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, SetTime, Target, XattrMode};
+use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{
     Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Query, XattrName,
@@ -80,7 +81,7 @@ impl Rebuild {
     pub(super) async fn name(&self, parent: InodeNumber, pair: Pair) -> Result<Option<Directory>, CallError> {
         let mut batch = Batch::default();
         self.add(&mut batch, parent, pair).await?;
-        self.send(&mut batch, parent, None).await?;
+        self.send(&mut batch, parent, Vec::new()).await?;
         Ok(batch.below.pop())
     }
 
@@ -181,11 +182,15 @@ impl Rebuild {
             has_changed |= pair.directories().is_none() && !pair.is_unchanged();
             self.add(&mut batch, inode, pair).await?;
             if batch.entries.len() * ENTRY_OPERATIONS >= OPERATIONS_MAX || batch.bytes >= COMMAND_BYTES_MAX {
-                self.send(&mut batch, inode, None).await?;
+                self.send(&mut batch, inode, Vec::new()).await?;
             }
         }
         // Set the directory's attributes last, because changing its entries updates its mtime.
-        let last = has_changed.then(|| self.set_attributes(&wanted, Target::Inode(inode)));
+        let mut last = Vec::new();
+        if has_changed {
+            last.extend(self.set_object(&wanted, inode));
+            last.push(self.set_attributes(&wanted, Target::Inode(inode)));
+        }
         self.send(&mut batch, inode, last).await?;
         Ok(batch.below)
     }
@@ -230,7 +235,11 @@ impl Rebuild {
         });
         // Send the batch now, because the file's other hard links need the new inode number.
         if let Some(mut linked) = linked.filter(|_| inode.is_none()) {
-            linked.extend(self.send(batch, parent, None).await?.map(|made| (source, made)));
+            linked.extend(
+                self.send(batch, parent, Vec::new())
+                    .await?
+                    .map(|made| (source, made)),
+            );
         }
         Ok(())
     }
@@ -303,9 +312,9 @@ impl Rebuild {
         &self,
         batch: &mut Batch,
         parent: InodeNumber,
-        last: Option<Operation>,
+        last: Vec<Operation>,
     ) -> Result<Option<InodeNumber>, CallError> {
-        if batch.entries.is_empty() && last.is_none() {
+        if batch.entries.is_empty() && last.is_empty() {
             return Ok(None);
         }
         self.build_files(batch).await?;
@@ -317,6 +326,9 @@ impl Rebuild {
                 parent,
                 name: name.clone(),
             }));
+            // A live file that only gets another name may have been written since, so its record stays.
+            let built = batch.detached.iter().find(|made| Some(made.inode) == entry.inode);
+            operations.extend(built.and_then(|made| self.set_object(&entry.wanted, made.inode)));
             let index = operations.len();
             named_at.push(index);
             if let Some(inode) = entry.inode.map(Target::Inode) {
@@ -386,6 +398,14 @@ impl Rebuild {
             ..AttributeChanges::default()
         };
         Operation::SetAttributes { inode, changes }
+    }
+
+    /// Returns the operation that gives `to` the ETag and the headers that S3 showed for `wanted`.
+    fn set_object(&self, wanted: &Attributes, to: InodeNumber) -> Option<Operation> {
+        self.commands.access.has_objects.then_some(Operation::SetObject {
+            inode: Target::Inode(to),
+            change: ObjectChange::Restore { from: wanted.inode },
+        })
     }
 
     /// Replaces the extended attributes of `to`, which currently has `present_count` of them, with those of `wanted`.
