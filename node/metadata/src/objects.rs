@@ -14,7 +14,7 @@ use super::fault::Failure;
 use super::overlay::Layers;
 use super::snapshot_directories::is_list;
 use super::summary::Summary;
-use super::tables::{HiddenRow, Xattrs};
+use super::tables::{HiddenRow, OPEN_END, Xattrs};
 use super::view::View;
 
 /// Maximum number of components of a path, which bounds the reply. A path of PATH_MAX bytes has no more.
@@ -33,6 +33,13 @@ pub(super) enum ObjectRow {
     },
 }
 
+impl Summary {
+    /// Whether the directory has a quota, a mount token or an exclusion from snapshots, which pruning it would discard.
+    fn has_settings(&self, directory: InodeNumber) -> bool {
+        self.is_boundary(directory) || self.omissions.exclusion_of(directory, OPEN_END).is_some()
+    }
+}
+
 impl Layers {
     /// Returns the inode, which may be in a snapshot, with the record of its current data.
     pub(super) fn object(&self, summary: &Summary, attributes: Attributes) -> Result<Object, Failure> {
@@ -40,7 +47,7 @@ impl Layers {
         let is_current =
             |version| attributes.kind == FileKind::Directory || version == attributes.content_version;
         let (record, is_implicit) = match row {
-            Some(ObjectRow::Implicit) => (None, true),
+            Some(ObjectRow::Implicit) => (None, !summary.has_settings(attributes.inode)),
             Some(ObjectRow::Record { version, record }) if is_current(version) => (Some(*record), false),
             _ => (None, false),
         };

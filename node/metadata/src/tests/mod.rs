@@ -20,6 +20,7 @@ mod locks;
 mod model;
 mod model_attributes;
 mod model_sessions;
+mod objects;
 mod omissions;
 mod quotas;
 mod ranges;
