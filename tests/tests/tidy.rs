@@ -12,7 +12,7 @@ use quorumfs_tests::sources::sources;
 const NODE_LAYERS: &[&str] = &["server", "api"];
 
 /// The modules of `node/gateway`, top to bottom.
-const GATEWAY_LAYERS: &[&str] = &["files", "webdav", "connections"];
+const GATEWAY_LAYERS: &[&str] = &["files", "s3", "webdav", "connections"];
 
 /// The modules of `node/core`, top to bottom.
 const CORE_LAYERS: &[&str] = &[

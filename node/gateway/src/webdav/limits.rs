@@ -6,7 +6,7 @@
 use xmlparser::{ElementEnd, Token, Tokenizer};
 
 const DEPTH_MAX: usize = 128;
-const ELEMENTS_MAX: usize = 4_096;
+pub(super) const ELEMENTS_MAX: usize = 4_096;
 const ATTRIBUTES_MAX: usize = 8_192;
 /// The maximum number of attributes of an element and its ancestors, which bounds the namespaces in scope.
 const ATTRIBUTES_IN_SCOPE_MAX: usize = 256;
@@ -20,7 +20,7 @@ pub(crate) enum Rejected {
     Exceeds(usize, &'static str),
 }
 
-pub(crate) fn check(text: &str) -> Result<(), Rejected> {
+pub(crate) fn check(text: &str, elements_max: usize) -> Result<(), Rejected> {
     let at_most = |count: usize, maximum: usize, what| {
         if count <= maximum {
             Ok(())
@@ -37,7 +37,7 @@ pub(crate) fn check(text: &str) -> Result<(), Rejected> {
                 elements += 1;
                 open.push(open.last().copied().unwrap_or(0));
                 at_most(open.len(), DEPTH_MAX, "levels of elements")?;
-                at_most(elements, ELEMENTS_MAX, "elements")?;
+                at_most(elements, elements_max, "elements")?;
             }
             Token::Attribute {
                 prefix, local, value, ..
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     fn exceeded(text: &str) -> Option<usize> {
-        match check(text) {
+        match check(text, ELEMENTS_MAX) {
             Ok(()) => None,
             Err(Rejected::Exceeds(maximum, _)) => Some(maximum),
             Err(other) => panic!("{other:?}"),

@@ -86,7 +86,12 @@ pub(crate) fn text(body: &[u8]) -> Result<Cow<'_, str>, BadXml> {
 
 /// Parses `text` if it is within the limits.
 pub(crate) fn document(text: &str) -> Result<Document<'_>, BadXml> {
-    limits::check(text).map_err(|rejected| match rejected {
+    document_within(text, limits::ELEMENTS_MAX)
+}
+
+/// Like [`document`], with another limit on the number of elements.
+pub(crate) fn document_within(text: &str, elements_max: usize) -> Result<Document<'_>, BadXml> {
+    limits::check(text, elements_max).map_err(|rejected| match rejected {
         Rejected::Syntax(error) => BadXml::Syntax(error.to_string()),
         Rejected::Exceeds(maximum, what) => BadXml::Exceeds(maximum, what),
     })?;

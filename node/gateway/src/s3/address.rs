@@ -1,0 +1,69 @@
+//! Finds the bucket and the key that a request addresses, in path style or in virtual-host style.
+//!
+//! Invariant: only the host and the decoded path decide, and a signature covers both.
+
+use quorumfs_proto::Name;
+
+use super::error::{Code, S3Error};
+use super::key::{Key, bucket_name};
+use super::unsupported::check_version;
+use super::uri::{Parameters, decode};
+
+/// What a request addresses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Address {
+    /// The list of buckets.
+    Service,
+    /// A bucket.
+    Bucket(Name),
+    /// An object in a bucket.
+    Object(Name, Key),
+}
+
+impl Address {
+    /// Parses a percent-encoded path. The host names the bucket if it is a subdomain of `localhost` or of one of `domains`.
+    pub fn parse(host: &str, path: &str, domains: &[String]) -> Result<Address, S3Error> {
+        let path = decode(path)?;
+        let path = path.strip_prefix('/').unwrap_or(&path);
+        let host = host.to_ascii_lowercase();
+        let (bucket, key) = match bucket_in_host(&host, domains) {
+            Some(bucket) => (bucket, path),
+            None if path.is_empty() => return Ok(Address::Service),
+            None => path.split_once('/').unwrap_or((path, "")),
+        };
+        let bucket = bucket_name(bucket.as_bytes())?;
+        Ok(match key {
+            "" => Address::Bucket(bucket),
+            key => Address::Object(bucket, Key::parse(key.as_bytes())?),
+        })
+    }
+}
+
+fn bucket_in_host<'a>(host: &'a str, domains: &[String]) -> Option<&'a str> {
+    let host = host
+        .rsplit_once(':')
+        .map_or(host, |(name, _port)| name)
+        .trim_end_matches('.');
+    let is_domain =
+        |name: &str| name == "localhost" || domains.iter().any(|domain| domain.eq_ignore_ascii_case(name));
+    if is_domain(host) {
+        return None;
+    }
+    let (end, _) = host
+        .match_indices('.')
+        .find(|(at, _)| is_domain(&host[at + 1..]))?;
+    Some(&host[..end])
+}
+
+/// Parses the value of `x-amz-copy-source` into a bucket and a key.
+pub fn copy_source(value: &str) -> Result<(Name, Key), S3Error> {
+    let (path, query) = value.split_once('?').unwrap_or((value, ""));
+    let parameters = Parameters::parse(query)?;
+    check_version(&parameters)?;
+    // Anything else after a question mark is probably part of a key that was not encoded.
+    let is_plain = !value.ends_with('?') && parameters.iter().all(|(name, _)| name == "versionId");
+    match Address::parse("", path, &[])? {
+        Address::Object(bucket, key) if is_plain => Ok((bucket, key)),
+        _ => Err(Code::InvalidArgument.because("x-amz-copy-source must be BUCKET/KEY, percent-encoded")),
+    }
+}

@@ -1,0 +1,15 @@
+//! The syntax of S3: parses requests, verifies their signatures, and generates XML responses. [`head`] is the entry point.
+//!
+//! This module performs no I/O and does not depend on the filesystem or the HTTP server. The request handlers are in
+//! [`crate::files::s3`].
+
+pub mod address;
+pub mod chunked;
+pub mod error;
+pub mod head;
+pub mod key;
+pub mod operation;
+pub mod signature;
+pub mod unsupported;
+pub mod uri;
+pub mod xml;

@@ -1,0 +1,129 @@
+//! Decides which operation a request asks for.
+//!
+//! Invariant: a request that changes something has only the parameters of its operation. S3 selects operations by parameters, so
+//! ignoring an unknown one would turn `DELETE /bucket?cors` into the deletion of the bucket.
+
+use axum::http::{HeaderMap, Method};
+
+use super::address::Address;
+use super::error::{Code, S3Error};
+use super::unsupported;
+use super::uri::Parameters;
+
+macro_rules! operations {
+    ($($name:ident $parameters:literal,)*) => {
+        /// An operation of S3. `GetBucketSetting` and `GetObjectSetting` stand for all that read the setting of an unsupported
+        /// feature, and `Unknown` for requests that are rejected before their operation is known.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        #[allow(missing_docs, reason = "the protocol defines the names")]
+        pub enum Operation { $($name,)* }
+
+        impl Operation {
+            /// All operations, in the order of their discriminants.
+            pub const ALL: &[Operation] = &[$(Operation::$name,)*];
+
+            /// Returns the name for metrics and logs.
+            pub fn name(self) -> &'static str {
+                match self { $(Operation::$name => stringify!($name),)* }
+            }
+
+            fn has_parameter(self, name: &str) -> bool {
+                let parameters = match self { $(Operation::$name => $parameters,)* };
+                parameters.split_whitespace().any(|known| known == name)
+            }
+        }
+    };
+}
+
+operations! {
+    ListBuckets "bucket-region continuation-token max-buckets prefix",
+    CreateBucket "",
+    HeadBucket "",
+    DeleteBucket "",
+    GetBucketLocation "location",
+    GetBucketSetting "",
+    ListObjects "delimiter encoding-type marker max-keys prefix",
+    ListObjectsV2 "continuation-token delimiter encoding-type fetch-owner list-type marker max-keys prefix start-after",
+    PutObject "",
+    GetObject "partNumber versionId",
+    HeadObject "partNumber versionId",
+    CopyObject "",
+    DeleteObject "versionId",
+    DeleteObjects "delete",
+    GetObjectAttributes "attributes versionId",
+    GetObjectSetting "",
+    CreateMultipartUpload "uploads",
+    UploadPart "partNumber uploadId",
+    UploadPartCopy "partNumber uploadId",
+    CompleteMultipartUpload "uploadId",
+    AbortMultipartUpload "uploadId",
+    ListParts "encoding-type max-parts part-number-marker uploadId",
+    ListMultipartUploads "delimiter encoding-type key-marker max-uploads prefix upload-id-marker uploads",
+    Unknown "",
+}
+
+impl Operation {
+    /// Returns the operation of a request, which is never `Unknown`. Only GET and HEAD lead to operations that change nothing.
+    pub fn of(
+        method: &Method,
+        address: &Address,
+        parameters: &Parameters,
+        headers: &HeaderMap,
+    ) -> Result<Operation, S3Error> {
+        use Address::{Bucket, Object, Service};
+        let has = |name: &str| parameters.has(name);
+        let is_copy = headers.contains_key("x-amz-copy-source");
+        let operation = match (address, method.as_str()) {
+            (Service, "GET") => Operation::ListBuckets,
+            (Bucket(_), "GET") if unsupported::bucket_setting(parameters).is_some() => {
+                return Ok(Operation::GetBucketSetting);
+            }
+            (Bucket(_), "GET") if has("location") => Operation::GetBucketLocation,
+            (Bucket(_), "GET") if has("uploads") => Operation::ListMultipartUploads,
+            (Bucket(_), "GET") if parameters.get("list-type") == Some("2") => Operation::ListObjectsV2,
+            (Bucket(_), "GET") => Operation::ListObjects,
+            (Bucket(_), "HEAD") => Operation::HeadBucket,
+            (Bucket(_), "PUT") if !is_copy => Operation::CreateBucket,
+            (Bucket(_), "DELETE") => Operation::DeleteBucket,
+            (Bucket(_), "POST") if has("delete") => Operation::DeleteObjects,
+            (Bucket(_), "POST") if parameters.iter().next().is_none() => {
+                return Err(Code::NotImplemented
+                    .because("QuorumFS does not support form uploads; use a presigned PUT"));
+            }
+            (Object(..), "GET") if unsupported::object_setting(parameters).is_some() => {
+                return Ok(Operation::GetObjectSetting);
+            }
+            (Object(..), "GET") if has("uploadId") => Operation::ListParts,
+            (Object(..), "GET") if has("attributes") => Operation::GetObjectAttributes,
+            (Object(..), "GET") => Operation::GetObject,
+            (Object(..), "HEAD") => Operation::HeadObject,
+            (Object(..), "PUT") if has("uploadId") && is_copy => Operation::UploadPartCopy,
+            (Object(..), "PUT") if has("uploadId") => Operation::UploadPart,
+            (Object(..), "PUT") if is_copy => Operation::CopyObject,
+            (Object(..), "PUT") => Operation::PutObject,
+            (Object(..), "DELETE") if has("uploadId") => Operation::AbortMultipartUpload,
+            (Object(..), "DELETE") => Operation::DeleteObject,
+            (Object(..), "POST") if has("uploads") => Operation::CreateMultipartUpload,
+            (Object(..), "POST") if has("uploadId") => Operation::CompleteMultipartUpload,
+            (_, "OPTIONS") => {
+                return Err(Code::AccessForbidden
+                    .because("QuorumFS does not support CORS; configure it in a reverse proxy"));
+            }
+            _ => Operation::Unknown,
+        };
+        for (name, value) in parameters.iter() {
+            // Parameters that select an operation have no value. Those that begin with `x-` belong to signatures and to SDKs.
+            let is_harmless = matches!(name.as_bytes(), [b'x' | b'X', b'-', ..])
+                || (method.is_safe() && (!value.is_empty() || name.starts_with("response-")));
+            if !is_harmless && !operation.has_parameter(name) {
+                return Err(unsupported::parameter(name));
+            }
+        }
+        match operation {
+            Operation::Unknown => {
+                Err(Code::MethodNotAllowed.because(format!("S3 has no such {method} request for this URL")))
+            }
+            operation => Ok(operation),
+        }
+    }
+}
