@@ -24,8 +24,8 @@ pub struct ApiError {
     /// A stable, machine-readable error code.
     pub code: &'static str,
     message: String,
-    hint: Option<String>,
-    headers: Vec<(HeaderName, HeaderValue)>,
+    pub(super) hint: Option<String>,
+    pub(super) headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl ApiError {

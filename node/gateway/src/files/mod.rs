@@ -1,4 +1,4 @@
-//! The file API: REST and WebDAV access to the filesystem, served by every node.
+//! The file API: REST, WebDAV and S3 access to the filesystem, served by every node.
 //!
 //! Like a mount, it uses [`quorumfs_fs::Filesystem`], here with the node's own session. Any node can therefore serve any request,
 //! and HTTP clients and mounts see the same files. This module does not depend on consensus or on the node's peers.
@@ -51,6 +51,7 @@ pub mod origin;
 pub mod path;
 mod quota;
 mod range;
+pub mod s3;
 mod snapshots;
 mod store;
 mod tar_head;
@@ -113,6 +114,8 @@ const JSON_BYTES_MAX: usize = 4 << 10;
 const LISTINGS_MAX: usize = 4;
 /// The maximum number of concurrent archives. Each uses as much memory as a listing, and also counts as a download.
 const ARCHIVES_MAX: usize = 4;
+/// The maximum number of large XML bodies of S3 requests that are received and parsed concurrently.
+const DOCUMENTS_MAX: usize = 4;
 
 /// Returns the status of the node as a JSON object.
 pub type StatusSource = Arc<dyn Fn() -> Value + Send + Sync>;
@@ -159,22 +162,47 @@ pub struct RestState {
 
 /// Returns the routes of the REST API. Must be called in a tokio runtime.
 pub fn router(state: RestState) -> Router {
-    let service = Arc::new(Service {
-        client: state.client,
-        status: state.status,
-        feature_level: state.feature_level,
-        purge_obstacle: state.purge_obstacle,
-        request_timeout: state.request_timeout,
-        timeouts: state.timeouts,
-        idempotency: Arc::new(IdempotencyCache::new()),
-        uploads: RequestLimiter::new("uploads", UPLOADS_MAX),
-        small_uploads: RequestLimiter::new("small uploads", SMALL_MAX),
-        downloads: RequestLimiter::new("downloads", DOWNLOADS_MAX),
-        small_downloads: RequestLimiter::new("small downloads", SMALL_MAX),
-        lists: RequestLimiter::new("listings", LISTINGS_MAX),
-        archives: RequestLimiter::new("archives", ARCHIVES_MAX),
-        copies: Arc::default(),
-    });
+    Gateway::new(&state).rest(state.admin)
+}
+
+/// The file API of a node. Its routers share their memory limits.
+#[derive(Clone)]
+pub struct Gateway(Arc<Service>);
+
+impl Gateway {
+    /// Creates the shared state. Must be called in a tokio runtime.
+    pub fn new(state: &RestState) -> Gateway {
+        Gateway(Arc::new(Service {
+            client: state.client.clone(),
+            status: state.status.clone(),
+            feature_level: state.feature_level.clone(),
+            purge_obstacle: state.purge_obstacle.clone(),
+            request_timeout: state.request_timeout,
+            timeouts: state.timeouts,
+            idempotency: Arc::new(IdempotencyCache::new()),
+            uploads: RequestLimiter::new("uploads", UPLOADS_MAX),
+            small_uploads: RequestLimiter::new("small uploads", SMALL_MAX),
+            downloads: RequestLimiter::new("downloads", DOWNLOADS_MAX),
+            small_downloads: RequestLimiter::new("small downloads", SMALL_MAX),
+            lists: RequestLimiter::new("listings", LISTINGS_MAX),
+            archives: RequestLimiter::new("archives", ARCHIVES_MAX),
+            documents: RequestLimiter::new("large XML requests", DOCUMENTS_MAX),
+            copies: Arc::default(),
+        }))
+    }
+
+    /// Returns the routes of REST and WebDAV, together with `admin`.
+    pub fn rest(&self, admin: Router) -> Router {
+        rest_router(Arc::clone(&self.0), admin)
+    }
+
+    /// Returns the router of the S3 port.
+    pub fn s3(&self, options: s3::S3Options) -> Router {
+        s3::router(Arc::clone(&self.0), options)
+    }
+}
+
+fn rest_router(service: Arc<Service>, admin: Router) -> Router {
     // `get` also handles HEAD. The file routes are also registered without a path, so that they report an empty path instead of 404.
     let file = get(download::download)
         .post(upload::upload)
@@ -217,7 +245,7 @@ pub fn router(state: RestState) -> Router {
             explain_full_disks,
         ))
         .with_state(service)
-        .merge(state.admin)
+        .merge(admin)
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
         .layer(DefaultBodyLimit::disable())
@@ -246,6 +274,7 @@ struct Service {
     small_downloads: Arc<RequestLimiter>,
     lists: Arc<RequestLimiter>,
     archives: Arc<RequestLimiter>,
+    documents: Arc<RequestLimiter>,
     copies: Arc<RunningCopies>,
 }
 

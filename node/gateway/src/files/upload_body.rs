@@ -1,5 +1,6 @@
 //! Splits an upload's body into chunks as it arrives, buffering less than two chunks.
 
+use std::error::Error;
 use std::sync::Arc;
 
 use axum::body::{Body, BodyDataStream};
@@ -9,6 +10,7 @@ use quorumfs_proto::limits::{CHUNK_BYTES_MAX, FILE_BYTES_MAX};
 
 use super::error::ApiError;
 use crate::connections::{BodyTimeout, ClientProgress};
+use crate::s3::error::S3Error;
 
 /// The received and the remaining bytes of an upload.
 pub(super) struct UploadBody {
@@ -74,6 +76,11 @@ impl UploadBody {
                     return Err(ApiError::body_timeout());
                 }
                 Some(Some(Err(error))) => {
+                    // The decoder of an S3 body has its own reasons to reject it.
+                    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+                    if let Some(rejection) = causes.find_map(|cause| cause.downcast_ref::<S3Error>()) {
+                        return Err(rejection.clone().into());
+                    }
                     return Err(ApiError::bad_request(
                         "incomplete_body",
                         format!("the body ended early: {error}"),

@@ -1,0 +1,16 @@
+//! The S3 API. A bucket is a directory directly in the token's directory, and an object is a file below it.
+//!
+//! [`serve`] authenticates and authorizes each request, and passes it to the handler of its operation. The handlers share the
+//! filesystem, the transfer code and the memory limits with REST. The syntax of the protocol is in [`crate::s3`].
+
+mod credentials;
+mod errors;
+mod linger;
+mod payload;
+mod request;
+mod serve;
+mod settings;
+
+pub use credentials::{Credentials, Identity, Intent, Permits};
+pub use serve::S3Options;
+pub(super) use serve::router;
