@@ -22,8 +22,8 @@ head -c 16M /dev/urandom >from/large
 s3 mb s3://bucket
 s3 sync from/ s3://bucket/tree/
 diff -r from "$MOUNT/bucket/tree"
-s3 info s3://bucket/tree/large >info
-grep "$(md5sum <from/large | cut -c 1-32)" info
+s3 info s3://bucket/tree/large >shown
+grep "$(md5sum <from/large | cut -c 1-32)" shown
 s3 info s3://bucket
 
 s3 mv s3://bucket/tree/a/b s3://bucket/tree/a/c
