@@ -54,6 +54,7 @@ mod requests;
 mod rest;
 mod s3_clients;
 mod s3_consistency;
+mod s3_listing;
 mod s3_records;
 mod scattered;
 mod sessions;

@@ -13,7 +13,7 @@ use quorumfs_client::Client;
 use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
 use quorumfs_fs::{Filesystem, Handle, Pending};
-use quorumfs_proto::query::{DirectoryPage, TypedQuery};
+use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, TypedQuery};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
     Acl, Attributes, FsError, InodeNumber, Name, Operation, Outcome, SymlinkTarget, XattrName,
@@ -196,6 +196,21 @@ impl Access {
         let inode = directory.inode;
         self.call(|filesystem| async move { filesystem.metadata().default_acl(inode).await })
             .await
+    }
+
+    /// Calls `visit` with each entry of a directory, until it fails.
+    pub(super) async fn for_each_entry<E: From<CallError>>(
+        &self,
+        inode: InodeNumber,
+        mut visit: impl FnMut(DirectoryEntry) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut next = Some(0);
+        while let Some(after) = next {
+            let page = self.list_directory(inode, after).await?;
+            next = page.entries.last().filter(|_| !page.end).map(|last| last.cookie);
+            page.entries.into_iter().try_for_each(&mut visit)?;
+        }
+        Ok(())
     }
 
     /// Returns entries with their attributes, after the cookie `after`.

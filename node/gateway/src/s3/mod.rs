@@ -8,6 +8,7 @@ pub mod chunked;
 pub mod error;
 pub mod head;
 pub mod key;
+pub mod listing;
 pub mod operation;
 pub mod signature;
 pub mod unsupported;

@@ -3,9 +3,12 @@
 //! [`serve`] authenticates and authorizes each request, and passes it to the handler of its operation. The handlers share the
 //! filesystem, the transfer code and the memory limits with REST. The syntax of the protocol is in [`crate::s3`].
 
+mod buckets;
 mod credentials;
 mod errors;
+mod keys;
 mod linger;
+mod list;
 mod payload;
 mod request;
 mod serve;

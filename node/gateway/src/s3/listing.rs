@@ -1,0 +1,159 @@
+//! The parameters and documents of ListObjects and ListObjectsV2.
+//!
+//! Invariant: a continuation token contains only the last key. It needs no signature, because `start-after` can say the same.
+
+use std::borrow::Cow;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quorumfs_proto::key_listing::{KeyEntry, KeyQuery};
+use quorumfs_proto::{InodeNumber, Name};
+
+use super::error::{Code, S3Error};
+use super::uri::{Parameters, encode_path};
+use super::xml::Xml;
+
+/// Maximum number of keys and common prefixes in a response.
+const PAGE_KEYS_MAX: usize = 1000;
+
+/// The version of ListObjects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ListVersion {
+    /// Continues from a marker.
+    V1,
+    /// Continues from a token.
+    V2,
+}
+
+/// A validated request for a page of keys.
+#[derive(Debug)]
+pub struct Listing<'a> {
+    version: ListVersion,
+    parameters: &'a Parameters,
+    after: String,
+    keys_max: usize,
+    is_encoded: bool,
+}
+
+impl<'a> Listing<'a> {
+    /// Validates the parameters of a request.
+    pub fn parse(version: ListVersion, parameters: &'a Parameters) -> Result<Listing<'a>, S3Error> {
+        let given = |name: &str| parameters.get(name).filter(|value| !value.is_empty());
+        let after = match (version, given("continuation-token")) {
+            (ListVersion::V1, _) => given("marker").unwrap_or_default().to_string(),
+            (ListVersion::V2, None) => given("start-after").unwrap_or_default().to_string(),
+            (ListVersion::V2, Some(token)) => decode_token(token)?,
+        };
+        let is_encoded = match given("encoding-type") {
+            None => false,
+            Some("url") => true,
+            Some(_) => return Err(Code::InvalidArgument.because("encoding-type must be 'url' or absent")),
+        };
+        let keys_max = parameters
+            .number("max-keys")?
+            .unwrap_or(PAGE_KEYS_MAX)
+            .min(PAGE_KEYS_MAX);
+        Ok(Listing {
+            version,
+            parameters,
+            after,
+            keys_max,
+            is_encoded,
+        })
+    }
+
+    /// Returns the query for this page and one more entry, which shows whether the page is the last.
+    pub fn query(&self, bucket_path: &[Name]) -> KeyQuery {
+        let mut query = KeyQuery {
+            prefix: self.text("prefix").to_string(),
+            delimiter: self.text("delimiter").to_string(),
+            entries_max: self.keys_max + 1,
+            ..KeyQuery::new(InodeNumber::ROOT, bucket_path.to_vec())
+        };
+        query.position = query.position_after(&self.after);
+        query
+    }
+
+    /// Returns the response, given the result of [`Listing::query`].
+    pub fn document(&self, bucket: &str, found: &[KeyEntry]) -> Xml {
+        let entries = &found[..found.len().min(self.keys_max)];
+        let last = entries.last().filter(|_| found.len() > entries.len());
+        let delimiter = self.parameters.get("delimiter").filter(|text| !text.is_empty());
+        let mut xml = Xml::new("ListBucketResult");
+        xml.text("Name", bucket)
+            .text("Prefix", self.encode(self.text("prefix")))
+            .optional("Delimiter", delimiter.map(|text| self.encode(text)))
+            .text("MaxKeys", self.keys_max)
+            .optional("EncodingType", self.is_encoded.then_some("url"))
+            .text("IsTruncated", last.is_some());
+        match self.version {
+            ListVersion::V1 => xml
+                .text("Marker", self.encode(&self.after))
+                .optional("NextMarker", last.map(|last| self.encode(&last.key))),
+            ListVersion::V2 => xml
+                .text("KeyCount", entries.len())
+                .optional(
+                    "StartAfter",
+                    self.parameters.get("start-after").map(|key| self.encode(key)),
+                )
+                .optional("ContinuationToken", self.parameters.get("continuation-token"))
+                .optional("NextContinuationToken", last.map(|last| encode_token(&last.key))),
+        };
+        let has_owner =
+            self.version == ListVersion::V1 || self.text("fetch-owner").eq_ignore_ascii_case("true");
+        for entry in entries {
+            let Some(object) = &entry.object else { continue };
+            // The size of a directory is the number of its entries.
+            let size = if entry.key.ends_with('/') {
+                0
+            } else {
+                object.attributes.size
+            };
+            xml.open("Contents")
+                .text("Key", self.encode(&entry.key))
+                .time("LastModified", object.attributes.mtime)
+                .text("ETag", format_args!("\"{}\"", object.etag()))
+                .text("Size", size)
+                .text("StorageClass", "STANDARD");
+            if has_owner {
+                xml.owner("Owner");
+            }
+            xml.close();
+        }
+        for common in entries.iter().filter(|entry| entry.object.is_none()) {
+            xml.open("CommonPrefixes")
+                .text("Prefix", self.encode(&common.key))
+                .close();
+        }
+        xml
+    }
+
+    fn text(&self, name: &str) -> &str {
+        self.parameters.get(name).unwrap_or_default()
+    }
+
+    fn encode<'t>(&self, text: &'t str) -> Cow<'t, str> {
+        if self.is_encoded {
+            encode_path(text.as_bytes()).into()
+        } else {
+            text.into()
+        }
+    }
+}
+
+/// Returns the token that continues a listing after `key`.
+pub fn encode_token(key: &str) -> String {
+    URL_SAFE_NO_PAD.encode(key)
+}
+
+/// Returns the key after which a token continues.
+pub fn decode_token(token: &str) -> Result<String, S3Error> {
+    let key = URL_SAFE_NO_PAD
+        .decode(token)
+        .ok()
+        .and_then(|key| String::from_utf8(key).ok());
+    key.ok_or_else(|| {
+        Code::InvalidArgument
+            .because("the continuation token is invalid; send the one from the previous page unchanged")
+    })
+}
