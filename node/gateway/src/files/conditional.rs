@@ -34,7 +34,12 @@ pub(super) enum PreconditionResult {
 
 /// Evaluates the preconditions and the range in the order of RFC 9110, section 13.2.2.
 pub(super) fn evaluate(headers: &HeaderMap, attributes: &Attributes) -> PreconditionResult {
-    let tag: ETag = etag(attributes)
+    evaluate_with_tag(headers, attributes, &etag(attributes))
+}
+
+/// Like [`evaluate`], for a protocol with its own entity tags.
+pub(super) fn evaluate_with_tag(headers: &HeaderMap, attributes: &Attributes, tag: &str) -> PreconditionResult {
+    let tag: ETag = tag
         .parse()
         .expect("hexadecimal digits and a dash between quotes are an entity tag");
     // Compared as `Timestamp`, because the time of a file may be outside the range of HTTP dates.

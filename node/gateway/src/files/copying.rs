@@ -1,6 +1,7 @@
 //! Code shared by server-side copies and restores: cloning file data by sharing its chunks, and progress reporting.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -145,12 +146,25 @@ pub(super) async fn share_rest(
     access: &Access,
     from: InodeNumber,
     to: InodeNumber,
-    mut offset: u64,
+    offset: u64,
     size: u64,
 ) -> Result<(), CallError> {
-    while offset < size {
+    share_range(access, from, offset..size, to, offset).await
+}
+
+/// Like [`share_rest`], but the clone of `range` begins at `to_offset`.
+pub(super) async fn share_range(
+    access: &Access,
+    from: InodeNumber,
+    range: Range<u64>,
+    to: InodeNumber,
+    to_offset: u64,
+) -> Result<(), CallError> {
+    let mut offset = range.start;
+    while offset < range.end {
+        let at = to_offset + (offset - range.start);
         let outcome = access
-            .apply(vec![share(from, Target::Inode(to), offset, size)])
+            .apply(vec![share_at(from, offset..range.end, Target::Inode(to), at)])
             .await?;
         match processed(outcome.results.first()) {
             // The source was truncated.
@@ -171,15 +185,19 @@ pub(super) fn processed(result: Option<&OperationResult>) -> u64 {
 
 /// Returns the operation that clones the range `offset..end` of `from` into `to`.
 pub(super) fn share(from: InodeNumber, to: Target, offset: u64, end: u64) -> Operation {
+    share_at(from, offset..end, to, offset)
+}
+
+fn share_at(from: InodeNumber, range: Range<u64>, to: Target, to_offset: u64) -> Operation {
     Operation::CopyRange {
         from: Target::Inode(from),
         range: FileRange {
-            offset,
+            offset: range.start,
             // An empty range is invalid, whereas a range past the end of the file simply copies nothing.
-            length: (end - offset).max(1),
+            length: (range.end - range.start).max(1),
         },
         to,
-        to_offset: offset,
+        to_offset,
         privileges: Privileges::Keep,
     }
 }

@@ -25,7 +25,7 @@ use super::times;
 use super::{SMALL_BYTES_MAX, Service};
 use crate::connections::{ClientProgress, monitored_body};
 
-const ATTEMPT_PAUSE_MS: u64 = 5;
+pub(super) const ATTEMPT_PAUSE_MS: u64 = 5;
 
 /// Downloads a file, or a byte range of it.
 ///
@@ -84,51 +84,70 @@ pub(super) async fn download_from(
             PreconditionResult::NotModified => return Ok(empty(StatusCode::NOT_MODIFIED, &attributes)),
             PreconditionResult::PreconditionFailed => return Err(precondition_failed(&attributes)),
         };
-        let size = attributes.size;
-        let (status, start, end) = match selected {
-            Selected::Whole => (StatusCode::OK, 0, size),
-            Selected::Part { start, end } => (StatusCode::PARTIAL_CONTENT, start, end),
-            Selected::Unsatisfiable => return Err(unsatisfiable(size)),
+        let file = (method != Method::HEAD).then_some(file);
+        let Some(mut response) = respond(&service, &access, &progress, file, &attributes, selected).await? else {
+            tokio::time::sleep(Duration::from_millis(ATTEMPT_PAUSE_MS)).await;
+            continue;
         };
-        let body = if method == Method::HEAD || start == end {
-            Body::empty()
-        } else {
-            let is_small = end - start <= SMALL_BYTES_MAX as u64;
-            let limiter = if is_small {
-                &service.small_downloads
-            } else {
-                &service.downloads
-            };
-            let permit = service.permit(limiter, &progress).await?;
-            let content = Content {
-                access: access.clone(),
-                file,
-                version: attributes.content_version,
-                range: start..end,
-                permit: Arc::new(permit),
-            };
-            if is_small {
-                // Read before responding, so that a slow client does not hold the permit.
-                let Some(bytes) = content.whole().await? else {
-                    tokio::time::sleep(Duration::from_millis(ATTEMPT_PAUSE_MS)).await;
-                    continue;
-                };
-                Body::from(bytes)
-            } else {
-                monitored_body(content.stream(), Arc::clone(&progress))
-            }
-        };
-        let mut response = (status, body).into_response();
-        describe(response.headers_mut(), &path, &attributes, start, end);
-        if status == StatusCode::PARTIAL_CONTENT {
-            let range = format!("bytes {start}-{}/{size}", end - 1);
-            response.headers_mut().insert(CONTENT_RANGE, ascii(range));
-        }
+        describe(response.headers_mut(), &path, &attributes);
         return Ok(response);
     }
     Err(ApiError::unavailable(
         "the file kept changing while it was being read",
     ))
+}
+
+/// Returns a response with the `selected` bytes of `file` and the headers that describe the range. Without a file, it has no
+/// body. Returns `None` if the file no longer has the version in `attributes`.
+pub(super) async fn respond(
+    service: &Service,
+    access: &Access,
+    progress: &Arc<ClientProgress>,
+    file: Option<OpenFile>,
+    attributes: &Attributes,
+    selected: Selected,
+) -> Result<Option<Response>, ApiError> {
+    let size = attributes.size;
+    let (status, start, end) = match selected {
+        Selected::Whole => (StatusCode::OK, 0, size),
+        Selected::Part { start, end } => (StatusCode::PARTIAL_CONTENT, start, end),
+        Selected::Unsatisfiable => return Err(unsatisfiable(size)),
+    };
+    let body = if let Some(file) = file.filter(|_| start < end) {
+        let is_small = end - start <= SMALL_BYTES_MAX as u64;
+        let limiter = if is_small {
+            &service.small_downloads
+        } else {
+            &service.downloads
+        };
+        let permit = service.permit(limiter, progress).await?;
+        let content = Content {
+            access: access.clone(),
+            file,
+            version: attributes.content_version,
+            range: start..end,
+            permit: Arc::new(permit),
+        };
+        if is_small {
+            // Read before responding, so that a slow client does not hold the permit.
+            let Some(bytes) = content.whole().await? else {
+                return Ok(None);
+            };
+            Body::from(bytes)
+        } else {
+            monitored_body(content.stream(), Arc::clone(progress))
+        }
+    } else {
+        Body::empty()
+    };
+    let mut response = (status, body).into_response();
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_LENGTH, HeaderValue::from(end - start));
+    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    if status == StatusCode::PARTIAL_CONTENT {
+        headers.insert(CONTENT_RANGE, ascii(format!("bytes {start}-{}/{size}", end - 1)));
+    }
+    Ok(Some(response))
 }
 
 /// Finds and opens the file; `None` if it was removed meanwhile.
@@ -159,13 +178,16 @@ pub(super) async fn open_inode(
     }
 }
 
-fn describe(headers: &mut HeaderMap, path: &FilePath, attributes: &Attributes, start: u64, end: u64) {
-    validators(headers, attributes);
-    headers.insert(CONTENT_LENGTH, HeaderValue::from(end - start));
-    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+/// Guesses the media type of a file from its name.
+pub(super) fn media_type(path: &FilePath) -> mime_guess::Mime {
     let (_, name) = path.split();
     let name = String::from_utf8_lossy(name.as_bytes());
-    let media_type = mime_guess::from_path(name.as_ref()).first_or_octet_stream();
+    mime_guess::from_path(name.as_ref()).first_or_octet_stream()
+}
+
+fn describe(headers: &mut HeaderMap, path: &FilePath, attributes: &Attributes) {
+    validators(headers, attributes);
+    let media_type = media_type(path);
     headers.insert(CONTENT_TYPE, ascii(media_type.to_string()));
     // The type is guessed from the name; browsers must not guess another one from the data.
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -215,6 +237,6 @@ fn unsatisfiable(size: u64) -> ApiError {
     .header(CONTENT_RANGE, ascii(format!("bytes */{size}")))
 }
 
-fn ascii(text: String) -> HeaderValue {
+pub(super) fn ascii(text: String) -> HeaderValue {
     HeaderValue::try_from(text).expect("tags, dates, numbers and media types are visible ASCII")
 }

@@ -3,6 +3,8 @@
 //! A body of at most one chunk is stored with one command. A larger one is written to an unnamed file as it arrives, and that file
 //! is linked after the last byte. In both cases the same command creates missing directories and replaces an existing file. If an
 //! upload fails, its unnamed file is closed and thereby removed.
+//!
+//! REST and WebDAV call [`Upload::run`]. S3 calls its steps, because it resolves the path differently and verifies digests.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,14 +14,16 @@ use bytes::Bytes;
 use quorumfs_fs::{Destination, NewFile, Order, WritePosition};
 use quorumfs_proto::attributes::Attributes;
 use quorumfs_proto::command::{IfExists, Privileges};
+use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{
     Acl, AclKind, FileKind, FsError, InodeNumber, Name, Operation, Sha256, Timestamp, XattrName,
 };
 
 use super::access::{ATTEMPTS_MAX, Access, OpenFile, fs_result, if_exists, is_outdated};
-use super::error::{ApiError, CallError};
+use super::error::ApiError;
 use super::guard::{Entry, Guard};
+use super::limiter::RequestPermit;
 use super::locate::{self, Directory, display_names};
 use super::path::FilePath;
 use super::upload_body::UploadBody;
@@ -83,7 +87,7 @@ pub(super) struct Stored {
 }
 
 /// The target of an upload: where the name is created, and the attributes of the file.
-struct Target {
+pub(super) struct Target {
     /// The deepest existing directory.
     directory: InodeNumber,
     /// Directories to create below it.
@@ -95,16 +99,80 @@ struct Target {
     /// The default access control list of the directory, if the file is new.
     default_acl: Option<Acl>,
     /// The conditions to include in the command.
-    required: Vec<Operation>,
+    pub(super) required: Vec<Operation>,
+    /// The record of an S3 object.
+    pub(super) object: Option<ObjectChange>,
     is_new: bool,
+    resolved: Instant,
+}
+
+impl Target {
+    /// Whether `staged` arrived so quickly that the path need not be resolved again.
+    pub(super) fn is_recent_for(&self, staged: &Staged) -> bool {
+        matches!(staged.data, Data::Buffered(_)) && self.resolved.elapsed() <= TARGET_AGE_MAX
+    }
+}
+
+/// The data of a file that has no name yet. It is discarded when this is dropped, unless it was linked.
+pub(super) struct Staged {
+    data: Data,
+    _permit: Option<RequestPermit>,
+}
+
+enum Data {
+    /// At most one chunk, which the linking command will carry.
+    Buffered(Bytes),
+    Unnamed(OpenFile),
+}
+
+impl From<OpenFile> for Staged {
+    fn from(file: OpenFile) -> Staged {
+        Staged {
+            data: Data::Unnamed(file),
+            _permit: None,
+        }
+    }
+}
+
+/// Sees the chunks of an upload in order, each before it is written.
+pub(super) trait Inspect: Send {
+    fn inspect(&mut self, chunk: &Bytes) -> impl Future<Output = Result<(), ApiError>> + Send;
+}
+
+impl Inspect for () {
+    async fn inspect(&mut self, _: &Bytes) -> Result<(), ApiError> {
+        Ok(())
+    }
 }
 
 impl Upload {
     /// Stores `body` and returns the file.
     pub(super) async fn run(self, body: Body) -> Result<Stored, ApiError> {
         // Resolve before reading the body, so that a client waiting for "100 Continue" does not send it in vain.
-        let target = self.resolve_target().await?;
-        let began = Instant::now();
+        let mut target = self.resolve_target().await?;
+        let staged = self.receive(&target, body, &mut ()).await?;
+        if !target.is_recent_for(&staged) {
+            target = self.resolve_target().await?;
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            if let Some(stored) = self.try_link(&staged, &target).await? {
+                return Ok(stored);
+            }
+            target = self.resolve_target().await?;
+        }
+        Err(ApiError::unavailable(format!(
+            "the parent directories of '{}' or this node's session kept changing during the upload",
+            display_names(self.path.names())
+        )))
+    }
+
+    /// Reads `body` to its end.
+    pub(super) async fn receive(
+        &self,
+        target: &Target,
+        body: Body,
+        inspector: &mut impl Inspect,
+    ) -> Result<Staged, ApiError> {
         let mut body = UploadBody::new(body, self.announced_bytes, Arc::clone(&self.progress));
         // Receive a small body before taking a permit, so that an inactive client cannot hold one.
         let limiter = if body.fits_in(SMALL_BYTES_MAX).await? {
@@ -112,73 +180,44 @@ impl Upload {
         } else {
             &self.service.uploads
         };
-        let _permit = self.service.permit(limiter, &self.progress).await?;
-        let first = body.next_chunk().await?;
-        if body.has_more().await? {
-            return self.store_large(target, first, body).await;
-        }
-        let target = match began.elapsed() {
-            elapsed if elapsed > TARGET_AGE_MAX => self.resolve_target().await?,
-            _ => target,
+        let permit = self.service.permit(limiter, &self.progress).await?;
+        let mut chunk = body.next_chunk().await?;
+        let data = if body.has_more().await? {
+            let file = self.create_unnamed(target).await?;
+            let handle = file.handle;
+            let mut offset = 0;
+            while !chunk.is_empty() {
+                inspector.inspect(&chunk).await?;
+                let position = WritePosition::At(offset);
+                offset += chunk.len() as u64;
+                self.access
+                    .change(|filesystem| async move {
+                        let written =
+                            filesystem.write(handle, position, chunk, Privileges::Keep, Order::default());
+                        written.await
+                    })
+                    .await?;
+                check_written(&file)?;
+                chunk = body.next_chunk().await?;
+            }
+            Data::Unnamed(file)
+        } else {
+            inspector.inspect(&chunk).await?;
+            Data::Buffered(chunk)
         };
-        let (stored, is_new) = self
-            .link_with_retry(target, None, |target, destination| {
-                let (new, content) = (target.new_file, first.clone());
-                self.access.change(move |filesystem| async move {
-                    filesystem.store(new, content, destination).await
-                })
-            })
-            .await?;
-        Ok(Stored {
-            attributes: stored.attributes,
-            sha256: Some(stored.sha256),
-            is_new,
+        Ok(Staged {
+            data,
+            _permit: Some(permit),
         })
     }
 
-    async fn store_large(
-        &self,
-        target: Target,
-        first: Bytes,
-        mut body: UploadBody,
-    ) -> Result<Stored, ApiError> {
+    pub(super) async fn create_unnamed(&self, target: &Target) -> Result<OpenFile, ApiError> {
         let new = target.new_file;
-        let file = self
-            .access
-            .change(|filesystem| async move {
-                let handle = filesystem.create_unnamed(new).await?;
-                Ok(OpenFile::new(filesystem, handle))
-            })
-            .await?;
-        let handle = file.handle;
-        let mut offset = 0;
-        let mut chunk = first;
-        while !chunk.is_empty() {
-            let position = WritePosition::At(offset);
-            offset += chunk.len() as u64;
-            self.access
-                .change(|filesystem| async move {
-                    let written =
-                        filesystem.write(handle, position, chunk, Privileges::Keep, Order::default());
-                    written.await
-                })
-                .await?;
-            check_written(&file)?;
-            chunk = body.next_chunk().await?;
-        }
-        // The path and the replaced file may have changed since the upload began.
-        let target = self.resolve_target().await?;
-        let linked = self.link_with_retry(target, Some(&file), |target, destination| {
-            let new = target.new_file;
-            self.access
-                .change(move |filesystem| async move { filesystem.link_into(handle, new, destination).await })
+        let created = self.access.change(|filesystem| async move {
+            let handle = filesystem.create_unnamed(new).await?;
+            Ok(OpenFile::new(filesystem, handle))
         });
-        let (attributes, is_new) = linked.await?;
-        Ok(Stored {
-            attributes,
-            sha256: None,
-            is_new,
-        })
+        Ok(created.await?)
     }
 
     /// Checks the path and returns the target.
@@ -206,6 +245,22 @@ impl Upload {
                 return Err(ApiError::conflict("not_a_directory", message));
             }
         };
+        let existing = if_exists(existing)?;
+        let default_acl = match existing {
+            Some(_) => None,
+            None => self.access.default_acl(&directory).await?,
+        };
+        self.target(&directory, missing, existing, default_acl).await
+    }
+
+    /// Returns the target for a resolved path. `directory` is its deepest existing directory, which has `default_acl`.
+    pub(super) async fn target(
+        &self,
+        directory: &Attributes,
+        missing: Vec<Name>,
+        existing: Option<Attributes>,
+        default_acl: Option<Acl>,
+    ) -> Result<Target, ApiError> {
         let mut target = Target {
             directory: directory.inode,
             missing,
@@ -218,9 +273,10 @@ impl Upload {
             default_acl: None,
             attributes: Vec::new(),
             required: Vec::new(),
+            object: None,
             is_new: true,
+            resolved: Instant::now(),
         };
-        let existing = if_exists(existing)?;
         if let Some(found) = &existing {
             if self.replace == Replace::Never {
                 return Err(exists(&self.path));
@@ -236,7 +292,7 @@ impl Upload {
             target.is_new = false;
         }
         if target.is_new
-            && let Some(default) = self.access.default_acl(&directory).await?
+            && let Some(default) = default_acl
         {
             let access = default.inherited(FILE_MODE);
             target.new_file.mode = access.merged_into(FILE_MODE);
@@ -278,31 +334,39 @@ impl Upload {
         Ok(found)
     }
 
-    /// Links the file with `link`, and retries if the target has changed concurrently. `file` is the unnamed file,
-    /// if any. Also returns whether the path was created rather than replaced.
-    async fn link_with_retry<T, Linking>(
-        &self,
-        mut target: Target,
-        file: Option<&OpenFile>,
-        link: impl Fn(&Target, Destination) -> Linking,
-    ) -> Result<(T, bool), ApiError>
-    where
-        Linking: Future<Output = Result<T, CallError>>,
-    {
-        for _ in 0..ATTEMPTS_MAX {
-            match fs_result(link(&target, self.destination(&target)).await)? {
-                Ok(linked) => return Ok((linked, target.is_new)),
-                Err(error) if is_outdated(error) => {
-                    file.map_or(Ok(()), check_written)?;
-                    target = self.resolve_target().await?;
-                }
-                Err(other) => return Err(other.into()),
+    /// Gives `staged` its name. Returns `None` if the target has changed concurrently, and must be resolved again.
+    pub(super) async fn try_link(&self, staged: &Staged, target: &Target) -> Result<Option<Stored>, ApiError> {
+        let (new, destination) = (target.new_file, self.destination(target));
+        let linked = match &staged.data {
+            Data::Buffered(content) => {
+                let content = content.clone();
+                let stored = self
+                    .access
+                    .change(|filesystem| async move { filesystem.store(new, content, destination).await });
+                stored.await.map(|stored| (stored.attributes, Some(stored.sha256)))
             }
+            Data::Unnamed(file) => {
+                let handle = file.handle;
+                let linked = self
+                    .access
+                    .change(|filesystem| async move { filesystem.link_into(handle, new, destination).await });
+                linked.await.map(|attributes| (attributes, None))
+            }
+        };
+        match fs_result(linked)? {
+            Ok((attributes, sha256)) => Ok(Some(Stored {
+                attributes,
+                sha256,
+                is_new: target.is_new,
+            })),
+            Err(error) if is_outdated(error) => {
+                if let Data::Unnamed(file) = &staged.data {
+                    check_written(file)?;
+                }
+                Ok(None)
+            }
+            Err(other) => Err(other.into()),
         }
-        Err(ApiError::unavailable(format!(
-            "the parent directories of '{}' or this node's session kept changing during the upload",
-            display_names(self.path.names())
-        )))
     }
 
     fn destination(&self, target: &Target) -> Destination {
@@ -319,7 +383,7 @@ impl Upload {
             name: name.clone(),
             attributes: target.attributes.clone(),
             mtime: self.mtime,
-            object: None,
+            object: target.object.clone(),
             before: target.required.clone(),
             existing: match self.replace {
                 Replace::Allowed => IfExists::Open,
