@@ -38,7 +38,11 @@ pub(super) fn evaluate(headers: &HeaderMap, attributes: &Attributes) -> Precondi
 }
 
 /// Like [`evaluate`], for a protocol with its own entity tags.
-pub(super) fn evaluate_with_tag(headers: &HeaderMap, attributes: &Attributes, tag: &str) -> PreconditionResult {
+pub(super) fn evaluate_with_tag(
+    headers: &HeaderMap,
+    attributes: &Attributes,
+    tag: &str,
+) -> PreconditionResult {
     let tag: ETag = tag
         .parse()
         .expect("hexadecimal digits and a dash between quotes are an entity tag");

@@ -85,7 +85,8 @@ pub(super) async fn download_from(
             PreconditionResult::PreconditionFailed => return Err(precondition_failed(&attributes)),
         };
         let file = (method != Method::HEAD).then_some(file);
-        let Some(mut response) = respond(&service, &access, &progress, file, &attributes, selected).await? else {
+        let Some(mut response) = respond(&service, &access, &progress, file, &attributes, selected).await?
+        else {
             tokio::time::sleep(Duration::from_millis(ATTEMPT_PAUSE_MS)).await;
             continue;
         };

@@ -335,7 +335,11 @@ impl Upload {
     }
 
     /// Gives `staged` its name. Returns `None` if the target has changed concurrently, and must be resolved again.
-    pub(super) async fn try_link(&self, staged: &Staged, target: &Target) -> Result<Option<Stored>, ApiError> {
+    pub(super) async fn try_link(
+        &self,
+        staged: &Staged,
+        target: &Target,
+    ) -> Result<Option<Stored>, ApiError> {
         let (new, destination) = (target.new_file, self.destination(target));
         let linked = match &staged.data {
             Data::Buffered(content) => {
@@ -343,7 +347,9 @@ impl Upload {
                 let stored = self
                     .access
                     .change(|filesystem| async move { filesystem.store(new, content, destination).await });
-                stored.await.map(|stored| (stored.attributes, Some(stored.sha256)))
+                stored
+                    .await
+                    .map(|stored| (stored.attributes, Some(stored.sha256)))
             }
             Data::Unnamed(file) => {
                 let handle = file.handle;

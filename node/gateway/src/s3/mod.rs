@@ -4,11 +4,13 @@
 //! [`crate::files::s3`].
 
 pub mod address;
+pub mod checksums;
 pub mod chunked;
 pub mod error;
 pub mod head;
 pub mod key;
 pub mod listing;
+pub mod object_headers;
 pub mod operation;
 pub mod signature;
 pub mod unsupported;

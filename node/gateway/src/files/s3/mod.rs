@@ -3,16 +3,26 @@
 //! [`serve`] authenticates and authorizes each request, and passes it to the handler of its operation. The handlers share the
 //! filesystem, the transfer code and the memory limits with REST. The syntax of the protocol is in [`crate::s3`].
 
+mod attributes;
 mod buckets;
+mod conditions;
+mod copy;
 mod credentials;
+mod delete;
 mod errors;
+mod folders;
+mod get;
+mod hashing;
 mod keys;
 mod linger;
 mod list;
+mod lookup;
 mod payload;
+mod put;
 mod request;
 mod serve;
 mod settings;
+mod write;
 
 pub use credentials::{Credentials, Identity, Intent, Permits};
 pub use serve::S3Options;

@@ -136,8 +136,7 @@ impl S3Request {
         }
         let expected = if self.operation == Operation::CompleteMultipartUpload {
             // Its checksum headers describe the object, not the document.
-            let md5 = self.headers.iter().filter(|(name, _)| *name == "content-md5");
-            Expected::of(&md5.map(|(name, value)| (name.clone(), value.clone())).collect())?
+            Expected::of_md5(&self.headers)?
         } else {
             Expected::of(&self.headers)?
         };

@@ -1,0 +1,149 @@
+//! DeleteObject and DeleteObjects.
+//!
+//! Deleting a key that has no object succeeds, and leaves alone whatever else has that path. A delete is never recursive.
+
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use futures::{StreamExt as _, stream};
+use quorumfs_proto::Operation;
+use quorumfs_proto::command::{Held, Target};
+use quorumfs_proto::object::ObjectChange;
+use quorumfs_proto::path_lock::PathUse;
+
+use super::conditions::WriteCondition;
+use super::folders::{self, unless_outdated};
+use super::lookup::Resolved;
+use super::request::{Object, S3Request};
+use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time};
+use crate::files::guard::Version;
+use crate::s3::error::{Code, S3Error};
+use crate::s3::key::Key;
+use crate::s3::xml::{Element, Xml};
+
+/// The maximum number of keys in one request, as in S3.
+const BATCH_KEYS_MAX: usize = 1000;
+/// The number of keys of a batch that are deleted concurrently. It leaves half of the session's lanes to other requests.
+const BATCH_CONCURRENCY: usize = 32;
+
+pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
+    let condition = WriteCondition::of(&request.headers)?;
+    remove(&request.access, &request.object()?, &condition).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+pub(super) async fn delete_many(mut request: S3Request) -> Result<Response, S3Error> {
+    let wrong_count =
+        || Code::MalformedXML.because(format!("the request must name 1 to {BATCH_KEYS_MAX} objects"));
+    let document = request.xml("Delete").await?.ok_or_else(wrong_count)?;
+    let is_quiet = document
+        .text_of("Quiet")
+        .is_some_and(|quiet| quiet.trim().eq_ignore_ascii_case("true"));
+    let mut items = Vec::new();
+    for item in document.all("Object") {
+        items.push((item.required("Key")?, item));
+    }
+    if !(1..=BATCH_KEYS_MAX).contains(&items.len()) {
+        return Err(wrong_count());
+    }
+    request.find_bucket().await?;
+    let (request, items) = (&request, &items);
+    let mut results = stream::iter(0..items.len())
+        .map(|index| async move { (index, remove_item(request, items[index].1).await) })
+        .buffered(BATCH_CONCURRENCY);
+    let mut xml = Xml::new("DeleteResult");
+    while let Some((index, result)) = results.next().await {
+        let (key, item) = items[index];
+        let version = item.text_of("VersionId");
+        match result {
+            Ok(()) if is_quiet => {}
+            Ok(()) => {
+                xml.open("Deleted")
+                    .text("Key", key)
+                    .optional("VersionId", version)
+                    .close();
+            }
+            // Without a quorum, each of the other keys would wait for its own timeout. Clients repeat the whole request.
+            Err(error) if error.code.status() == StatusCode::SERVICE_UNAVAILABLE => return Err(error),
+            Err(error) => {
+                xml.open("Error").text("Key", key).optional("VersionId", version);
+                xml.text("Code", error.code.name())
+                    .text("Message", &error.message)
+                    .close();
+            }
+        }
+    }
+    Ok(xml.into_response())
+}
+
+async fn remove_item(request: &S3Request, item: &Element) -> Result<(), S3Error> {
+    if !matches!(item.text_of("VersionId"), None | Some("" | "null")) {
+        return Err(Code::NoSuchVersion.because("objects have no versions; omit the version ID"));
+    }
+    if item
+        .text_of("Size")
+        .or(item.text_of("LastModifiedTime"))
+        .is_some()
+    {
+        return Err(
+            Code::NotImplemented.because("conditions on size and time are not supported; use the ETag")
+        );
+    }
+    let condition = item
+        .text_of("ETag")
+        .map(WriteCondition::matching)
+        .unwrap_or_default();
+    let at = request.object_at(Key::parse(item.required("Key")?.as_bytes())?);
+    remove(&request.access, &at, &condition).await
+}
+
+async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Result<(), S3Error> {
+    let (path, bucket_depth, is_folder) = (at.path.names(), at.bucket_path.len(), at.key.is_folder());
+    for _ in 0..ATTEMPTS_MAX {
+        let resolved = Resolved::of(access, path, bucket_depth).await?;
+        let found = resolved.object(is_folder);
+        condition.check(found)?;
+        let Some(found) = found else {
+            return Ok(());
+        };
+        let entry = resolved.entry();
+        let (parent, name) = (Target::Inode(entry.parent), entry.name());
+        // A folder that has entries loses only its marker.
+        let stays = is_folder && found.attributes.size > 0;
+        let mut operations =
+            resolved.unlocked(access, if stays { PathUse::Changes } else { PathUse::Removes })?;
+        if condition.is_about_version() {
+            operations.push(entry.unchanged(Version::Same));
+        } else if stays {
+            operations.push(entry.unchanged(Version::Any));
+        }
+        operations.push(if stays {
+            Operation::SetObject {
+                inode: Target::Inode(found.attributes.inode),
+                change: ObjectChange::Implicit,
+            }
+        } else if is_folder {
+            Operation::RemoveDirectory { parent, name }
+        } else {
+            Operation::Unlink {
+                parent,
+                name,
+                held: Held::Open,
+            }
+        });
+        let Some(outcome) = unless_outdated(access.apply(operations).await)? else {
+            continue;
+        };
+        let (directory, its_path) = if stays {
+            (found.attributes.inode, path)
+        } else {
+            (entry.parent, at.path.split().0)
+        };
+        if folders::is_emptied(&outcome, directory)
+            && let Err(error) = Box::pin(folders::prune(access, its_path, bucket_depth)).await
+        {
+            tracing::debug!(error = %error.message, "an empty implicit directory was not pruned");
+        }
+        return Ok(());
+    }
+    Err(changed_each_time().into())
+}
