@@ -56,6 +56,7 @@ mod s3_clients;
 mod s3_consistency;
 mod s3_listing;
 mod s3_objects;
+mod s3_protocol;
 mod s3_records;
 mod scattered;
 mod sessions;

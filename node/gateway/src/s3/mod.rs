@@ -16,3 +16,6 @@ pub mod signature;
 pub mod unsupported;
 pub mod uri;
 pub mod xml;
+
+#[cfg(test)]
+mod tests;
