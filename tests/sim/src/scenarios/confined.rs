@@ -64,6 +64,30 @@ fn a_confined_mount_survives_faults_and_reports_a_revocation() {
 }
 
 #[test]
+fn fsync_reports_a_change_that_could_not_be_committed_before_a_revocation() {
+    let sandbox = stage("confined-lost");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    let token = MountToken::create(&sandbox, &cluster, json!({"name": "a", "scope": "write"}));
+    let mount = Mount::confined(&token);
+    mount.mkdir("directory").expect("mkdir");
+    mount.write("directory/file", "text").expect("write");
+    let directory = mount.stat("directory").expect("stat").inode;
+    let sync = || mount.at("", async |files, _| files.fs.fsync_directory(directory).await);
+    sync().expect("fsync");
+
+    let (leader, own) = (cluster.leader(), Machine::current().expect("a simulated machine"));
+    set_cut(own, machine_of(&cluster, leader), true);
+    mount.at("directory/file", files::Mount::remove).expect("remove");
+    let follower = cluster.http(leader % 3 + 1);
+    follower
+        .delete(&format!("/tokens/{}", token.id))
+        .expect(&[200, 204]);
+    set_cut(own, machine_of(&cluster, leader), false);
+    assert!(sync().is_err());
+    follower.get("/download/directory/file").expect(&[200]);
+}
+
+#[test]
 fn nothing_that_was_acknowledged_is_lost_when_a_token_expires() {
     let sandbox = stage("confined-expiry");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
