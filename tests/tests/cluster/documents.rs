@@ -24,6 +24,7 @@ const MOUNTING: &str = "node/docs/mounting.md";
 const OMISSIONS: &str = "node/docs/exclude-and-purge.md";
 const RANSOMWARE: &str = "node/docs/ransomware.md";
 const RECOVERY: &str = "node/docs/recovery.md";
+const S3: &str = "node/docs/s3.md";
 const SECURITY: &str = "node/docs/security.md";
 const SIMULATION: &str = "node/docs/simulation.md";
 const SNAPSHOTS: &str = "node/docs/snapshots.md";
@@ -81,6 +82,11 @@ pub fn setup_example() -> String {
 /// Returns the example that mounts with a token.
 pub fn token_mount_example() -> String {
     block(MOUNTING, "--token-file desk.token")
+}
+
+/// Returns the example that creates S3 keys and uses them.
+pub fn s3_example() -> String {
+    block(S3, "aws s3 mb s3://notes")
 }
 
 /// Returns all shell examples of the page on layouts.

@@ -120,3 +120,23 @@ fn s3_works_with_boto3_over_tls() {
         &[("AWS_CA_BUNDLE", ca.as_os_str())],
     );
 }
+
+#[test]
+fn s3_is_set_up_as_the_manual_says() {
+    let Some(program) = tool(PYTHON_CLIENTS) else {
+        return;
+    };
+    let sandbox = Sandbox::light("s3-manual");
+    let cluster = Cluster::builder(&sandbox).s3().start();
+    let mount = cluster.mount_by_default();
+    let example = crate::documents::s3_example().replace("/mnt/shared", ".");
+    let script = cluster.script_in(mount.directory(), &example);
+    run_script(
+        &sandbox,
+        &cluster,
+        &program,
+        "manual.sh",
+        &[("EXAMPLE", OsStr::new(&script))],
+    );
+    mount.unmount();
+}
