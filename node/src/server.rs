@@ -4,6 +4,7 @@
 //! reject other requests with the reason. Once the cluster is known, the node opens its stores, starts Raft, and sets
 //! [`Node::parts`].
 
+mod abandoned_uploads;
 mod first_log;
 mod history;
 mod listeners;

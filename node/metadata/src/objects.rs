@@ -11,10 +11,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::fault::Failure;
-use super::overlay::Layers;
+use super::overlay::{Direction, KeyRange, Layers};
 use super::snapshot_directories::is_list;
 use super::summary::Summary;
-use super::tables::{HiddenRow, OPEN_END, Xattrs};
+use super::tables::{HiddenRow, OPEN_END, UploadBuckets, Xattrs};
 use super::view::View;
 
 /// Maximum number of components of a path, which bounds the reply. A path of PATH_MAX bytes has no more.
@@ -84,6 +84,13 @@ impl Layers {
 }
 
 impl View {
+    /// Returns the directories that may have unfinished multipart uploads.
+    pub fn upload_buckets(&self) -> Result<Vec<InodeNumber>, Failure> {
+        let range = KeyRange::prefix(UploadBuckets::PREFIX);
+        let keys = self.layers.scan_keys::<UploadBuckets>(range, Direction::Up)?;
+        Ok(keys.collect::<Result<_, _>>()?)
+    }
+
     /// Returns the inode with the record of its current data. This reads one row.
     pub fn object(&self, attributes: Attributes) -> Result<Object, Failure> {
         self.layers.object(&self.summary, attributes)

@@ -21,6 +21,7 @@ mod hidden;
 mod omissions;
 mod past;
 mod records;
+mod upload_buckets;
 mod versions;
 
 pub(super) use copy_sources::CopySources;
@@ -35,6 +36,7 @@ pub(super) use records::{
 };
 pub(super) use scopes::{ClusterKeyRow, MountTokens, RemovedTokens, Reservations, Scopes, SessionTokens};
 pub(super) use sorted_names::{SortedDirectories, SortedNames, key_segment};
+pub(super) use upload_buckets::UploadBuckets;
 pub(super) use versions::{Record, decode};
 
 /// The version of the tables as a whole; stored in the first row of `meta`.

@@ -103,8 +103,43 @@ pub async fn serve_http(
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         timeouts: limits.timeouts,
     };
-    let stop = async move {
-        let _ = stopped.wait_for(|stop| *stop).await;
+    let gateway = Gateway::new(&state);
+    node.tasks().supervise(
+        "abandoned-uploads",
+        (node.clone(), gateway.clone()),
+        super::abandoned_uploads::run,
+    );
+    let own = (!config.open).then(|| OwnToken::load_or_make(&config.data));
+    let own = own.transpose().context("cannot create this node's admin token")?;
+    let authorizer = Arc::new(Authorizer::new(node.clone(), own, tls.is_some()));
+    let admin = admin::router(node.clone(), config.secret.clone())
+        .layer((
+            Extension(client),
+            Extension(authorizer.clone()),
+            Extension(gateway.clone()),
+            Extension(urls),
+        ))
+        .layer(axum::middleware::map_response(aliases::add_to_response))
+        .merge(admin::share_downloads(authorizer.clone(), gateway.clone()))
+        .merge(pages::routes());
+    let mut router = gateway.rest(admin);
+    if !config.open {
+        router = authorization::protected(router, authorizer.clone());
+    }
+    let router = with_request_metrics(until_stopping::<ApiError>(router, stopping.clone()), &node);
+    let stop = becomes_true(stopped.clone());
+    let http = connections::serve_isolated(listener, tls.clone(), router, "/healthz", limits, stop);
+    let s3 = async move {
+        if let (Some(listener), Some(s3)) = (s3_listener, config.s3) {
+            let router = gateway.s3(S3Options {
+                credentials: authorizer,
+                domains: s3.domains,
+            });
+            let router = with_s3_metrics(until_stopping::<S3Error>(router, stopping), &node);
+            // This port has no liveness probe to isolate, so its requests need not change threads.
+            connections::serve(listener, tls, router, limits, becomes_true(stopped)).await;
+        }
+        std::io::Result::Ok(())
     };
     let mut router = files::router(state);
     if !config.open {

@@ -6,9 +6,9 @@ use quorumfs_node_gateway::files::path::joined;
 use quorumfs_node_gateway::s3::address::{Address, copy_source};
 use quorumfs_node_gateway::s3::chunked::Decoder;
 use quorumfs_node_gateway::s3::head::{self, Head};
-use quorumfs_node_gateway::s3::unsupported;
 use quorumfs_node_gateway::s3::uri::encode_path;
 use quorumfs_node_gateway::s3::xml::{self, Xml};
+use quorumfs_node_gateway::s3::{multipart, unsupported};
 
 /// Treats `input` as the head of a request, as an `aws-chunked` body and as an XML body.
 pub fn check(input: &[u8]) {
@@ -16,6 +16,11 @@ pub fn check(input: &[u8]) {
         check_head(head);
     }
     assert_eq!(decode(input, 1), decode(input, usize::MAX));
+    if let Ok(document) = xml::parse(input, "CompleteMultipartUpload")
+        && let Ok(completion) = multipart::Completion::parse(&Default::default(), Some(document))
+    {
+        assert!(completion.numbers().is_sorted());
+    }
     if let Ok(document) = xml::parse(input, "Delete") {
         for key in document.all("Object").filter_map(|object| object.text_of("Key")) {
             let mut response = Xml::new("Deleted");
@@ -39,6 +44,9 @@ fn parse_head(text: &str) -> Option<Head> {
 }
 
 fn check_head(head: Head) {
+    if let Ok(range) = multipart::copied_range(&head.headers, 10) {
+        assert!(range.start < range.end && range.end <= 10);
+    }
     let _ = unsupported::check_headers(&head.headers);
     let _ = head::text(&head.headers, "x-amz-copy-source").map(copy_source);
     if let Some(signature) = head.signature {
@@ -75,6 +83,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
         "GET /b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=k/19700101/r/s3/aws4_request&X-Amz-Date=19700101T000000Z\
          &X-Amz-Expires=9&X-Amz-SignedHeaders=host&X-Amz-Signature=00",
         "3\r\na\nc\r\n1;chunk-signature=00\r\nd\r\n0\r\nt:v\r\nx-amz-trailer-signature:00\r\n\r\n",
+        "PUT /b/k?partNumber=1&uploadId=2\nx-amz-copy-source:/b/k\nx-amz-copy-source-range:bytes=1-9",
+        "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>d41d8cd98f00b204e9800998ecf8427e</ETag>\
+         <ChecksumCRC32>AAAAAA==</ChecksumCRC32></Part></CompleteMultipartUpload>",
         "<Delete xmlns='a'><Object><Key> a&amp;&#13;<![CDATA[<]]><!--b-->ä</Key></Object></Delete>",
     ])
 }

@@ -55,6 +55,7 @@ mod rest;
 mod s3_clients;
 mod s3_consistency;
 mod s3_listing;
+mod s3_multipart;
 mod s3_objects;
 mod s3_protocol;
 mod s3_records;

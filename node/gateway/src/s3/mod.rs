@@ -6,12 +6,15 @@
 pub mod address;
 pub mod checksums;
 pub mod chunked;
+mod crc;
 pub mod error;
 pub mod head;
 pub mod key;
 pub mod listing;
+pub mod multipart;
 pub mod object_headers;
 pub mod operation;
+pub mod parts;
 pub mod signature;
 pub mod unsupported;
 pub mod uri;

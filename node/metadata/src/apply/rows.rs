@@ -1,11 +1,12 @@
 //! Connects [`quorumfs_rules`] to the tables, and implements the accounting hooks that only a node can perform.
 
 use quorumfs_proto::command::{NewInode, NewKind, Privileges, Target};
+use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Timestamp, level};
 use quorumfs_rules::{Accounting, Entry, Rows};
 
 use super::super::fault::{Failure, StorageFault};
-use super::super::tables::{DirentKey, Dirents, Symlinks};
+use super::super::tables::{DirentKey, Dirents, Symlinks, UploadBuckets};
 use super::transaction::Transaction;
 
 impl Rows for Transaction<'_> {
@@ -37,11 +38,7 @@ impl Rows for Transaction<'_> {
         if !written.iter().rev().take(2).any(|before| before == name) {
             written.push(name.clone());
         }
-        let key = DirentKey::new(directory, name);
-        match entry {
-            Some(entry) => self.writer.put::<Dirents>(&key, &entry),
-            None => self.writer.remove::<Dirents>(&key),
-        }
+        self.write_entry(&DirentKey::new(directory, name), entry);
     }
 
     fn add_inode(&mut self, new: &NewInode, directory: InodeNumber) -> Result<InodeNumber, Failure> {
@@ -74,6 +71,22 @@ impl Rows for Transaction<'_> {
 }
 
 impl Transaction<'_> {
+    /// Writes or removes the row of a directory entry, and keeps [`UploadBuckets`] in step with it.
+    pub(super) fn write_entry(&mut self, key: &DirentKey, entry: Option<Entry>) {
+        match entry {
+            Some(entry) => self.writer.put::<Dirents>(key, &entry),
+            None => self.writer.remove::<Dirents>(key),
+        }
+        if key.name.as_bytes() == UPLOADS_DIRECTORY.as_bytes()
+            && self.writer.summary.feature_level >= level::OBJECTS
+        {
+            match entry {
+                Some(_) => self.writer.put::<UploadBuckets>(&key.directory, &()),
+                None => self.writer.remove::<UploadBuckets>(&key.directory),
+            }
+        }
+    }
+
     /// Creates an inode that inherits from `directory`, if one is given, and returns its number.
     pub(super) fn make_inode(
         &mut self,

@@ -93,7 +93,7 @@ impl Transaction<'_> {
             .collect::<Dirents>(range, self.extents_left as usize)?;
         self.extents_left -= rows.len() as u32;
         for (key, entry) in &rows {
-            self.writer.remove::<Dirents>(key);
+            self.write_entry(key, None);
             self.drop_tree(entry)?;
         }
         let attributes = self.change(directory)?;

@@ -37,3 +37,4 @@ pub(crate) mod support;
 mod tokens;
 mod trees;
 mod unlinked;
+mod upload_buckets;

@@ -1,5 +1,6 @@
 //! The harness that tests the complete file API against an in-process cluster.
 
+mod abandoned_uploads;
 mod cluster;
 mod downloads;
 mod failures;
@@ -65,7 +66,15 @@ fn serving(
     timeouts: ClientTimeouts,
     request_timeout: Duration,
 ) -> Router {
-    router(RestState {
+    router(rest_state(client, timeouts, request_timeout))
+}
+
+fn rest_state(
+    client: watch::Receiver<ClientHandle>,
+    timeouts: ClientTimeouts,
+    request_timeout: Duration,
+) -> RestState {
+    RestState {
         timeouts,
         client,
         admin: Router::new(),
@@ -73,7 +82,7 @@ fn serving(
         feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         purge_obstacle: Arc::new(|| None),
         request_timeout,
-    })
+    }
 }
 
 impl Rest {

@@ -1,0 +1,82 @@
+//! Keeps a client waiting for an operation that may outlast its read timeout.
+//!
+//! S3 lets copies and completions send the status 200 early, then white space, and finally a result or an error document.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse as _, Response};
+use tokio::task::JoinError;
+use tokio::time::timeout;
+
+use crate::files::error::ApiError;
+use crate::s3::error::S3Error;
+use crate::s3::xml::{DECLARATION, Xml};
+
+/// Longer than the default request timeout, so that a missing quorum gets its own status. SDKs wait for 30 s or more.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+
+/// Responds with the result of `work`, which continues if the client disconnects.
+pub(super) async fn respond(
+    work: impl Future<Output = Result<Xml, S3Error>> + Send + 'static,
+) -> Result<Response, S3Error> {
+    respond_within(SILENCE_MAX, work).await
+}
+
+async fn respond_within(
+    silence: Duration,
+    work: impl Future<Output = Result<Xml, S3Error>> + Send + 'static,
+) -> Result<Response, S3Error> {
+    let mut work = quorumfs_runtime::spawn(work);
+    if let Ok(ended) = timeout(silence, &mut work).await {
+        return Ok(result_of(ended)?.into_response());
+    }
+    let body = async_stream::stream! {
+        // Nothing may precede the declaration, not even white space.
+        yield Ok::<_, Infallible>(DECLARATION.to_string());
+        let document = loop {
+            match timeout(silence / 4, &mut work).await.map(result_of) {
+                Ok(Ok(xml)) => break xml.finish(),
+                Ok(Err(error)) => break error.to_xml(),
+                Err(_) => yield Ok(" ".to_string()),
+            }
+        };
+        yield Ok(document.trim_start_matches(DECLARATION).to_string());
+    };
+    Ok(([(CONTENT_TYPE, "application/xml")], Body::from_stream(body)).into_response())
+}
+
+fn result_of(ended: Result<Result<Xml, S3Error>, JoinError>) -> Result<Xml, S3Error> {
+    ended.map_err(|error| ApiError::internal(format!("an S3 operation failed: {error}")))?
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::StreamExt as _;
+
+    use super::*;
+    use crate::s3::error::Code;
+    use crate::s3::xml;
+
+    #[tokio::test]
+    async fn a_late_error_arrives_in_a_well_formed_body() {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let response = respond_within(Duration::from_millis(4), async { Err(receiver.await.unwrap()) });
+        let mut pieces = response
+            .await
+            .unwrap()
+            .into_body()
+            .into_data_stream()
+            .map(Result::unwrap);
+        let mut body: Vec<_> = pieces.by_ref().take(2).collect().await;
+        assert_eq!(body, [DECLARATION, " "]);
+        sender.send(Code::InvalidPart.because("late")).unwrap();
+        body.extend(pieces.collect::<Vec<_>>().await);
+        assert_eq!(
+            xml::parse(&body.concat(), "Error").unwrap().text_of("Code"),
+            Some("InvalidPart")
+        );
+    }
+}
