@@ -4,14 +4,10 @@
 
 use bytes::Bytes;
 use quorumfs_proto::Name;
+pub use quorumfs_proto::key_listing::{KEY_BYTES_MAX, UPLOADS_DIRECTORY};
 use quorumfs_proto::limits::NAME_BYTES_MAX;
 
 use super::error::{Code, S3Error};
-
-/// The maximum length of a key.
-pub const KEY_BYTES_MAX: usize = 1024;
-/// The directory in a bucket that holds the parts of multipart uploads.
-pub const UPLOADS_DIRECTORY: &str = ".s3-uploads";
 
 /// The key of an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
