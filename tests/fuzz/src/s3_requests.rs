@@ -1,11 +1,14 @@
 //! S3 requests: keys are never rewritten, no signature is valid by accident, and a body means the same however it is split into frames.
 
-use axum::http::Request;
+use axum::http::{HeaderMap, Request};
 use bytes::Bytes;
 use quorumfs_node_gateway::files::path::joined;
 use quorumfs_node_gateway::s3::address::{Address, copy_source};
+use quorumfs_node_gateway::s3::checksums::Expected;
 use quorumfs_node_gateway::s3::chunked::Decoder;
 use quorumfs_node_gateway::s3::head::{self, Head};
+use quorumfs_node_gateway::s3::listing::{ListVersion, Listing};
+use quorumfs_node_gateway::s3::object_headers;
 use quorumfs_node_gateway::s3::uri::encode_path;
 use quorumfs_node_gateway::s3::xml::{self, Xml};
 use quorumfs_node_gateway::s3::{multipart, unsupported};
@@ -17,7 +20,7 @@ pub fn check(input: &[u8]) {
     }
     assert_eq!(decode(input, 1), decode(input, usize::MAX));
     if let Ok(document) = xml::parse(input, "CompleteMultipartUpload")
-        && let Ok(completion) = multipart::Completion::parse(&Default::default(), Some(document))
+        && let Ok(completion) = multipart::Completion::parse(&HeaderMap::new(), Some(document))
     {
         assert!(completion.numbers().is_sorted());
     }
@@ -49,6 +52,11 @@ fn check_head(head: Head) {
     }
     let _ = unsupported::check_headers(&head.headers);
     let _ = head::text(&head.headers, "x-amz-copy-source").map(copy_source);
+    let _ = Expected::of(&head.headers).map(|expected| expected.verify_bytes(b"", |_| None));
+    let _ = object_headers::from_request(&head.headers);
+    let _ = object_headers::overrides(&head.parameters);
+    let _ = multipart::requested_checksum(&head.headers);
+    let _ = Listing::parse(ListVersion::V2, &head.parameters).map(|listing| listing.query(&[]));
     if let Some(signature) = head.signature {
         assert!(signature.verify("secret", 0).is_err());
     }
@@ -86,6 +94,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         "PUT /b/k?partNumber=1&uploadId=2\nx-amz-copy-source:/b/k\nx-amz-copy-source-range:bytes=1-9",
         "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>d41d8cd98f00b204e9800998ecf8427e</ETag>\
          <ChecksumCRC32>AAAAAA==</ChecksumCRC32></Part></CompleteMultipartUpload>",
+        "GET /b?list-type=2&prefix=a/&delimiter=/&max-keys=1&continuation-token=YQ&response-content-type=a",
+        "PUT /b/k\nx-amz-meta-a:b\nx-amz-checksum-crc32:AAAAAA==\nx-amz-checksum-algorithm:CRC32",
         "<Delete xmlns='a'><Object><Key> a&amp;&#13;<![CDATA[<]]><!--b-->ä</Key></Object></Delete>",
     ])
 }
