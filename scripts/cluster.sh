@@ -7,8 +7,9 @@
 #   scripts/cluster.sh down [--keep]                                     stop and remove everything (--keep: keep the data)
 #
 # QUORUMFS_STATE (default /tmp/quorumfs) holds the data, logs and mount point unless options override them.
-# QUORUMFS_GRPC_PORT (3030) and QUORUMFS_HTTP_PORT (8081) are the first node's ports. QUORUMFS_BIN_DIR is a directory of prebuilt
-# binaries. Root is not needed. Inside the mount, call this script by its absolute path: a relative one waits for a quorum.
+# QUORUMFS_GRPC_PORT (3030), QUORUMFS_HTTP_PORT (8081) and QUORUMFS_S3_PORT (the HTTP port plus 100) are the first node's ports.
+# QUORUMFS_BIN_DIR is a directory of prebuilt binaries. Root is not needed.
+# Inside the mount, call this script by its absolute path: a relative one waits for a quorum.
 set -euo pipefail
 called_from=$PWD
 # A shell accesses $PWD and $OLDPWD when it starts, and $PWD when it searches for a command. Inside the mount, that would wait
@@ -20,7 +21,7 @@ state=${QUORUMFS_STATE:-/tmp/quorumfs}
 settings=$state/cluster.env
 
 fail() { echo "cluster.sh: $*" >&2; exit 1; }
-usage() { sed -n '2,12s/^# \{0,1\}//p' "scripts/cluster.sh" >&2; exit 2; }
+usage() { sed -n '2,13s/^# \{0,1\}//p' "scripts/cluster.sh" >&2; exit 2; }
 is_root() { [ "$EUID" = 0 ]; }
 # The settings are sourced, so they must not come from another user.
 require_own_state() {
@@ -28,6 +29,7 @@ require_own_state() {
 }
 grpc() { echo "127.0.0.1:$((grpc_port + $1 - 1))"; }
 http() { echo "127.0.0.1:$((http_port + $1 - 1))"; }
+s3() { echo "127.0.0.1:$((${s3_port:-$((http_port + 100))} + $1 - 1))"; }
 slots() { seq 1 "$nodes"; }
 members() { slots | while read -r n; do grpc "$n"; done | paste -sd, -; }
 # The process id of node $1, if it runs: an id left by an earlier boot may belong to another program.
@@ -52,7 +54,8 @@ need() {
 start_node() {
   pid_of "$1" >/dev/null && { echo "node $1 is already running"; return; }
   # A sample cluster does not contact public time servers.
-  QUORUMFS_NTP=${QUORUMFS_NTP:-none} setsid "$bin/quorumfs-node" --slot "$1" --members "$(members)" --http "$(http "$1")" --data "$data/node-$1" --open \
+  # Binaries of earlier releases ignore QUORUMFS_S3, but would reject the flag.
+  QUORUMFS_S3=$(s3 "$1") QUORUMFS_NTP=${QUORUMFS_NTP:-none} setsid "$bin/quorumfs-node" --slot "$1" --members "$(members)" --http "$(http "$1")" --data "$data/node-$1" --open \
     </dev/null >>"$data/node-$1.log" 2>&1 &
   echo $! >"$data/node-$1.pid"
 }
@@ -97,8 +100,8 @@ up() {
     data=$(cd "$called_from" && realpath -m "${given_data:-$state/data}")
     mount=$(cd "$called_from" && realpath -m "${given_mount:-$state/mnt}") made=()
     for directory in "$state" "$data" "$mount"; do [ -d "$directory" ] || { mkdir -p "$directory"; made=("$directory" "${made[@]}"); }; done
-    grpc_port=${QUORUMFS_GRPC_PORT:-3030} http_port=${QUORUMFS_HTTP_PORT:-8081}
-    declare -p data mount made nodes grpc_port http_port | sed 's/^declare/declare -g/' >"$settings"
+    grpc_port=${QUORUMFS_GRPC_PORT:-3030} http_port=${QUORUMFS_HTTP_PORT:-8081} s3_port=${QUORUMFS_S3_PORT:-}
+    declare -p data mount made nodes grpc_port http_port s3_port | sed 's/^declare/declare -g/' >"$settings"
   elif [ -n "$given_data$given_mount$given_nodes" ]; then
     fail "a sample cluster is already running; run scripts/cluster.sh down before changing its options"
   fi
@@ -120,6 +123,7 @@ The cluster of $nodes nodes is mounted at $mount
   scripts/cluster.sh down            # stops and removes everything
 
 Data and logs: $data/node-*   gRPC: $(members)   HTTP: $(http 1) to $(http "$nodes")
+S3: http://$(s3 1) to $(s3 "$nodes"), with any keys; the top-level directories are the buckets
 END
 }
 

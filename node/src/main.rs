@@ -9,14 +9,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Parser as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use quorumfs_node::server::{self, StartAgain};
+use quorumfs_node::server::{self, Listeners, StartAgain};
 use quorumfs_node_core::config::{Config, RecoverSettings, Settings};
 use quorumfs_node_core::logging::Limited;
 use quorumfs_node_core::membership::identity::DataDirectory;
 use quorumfs_node_core::membership::recover::{Consent, recover, rejoin};
 use quorumfs_node_core::private_files;
 use sd_notify::NotifyState;
-use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -177,8 +176,7 @@ fn raise_open_files_limit() {
 }
 
 async fn run_until_told(config: Config) -> anyhow::Result<()> {
-    let grpc = bind(config.listen_grpc, "gRPC").await?;
-    let http = bind(config.listen_http, "HTTP").await?;
+    let listeners = Listeners::bind(&config).await?;
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let mut hangup = signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?;
@@ -195,7 +193,7 @@ async fn run_until_told(config: Config) -> anyhow::Result<()> {
     };
     // Report readiness as soon as the ports are open. A node that is still waiting for its peers says so in `/status`.
     tell_service_manager(NotifyState::Ready);
-    server::serve(config, grpc, http, Box::pin(shutdown)).await
+    server::serve(config, listeners, Box::pin(shutdown)).await
 }
 
 /// Notifies systemd, if it started this process (sd_notify(3)).
@@ -203,10 +201,4 @@ fn tell_service_manager(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         warn!(%error, "cannot notify the service manager");
     }
-}
-
-async fn bind(address: std::net::SocketAddr, what: &str) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address)
-        .await
-        .with_context(|| format!("cannot listen for {what} on {address}"))
 }

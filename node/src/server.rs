@@ -20,12 +20,12 @@ use anyhow::Context as _;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorumfs_proto::{Addresses, Member};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use self::first_log::{bootstrap, note_took_part};
 use self::history::keep_history;
+pub use self::listeners::Listeners;
 use self::listeners::{serve_grpc, serve_http, service_ended};
 use self::log_only::LogOnly;
 use self::own_client::{close_session, start_client};
@@ -104,17 +104,15 @@ pub enum StartAgain {
 /// The reason why the node must stop; [`StartAgain`] if it should start again.
 pub fn serve(
     config: Config,
-    grpc: TcpListener,
-    http: TcpListener,
+    listeners: Listeners,
     shutdown: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, anyhow::Result<()>> {
-    serve_with(config, grpc, http, Arc::default(), shutdown).boxed()
+    serve_with(config, listeners, Arc::default(), shutdown).boxed()
 }
 
 async fn serve_with(
     config: Config,
-    grpc: TcpListener,
-    http: TcpListener,
+    Listeners { grpc, http, s3 }: Listeners,
     tasks: Arc<Tasks>,
     mut shutdown: BoxFuture<'static, ()>,
 ) -> anyhow::Result<()> {
@@ -140,6 +138,7 @@ async fn serve_with(
         data = %config.data.display(),
         grpc = %config.listen_grpc,
         http = %config.listen_http,
+        s3 = config.s3.as_ref().map(|s3| s3.listen.to_string()),
         tls = config.tls.is_some(),
         "node starts"
     );
@@ -170,7 +169,7 @@ async fn serve_with(
         config.clone(),
         tls,
         node.clone(),
-        http,
+        (http, s3),
         closing.clone(),
         stopping,
         stopped,

@@ -7,9 +7,11 @@
 
 mod disks;
 mod log_filter;
+mod ntp;
 mod number;
 mod profile;
 mod recover;
+mod s3;
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -20,6 +22,7 @@ use serde::Deserialize;
 
 pub use self::disks::disk_path;
 use self::log_filter::check_log_filter;
+use self::ntp::{NTP_DEFAULT, ntp_servers};
 use self::number::Number;
 use self::profile::{LayoutKind, Weight};
 use quorumfs_runtime::tls::{IdentityFiles, TlsFiles};
@@ -27,6 +30,7 @@ use quorumfs_transport::ClusterSecret;
 
 pub use self::profile::{Profile, check_weight, check_zone};
 pub use self::recover::RecoverSettings;
+pub use self::s3::S3Config;
 
 /// Maximum number of members. The leader sends its log to each, and each polls all others.
 pub const MEMBERS_MAX: usize = 64;
@@ -34,11 +38,6 @@ pub const MEMBERS_MAX: usize = 64;
 pub const LEADER_PRIORITY_DEFAULT: u8 = 50;
 /// Highest slot number.
 const SLOT_MAX: u16 = 255;
-/// Default NTP server.
-const NTP_DEFAULT: &str = "pool.ntp.org";
-const NTP_PORT: u16 = 123;
-/// Maximum number of NTP servers.
-const NTP_SERVERS_MAX: usize = 8;
 /// Default log filter. It hides election details and the ten failed heartbeats per second to a dead node, which the health monitor
 /// reports once.
 const LOG_DEFAULT: &str = "info,openraft=warn,openraft::core::heartbeat=error";
@@ -108,6 +107,16 @@ pub struct Settings {
     /// Address to listen on for HTTP, if it differs from --http
     #[arg(long, env = "QUORUMFS_LISTEN_HTTP", value_name = "HOST:PORT")]
     listen_http: Option<String>,
+    /// Serve S3 at this address, with the same TLS settings as HTTP (default: off)
+    #[arg(long, env = "QUORUMFS_S3", value_name = "HOST:PORT")]
+    s3: Option<String>,
+    /// Address to listen on for S3, if it differs from --s3
+    #[arg(long, env = "QUORUMFS_LISTEN_S3", value_name = "HOST:PORT")]
+    listen_s3: Option<String>,
+    /// Also serve each bucket under the host name BUCKET.NAME (virtual-host addressing); may be repeated
+    #[arg(long, env = "QUORUMFS_S3_DOMAIN", value_name = "NAME", value_delimiter = ',')]
+    #[serde(default, deserialize_with = "list_or_text")]
+    s3_domain: Option<Vec<String>>,
     /// PEM file of the CA certificate that signs the certificates of all nodes and clients
     #[arg(long, env = "QUORUMFS_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
@@ -120,7 +129,7 @@ pub struct Settings {
     /// Allow listening on non-loopback addresses without TLS; anyone who can reach the ports can read and modify every file
     #[arg(long, env = "QUORUMFS_INSECURE_PLAINTEXT", num_args = 0..=1, default_missing_value = "true")]
     insecure_plaintext: Option<bool>,
-    /// Serve HTTP without requiring tokens; on a non-loopback address, this also needs --insecure-plaintext
+    /// Serve HTTP and S3 without requiring tokens; on a non-loopback address, this also needs --insecure-plaintext
     #[arg(long, env = "QUORUMFS_OPEN", num_args = 0..=1, default_missing_value = "true")]
     open: Option<bool>,
     /// Log level: error, warn, info, debug, trace, or a filter such as `info,quorumfs_consensus=debug` (default: info, with only
@@ -239,9 +248,11 @@ pub struct Config {
     pub listen_grpc: SocketAddr,
     /// Address to listen on for HTTP.
     pub listen_http: SocketAddr,
+    /// The S3 service, if it is enabled.
+    pub s3: Option<S3Config>,
     /// Files for mutual TLS on gRPC.
     pub tls: Option<TlsFiles>,
-    /// Whether REST requires no tokens.
+    /// Whether HTTP and S3 require no tokens.
     pub open: bool,
     /// The log filter.
     pub log: String,
@@ -303,6 +314,7 @@ each_setting!(
     insecure_plaintext open log request_timeout_ms scrub_mib_per_s scrub_interval_s sweep_interval_s
     audit_interval_s recovery_mib_per_s ntp ntp_interval_ms probe_interval_ms election_ms secret_file
     metrics_summary_s usual_schedule leader_priority data_through_leader zone weight witness layout
+    s3 listen_s3 s3_domain
 );
 
 impl Settings {
@@ -380,11 +392,14 @@ impl Settings {
             }
         };
         let plaintext_allowed = self.insecure_plaintext.unwrap_or(false);
-        for (field, address, protected) in [
-            ("listen-grpc", listen_grpc, tls.is_some()),
-            ("listen-http", listen_http, tls.is_some()),
-        ] {
-            if !address.ip().is_loopback() && !protected && !plaintext_allowed {
+        let s3 = S3Config::new(self.s3, self.listen_s3, self.s3_domain, &http)?;
+        let mut listeners = vec![("listen-grpc", listen_grpc), ("listen-http", listen_http)];
+        if let Some(s3) = &s3 {
+            s3.require_own_port([listen_grpc, listen_http])?;
+            listeners.push(("s3", s3.listen));
+        }
+        for (field, address) in listeners {
+            if !address.ip().is_loopback() && tls.is_none() && !plaintext_allowed {
                 let reason = format!(
                     "{address} can be reached from other machines but is not protected by TLS. Create the certificates:\n  \
                      quorumfs tls init\n  quorumfs tls node HOST\n  quorumfs-node … --tls-ca ca.pem --tls-cert HOST.pem \
@@ -394,9 +409,11 @@ impl Settings {
             }
         }
         let open = self.open.unwrap_or(false);
-        if open && !listen_http.ip().is_loopback() && !plaintext_allowed {
+        let mut for_files = s3.iter().map(|s3| s3.listen).chain([listen_http]);
+        let public = for_files.find(|address| !address.ip().is_loopback());
+        if let Some(address) = public.filter(|_| open && !plaintext_allowed) {
             let reason = format!(
-                "{listen_http} can be reached from other machines; without tokens anyone there could read and modify every \
+                "{address} can be reached from other machines; without tokens anyone there could read and modify every \
                  file. If that is intended, also pass --insecure-plaintext"
             );
             return Err(invalid("open", reason));
@@ -429,6 +446,7 @@ impl Settings {
             http,
             listen_grpc,
             listen_http,
+            s3,
             tls,
             open,
             log,
@@ -493,38 +511,6 @@ fn list_or_text<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<Vec
         toml::Value::String(text) => Ok(Some(text.split(',').map(String::from).collect())),
         list => list.try_into().map(Some).map_err(serde::de::Error::custom),
     }
-}
-
-/// Returns the servers as `HOST:PORT`, or an empty list if the setting is `none`.
-fn ntp_servers(given: Vec<String>) -> Result<Vec<String>, ConfigError> {
-    let invalid = |reason: String| ConfigError::Invalid { field: "ntp", reason };
-    let given: Vec<&str> = given.iter().map(|server| server.trim()).collect();
-    if given == ["none"] {
-        return Ok(Vec::new());
-    }
-    if given.is_empty() || given.len() > NTP_SERVERS_MAX {
-        let reason = format!("{} servers; give 1 to {NTP_SERVERS_MAX}, or `none`", given.len());
-        return Err(invalid(reason));
-    }
-    let with_port = |server: &str| {
-        // An IPv6 address contains colons: it has a port only after brackets.
-        let bare_ipv6 = server.parse::<std::net::Ipv6Addr>().is_ok();
-        let whole = if bare_ipv6 {
-            format!("[{server}]:{NTP_PORT}")
-        } else if server.contains(':') && !server.ends_with(']') {
-            server.to_string()
-        } else {
-            format!("{server}:{NTP_PORT}")
-        };
-        let reason = || {
-            invalid(format!(
-                "{server:?} is not HOST or HOST:PORT, as in pool.ntp.org:123"
-            ))
-        };
-        check_address("ntp", &whole).map_err(|_| reason())?;
-        Ok(whole)
-    };
-    given.into_iter().map(with_port).collect()
 }
 
 /// Reads the cluster's secret from a file.

@@ -1,12 +1,14 @@
-//! The node's two listeners: gRPC for nodes and mounts, and HTTP for all other clients.
+//! The node's listeners: gRPC for nodes and mounts, optionally S3, and HTTP for all other clients.
 //!
-//! Both start before the node knows its cluster, and report that the node is starting until then.
+//! All start before the node knows its cluster, and report that the node is starting until then.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use axum::http::Extensions;
+use axum::{Extension, Router};
 use quorumfs_flow::Watched;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_wire::file_system_server::FileSystemServer;
@@ -20,14 +22,17 @@ use crate::api::grpc::filesystem::FileSystemService;
 use crate::api::grpc::peer::PeerService;
 use crate::api::http::authorization::own_token::OwnToken;
 use crate::api::http::authorization::{self, Authorizer};
-use crate::api::http::metrics::with_request_metrics;
+use crate::api::http::metrics::{with_request_metrics, with_s3_metrics};
 use crate::api::http::stopping::until_stopping;
 use crate::api::http::{admin, aliases, pages, status};
 use quorumfs_node_core::config::Config;
 use quorumfs_node_core::connection_info::{incoming, only_from_nodes, protected, role_of};
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::connections::{self, Limits, Tls};
-use quorumfs_node_gateway::files::{self, ClientHandle, RestState};
+use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::s3::S3Options;
+use quorumfs_node_gateway::files::{ClientHandle, Gateway, RestState};
+use quorumfs_node_gateway::s3::error::S3Error;
 use quorumfs_runtime::tls::Certificates;
 
 /// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput (measured). A client's stream
@@ -35,13 +40,43 @@ use quorumfs_runtime::tls::Certificates;
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 
+/// The open ports of a node.
+pub struct Listeners {
+    pub(super) grpc: TcpListener,
+    pub(super) http: TcpListener,
+    pub(super) s3: Option<TcpListener>,
+}
+
+impl Listeners {
+    /// Opens the ports that `config` names.
+    ///
+    /// # Errors
+    /// If an address is in use, or does not belong to this machine.
+    pub async fn bind(config: &Config) -> anyhow::Result<Listeners> {
+        Ok(Listeners {
+            grpc: bind(config.listen_grpc, "gRPC").await?,
+            http: bind(config.listen_http, "HTTP").await?,
+            s3: match &config.s3 {
+                Some(s3) => Some(bind(s3.listen, "S3").await?),
+                None => None,
+            },
+        })
+    }
+}
+
+async fn bind(address: SocketAddr, what: &str) -> anyhow::Result<TcpListener> {
+    TcpListener::bind(address)
+        .await
+        .with_context(|| format!("cannot listen for {what} on {address}"))
+}
+
 /// Serves nodes and mounts until `stopped` is true.
 pub async fn serve_grpc(
     config: Config,
     tls: Option<Arc<Certificates>>,
     node: Arc<Node>,
     listener: TcpListener,
-    mut stopped: watch::Receiver<bool>,
+    stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     let mut server = Server::builder()
         .layer(quorumfs_wire::chunk_stream::server_layer())
@@ -59,9 +94,7 @@ pub async fn serve_grpc(
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let peer = InterceptedService::new(peer, only_from_nodes);
     let incoming = incoming(listener);
-    let stop = async move {
-        let _ = stopped.wait_for(|stop| *stop).await;
-    };
+    let stop = becomes_true(stopped);
     let router = server.add_service(filesystem).add_service(peer);
     match tls {
         None => router.serve_with_incoming_shutdown(incoming, stop).await?,
@@ -73,27 +106,32 @@ pub async fn serve_grpc(
     Ok(())
 }
 
-/// Serves HTTP until `stopping` is true, then rejects requests until `stopped` is true.
+/// Serves HTTP and S3 until `stopping` is true, then rejects requests until `stopped` is true.
 pub async fn serve_http(
     config: Config,
     tls: Option<Arc<Certificates>>,
     node: Arc<Node>,
-    listener: TcpListener,
+    (listener, s3_listener): (TcpListener, Option<TcpListener>),
     client: watch::Receiver<ClientHandle>,
     stopping: watch::Receiver<bool>,
-    mut stopped: watch::Receiver<bool>,
+    stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     let tls = tls.map(https);
     let limits = Limits::default();
     let (for_status, for_level, for_purge) = (node.clone(), node.clone(), node.clone());
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let urls = admin::Urls {
+        http: format!("{scheme}://{}", config.http),
+        s3: config.s3.as_ref().map(|s3| format!("{scheme}://{}", s3.address)),
+    };
+    let s3_url = urls.s3.clone();
     let state = RestState {
         client: client.clone(),
         // Cannot fail: the status has only numbers, names and lists.
-        status: Arc::new(move || aliases::with_aliases(serde_json::json!(status::status(&for_status)))),
-        admin: admin::router(node.clone(), config.secret.clone())
-            .layer(axum::Extension(client))
-            .layer(axum::middleware::map_response(aliases::add_to_response))
-            .merge(pages::routes()),
+        status: Arc::new(move || {
+            aliases::with_aliases(serde_json::json!(status::status(&for_status, s3_url.clone())))
+        }),
+        admin: Router::new(),
         feature_level: Arc::new(move || {
             for_level
                 .parts()
@@ -104,11 +142,6 @@ pub async fn serve_http(
         timeouts: limits.timeouts,
     };
     let gateway = Gateway::new(&state);
-    node.tasks().supervise(
-        "abandoned-uploads",
-        (node.clone(), gateway.clone()),
-        super::abandoned_uploads::run,
-    );
     let own = (!config.open).then(|| OwnToken::load_or_make(&config.data));
     let own = own.transpose().context("cannot create this node's admin token")?;
     let authorizer = Arc::new(Authorizer::new(node.clone(), own, tls.is_some()));
@@ -141,13 +174,12 @@ pub async fn serve_http(
         }
         std::io::Result::Ok(())
     };
-    let mut router = files::router(state);
-    if !config.open {
-        let own = OwnToken::load_or_make(&config.data).context("cannot create this node's admin token")?;
-        router = authorization::protected(router, Authorizer::new(node.clone(), own, tls.is_some()));
-    }
-    let router = with_request_metrics(until_stopping(router, stopping), &node);
-    Ok(connections::serve_isolated(listener, tls, router, "/healthz", limits, stop).await?)
+    tokio::try_join!(http, s3)?;
+    Ok(())
+}
+
+async fn becomes_true(mut flag: watch::Receiver<bool>) {
+    let _ = flag.wait_for(|flag| *flag).await;
 }
 
 /// Configures HTTPS. If a client presents a certificate, its role is attached to its requests.

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use super::serve_with;
+use super::{Listeners, serve_with};
 use quorumfs_node_core::config::{Config, Settings};
 use quorumfs_runtime::{TaskState, Tasks, Work};
 
@@ -107,7 +107,12 @@ async fn p7_every_loop_that_panics_is_named_and_at_work_again() {
     let shutdown = async {
         let _ = stopped.await;
     };
-    let node = tokio::spawn(serve_with(config, grpc, http, tasks.clone(), Box::pin(shutdown)));
+    let node = tokio::spawn(serve_with(
+        config,
+        Listeners { grpc, http, s3: None },
+        tasks.clone(),
+        Box::pin(shutdown),
+    ));
     wait_for("the node serves", async || {
         request(&address, "GET", "/readyz", "").await.0 == 200
     })
@@ -170,7 +175,12 @@ async fn reports_have_both_the_standard_and_the_released_names() {
     );
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let shutdown = Box::pin(async { stopped.await.unwrap() });
-    let node = tokio::spawn(serve_with(config, grpc, http, Arc::default(), shutdown));
+    let node = tokio::spawn(serve_with(
+        config,
+        Listeners { grpc, http, s3: None },
+        Arc::default(),
+        shutdown,
+    ));
     let text = async |path| request(&address, "GET", path, "").await.1;
     let get = async |path| serde_json::from_str::<Value>(&text(path).await).unwrap();
     wait_for("the cluster is healthy", async || {

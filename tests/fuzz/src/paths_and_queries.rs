@@ -1,10 +1,11 @@
-//! Paths, queries, `Destination` and `Range`: an accepted path cannot leave its directory, and a range lies within its file.
+//! Paths, queries, share links, `Destination` and `Range`: an accepted path cannot leave its directory, and a range lies within its file.
 
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use quorumfs_node_gateway::files::dav::{destination, is_same_name};
 use quorumfs_node_gateway::files::list::listed_directory;
 use quorumfs_node_gateway::files::names_of;
+use quorumfs_node_gateway::files::share::Share;
 use quorumfs_proto::Name;
 
 #[path = "../../../node/gateway/src/files/range.rs"]
@@ -31,6 +32,10 @@ pub fn check(input: &[u8]) {
         headers.insert("destination", value);
         assert_plain(&destination(&headers).ok().flatten().unwrap_or_default());
     }
+    if let Some((share, signature)) = Share::parse(&text) {
+        assert_plain(&share.path);
+        assert_eq!(Share::parse(&share.link(&signature)), Some((share, signature)));
+    }
     for size in [0, 1, 1000, u64::MAX] {
         if let range::Selected::Part { start, end } = range::select(&text, size) {
             assert!(start < end && end <= size);
@@ -56,6 +61,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         "https://host:8081/dav/a/%2Eb/",
         "prefix=a/b&limit=10&after=a/c&recursive=false&kind=file,symlink",
         "dir=a+b&sort=-size&offset=3&ignore_case=true&glob=**/{a,b}[!c-d]?\\*",
+        "AQAAAAAAAAADAAAAAAAAAATopFFMiruyvfLwfgwFMglQ/a%20b/c.tar",
         "bytes=10-999",
         "bytes=-18446744073709551615",
     ])

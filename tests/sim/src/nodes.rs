@@ -9,10 +9,9 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quorumfs_machines::{Hardware, Machine};
-use quorumfs_node::server::{StartAgain, serve};
+use quorumfs_node::server::{Listeners, StartAgain, serve};
 use quorumfs_node_core::config::{Config, Settings};
 use serde_json::Value;
-use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
 use crate::plan::Fault;
@@ -48,11 +47,8 @@ pub fn run_node(config: Config, terminate: Arc<Notify>) -> anyhow::Result<()> {
         .enable_all()
         .build()?;
     let ended = runtime.block_on(async {
-        let (grpc, http) = (
-            TcpListener::bind(config.listen_grpc).await?,
-            TcpListener::bind(config.listen_http).await?,
-        );
-        serve(config, grpc, http, terminate.notified_owned().boxed()).await
+        let listeners = Listeners::bind(&config).await?;
+        serve(config, listeners, terminate.notified_owned().boxed()).await
     });
     runtime.shutdown_timeout(Duration::from_secs(1));
     ended

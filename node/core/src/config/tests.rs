@@ -197,3 +197,31 @@ fn a_list_in_a_file_may_be_written_like_its_flag() {
     assert_eq!(ntp("ntp = 'a,b'").unwrap(), ntp("ntp = ['a', 'b']").unwrap());
     assert!(ntp("ntp = 1").is_err());
 }
+
+#[test]
+fn the_s3_port_is_optional_and_protected_like_the_http_port() {
+    let with = |flags: &str| resolve(&[&GOOD[..], &Vec::from_iter(flags.split(' '))[..]].concat());
+    assert!(resolve(&GOOD).unwrap().s3.is_none());
+    let config = with("--s3 0.0.0.0:9000 --s3-domain S3.Example.org. --insecure-plaintext");
+    let s3 = config.unwrap().s3.unwrap();
+    assert_eq!(s3.address, "127.0.0.1:9000");
+    assert!(s3.listen.ip().is_unspecified());
+    assert_eq!(s3.domains, ["s3.example.org"]);
+    for (flags, words) in [
+        ("--s3 0.0.0.0:9000", "not protected by TLS"),
+        (
+            "--s3 0.0.0.0:9000 --tls-ca a --tls-cert b --tls-key c --open",
+            "without tokens",
+        ),
+        ("--s3 9000", "not HOST:PORT"),
+        ("--s3 127.0.0.1:8082", "a port of its own"),
+        ("--listen-s3 127.0.0.1:9000", "--s3 is not set"),
+        (
+            "--s3 127.0.0.1:9000 --s3-domain *.example.org",
+            "not a domain name",
+        ),
+    ] {
+        let error = with(flags).unwrap_err();
+        assert!(error.contains(words), "{flags}: {error}");
+    }
+}

@@ -65,6 +65,16 @@ pub(super) async fn archive(
         names_of(request.uri())?,
         chosen(request.uri().query().unwrap_or_default())?,
     );
+    archive_of(service, names, chosen, request).await
+}
+
+/// Serves the `chosen` entries of the directory `names`, or all of them, ignoring the URL of `request`.
+pub(super) async fn archive_of(
+    service: Arc<Service>,
+    names: Vec<Name>,
+    chosen: Vec<FilePath>,
+    request: Request,
+) -> Result<Response, ApiError> {
     let progress = ClientProgress::of(&request, service.timeouts);
     drop(request);
     let access = service.access().await?;

@@ -25,6 +25,15 @@ pub(super) async fn note_home(request: Request, next: Next) -> Response {
     }
 }
 
+/// Runs `work` for a token that is restricted to `home`, which is empty for an unrestricted token.
+pub(super) async fn within<T>(home: Vec<Name>, work: impl Future<Output = T>) -> T {
+    if home.is_empty() {
+        work.await
+    } else {
+        HOME.scope(home.into(), work).await
+    }
+}
+
 /// Returns the directory to which the current request is restricted. Must be called from the handler's task.
 pub(super) fn home() -> Option<Arc<[Name]>> {
     HOME.try_with(Arc::clone).ok()

@@ -52,6 +52,7 @@ pub mod path;
 mod quota;
 mod range;
 pub mod s3;
+pub mod share;
 mod snapshots;
 mod store;
 mod tar_head;

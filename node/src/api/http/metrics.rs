@@ -18,15 +18,29 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use quorumfs_node_core::node::Node;
 use quorumfs_node_core::observe::metrics::Metrics;
 use quorumfs_node_core::observe::metrics::kinds::Endpoint;
+use quorumfs_node_gateway::s3::operation::Operation;
 
 /// Adds a layer to `router` that records its requests in the metrics of `node`.
 pub fn with_request_metrics(router: Router, node: &Node) -> Router {
     router.layer(from_fn_with_state(node.metrics().clone(), count))
 }
 
+/// Like [`with_request_metrics`], for the S3 port.
+pub fn with_s3_metrics(router: Router, node: &Node) -> Router {
+    router.layer(from_fn_with_state(node.metrics().clone(), count_s3))
+}
+
+async fn count_s3(State(metrics): State<Arc<Metrics>>, request: Request, next: Next) -> Response {
+    count_as(Endpoint::S3, metrics, request, next).await
+}
+
 async fn count(State(metrics): State<Arc<Metrics>>, request: Request, next: Next) -> Response {
-    let began = Instant::now();
     let endpoint = Endpoint::of_request(request.method().as_str(), request.uri().path());
+    count_as(endpoint, metrics, request, next).await
+}
+
+async fn count_as(endpoint: Endpoint, metrics: Arc<Metrics>, request: Request, next: Next) -> Response {
+    let began = Instant::now();
     let received = Arc::new(AtomicU64::new(0));
     let request = request.map(|body| {
         Body::new(CountedBody {
@@ -39,6 +53,7 @@ async fn count(State(metrics): State<Arc<Metrics>>, request: Request, next: Next
     let record = RequestRecord {
         metrics,
         endpoint,
+        operation: response.extensions().get().copied(),
         status: response.status().as_u16(),
         received,
         sent: Arc::default(),
@@ -57,6 +72,7 @@ async fn count(State(metrics): State<Arc<Metrics>>, request: Request, next: Next
 struct RequestRecord {
     metrics: Arc<Metrics>,
     endpoint: Endpoint,
+    operation: Option<Operation>,
     status: u16,
     received: Arc<AtomicU64>,
     sent: Arc<AtomicU64>,
@@ -65,16 +81,17 @@ struct RequestRecord {
 
 impl Drop for RequestRecord {
     fn drop(&mut self) {
+        let [received, sent] = [&self.received, &self.sent].map(|bytes| bytes.load(Ordering::Relaxed));
         let bytes = match self.endpoint {
-            Endpoint::Upload => &self.received,
-            _ => &self.sent,
+            Endpoint::Upload => received,
+            Endpoint::S3 => received + sent,
+            _ => sent,
         };
-        self.metrics.http(
-            self.endpoint,
-            self.status,
-            bytes.load(Ordering::Relaxed),
-            self.began.elapsed(),
-        );
+        let duration = self.began.elapsed();
+        self.metrics.http(self.endpoint, self.status, bytes, duration);
+        if let Some(operation) = self.operation {
+            self.metrics.s3(operation.name(), self.status, bytes, duration);
+        }
     }
 }
 

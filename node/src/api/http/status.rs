@@ -99,6 +99,8 @@ pub struct StatusReport {
     version: &'static str,
     /// This node.
     node: StatusNode,
+    /// The URL of this node's S3 service; null if it is off.
+    s3_endpoint: Option<String>,
     /// The node's role.
     role: StatusRole,
     /// Whether the node is the leader.
@@ -165,12 +167,13 @@ pub struct StatusReport {
     tag = "node",
     responses((status = 200, description = "The node's status", body = StatusReport))
 )]
-pub fn status(node: &Node) -> StatusReport {
+pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
     let health = node.health();
     let nothing = StatusReport {
         cluster_id: node.membership().map(|known| known.cluster.to_string()),
         version: env!("CARGO_PKG_VERSION"),
         node: about(node.own()),
+        s3_endpoint,
         role: StatusRole::Starting,
         is_leader: false,
         leader: None,

@@ -3,17 +3,21 @@
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::{IntoResponse, Response};
 use tokio::sync::watch;
 
 use quorumfs_node_gateway::files::error::ApiError;
 
 /// Once `stopping` is true, fails all requests with 503, including those in progress, unless their response has already begun.
-pub fn until_stopping(router: Router, stopping: watch::Receiver<bool>) -> Router {
-    router.layer(from_fn_with_state(stopping, respond))
+/// `Format` is the error type of the router's protocol.
+pub fn until_stopping<Format: From<ApiError> + IntoResponse + 'static>(
+    router: Router,
+    stopping: watch::Receiver<bool>,
+) -> Router {
+    router.layer(from_fn_with_state(stopping, respond::<Format>))
 }
 
-async fn respond(
+async fn respond<Format: From<ApiError> + IntoResponse>(
     State(mut stopping): State<watch::Receiver<bool>>,
     request: Request,
     next: Next,
@@ -22,7 +26,7 @@ async fn respond(
         biased;
         _ = stopping.wait_for(|stopping| *stopping) => {
             let refusal = ApiError::unavailable("this node is shutting down; the request may or may not have taken effect");
-            refusal.hint("retry on another node, or try again shortly").into_response()
+            Format::from(refusal.hint("retry on another node, or try again shortly")).into_response()
         }
         response = next.run(request) => response,
     }

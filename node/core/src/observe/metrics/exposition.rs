@@ -14,6 +14,7 @@ use super::compaction::CompactionReport;
 use super::hardware::HardwareReport;
 use super::links::LinkRow;
 use super::report::{ClusterIndicators, HttpRow, MetricsReport, OperationRow, ReplicationReport};
+use super::s3::S3Row;
 use crate::observe::cluster_health::ClusterState;
 use crate::observe::health::DiskSummary;
 
@@ -62,6 +63,7 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     let mut families = Families::default();
     operations(&mut families, &report.operations);
     http(&mut families, &report.http);
+    s3(&mut families, &report.s3);
     replication(&mut families, &report.replication);
     compaction(&mut families, &report.compaction);
     links(&mut families, &report.links);
@@ -249,10 +251,29 @@ fn http(families: &mut Families, rows: &[HttpRow]) {
     }
     table! { families.add_counter:
         "quorumfs_http_requests_total" "HTTP requests, by endpoint and class of the status." counts,
-        "quorumfs_http_bytes_total" "Bytes of the request bodies of uploads, and of the response bodies of all other requests." bytes,
+        "quorumfs_http_bytes_total" "Bytes of the request bodies of uploads, of both bodies of S3 requests, and of the response bodies of all other requests." bytes,
     }
     table! { families.add_histogram:
         "quorumfs_http_request_duration_seconds" "Time from the head of a request to the end of its response." durations,
+    }
+}
+
+fn s3(families: &mut Families, rows: &[S3Row]) {
+    let (mut counts, mut bytes, mut durations) = (vec![], vec![], vec![]);
+    for row in rows {
+        let operation = ("operation", row.operation);
+        for (&class, &count) in &row.statuses {
+            counts.push(counter(&[operation, ("status", class)], count));
+        }
+        bytes.push(counter(&[operation], row.bytes));
+        durations.push(duration(&[operation], &row.latency));
+    }
+    table! { families.add_counter:
+        "quorumfs_s3_requests_total" "S3 requests, by operation and class of the status." counts,
+        "quorumfs_s3_bytes_total" "Bytes of the request and response bodies of S3 requests." bytes,
+    }
+    table! { families.add_histogram:
+        "quorumfs_s3_request_duration_seconds" "Time from the head of an S3 request to the end of its response." durations,
     }
 }
 

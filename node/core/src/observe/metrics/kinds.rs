@@ -137,6 +137,7 @@ kinds! {
         Health "health" "health",
         Recovery "recovery" "recovery",
         Repair "repair" "repair",
+        S3 "s3" "all requests on the S3 port",
         Other "other" "all other requests",
     }
 }
@@ -233,7 +234,7 @@ impl Endpoint {
         match (first, method) {
             ("upload", "POST" | "PUT") | ("dav", "PUT") => Endpoint::Upload,
             ("upload" | "dav", "DELETE") => Endpoint::Delete,
-            ("upload" | "download" | "archive" | "dav", "GET" | "HEAD") => Endpoint::Download,
+            ("upload" | "download" | "archive" | "dav" | "shared", "GET" | "HEAD") => Endpoint::Download,
             ("files", _) | ("dav", "PROPFIND") => Endpoint::List,
             ("status", _) => Endpoint::Status,
             ("metrics", _) => Endpoint::Metrics,

@@ -2,8 +2,8 @@
 //! [`report`] reads them. The Prometheus output ([`exposition`]), the trade-off analysis ([`tradeoffs`]) and the periodic log line
 //! ([`summary`]) are all derived from that report.
 //!
-//! Recording costs a few relaxed atomic additions (see [`quorumfs_measure`]) and does not allocate. The only lock guards the cache
-//! of session origins, and is a read lock on a cache hit. Rates come from samples taken once a second ([`window`]), so they add no
+//! Recording costs a few relaxed atomic additions (see [`quorumfs_measure`]) and does not allocate. Looking up a known session
+//! or S3 operation takes a read lock. Rates come from samples taken once a second ([`window`]), so they add no
 //! cost to calls. Counters start with the process and are never reset.
 //!
 //! Each node counts only the requests that reach it, so commands and queries appear on the leader.
@@ -17,11 +17,12 @@ pub mod memory;
 pub mod mounts;
 pub mod replication;
 pub mod report;
+pub mod s3;
 pub mod summary;
 pub mod tradeoffs;
 mod window;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -47,6 +48,8 @@ pub struct Metrics {
     operations: Vec<CallCounter>,
     refusals: [AtomicU64; RefusalKind::ALL.len()],
     http: Vec<HttpCounter>,
+    /// By operation. The gateway defines the operations, so each is added when it first occurs.
+    s3: RwLock<BTreeMap<&'static str, Box<HttpCounter>>>,
     /// Commands committed through this node's log.
     pub commits: CallCounter,
     /// Counters of the replication of chunks.
@@ -69,6 +72,27 @@ struct HttpCounter {
     classes: [AtomicU64; 4],
 }
 
+impl HttpCounter {
+    fn record(&self, status: u16, bytes: u64, duration: Duration) {
+        let ending = match status {
+            0..400 => Ending::Done,
+            _ => Ending::Failed,
+        };
+        self.calls.record(ending, bytes, duration);
+        let class = match status {
+            0..300 => 0,
+            300..400 => 1,
+            400..500 => 2,
+            _ => 3,
+        };
+        self.classes[class].fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn classes(&self) -> [u64; 4] {
+        self.classes.each_ref().map(|class| class.load(Ordering::Relaxed))
+    }
+}
+
 /// The classes of HTTP statuses.
 pub const STATUS_CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];
 
@@ -87,6 +111,7 @@ impl Metrics {
             operations: (0..operations).map(|_| CallCounter::default()).collect(),
             refusals: Default::default(),
             http: Endpoint::ALL.iter().map(|_| HttpCounter::default()).collect(),
+            s3: RwLock::default(),
             commits: CallCounter::default(),
             replication: Arc::default(),
             compaction: Mutex::default(),
@@ -163,29 +188,25 @@ impl Metrics {
 
     /// Records an HTTP request, with its response `status` and the `bytes` that it transferred.
     pub fn http(&self, endpoint: Endpoint, status: u16, bytes: u64, duration: Duration) {
-        let ending = match status {
-            0..400 => Ending::Done,
-            _ => Ending::Failed,
-        };
-        let counter = &self.http[endpoint as usize];
-        counter.calls.record(ending, bytes, duration);
-        let class = match status {
-            0..300 => 0,
-            300..400 => 1,
-            400..500 => 2,
-            _ => 3,
-        };
-        counter.classes[class].fetch_add(1, Ordering::Relaxed);
+        self.http[endpoint as usize].record(status, bytes, duration);
+    }
+
+    /// Records an S3 request under the name of its operation, in addition to [`Metrics::http`].
+    pub fn s3(&self, operation: &'static str, status: u16, bytes: u64, duration: Duration) {
+        if let Some(counter) = self.s3.read().get(operation) {
+            return counter.record(status, bytes, duration);
+        }
+        self.s3
+            .write()
+            .entry(operation)
+            .or_default()
+            .record(status, bytes, duration);
     }
 
     /// Returns the requests of one endpoint, and the number of responses in each of [`STATUS_CLASSES`].
     pub fn http_requests(&self, endpoint: Endpoint) -> (&CallCounter, [u64; 4]) {
         let counter = &self.http[endpoint as usize];
-        let classes = counter
-            .classes
-            .each_ref()
-            .map(|class| class.load(Ordering::Relaxed));
-        (&counter.calls, classes)
+        (&counter.calls, counter.classes())
     }
 
     /// Returns the origin of a session; `describe` is called only if the origin is not cached.

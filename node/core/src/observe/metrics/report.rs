@@ -13,6 +13,7 @@ use super::kinds::{Endpoint, OperationKind, Origin, RefusalKind};
 use super::links::{self, LinkRow};
 use super::memory::MemoryReport;
 use super::mounts::MountRow;
+use super::s3::{self, S3Row};
 use super::window::Rate;
 use super::{Metrics, STATUS_CLASSES};
 use crate::disks::Disks;
@@ -42,6 +43,8 @@ pub struct MetricsReport {
     pub refusals: Vec<RefusalRow>,
     /// HTTP requests by endpoint; endpoints without requests are left out.
     pub http: Vec<HttpRow>,
+    /// S3 requests by operation; operations without requests are left out.
+    pub s3: Vec<S3Row>,
     /// The replication of chunks.
     pub replication: ReplicationReport,
     /// The compaction of chunks.
@@ -182,7 +185,7 @@ pub struct HttpRow {
     pub failures: u64,
     /// Number of responses in each class of statuses.
     pub statuses: Vec<StatusRow>,
-    /// Bytes of request bodies for uploads, and of response bodies for all other endpoints.
+    /// Bytes of request bodies for uploads, of both bodies for S3, and of response bodies for all other endpoints.
     pub bytes: u64,
     /// Time from the head of the request to the end of the response's body.
     #[schema(value_type = Latency)]
@@ -372,6 +375,7 @@ impl MetricsReport {
                 })
                 .collect(),
             http,
+            s3: s3::rows(metrics),
             links: links::rows(sources.peers),
             compaction: *metrics.compaction.lock(),
             replication: replication(metrics, sources.consensus, sources.placement.copies()),

@@ -63,6 +63,7 @@ fn totals(operations: &[OperationRow], http: &[HttpRow], chunks: u64) -> [u64; 7
         Endpoint::Download,
         Endpoint::Delete,
         Endpoint::List,
+        Endpoint::S3,
     ]
     .map(Endpoint::name);
     let requests = || http.iter().filter(|row| about_files.contains(&row.endpoint));

@@ -3,6 +3,7 @@
 //! Each submodule has the routes for one topic. The handlers decode requests, call the node's components and encode the results.
 //! Errors have the same format as in the file API.
 
+mod cluster_key;
 mod disks;
 mod health;
 mod history;
@@ -19,6 +20,8 @@ mod nodes;
 mod openapi;
 mod recovery;
 mod repair;
+mod s3_credentials;
+mod shares;
 mod snapshot_space;
 mod tokens;
 mod usage;
@@ -37,8 +40,19 @@ use quorumfs_node_gateway::files::list::no_directory;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 use quorumfs_transport::ClusterSecret;
 
+pub use self::shares::share_downloads;
+
 /// The default size limit of a request body, which easily fits a fully escaped path of 4,096 bytes. Routes may override it.
 const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// The URLs at which clients reach this node. The handlers expect them as a request extension.
+#[derive(Clone, Debug)]
+pub struct Urls {
+    /// The HTTP service.
+    pub http: String,
+    /// The S3 service, if it is enabled.
+    pub s3: Option<String>,
+}
 
 /// Returns the routes for `node`; `secret` authenticates the internal endpoints.
 pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
@@ -56,6 +70,8 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
         .merge(internal::routes(secret))
         .merge(recovery::routes())
         .merge(repair::routes())
+        .merge(s3_credentials::routes())
+        .merge(shares::routes())
         .merge(snapshot_space::routes())
         .merge(tokens::routes())
         .merge(usage::routes())

@@ -57,6 +57,10 @@ use quorumfs_node_gateway::files::openapi::FilesDocument;
         super::repair::verify,
         super::metrics::metrics,
         super::metrics::tradeoffs,
+        super::s3_credentials::of_caller,
+        super::s3_credentials::of_token,
+        super::shares::create,
+        super::shares::download,
         super::snapshot_space::space,
         super::tokens::create,
         super::tokens::list,
@@ -78,7 +82,7 @@ use quorumfs_node_gateway::files::openapi::FilesDocument;
         (name = "healing", description = "Recovery of missing data and repair of corrupt data"),
         (name = "internal", description = "Endpoints that require the cluster secret"),
         (name = "mounts", description = "The machines that have mounted the filesystem"),
-        (name = "tokens", description = "API tokens, mount tokens and browser login"),
+        (name = "tokens", description = "API tokens, mount tokens, S3 keys and browser login"),
         (name = "metrics", description = "Counters, rates and latencies of this node"),
     )
 )]

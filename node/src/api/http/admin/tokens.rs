@@ -7,16 +7,18 @@ use axum::extract::rejection::BytesRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{delete, get};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use bytes::Bytes;
 use quorumfs_metadata::{MountToken, Token, TokenId, TokenScope};
 use quorumfs_proto::{Name, Timestamp, codec};
 use quorumfs_wire as wire;
 use serde::{Deserialize, Serialize};
 
+use super::cluster_key::key_and_view;
 use super::membership::call_leader;
 use super::mount_requests::confirmed_view;
-use super::{existing_directory, mount_tokens, parts};
+use super::s3_credentials::S3Credentials;
+use super::{Urls, existing_directory, mount_tokens, parts};
 use crate::api::http::authorization::scope_name;
 use crate::api::token_text::TokenText;
 use quorumfs_node_core::node::{Components, Node};
@@ -28,7 +30,7 @@ use quorumfs_transport::Peer;
 
 const NAME_BYTES_MAX: usize = 100;
 /// The maximum validity period of a token: a century.
-const DAYS_MAX: u32 = 36_525;
+pub(super) const DAYS_MAX: u32 = 36_525;
 /// How long to wait for this node to apply a change that the leader has acknowledged.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -73,6 +75,9 @@ pub(super) struct TokenRequest {
     mount: bool,
     /// Only with `mount`: the owner of everything that the mount creates, as `UID:GID`.
     owner: Option<String>,
+    /// Also return the token's S3 keys. A mount token has none.
+    #[serde(default)]
+    s3: bool,
 }
 
 /// A token, without its secret.
@@ -106,6 +111,9 @@ pub(super) struct NewToken {
     /// Present if the directory does not exist yet, or if the cluster also admits clients without the mount token.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
+    /// The S3 keys, if they were requested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    s3: Option<S3Credentials>,
     /// The token's stored attributes.
     #[serde(flatten)]
     view: TokenView,
@@ -188,12 +196,13 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Token
         (status = 404, description = "The directory of a mount token does not exist", body = ErrorBody),
         (status = 409, description = "There are too many tokens", body = ErrorBody),
         (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 501, description = "Not all nodes support mount tokens", body = ErrorBody),
+        (status = 501, description = "Not all nodes support mount tokens or S3", body = ErrorBody),
         (status = 503, description = "There is no leader", body = ErrorBody),
     )
 )]
 pub(super) async fn create(
     State(node): State<Arc<Node>>,
+    Extension(urls): Extension<Urls>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<(StatusCode, Json<NewToken>), ApiError> {
     let request: TokenRequest = json_body(body, r#"{"name": "backup", "scope": "read"}"#)?;
@@ -220,6 +229,12 @@ pub(super) async fn create(
             .days
             .map(|days| now.plus(Duration::from_secs(u64::from(days) * 86_400))),
     };
+    if request.mount && request.s3 {
+        return Err(
+            ApiError::bad_request("invalid_parameter", "a mount token has no S3 keys")
+                .hint("create two tokens"),
+        );
+    }
     if request.mount {
         let parts = parts(&node)?;
         let token = mount_tokens::from_request(token, request.owner.as_deref())?;
@@ -227,6 +242,7 @@ pub(super) async fn create(
         let created = NewToken {
             token: mount_tokens::mount_string(parts, text.to_string()),
             warning: mount_tokens::warning(&node, parts),
+            s3: None,
             view: TokenView::of_mount_token(text.id, &token, ready),
         };
         return Ok((StatusCode::CREATED, Json(created)));
@@ -251,6 +267,12 @@ pub(super) async fn create(
             Err(other) => return Err(other),
         }
     }
+    let s3 = if request.s3 {
+        let (key, _) = key_and_view(parts(&node)?).await?;
+        Some(S3Credentials::new(&key, text.id, &token, urls))
+    } else {
+        None
+    };
     set(&node, text.id, Some(&token)).await?;
     let view = TokenView::new(text.id, &token);
     Ok((
@@ -258,6 +280,7 @@ pub(super) async fn create(
         Json(NewToken {
             token: text.to_string(),
             warning,
+            s3,
             view,
         }),
     ))
@@ -321,7 +344,7 @@ fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
 
 /// Stores or removes a token through the leader, and waits up to `APPLY_TIMEOUT` for this node to apply the change. Succeeds even
 /// if that wait times out.
-async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
+pub(super) async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
     let token_bytes: Bytes = token.map(codec::encode).unwrap_or_default();
     let ask = |mut leader: Peer| {
         let request = wire::SetTokenRequest {

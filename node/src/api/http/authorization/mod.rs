@@ -5,9 +5,10 @@
 //! needs, and the request is allowed if either credential grants it.
 //!
 //! Token digests are stored in the replicated metadata, so every node can check them even without a quorum. Each node also has a
-//! local admin token in its data directory, which is used to create the first tokens ([`own_token`]). `--open` disables this
-//! module.
+//! local admin token in its data directory, which is used to create the first tokens ([`own_token`]). With `--open`, no request
+//! needs a credential. S3 keys and share links are [`derived`] from tokens.
 
+pub(in crate::api) mod derived;
 pub(in crate::api) mod login;
 pub(crate) mod own_token;
 pub(in crate::api) mod requirement;
@@ -24,7 +25,7 @@ use axum::response::Response;
 use headers::authorization::{Authorization, Basic, Bearer};
 use headers::{Cookie, HeaderMapExt as _};
 use parking_lot::Mutex;
-use quorumfs_metadata::TokenScope;
+use quorumfs_metadata::{Token, TokenId, TokenScope, View};
 use quorumfs_proto::{Name, Timestamp};
 use tracing::{error, warn};
 
@@ -50,7 +51,37 @@ struct Permission {
     directory: Vec<Name>,
 }
 
+/// The credential that permitted a request, as a request extension. It is absent if the request needed none.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::api) enum Caller {
+    /// A token that all nodes know.
+    Token(TokenId),
+    /// A certificate or the node's own token, neither of which is stored in the metadata.
+    Unlisted,
+}
+
 impl Permission {
+    /// Returns the access that `token` grants now, or `None` if it has expired.
+    fn of_token(token: &Token) -> Option<Permission> {
+        let now = Timestamp::from(SystemTime::now());
+        token
+            .expires
+            .is_none_or(|expires| now < expires)
+            .then(|| Permission {
+                scope: token.scope,
+                directory: token.directory.clone(),
+            })
+    }
+
+    /// Fails with 403 unless this permission covers `requirement`.
+    fn require(&self, requirement: &Requirement) -> Result<(), ApiError> {
+        if self.covers(requirement) {
+            Ok(())
+        } else {
+            Err(not_permitted(self, requirement))
+        }
+    }
+
     fn everywhere(scope: TokenScope) -> Permission {
         let directory = Vec::new();
         Permission { scope, directory }
@@ -83,7 +114,8 @@ fn permission_of(role: Role) -> Permission {
 /// Validates tokens and looks up their permissions.
 pub struct Authorizer {
     node: Arc<Node>,
-    own: OwnToken,
+    /// `None` if the node runs with `--open`.
+    own: Option<OwnToken>,
     /// Rate-limits the warning that authentication is disabled.
     said: Mutex<RecentMessages>,
     /// Whether the node serves HTTPS, in which case the cookie is marked `Secure`.
@@ -91,8 +123,8 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    /// Creates an authorizer for `node`, whose local admin token is `own`.
-    pub fn new(node: Arc<Node>, own: OwnToken, is_encrypted: bool) -> Authorizer {
+    /// Creates an authorizer for `node`, whose local admin token is `own`. A node without one requires no credentials.
+    pub fn new(node: Arc<Node>, own: Option<OwnToken>, is_encrypted: bool) -> Authorizer {
         Authorizer {
             node,
             own,
@@ -101,8 +133,11 @@ impl Authorizer {
         }
     }
 
-    /// Whether authentication is still disabled; see [`quorumfs_metadata::View::is_open_until_token`].
+    /// Whether authentication is disabled, by `--open` or by [`View::is_open_until_token`].
     fn is_open(&self) -> bool {
+        if self.own.is_none() {
+            return true;
+        }
         let is_open = self.node.is_open_until_token();
         if is_open && self.said.lock().is_new(OPEN_WARNING) {
             warn!("{OPEN_WARNING}");
@@ -114,31 +149,28 @@ impl Authorizer {
     /// or cannot read its metadata. The local admin token works in both of those states.
     fn permission(&self, token: &TokenText) -> Result<Permission, ApiError> {
         if token.id == OwnToken::ID {
-            return if self.own.is(token) {
+            return if self.own.as_ref().is_some_and(|own| own.is(token)) {
                 Ok(Permission::everywhere(TokenScope::Admin))
             } else {
                 Err(refused("this is not the admin token of this node")
                     .hint("each node has its own, in the file admin-token in its data directory"))
             };
         }
-        let Some(parts) = self.node.parts() else {
-            return Err(ApiError::unavailable(self.node.not_ready()));
-        };
-        let view = parts.metadata.view().map_err(|fault| unreadable(&fault))?;
-        let known = view.token(token.id).map_err(|fault| unreadable(&fault))?;
+        let known = self.view()?.token(token.id).map_err(|fault| unreadable(&fault))?;
         let Some(known) = known.filter(|known| token.has_digest(&known.secret)) else {
             return Err(refused(
                 "the token is unknown: it was revoked, or belongs to another cluster",
             ));
         };
-        let now = Timestamp::from(SystemTime::now());
-        if known.expires.is_some_and(|expires| expires <= now) {
-            return Err(refused(format!("the token \"{}\" has expired", known.name)));
-        }
-        Ok(Permission {
-            scope: known.scope,
-            directory: known.directory,
-        })
+        Permission::of_token(&known)
+            .ok_or_else(|| refused(format!("the token \"{}\" has expired", known.name)))
+    }
+
+    fn view(&self) -> Result<View, ApiError> {
+        let Some(parts) = self.node.parts() else {
+            return Err(ApiError::unavailable(self.node.not_ready()));
+        };
+        parts.metadata.view().map_err(|fault| unreadable(&fault))
     }
 }
 
@@ -158,8 +190,7 @@ fn refused(message: impl Into<String>) -> ApiError {
 }
 
 /// Adds `/login` to `router`, and wraps it in the authorization check.
-pub fn protected(router: Router, authorizer: Authorizer) -> Router {
-    let authorizer = Arc::new(authorizer);
+pub fn protected(router: Router, authorizer: Arc<Authorizer>) -> Router {
     router
         .merge(login::routes(authorizer.clone()))
         .layer(from_fn_with_state(authorizer, check))
@@ -178,6 +209,7 @@ async fn check(
     if let Some(role) = request.extensions().get::<Role>().copied()
         && permission_of(role).covers(&required(&request)?)
     {
+        request.extensions_mut().insert(Caller::Unlisted);
         return Ok(next.run(request).await);
     }
     let Some(token) = request_token(request.headers())? else {
@@ -196,10 +228,12 @@ async fn check(
         .hint(TOKEN_HINT));
     };
     let permission = authorizer.permission(&token)?;
-    let requirement = required(&request)?;
-    if !permission.covers(&requirement) {
-        return Err(not_permitted(&permission, &requirement));
-    }
+    permission.require(&required(&request)?)?;
+    request.extensions_mut().insert(if token.id == OwnToken::ID {
+        Caller::Unlisted
+    } else {
+        Caller::Token(token.id)
+    });
     if permission.scope < TokenScope::Admin {
         request.extensions_mut().insert(Unprivileged);
     }

@@ -33,6 +33,8 @@ pub(in crate::api) fn is_public(endpoint: &str) -> bool {
             | "readyz"
             | "openapi.json"
             | "login"
+            | "s3-credentials"
+            | "shared"
             | "replicate"
             | "delete-content"
     )
@@ -70,7 +72,9 @@ pub(super) fn requirement_of(
             }
             _ => Requirement::FilesInAnyForm(TokenScope::Write, names_of(uri)?),
         },
-        "archive" | "copies" | "usage" | "versions" => Requirement::Files(TokenScope::Read, names_of(uri)?),
+        "archive" | "copies" | "shares" | "usage" | "versions" => {
+            Requirement::Files(TokenScope::Read, names_of(uri)?)
+        }
         "quota" => Requirement::Files(scope(TokenScope::Admin), names_of(uri)?),
         "files" => Requirement::Files(
             TokenScope::Read,

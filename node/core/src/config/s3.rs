@@ -1,0 +1,78 @@
+//! Validates the settings of the S3 service.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::{ConfigError, check_address, listen_address};
+
+/// The validated settings of the S3 service.
+#[derive(Clone, Debug)]
+pub struct S3Config {
+    /// The `HOST:PORT` at which clients reach the service.
+    pub address: String,
+    /// The address to listen on.
+    pub listen: SocketAddr,
+    /// The domains for virtual-host addressing, in lower case.
+    pub domains: Vec<String>,
+}
+
+impl S3Config {
+    /// Returns `None` if S3 is off. `http` is the node's advertised HTTP address.
+    pub(super) fn new(
+        address: Option<String>,
+        listen: Option<String>,
+        domains: Option<Vec<String>>,
+        http: &str,
+    ) -> Result<Option<S3Config>, ConfigError> {
+        let Some(mut address) = address else {
+            if listen.is_some() || domains.is_some() {
+                return Err(ConfigError::Missing("s3", "QUORUMFS_S3"));
+            }
+            return Ok(None);
+        };
+        check_address("s3", &address)?;
+        let listen = match &listen {
+            Some(listen) => listen_address("listen-s3", listen)?,
+            None => listen_address("s3", &address)?,
+        };
+        // Clients cannot connect to 0.0.0.0.
+        if let Ok(given) = address.parse::<SocketAddr>()
+            && given.ip().is_unspecified()
+            && let Some((host, _)) = http.rsplit_once(':')
+        {
+            address = format!("{host}:{}", given.port());
+        }
+        let domains = domains.iter().flatten().map(|name| domain(name));
+        Ok(Some(S3Config {
+            address,
+            listen,
+            domains: domains.collect::<Result<_, _>>()?,
+        }))
+    }
+
+    /// Fails if one of the node's `other` listeners has the same port.
+    pub(super) fn require_own_port(&self, other: [SocketAddr; 2]) -> Result<(), ConfigError> {
+        if other.contains(&self.listen) {
+            let reason = format!(
+                "{} already serves gRPC or HTTP; S3 needs a port of its own",
+                self.listen
+            );
+            return Err(ConfigError::Invalid { field: "s3", reason });
+        }
+        Ok(())
+    }
+}
+
+fn domain(given: &str) -> Result<String, ConfigError> {
+    let name = given.trim().trim_end_matches('.').to_ascii_lowercase();
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let is_label = |label: &str| !label.is_empty() && label.bytes().all(is_allowed);
+    if name.split('.').all(is_label) && name.parse::<IpAddr>().is_err() {
+        return Ok(name);
+    }
+    Err(ConfigError::Invalid {
+        field: "s3-domain",
+        reason: format!(
+            "{given:?} is not a domain name; give one without a port or wildcard, as in s3.example.org"
+        ),
+    })
+}

@@ -1,0 +1,201 @@
+//! `/shares` creates share links, and `/shared` serves them to anybody.
+//!
+//! Invariant: a link is not stored, but names the token that issued it, so that an administrator can always end it. The exception is
+//! a link from a node that requires no credentials, which works only on such nodes.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use axum::extract::rejection::BytesRejection;
+use axum::extract::{Request, State};
+use axum::http::header::ACCEPT;
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Json, Router};
+use bytes::Bytes;
+use quorumfs_metadata::{Token, TokenId, TokenScope, View};
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::files::dav::PermittedDirectory;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::json_body::json_body_or_none;
+use quorumfs_node_gateway::files::share::{Share, invalid_link};
+use quorumfs_node_gateway::files::times::rfc3339;
+use quorumfs_node_gateway::files::{Gateway, names_of};
+use quorumfs_proto::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::cluster_key::key_and_view;
+use super::{Urls, parts, refusal, tokens};
+use crate::api::http::authorization::derived::{NO_SECRET, NOBODY, share_signature};
+use crate::api::http::authorization::{Authorizer, Caller};
+use crate::api::token_text::TokenText;
+
+const PREFIX: &str = "/shared/";
+const SECONDS_DEFAULT: u64 = 7 * 86_400;
+const SECONDS_MAX: u64 = tokens::DAYS_MAX as u64 * 86_400;
+
+/// A request to create a share link.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ShareRequest {
+    /// Number of seconds until the link expires: at most a century, and seven days by default.
+    #[schema(minimum = 1)]
+    seconds: Option<u64>,
+}
+
+/// A new share link.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(super) struct NewShare {
+    /// The link, with this node's address.
+    url: String,
+    /// The link without a scheme and address. It works on every node.
+    path: String,
+    /// The expiry time (RFC 3339). It is earlier than requested if the token expires first.
+    expires: String,
+    /// The token whose revocation ends the link; null if this node requires no tokens.
+    token_id: Option<String>,
+}
+
+pub(super) fn routes() -> Router<Arc<Node>> {
+    Router::new().route("/shares/{*path}", post(create))
+}
+
+/// Returns the route that serves links. It is separate, because the layers of the other routes rewrite JSON responses.
+pub fn share_downloads(authorizer: Arc<Authorizer>, gateway: Gateway) -> Router {
+    Router::new()
+        .route("/shared/{*link}", get(download))
+        .with_state((authorizer, gateway))
+}
+
+/// Creates a link with which anybody can download a file or directory.
+#[utoipa::path(
+    post,
+    path = "/shares/{path}",
+    tag = "files",
+    params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
+    request_body = ShareRequest,
+    responses(
+        (status = 201, description = "The link", body = NewShare),
+        (status = 400, description = "The path or the body is invalid", body = ErrorBody),
+        (status = 404, description = "The path does not exist", body = ErrorBody),
+        (status = 409, description = "The path is neither a file nor a directory, or there are too many tokens", body = ErrorBody),
+        (status = 413, description = "The body is too large", body = ErrorBody),
+        (status = 501, description = "Not all nodes support share links", body = ErrorBody),
+        (status = 503, description = "There is no leader", body = ErrorBody),
+    )
+)]
+pub(super) async fn create(
+    State(node): State<Arc<Node>>,
+    Extension(gateway): Extension<Gateway>,
+    Extension(urls): Extension<Urls>,
+    caller: Option<Extension<Caller>>,
+    home: Option<Extension<PermittedDirectory>>,
+    uri: Uri,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<(StatusCode, Json<NewShare>), ApiError> {
+    let request: ShareRequest = json_body_or_none(body, r#"{"seconds": 3600}"#)?;
+    let seconds = request.seconds.unwrap_or(SECONDS_DEFAULT);
+    if !(1..=SECONDS_MAX).contains(&seconds) {
+        let message = "a link must be valid for at least a second and at most a century";
+        return Err(ApiError::bad_request("seconds_out_of_bounds", message));
+    }
+    let path = names_of(&uri)?;
+    let home = home.map(|Extension(home)| home.0).unwrap_or_default();
+    let kind = gateway.share_kind(&path, home).await?;
+    let (key, view) = key_and_view(parts(&node)?).await?;
+    let issuer = match caller {
+        Some(Extension(caller)) => Some(issuer_for(&node, view, caller).await?),
+        None => None,
+    };
+    let (id, digest, limit) = issuer.map_or((NOBODY, NO_SECRET, None), |(id, token)| {
+        (id, token.secret, token.expires)
+    });
+    let wanted = Timestamp::from(SystemTime::now()).plus(Duration::from_secs(seconds));
+    let mut expires = wanted.min(limit.unwrap_or(wanted));
+    expires.nanoseconds = 0;
+    let share = Share {
+        kind,
+        issuer: id.0,
+        expires_s: expires.seconds,
+        path,
+    };
+    let path = format!("{PREFIX}{}", share.link(&share_signature(&key, &share, &digest)));
+    let created = NewShare {
+        url: format!("{}{path}", urls.http),
+        path,
+        expires: rfc3339(expires),
+        token_id: (id != NOBODY).then(|| format!("{:016x}", id.0)),
+    };
+    Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// Returns the token that issues the links of `caller`. Callers without a stored token use a common one, which nobody can present.
+async fn issuer_for(node: &Node, view: View, caller: Caller) -> Result<(TokenId, Token), ApiError> {
+    if let Caller::Token(id) = caller {
+        let revoked = || ApiError::new(StatusCode::UNAUTHORIZED, "token_refused", "the token was revoked");
+        return Ok((id, view.token(id).map_err(refusal)?.ok_or_else(revoked)?));
+    }
+    let known = view.tokens().map_err(refusal)?;
+    drop(view);
+    if let Some(common) = known.into_iter().find(|(_, token)| token.secret == NO_SECRET) {
+        return Ok(common);
+    }
+    // A new ID keeps the links of a revoked predecessor invalid. If two requests race, each creates a token, and both work.
+    let id = TokenText::random().id;
+    let token = Token {
+        secret: NO_SECRET,
+        name: "share links".to_string(),
+        scope: TokenScope::Read,
+        directory: Vec::new(),
+        created: SystemTime::now().into(),
+        expires: None,
+    };
+    tokens::set(node, id, Some(&token)).await?;
+    Ok((id, token))
+}
+
+/// Downloads a shared file, or a shared directory as a tar archive.
+///
+/// The link is the only credential. Ranges and conditions work as in `/download/{path}`.
+#[utoipa::path(
+    method(get, head),
+    path = "/shared/{link}",
+    tag = "files",
+    params(("link" = String, Path, description = "The rest of the link that `POST /shares/{path}` returned")),
+    responses(
+        (status = 200, description = "The file or archive", body = Vec<u8>, content_type = "application/octet-stream"),
+        (status = 206, description = "The requested range", body = Vec<u8>, content_type = "application/octet-stream"),
+        (status = 304, description = "The file has not changed"),
+        (status = 403, description = "The link is invalid, or its token was revoked", body = ErrorBody),
+        (status = 404, description = "The file or directory no longer exists", body = ErrorBody),
+        (status = 410, description = "The link has expired", body = ErrorBody),
+        (status = 412, description = "The file has a different version", body = ErrorBody),
+        (status = 416, description = "The range is outside the file", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+    )
+)]
+pub(super) async fn download(
+    State((authorizer, gateway)): State<(Arc<Authorizer>, Gateway)>,
+    request: Request,
+) -> Response {
+    let is_browser = request
+        .headers()
+        .get(ACCEPT)
+        .is_some_and(|types| types.as_bytes().starts_with(b"text/html"));
+    let parsed = request.uri().path().strip_prefix(PREFIX).and_then(Share::parse);
+    let served = async move {
+        let (share, signature) = parsed.ok_or_else(invalid_link)?;
+        let home = authorizer.admit_link(&share, &signature)?;
+        gateway.serve_share(share, home, request).await
+    };
+    match served.await {
+        // The recipient of a link should not have to read JSON.
+        Err(error) if is_browser && matches!(error.status.as_u16(), 403 | 404 | 410) => (
+            error.status,
+            format!("Sorry, {error}. Ask the sender for a new link.\n"),
+        )
+            .into_response(),
+        result => result.into_response(),
+    }
+}

@@ -1,0 +1,183 @@
+//! Credentials that are derived from a token: S3 keys and share links.
+//!
+//! Invariants:
+//! - Each is a MAC under the cluster key over the token's ID and digest. Every node can compute it, and it does not reveal the token.
+//! - The token is looked up for every request, so a derived credential never permits more than its token, and ends with it.
+
+use std::time::SystemTime;
+
+use axum::http::header::COOKIE;
+use axum::http::{HeaderMap, StatusCode};
+use quorumfs_metadata::{ClusterKey, Token, TokenId, TokenScope};
+use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::s3::{Credentials, Identity, Intent};
+use quorumfs_node_gateway::files::share::{Share, Signature, invalid_link};
+use quorumfs_node_gateway::s3::error::{Code, S3Error};
+use quorumfs_proto::{Name, Sha256, Timestamp};
+use ring::hmac;
+use subtle::ConstantTimeEq as _;
+
+use super::own_token::OwnToken;
+use super::requirement::Requirement;
+use super::{Authorizer, Permission, refused, request_token, unreadable};
+
+/// These prefixes separate the uses of the cluster key. Changing one invalidates the credentials that users have stored.
+const S3_PURPOSE: &[u8] = b"quorumfs s3 secret 1";
+const SHARE_PURPOSE: &[u8] = b"quorumfs share link 1";
+/// In hexadecimal, a secret key has the 40 characters that some clients insist on.
+const S3_SECRET_BYTES: usize = 20;
+
+/// The issuer of links on a node that requires no credentials. Only such a node accepts them.
+pub(in crate::api) const NOBODY: TokenId = TokenId(0);
+/// A digest that no secret has.
+pub(in crate::api) const NO_SECRET: Sha256 = Sha256([0; 32]);
+
+fn mac(key: &ClusterKey, parts: [&[u8]; 3]) -> hmac::Tag {
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key.0), &parts.concat())
+}
+
+/// Returns the secret S3 key of the token with this ID and digest.
+pub(in crate::api) fn s3_secret(key: &ClusterKey, id: TokenId, digest: &Sha256) -> String {
+    let mac = mac(key, [S3_PURPOSE, &id.0.to_be_bytes(), &digest.0]);
+    hex::encode(&mac.as_ref()[..S3_SECRET_BYTES])
+}
+
+/// Signs `share` for its issuer, which is the token with this digest.
+pub(in crate::api) fn share_signature(key: &ClusterKey, share: &Share, digest: &Sha256) -> Signature {
+    let mac = mac(key, [SHARE_PURPOSE, &digest.0, &share.signed_bytes()]);
+    std::array::from_fn(|at| mac.as_ref()[at])
+}
+
+/// Parses a token ID, which is also the token's S3 access key.
+pub(in crate::api) fn parse_token_id(text: &str) -> Option<TokenId> {
+    let mut bytes = [0; 8];
+    hex::decode_to_slice(text, &mut bytes).ok()?;
+    Some(TokenId(u64::from_be_bytes(bytes)))
+}
+
+impl Authorizer {
+    /// Returns the cluster key, and the token `id` if it exists. Mount tokens are in another table, so they are never found.
+    fn key_and_token(&self, id: TokenId) -> Result<(ClusterKey, Option<Token>), ApiError> {
+        let view = self.view()?;
+        let key = view.cluster_key().ok_or_else(|| {
+            ApiError::unavailable("this node does not have the cluster key yet")
+                .hint("try again shortly; during an upgrade, upgrade all nodes first")
+        })?;
+        Ok((key, view.token(id).map_err(|fault| unreadable(&fault))?))
+    }
+
+    /// Authenticates a request for the S3 keys of its own token, and returns the token's ID.
+    pub(in crate::api) fn key_holder(&self, mut headers: HeaderMap) -> Result<TokenId, ApiError> {
+        // Scripts cannot read the cookie, so they must not be able to exchange it for keys.
+        headers.remove(COOKIE);
+        let token = request_token(&headers)?.ok_or_else(|| refused("the request contains no token"))?;
+        self.permission(&token)?;
+        if token.id == OwnToken::ID {
+            return Err(
+                ApiError::conflict("local_token", "a node's own admin token has no S3 keys")
+                    .hint("name another token by its ID, or run `quorumfs token create NAME --s3`"),
+            );
+        }
+        Ok(token.id)
+    }
+
+    /// Checks a share link, and returns the directory to which its issuer is restricted.
+    pub(in crate::api) fn admit_link(
+        &self,
+        share: &Share,
+        signature: &Signature,
+    ) -> Result<Vec<Name>, ApiError> {
+        let issuer = TokenId(share.issuer);
+        let (key, token) = self.key_and_token(issuer)?;
+        let (digest, permission) = match token {
+            Some(token) => (token.secret, Permission::of_token(&token)),
+            None if issuer == NOBODY && self.is_open() => {
+                (NO_SECRET, Some(Permission::everywhere(TokenScope::Read)))
+            }
+            None => return Err(invalid_link()),
+        };
+        if !bool::from(share_signature(&key, share, &digest).ct_eq(signature)) {
+            return Err(invalid_link());
+        }
+        let now = Timestamp::from(SystemTime::now());
+        let Some(permission) = permission.filter(|_| now.seconds < share.expires_s) else {
+            return Err(
+                ApiError::new(StatusCode::GONE, "link_expired", "this link has expired")
+                    .hint("ask its sender for a new one"),
+            );
+        };
+        permission.require(&Requirement::Files(TokenScope::Read, share.path.clone()))?;
+        Ok(permission.directory)
+    }
+}
+
+impl Credentials for Authorizer {
+    fn look_up(&self, access_key: Option<&str>) -> Result<Identity, S3Error> {
+        const REMEDY: &str = "`quorumfs token create NAME --s3` creates keys";
+        let unknown = || {
+            Code::InvalidAccessKeyId.because(format!(
+                "the access key is unknown, or its token was revoked; {REMEDY}"
+            ))
+        };
+        // Even an open node checks the keys of a token, because its directory determines what the names of buckets mean.
+        let Some(id) = access_key.and_then(parse_token_id) else {
+            return match access_key {
+                _ if self.is_open() => Ok(identity(None, Permission::everywhere(TokenScope::Write))),
+                Some(_) => Err(unknown()),
+                None => Err(Code::AccessDenied.because(format!("the request is not signed; {REMEDY}"))),
+            };
+        };
+        let (key, token) = self.key_and_token(id)?;
+        let token = token.ok_or_else(unknown)?;
+        let permission = Permission::of_token(&token).ok_or_else(|| {
+            Code::ExpiredToken.because(format!("the token of this access key has expired; {REMEDY}"))
+        })?;
+        Ok(identity(Some(s3_secret(&key, id, &token.secret)), permission))
+    }
+}
+
+fn identity(secret: Option<String>, permission: Permission) -> Identity {
+    Identity {
+        secret,
+        home: permission.directory.clone(),
+        permits: Box::new(move |intent: Intent, path: &[Name]| {
+            let scope = match intent {
+                Intent::Read => TokenScope::Read,
+                Intent::Write => TokenScope::Write,
+            };
+            permission.require(&Requirement::Files(scope, path.to_vec()))
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected values were computed with Python's `hmac`.
+    #[test]
+    fn stored_keys_and_links_stay_valid_in_later_releases() {
+        let (key, digest) = (ClusterKey([1; 32]), Sha256([2; 32]));
+        assert_eq!(
+            s3_secret(&key, TokenId(3), &digest),
+            "14c4322edec033ecc635704810138813821bc88e"
+        );
+        let (share, signature) = Share::parse("AAAAAAAAAAADAAAAAAAAAATopFFMiruyvfLwfgwFMglQ/a/b").unwrap();
+        assert_eq!(share_signature(&key, &share, &digest), signature);
+    }
+
+    #[test]
+    fn an_expired_token_permits_nothing() {
+        let now = Timestamp::from(SystemTime::now());
+        let until = |expires| Token {
+            secret: NO_SECRET,
+            name: String::new(),
+            scope: TokenScope::Read,
+            directory: Vec::new(),
+            created: now,
+            expires,
+        };
+        assert!(Permission::of_token(&until(None)).is_some());
+        assert!(Permission::of_token(&until(Some(now))).is_none());
+    }
+}
