@@ -4,14 +4,18 @@ mod disk;
 mod members;
 mod mounts;
 mod setup;
+mod share;
 mod snapshot_protection;
+mod token;
 mod volumes;
 
 pub use disk::DiskAction;
 pub use members::{LayoutAction, MembersAction};
 pub use mounts::MountsAction;
 pub use setup::{InitArgs, InviteArgs, JoinArgs, NodeOptions, host};
+pub use share::ShareArgs;
 pub use snapshot_protection::{LockArgs, SettingsChanges};
+pub use token::{S3Format, Scope, TokenAction};
 pub use volumes::VolumePluginArgs;
 
 use std::path::PathBuf;
@@ -121,7 +125,7 @@ pub enum Command {
         #[command(subcommand)]
         action: Option<MountsAction>,
     },
-    /// Create, list or revoke tokens for the API and for mounts.
+    /// Create, list or revoke tokens for the API, for S3 and for mounts.
     Token {
         #[command(subcommand)]
         action: TokenAction,
@@ -165,6 +169,11 @@ pub enum Command {
         /// are created.
         path: String,
     },
+    /// Print a link with which anybody can download a file or directory.
+    ///
+    /// The link serves whatever the path contains at the time of the download. It ends early if the token that created it is
+    /// revoked or expires.
+    Share(ShareArgs),
     /// Remove files, links and directories.
     Rm {
         /// Remove directories and their contents. Each directory is removed atomically.
@@ -452,50 +461,6 @@ pub enum QuotaAction {
     Remove {
         /// The directory; `/` for the whole filesystem.
         path: String,
-    },
-}
-
-/// The permissions of a token. Each scope includes the preceding ones.
-#[derive(Clone, Copy, Debug, clap::ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Scope {
-    /// Read files and cluster status.
-    Read,
-    /// Also modify files.
-    Write,
-    /// Also administer the cluster.
-    Admin,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum TokenAction {
-    /// Create a token and print it. It cannot be displayed again.
-    Create {
-        /// A label that describes the token's purpose.
-        name: String,
-        /// Create a token for mounting instead of the API. Save it in a file, and mount with `-o token-file=FILE`.
-        #[arg(long)]
-        mount: bool,
-        /// Permissions to grant. The default is read, or write with --mount.
-        #[arg(long, value_enum)]
-        scope: Option<Scope>,
-        /// Make this user and group the owner of everything that the mount creates.
-        #[arg(long, value_name = "UID:GID", requires = "mount")]
-        owner: Option<String>,
-        /// Restrict the token to this directory tree. By default, it is unrestricted.
-        #[arg(long)]
-        directory: Option<String>,
-        /// Number of days until the token expires. By default, it never expires.
-        #[arg(long = "valid-days", value_name = "DAYS")]
-        days: Option<u32>,
-    },
-    /// List all tokens, without their secrets.
-    List,
-    /// Revoke tokens.
-    Revoke {
-        /// Token IDs, as shown by `token list`.
-        #[arg(required = true)]
-        ids: Vec<String>,
     },
 }
 

@@ -74,7 +74,7 @@ pub fn before_start(file: &Path) -> anyhow::Result<()> {
         match (verdict, subject.as_str()) {
             (Problem, _) => problems += &format!("\n  {subject}: {text}"),
             // The node is not running, so another process has its port.
-            (Notice, "gRPC" | "HTTP") => {
+            (Notice, "gRPC" | "HTTP" | "S3") => {
                 let (cause, _) = text.split_once(';').unwrap_or((&text, ""));
                 problems += &format!(
                     "\n  {subject}: {cause}; stop the process that `ss -ltnp` shows, or choose another port (see --help)"
@@ -210,6 +210,9 @@ fn node(found: &mut Examination, settings: &Settings) {
             ),
         }
     }
+    if let Some(address) = settings.listen_s3.as_ref().or(settings.s3.as_ref()) {
+        port(found, "S3", address);
+    }
     for member in settings.nodes().filter(|member| Some(member.as_str()) != own) {
         let address = resolved(member)
             .ok()
@@ -307,7 +310,8 @@ fn port(found: &mut Examination, what: &str, address: &str) {
             Problem,
             what,
             format!(
-                "{address} is not an address of this machine; check slot, or set listen-grpc and listen-http"
+                "{address} is not an address of this machine; check slot, or set listen-{}",
+                what.to_lowercase()
             ),
         ),
         Err(error) => found.note(Problem, what, format!("{address}: {error}")),

@@ -113,6 +113,7 @@ fn paths_of(command: &Command) -> Vec<&String> {
             action: QuotaAction::Get { path } | QuotaAction::Set { path, .. } | QuotaAction::Remove { path },
         } => vec![path],
         Command::Invite(invite) => invite.directory.iter().collect(),
+        Command::Share(share) => vec![&share.path],
         Command::Ls(listing) => vec![&listing.prefix],
         Command::Rm { paths, .. } => paths.iter().collect(),
         Command::Restore(restore) => std::iter::once(&restore.path).chain(&restore.to).collect(),

@@ -26,8 +26,10 @@ mod omissions;
 mod output;
 mod progress;
 mod quota;
+mod s3_keys;
 mod settings;
 mod setup;
+mod share;
 mod snapshot;
 mod status;
 mod tar_members;
@@ -105,6 +107,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Du { directory, fresh } => listing::usage(&node()?, directory, *fresh, json)?,
         Command::Get { path, file } => files::get(&node()?, path, file.as_deref())?,
         Command::Put { file, path } => files::put(&node()?, file, path)?,
+        Command::Share(wanted) => share::run(&node()?, wanted, json)?,
         Command::Rm { paths, recursive } => files::remove(&node()?, paths, *recursive)?,
         Command::Snapshot { action } => snapshot::run(node, action.as_ref(), json)?,
         Command::History { path } => undo::history(&node()?, path, json)?,

@@ -1,6 +1,6 @@
 //! The HTTP client: sends each request to the first reachable node, and turns error responses into messages.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -82,6 +82,8 @@ pub struct Node {
     scheme: &'static str,
     addresses: Vec<String>,
     token: Option<String>,
+    /// The file with the CA certificate, if the client uses TLS.
+    pub ca_file: Option<PathBuf>,
 }
 
 impl Node {
@@ -172,6 +174,7 @@ impl Node {
             client: client.build().context("cannot create the HTTP client")?,
             scheme,
             addresses: addresses.to_vec(),
+            ca_file: identity.tls_ca.clone(),
             token: token.map(|token| token.trim().to_string()),
         })
     }

@@ -26,6 +26,8 @@ pub struct Settings {
     pub http: Option<String>,
     pub listen_grpc: Option<String>,
     pub listen_http: Option<String>,
+    pub s3: Option<String>,
+    pub listen_s3: Option<String>,
     pub data: Option<PathBuf>,
     #[serde(deserialize_with = "addresses")]
     pub disk: Vec<String>,

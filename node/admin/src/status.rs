@@ -49,6 +49,7 @@ struct Report {
 struct NodeStatus {
     judgement: Option<ClusterHealth>,
     writable: bool,
+    s3_endpoint: Option<String>,
     reason: Option<String>,
     #[serde(default)]
     cluster_space: Value,
@@ -129,6 +130,8 @@ impl ClusterHealth {
 /// The reports from which the status is printed.
 pub struct Status {
     summary: ClusterHealth,
+    /// The S3 service of the node that responded.
+    s3_endpoint: Option<String>,
     space: Value,
     /// The response of `GET /layout`; null for an older node.
     layout: Value,
@@ -161,6 +164,7 @@ impl Status {
                 .take()
                 .unwrap_or_else(|| ClusterHealth::of_older_node(&own, &members, &health, &recovery)),
             space: own.cluster_space,
+            s3_endpoint: own.s3_endpoint,
             layout,
             snapshots: own.snapshots,
             nodes,
@@ -202,6 +206,7 @@ impl Status {
             lines.push(String::new());
             lines.extend(self.space_line());
             lines.extend(self.snapshots_line());
+            lines.extend(self.s3_endpoint.iter().map(|url| format!("S3: {url}")));
             let witness_bytes = self.space["witness_available_bytes"].as_u64();
             lines.extend(witness_bytes.map(|bytes| {
                 format!(
@@ -390,6 +395,7 @@ mod tests {
         let summary = ClusterHealth::of_older_node(&own, &members, &Value::Null, &Value::Null);
         assert!(matches!(summary.state, State::Degraded));
         let shown = Status {
+            s3_endpoint: None,
             repair: Value::Null,
             snapshots: Value::Null,
             summary,

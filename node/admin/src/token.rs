@@ -1,4 +1,4 @@
-//! `quorumfs token`: creates, lists and revokes API tokens and mount tokens.
+//! `quorumfs token`: creates, lists and revokes API tokens and mount tokens, and shows S3 keys.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::arguments::{Scope, TokenAction};
 use crate::node::{Node, encoded};
 use crate::output::{complain, say};
+use crate::s3_keys;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -89,20 +90,39 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             directory,
             days,
             mount,
+            s3,
             owner,
         } => {
-            let scope = scope.unwrap_or(if *mount { Scope::Write } else { Scope::Read });
+            let scope = scope.unwrap_or(if *mount || s3.is_some() {
+                Scope::Write
+            } else {
+                Scope::Read
+            });
             let mut wanted = json!({"name": name, "scope": scope, "directory": directory, "days": days});
             // Older nodes reject these fields.
             if *mount {
                 wanted["mount"] = json!(true);
                 wanted["owner"] = json!(owner);
             }
+            if s3.is_some() {
+                wanted["s3"] = json!(true);
+            }
             let made = create(node, &wanted)?;
             if json {
                 say!("{made}")
+            } else if let Some(format) = s3 {
+                s3_keys::print(node, &made["s3"], *format)?
             } else {
                 say!("{}", serde_json::from_value::<NewToken>(made)?.token)
+            }
+        }
+        TokenAction::S3 { id, format } => {
+            let token = id.as_ref().map(|id| format!("/tokens/{}", encoded(id)));
+            let keys: Value = node.get(&format!("{}/s3-credentials", token.unwrap_or_default()))?;
+            if json {
+                say!("{keys}")
+            } else {
+                s3_keys::print(node, &keys, *format)?
             }
         }
         TokenAction::Revoke { ids } => {
@@ -119,6 +139,9 @@ pub fn create(node: &Node, request: &Value) -> anyhow::Result<Value> {
     let response = match node.send_json(&Method::POST, "/tokens", Some(request)) {
         Err(error) if format!("{error:#}").contains("unknown field `mount`") => {
             anyhow::bail!("the node does not support mount tokens; upgrade all nodes first")
+        }
+        Err(error) if format!("{error:#}").contains("unknown field `s3`") => {
+            anyhow::bail!("the node does not support S3; upgrade all nodes first")
         }
         response => response?,
     };

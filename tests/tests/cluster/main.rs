@@ -52,6 +52,7 @@ mod released;
 mod removed_in_use;
 mod requests;
 mod rest;
+mod s3_access;
 mod s3_clients;
 mod s3_consistency;
 mod s3_listing;

@@ -111,6 +111,19 @@ fn files_are_uploaded_found_renamed_and_deleted_in_a_browser() {
     browser.wait_text("50 % & more/deep/Needle.md");
     browser.click("Show the folder");
 
+    browser.click("Actions for note.txt");
+    browser.click("Share");
+    browser.picture("share");
+    browser.click("Create link");
+    browser.wait_text("The link works until");
+    browser.picture("share-link");
+    let link = browser.script("return new URL(document.querySelector('dialog input').value).pathname");
+    assert_eq!(
+        cluster.http(1).get(link.as_str().expect("a link")).text(),
+        "a line of text"
+    );
+    browser.click("Close");
+
     browser.click("New folder");
     browser.fill("Name", "new");
     browser.click("Create");

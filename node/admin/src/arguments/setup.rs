@@ -26,6 +26,9 @@ pub struct NodeOptions {
     /// This node's port for the dashboard, this command and the REST API.
     #[arg(long, value_name = "PORT", default_value_t = 8081, value_parser = value_parser!(u16).range(1024..))]
     pub http_port: u16,
+    /// Also serve S3 on this node, on this port.
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1024..))]
+    pub s3_port: Option<u16>,
     /// Name of this node's room, rack or site.
     #[arg(long, value_name = "NAME")]
     pub zone: Option<String>,
@@ -62,7 +65,7 @@ pub struct InviteArgs {
 #[derive(Debug, Args)]
 pub struct JoinArgs {
     /// Where to mount the filesystem, if the invitation is for a mount.
-    #[arg(conflicts_with_all = ["http_port", "zone"])]
+    #[arg(conflicts_with_all = ["http_port", "s3_port", "zone"])]
     pub directory: Option<String>,
     #[command(flatten)]
     pub options: NodeOptions,

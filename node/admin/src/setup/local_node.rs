@@ -123,6 +123,12 @@ pub fn settings(
         grpc_port != options.http_port,
         "port {grpc_port} cannot serve both gRPC and HTTP; choose another --http-port"
     );
+    ensure!(
+        options
+            .s3_port
+            .is_none_or(|port| port != grpc_port && port != options.http_port),
+        "S3 needs a port of its own; choose another --s3-port"
+    );
     let mut table = Table::new();
     table.insert("slot".into(), i64::from(slot).into());
     table.insert("data".into(), data_directory::DEFAULT.into());
@@ -132,7 +138,11 @@ pub fn settings(
             "{host} resolves to a loopback address on this machine, so the node listens on all addresses"
         );
     }
-    for (key, port) in [("grpc", grpc_port), ("http", options.http_port)] {
+    let s3 = options.s3_port.map(|port| ("s3", port));
+    for (key, port) in [("grpc", grpc_port), ("http", options.http_port)]
+        .into_iter()
+        .chain(s3)
+    {
         table.insert(key.into(), hosts::address(host, port).into());
         if let Some(wildcard) = wildcard {
             table.insert(format!("listen-{key}"), hosts::address(wildcard, port).into());
@@ -151,7 +161,7 @@ pub fn settings(
 fn is_generated(key: &str, value: &toml::Value) -> bool {
     match key {
         "data" => value.as_str() == Some(data_directory::DEFAULT),
-        "listen-grpc" | "listen-http" | "witness" | "zone" => true,
+        "listen-grpc" | "listen-http" | "listen-s3" | "s3" | "witness" | "zone" => true,
         _ => RESERVED.contains(&key),
     }
 }

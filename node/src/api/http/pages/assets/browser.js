@@ -7,6 +7,7 @@ import { PAGE_LENGTH, PAGES_MAX, currentView, changedUrl, inSnapshot, isPast, us
 import { Deleted, Restore, Versions } from './past.js';
 import { Gallery, Tile } from './gallery.js';
 import { Icon } from './icons.js';
+import { Share } from './share.js';
 import { uploads } from './uploads.js';
 import { bytes, counted, decoded, number, permitted, time } from './node.js';
 
@@ -21,6 +22,7 @@ function downloadUrl(entries) {
 /** The action buttons for `entries`. `show` opens a dialog. */
 function Actions({ entries, show }) {
   return html`<a class="button" href=${downloadUrl(entries)} download="">Download</a>
+    ${entries.length === 1 && (entries[0].isFolder || entries[0].kind === 'file') && html`<button onClick=${() => show(Share, entries)}>Share</button>`}
     ${entries.length === 1 && html`<button onClick=${() => show(Versions, entries)}>Earlier versions</button>`}
     ${permitted.mayWrite && entries.length === 1 && isPast(entries[0]) && html`<button onClick=${() => show(Restore, entries)}>Restore</button>`}
     ${permitted.mayWrite && isPast(entries[0]) && html`<button onClick=${() => show(Copy, entries)}>Copy</button>`}

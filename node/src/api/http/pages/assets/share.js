@@ -1,0 +1,51 @@
+// @ts-check
+// The dialog that creates a share link.
+
+import { html, useEffect, useRef, useState } from './preact.js';
+import { Dialog, FormDialog } from './widgets.js';
+import { post, time } from './node.js';
+
+/** @typedef {{ path: string, expires: string, token_id: string? }} NewShare */
+
+const DAY_S = 86_400;
+const DEFAULT_S = 7 * DAY_S;
+const DURATIONS = { '1 hour': 3600, '1 day': DAY_S, '7 days': DEFAULT_S, '30 days': 30 * DAY_S, '1 year': 365 * DAY_S };
+
+/** @param {{ title: string, share: NewShare, onClose: () => void }} props */
+function Created({ title, share, onClose }) {
+  const field = useRef(), [note, setNote] = useState('');
+  // Behind a proxy, the address in the browser works where the node's own address does not.
+  const url = location.origin + share.path;
+  useEffect(() => { field.current.select(); }, []);
+  const copy = async () => {
+    field.current.select();
+    try {
+      await navigator.clipboard.writeText(url);
+      setNote('Copied.');
+    } catch {
+      // Browsers offer the clipboard only with HTTPS or on localhost.
+      setNote('Press Ctrl+C to copy it.');
+    }
+  };
+  return html`<${Dialog} title=${title} onClose=${onClose}>
+    <input ref=${field} aria-label="Link" readonly value=${url} />
+    <p>The link works until ${time(share.expires)}.</p>
+    ${share.token_id && html`<p class="soft">An administrator can end it earlier by revoking the token <code>${share.token_id}</code>.</p>`}
+    <div class="row end"><span role="status" class="soft">${note}</span>
+      <button onClick=${onClose}>Close</button><button class="primary" onClick=${copy}>Copy link</button></div></${Dialog}>`;
+}
+
+/** @param {{ entries: { name: string, url: string, isFolder: boolean }[], onClose: () => void }} props */
+export function Share({ entries: [entry], onClose }) {
+  const [share, setShare] = useState(null), title = `Share ${entry.name}`;
+  if (share) return html`<${Created} title=${title} share=${share} onClose=${onClose} />`;
+  const create = async (/** @type {FormData} */ form) => {
+    setShare(await post(`/shares/${entry.url}`, { seconds: Number(form.get('seconds')) }));
+    return true;
+  };
+  return html`<${FormDialog} title=${title} verb="Create link" action=${create} onClose=${onClose}>
+    <p>Anybody with the link can download ${entry.isFolder ? 'everything in this folder' : 'this file'}, including later changes, without logging in.</p>
+    <p>The link expires after:</p>
+    ${Object.entries(DURATIONS).map(([label, seconds]) => html`<label class="choice">
+      <input type="radio" name="seconds" value=${seconds} defaultChecked=${seconds === DEFAULT_S} autofocus=${seconds === DEFAULT_S} /><span>${label}</span></label>`)}</${FormDialog}>`;
+}
