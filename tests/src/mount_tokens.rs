@@ -12,7 +12,8 @@ use crate::{Cluster, Mount, Sandbox};
 /// A mount token that is ready for use.
 #[derive(Debug)]
 pub struct MountToken {
-    id: String,
+    /// The token ID, in hexadecimal.
+    pub id: String,
     /// The file that contains its mount string.
     pub file: PathBuf,
 }
