@@ -61,6 +61,9 @@ pub fn print(node: &Node, keys: &Value, format: S3Format) -> anyhow::Result<()> 
             );
             export("RCLONE_CONFIG_QUORUMFS", &rclone);
             export("RCLONE", &[("ca_cert", ca.as_str())]);
+            if !ca.is_empty() {
+                say!("# If rclone fails with LoadCustomCABundleError, unset AWS_CA_BUNDLE for it.");
+            }
         }
     }
     Ok(())
