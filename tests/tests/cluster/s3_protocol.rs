@@ -50,7 +50,6 @@ fn unsupported_features_fail(s3: &S3) {
         }
     }
     for header in [
-        ("x-amz-acl", "public-read"),
         ("x-amz-object-lock-mode", "COMPLIANCE"),
         ("x-amz-server-side-encryption", "AES256"),
         ("x-amz-tagging", "a=b"),
@@ -60,7 +59,7 @@ fn unsupported_features_fail(s3: &S3) {
             .expect_error(501, "NotImplemented");
     }
     s3.put("/bucket/key?x-amz-acl=public-read", "new")
-        .expect_error(501, "NotImplemented");
+        .expect_error(400, "AccessControlListNotSupported");
     s3.delete("/bucket/key?versionId=1")
         .expect_error(400, "InvalidArgument");
     let defaults = [("x-amz-acl", "private"), ("x-amz-storage-class", "STANDARD")];

@@ -39,6 +39,7 @@ macro_rules! codes {
 }
 
 codes! {
+    AccessControlListNotSupported BAD_REQUEST,
     AccessDenied FORBIDDEN,
     AccessForbidden FORBIDDEN,
     AuthorizationHeaderMalformed BAD_REQUEST,

@@ -51,7 +51,7 @@ const HEADERS: &[(&str, &[&str], &str)] = &[
 /// Rejects headers that ask for an unsupported feature. Unknown headers are ignored, as at AWS, because SDKs add their own.
 pub fn check_headers(headers: &HeaderMap) -> Result<(), S3Error> {
     for (name, value) in headers {
-        if let Some((_, defaults, remedy)) = HEADERS
+        if let Some((prefix, defaults, remedy)) = HEADERS
             .iter()
             .find(|(prefix, ..)| name.as_str().starts_with(prefix))
             && !value.is_empty()
@@ -59,7 +59,8 @@ pub fn check_headers(headers: &HeaderMap) -> Result<(), S3Error> {
                 .iter()
                 .any(|default| default.as_bytes().eq_ignore_ascii_case(value.as_bytes()))
         {
-            let code = match name.as_str() {
+            let code = match *prefix {
+                "x-amz-acl" | "x-amz-grant-" => Code::AccessControlListNotSupported,
                 "x-amz-storage-class" => Code::InvalidStorageClass,
                 _ => Code::NotImplemented,
             };
