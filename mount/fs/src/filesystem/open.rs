@@ -116,8 +116,13 @@ impl<C: Cluster> Filesystem<C> {
             let (node, version) = (self.open.acquire(attributes.inode), attributes.content_version);
             // The guard does not keep this session from releasing a file that it has unlinked itself.
             if self.recent_lookups.is_revoked(node.inode) {
-                self.open.release(&node);
-                continue;
+                // A new upload may be revoked too, because the cluster polled for it before it was linked. A file that still has
+                // a name now that it is acquired is safe.
+                let now = self.metadata.ask(Query::attributes(node.inode)).await;
+                if !now.is_ok_and(|now| now.links > 0) {
+                    self.open.release(&node);
+                    continue;
+                }
             }
             if let Err(error) = self.reads.keep_extents(
                 &node,

@@ -240,3 +240,16 @@ async fn an_object_is_opened_with_one_query_and_outlives_its_name() {
         .unwrap();
     assert!(fs.reclaimer.not_held(&[found.attributes.inode]).is_empty());
 }
+
+#[tokio::test]
+async fn an_object_can_be_opened_after_a_late_poll_for_its_upload() {
+    let cluster = MemoryCluster::new();
+    let fs = mount(&cluster, 1);
+    let destination = at(ROOT, &[], "file", IfExists::Refuse);
+    let key = vec![destination.name.clone()];
+    let handle = fs.create_unnamed(NEW).await.unwrap();
+    let inode = fs.link_into(handle, NEW, destination).await.unwrap().inode;
+    fs.discard(handle).await.unwrap();
+    assert_eq!(fs.reclaimer.not_held(&[inode]), [inode]);
+    assert!(fs.open_object(ROOT, key, false).await.unwrap().1.is_some());
+}
