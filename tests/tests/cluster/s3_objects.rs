@@ -197,6 +197,12 @@ fn only_implicit_directories_come_and_go_with_their_keys() {
     assert_eq!(["made", "kept", "link"].map(exists), [true; 3]);
     assert_eq!(["a", "made/x", "made/marker"].map(exists), [false; 3]);
 
+    // Pruning this many directories takes two commands.
+    let deep = format!("/box/{}file", "deep/".repeat(70));
+    s3.put(&deep, "").expect(&[200]);
+    s3.delete(&deep).expect(&[204]);
+    assert!(!exists("deep"));
+
     // Directories that S3 cannot see must not block a key.
     for key in ["hidden/1/file", "hidden/2/3/file"] {
         s3.put(&format!("/box/{key}"), "").expect(&[200]);

@@ -14,12 +14,14 @@ use super::lookup::Resolved;
 use super::request;
 use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, fs_result, is_outdated};
 use crate::files::error::CallError;
-use crate::files::guard::Version;
+use crate::files::guard::{Entry, Guard, Version};
 use crate::files::store::{DIRECTORY_MODE, UMASK};
 use crate::s3::error::{Code, S3Error};
 
 /// The maximum number of directories that one request visits to clear a name of hidden directories.
 const CLEARING_STEPS_MAX: usize = 1024;
+/// The maximum number of directories that one command prunes. Each takes three operations.
+const PRUNED_PER_COMMAND_MAX: usize = 64;
 
 /// Converts the errors that a concurrent change may have caused into `None`.
 pub(super) fn unless_outdated<T>(result: Result<T, CallError>) -> Result<Option<T>, S3Error> {
@@ -109,14 +111,23 @@ pub(super) fn is_emptied(outcome: &Outcome, directory: InodeNumber) -> bool {
 }
 
 /// Removes the directory at `path` and its parents below the bucket, as long as they are implicit and empty.
-pub(super) async fn prune(access: &Access, path: &[Name], bucket_depth: usize) -> Result<(), S3Error> {
-    for depth in (bucket_depth + 1..=path.len()).rev() {
+pub(super) async fn prune(access: &Access, mut path: &[Name], bucket_depth: usize) -> Result<(), S3Error> {
+    for _ in 0..ATTEMPTS_MAX {
+        if path.len() <= bucket_depth {
+            break;
+        }
         // The lookup must follow the removal of the last entry. Otherwise concurrent deletes of that entry and of the folder marker
         // could each leave the directory to the other.
-        let resolved = Resolved::of(access, &path[..depth], bucket_depth).await?;
-        let outcome = remove_if_unused(access, &resolved).await?;
-        if !outcome.is_some_and(|outcome| is_emptied(&outcome, resolved.directory.inode)) {
+        let resolved = Resolved::of(access, path, bucket_depth).await?;
+        let unused = unused_directories(path, &resolved, bucket_depth);
+        let Some(outermost) = unused.last() else {
             break;
+        };
+        if let Some(outcome) = remove(access, &unused).await? {
+            if !is_emptied(&outcome, outermost.parent) {
+                break;
+            }
+            path = &path[..path.len() - unused.len()];
         }
     }
     Ok(())
@@ -128,11 +139,12 @@ pub(super) async fn clear_hidden(access: &Access, top: &[Name], bucket_depth: us
     let mut path = top.to_vec();
     for _ in 0..CLEARING_STEPS_MAX {
         let resolved = Resolved::of(access, &path, bucket_depth).await?;
-        if remove_if_unused(access, &resolved).await?.is_some() || resolved.lookup.found.is_none() {
-            if path.len() == top.len() {
+        let unused = unused_directories(&path, &resolved, top.len() - 1);
+        if remove(access, &unused).await?.is_some() || resolved.lookup.found.is_none() {
+            path.truncate(path.len() - unused.len().max(1));
+            if path.len() < top.len() {
                 break;
             }
-            path.pop();
             continue;
         }
         let Some(found) = resolved.lookup.found.filter(|found| found.is_implicit) else {
@@ -148,21 +160,45 @@ pub(super) async fn clear_hidden(access: &Access, top: &[Name], bucket_depth: us
     Ok(())
 }
 
-/// Removes a directory if it is implicit and empty.
-async fn remove_if_unused(access: &Access, resolved: &Resolved<'_>) -> Result<Option<Outcome>, S3Error> {
-    let directory = match &resolved.lookup.found {
-        Some(found) if found.is_implicit && found.attributes.size == 0 => found.attributes.inode,
-        _ => return Ok(None),
+/// Returns the implicit directories at the end of `path` that contain nothing but each other, innermost first. The first `kept`
+/// components are left out.
+fn unused_directories(path: &[Name], resolved: &Resolved<'_>, kept: usize) -> Vec<Entry> {
+    let mut unused = Vec::new();
+    let Some(mut directory) = resolved.lookup.found.as_ref() else {
+        return unused;
     };
-    let entry = resolved.entry();
-    let mut operations = resolved.unlocked(access, PathUse::Removes)?;
-    operations.extend([
-        entry.unchanged(Version::Any),
-        Operation::Require(Condition::Implicit { directory }),
-        Operation::RemoveDirectory {
+    let parents = resolved.lookup.directories.iter().enumerate().skip(kept);
+    for (index, parent) in parents.rev().take(PRUNED_PER_COMMAND_MAX) {
+        if !directory.is_implicit || directory.attributes.size != u64::from(!unused.is_empty()) {
+            break;
+        }
+        unused.push(Entry {
+            path: path[..=index].to_vec(),
+            parent: parent.attributes.inode,
+            found: Some(directory.attributes.clone()),
+        });
+        directory = parent;
+    }
+    unused
+}
+
+/// Removes the result of [`unused_directories`] with one command. Returns `None` if nothing was removed.
+async fn remove(access: &Access, unused: &[Entry]) -> Result<Option<Outcome>, S3Error> {
+    let Some(outermost) = unused.last() else {
+        return Ok(None);
+    };
+    let mut operations = Guard::default().requirements(access, outermost, PathUse::Removes)?;
+    for entry in unused {
+        operations.push(entry.unchanged(Version::Any));
+        if let Some(found) = &entry.found {
+            operations.push(Operation::Require(Condition::Implicit {
+                directory: found.inode,
+            }));
+        }
+        operations.push(Operation::RemoveDirectory {
             parent: Target::Inode(entry.parent),
             name: entry.name(),
-        },
-    ]);
+        });
+    }
     unless_outdated(access.apply(operations).await)
 }
