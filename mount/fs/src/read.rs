@@ -175,7 +175,12 @@ impl<C: Cluster> Reads<C> {
         let observation = self.observe(file, offset, length, ahead);
         let mut retries = Retries::default();
         loop {
-            let view = self.view(&file.node, range.clone()).await?;
+            let mut view = self.view(&file.node, range.clone()).await?;
+            if !view.dirty.is_empty() {
+                // A query can show this version before the reply to the commit that made it arrives.
+                drop(lock_commits(&file.node).await?);
+                view = self.view(&file.node, range.clone()).await?;
+            }
             if view.version != version || !view.dirty.is_empty() {
                 return Err(FsError::Stale);
             }

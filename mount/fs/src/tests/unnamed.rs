@@ -253,3 +253,35 @@ async fn an_object_can_be_opened_after_a_late_poll_for_its_upload() {
     assert_eq!(fs.reclaimer.not_held(&[inode]), [inode]);
     assert!(fs.open_object(ROOT, key, false).await.unwrap().1.is_some());
 }
+
+#[tokio::test]
+async fn an_upload_can_be_read_before_the_reply_to_its_link_arrives() {
+    let mut overtaken = 0;
+    // The in-memory cluster delays most replies, depending on the number of earlier calls.
+    for earlier_calls in 0..3 {
+        let cluster = MemoryCluster::new();
+        let fs = mount_with(&cluster, 1, without_commits_by_age());
+        let destination = at(ROOT, &[], "file", IfExists::Refuse);
+        let key = vec![destination.name.clone()];
+        for _ in 0..earlier_calls {
+            fs.open_object(ROOT, key.clone(), false).await.unwrap();
+        }
+        let writer = fs.create_unnamed(NEW).await.unwrap();
+        write(&fs, writer, 0, b"data").await;
+        let before = cluster.commands.lock().len();
+        let mut link = Box::pin(futures::future::maybe_done(fs.link_into(
+            writer,
+            NEW,
+            destination,
+        )));
+        while futures::poll!(&mut link).is_pending() && cluster.commands.lock().len() == before {
+            tokio::task::yield_now().await;
+        }
+        let (lookup, reader) = fs.open_object(ROOT, key, false).await.unwrap();
+        overtaken += u32::from(fs.dirty_bytes() > 0);
+        let version = lookup.found.unwrap().attributes.content_version;
+        let read = fs.read_version(reader.unwrap(), version, 0, 4, ReadaheadLimits::default());
+        assert_eq!(futures::future::join(read, link).await.0.unwrap(), "data");
+    }
+    assert!(overtaken > 0);
+}
