@@ -383,6 +383,22 @@ pub enum SnapshotAction {
         #[arg(long)]
         remove_first: bool,
     },
+    /// Restore the ETags, content types and user metadata of S3 objects whose files were copied from a backup.
+    #[command(name = "restore-s3-metadata")]
+    RestoreS3Metadata(S3MetadataArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub struct S3MetadataArgs {
+    /// Backup directory.
+    #[arg(value_name = "DIR")]
+    pub dir: PathBuf,
+    /// The file or directory that was copied, relative to DIR/files; everything by default.
+    #[arg(long, value_name = "PATH")]
+    pub only: Option<String>,
+    /// The path of the copy, from the root of the filesystem; the original path by default.
+    #[arg(long, value_name = "PATH")]
+    pub to: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]

@@ -6,6 +6,7 @@
 
 mod base;
 mod metadata;
+pub mod s3_list;
 mod unpack;
 
 use std::fs::{self, File};

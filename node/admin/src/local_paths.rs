@@ -112,6 +112,9 @@ fn paths_of(command: &Command) -> Vec<&String> {
         | Command::Quota {
             action: QuotaAction::Get { path } | QuotaAction::Set { path, .. } | QuotaAction::Remove { path },
         } => vec![path],
+        Command::Snapshot {
+            action: Some(SnapshotAction::RestoreS3Metadata(options)),
+        } => options.to.iter().collect(),
         Command::Invite(invite) => invite.directory.iter().collect(),
         Command::Share(share) => vec![&share.path],
         Command::Ls(listing) => vec![&listing.prefix],

@@ -1,6 +1,7 @@
 //! `quorumfs snapshot`: manages snapshots and their schedule, locks and settings, and sends and receives backups.
 
 mod report;
+mod s3_metadata;
 
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
@@ -86,6 +87,7 @@ pub fn run(
         SnapshotAction::Exclusions => omissions::list(&node()?, json)?,
         SnapshotAction::Purge(options) => omissions::purge(&node()?, options, json)?,
         SnapshotAction::Send(options) => send(&node()?, &options.name, options)?,
+        SnapshotAction::RestoreS3Metadata(options) => s3_metadata::restore(&node()?, options, json)?,
         SnapshotAction::Receive { dir, remove_first } => {
             ensure!(
                 !io::stdin().is_terminal(),

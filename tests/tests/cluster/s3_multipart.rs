@@ -10,7 +10,7 @@ use quorumfs_tests::{Cluster, Sandbox, posix};
 const PART_BYTES: usize = 5 << 20;
 
 /// Creates an upload in the bucket `bucket`, and returns its target.
-fn create(s3: &S3, key: &str, headers: &[(&str, &str)]) -> String {
+pub fn create(s3: &S3, key: &str, headers: &[(&str, &str)]) -> String {
     let created = s3.ask("POST", &format!("/bucket/{key}?uploads"), headers, "");
     format!(
         "/bucket/{key}?uploadId={}",
@@ -19,7 +19,7 @@ fn create(s3: &S3, key: &str, headers: &[(&str, &str)]) -> String {
 }
 
 /// Uploads a part, and returns its element for [`complete`].
-fn part(s3: &S3, upload: &str, number: u16, data: &[u8]) -> String {
+pub fn part(s3: &S3, upload: &str, number: u16, data: &[u8]) -> String {
     element(
         number,
         &s3.put(&format!("{upload}&partNumber={number}"), data)
@@ -32,7 +32,7 @@ fn element(number: u16, etag: &str) -> String {
     format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>")
 }
 
-fn complete(s3: &S3, upload: &str, headers: &[(&str, &str)], parts: &str) -> Reply {
+pub fn complete(s3: &S3, upload: &str, headers: &[(&str, &str)], parts: &str) -> Reply {
     s3.ask(
         "POST",
         upload,

@@ -1,6 +1,9 @@
-//! What S3 records about a file is invisible to other interfaces, and a restore brings it back.
+//! What S3 records about a file is invisible to other interfaces, and returns from snapshots and backups.
 
+use quorumfs_tests::shell::shell_fails;
 use quorumfs_tests::{Cluster, Sandbox, shell};
+
+use crate::s3_multipart::{complete, create, part};
 
 #[test]
 fn records_are_hidden_from_mounts_and_restored_from_snapshots() {
@@ -41,4 +44,59 @@ fn records_are_hidden_from_mounts_and_restored_from_snapshots() {
     }
     // The restored directories were implicit again, so the empty ones have been pruned.
     assert_eq!(run("ls bucket"), "copy\nmarker\n");
+}
+
+#[test]
+fn records_return_from_a_backup_only_to_the_same_data() {
+    let sandbox = Sandbox::light("s3-backup");
+    let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
+    let (mount, s3) = (cluster.mount(), cluster.s3(1));
+    let script = |script: &str| {
+        let script = format!("backup='{}'; {script}", sandbox.path("backup").display());
+        cluster.script_in(mount.directory(), &script)
+    };
+    let run = |text: &str| shell(&script(text));
+    // This is more than ext4 can store in extended attributes.
+    let secret = "k".repeat(6000);
+    let headers = [("x-amz-meta-key", secret.as_str()), ("content-type", "a/b")];
+    s3.put("/bucket", "").expect(&[200]);
+    for key in ["old/file", "a/b/same", "edited", "deleted"] {
+        s3.ask("PUT", &format!("/bucket/{key}"), &headers, "data")
+            .expect(&[200]);
+    }
+    run(
+        "mkdir .snapshots/one; quorumfs snapshot send one --to $backup; mv bucket/old bucket/new; rm bucket/deleted",
+    );
+    s3.ask("PUT", "/bucket/marker/", &headers, "").expect(&[200]);
+    let upload = create(&s3, "parts", &headers);
+    complete(&s3, &upload, &[], &part(&s3, &upload, 1, b"data")).expect(&[200]);
+    let keys = [
+        "/bucket/new/file",
+        "/bucket/a/b/same",
+        "/bucket/marker/",
+        "/bucket/parts",
+    ];
+    let etags = keys.map(|key| s3.head(key).etag());
+
+    run(
+        "mkdir .snapshots/two; quorumfs snapshot send two --to $backup; rm -r bucket; cp -a $backup/files/bucket .",
+    );
+    run("printf DATA >bucket/edited; touch -r $backup/files/bucket/edited bucket/edited");
+    let errors = shell_fails(&script("quorumfs snapshot restore-s3-metadata $backup"));
+    assert!(errors.contains("/bucket/edited: it differs"), "{errors}");
+    assert_eq!(errors.lines().count(), 2, "{errors}");
+    assert!(s3.head("/bucket/edited").etag().ends_with("-1\""));
+    for (key, etag) in keys.into_iter().zip(etags) {
+        let restored = s3.head(key).expect(&[200]);
+        assert_eq!(restored.etag(), etag, "{key}");
+        for (name, value) in headers {
+            assert_eq!(restored.header(name), Some(value), "{key}");
+        }
+        s3.delete(key).expect(&[204]);
+    }
+    assert_eq!(run("ls bucket"), "edited\n");
+
+    run("cp -a $backup/files/bucket/edited bucket/copy");
+    run("quorumfs snapshot restore-s3-metadata $backup --only bucket/edited --to bucket/copy");
+    assert_eq!(s3.head("/bucket/copy").header("content-type"), Some("a/b"));
 }

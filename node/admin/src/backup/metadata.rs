@@ -15,6 +15,8 @@ pub(super) struct Metadata {
     pub(super) owner: (u32, u32),
     pub(super) mtime: Timespec,
     pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The value for the list of S3 metadata.
+    pub(super) s3: Option<String>,
 }
 
 impl Metadata {
@@ -29,6 +31,7 @@ impl Metadata {
                 tv_nsec: 0,
             },
             xattrs: Vec::new(),
+            s3: None,
         };
         for record in member.pax_extensions()?.into_iter().flatten() {
             let record = record?;
@@ -37,6 +40,8 @@ impl Metadata {
                 metadata
                     .xattrs
                     .push((name, BASE64_STANDARD.decode(record.value_bytes())?));
+            } else if record.key_bytes() == b"QUORUMFS.s3" {
+                metadata.s3 = Some(record.value()?.to_string());
             } else if let (b"mtime", Some((seconds, part))) =
                 (record.key_bytes(), record.value()?.split_once('.'))
             {

@@ -1,7 +1,7 @@
 //! Applies the members of a backup stream to a local directory. Applying a member is idempotent, unless it has a [`Base`].
 //!
 //! The `tar` crate's unpacker does not handle devices, nanosecond timestamps, holes, or entries that change type, so this module
-//! has its own. It touches nothing outside `files` and the staging directory, whatever paths and links the stream contains.
+//! has its own. It touches only `files`, the staging directory and the [`S3List`], whatever paths and links the stream contains.
 //!
 //! Invariant: an interrupted backup still contains every file that it had before. An entry is written completely before it replaces
 //! another. Removals wait until the end of the stream, because a removed file may reappear under a new name. Only
@@ -25,6 +25,7 @@ use tar::{Entry, EntryType};
 
 use super::base::{Base, Unusable, copy_ranges, copy_sparse};
 use super::metadata::{Metadata, replaceable_xattrs};
+use super::s3_list::S3List;
 use crate::output::complain;
 
 /// An aligned block of this many zeros is stored as a hole.
@@ -57,6 +58,7 @@ pub struct Tree {
     directories: Vec<(PathBuf, Metadata)>,
     /// The paths to remove at the end of the stream.
     removed: Vec<Vec<u8>>,
+    s3_list: S3List,
     /// The number of devices, extended attributes and long paths that were skipped because this user or filesystem cannot create them.
     skipped: u64,
 }
@@ -79,6 +81,7 @@ impl Tree {
             remove(&staging)?;
         }
         Ok(Tree {
+            s3_list: S3List::new(&dir)?,
             dir,
             staging,
             top_mtime,
@@ -114,6 +117,7 @@ impl Tree {
                 .strip_suffix(&[0])
                 .context("the stream is truncated, or contains a path longer than 1 MiB")?;
             if !self.is_too_long(path) {
+                self.s3_list.note(path, false, None)?;
                 self.removed.push(path.to_vec());
             }
             line.clear();
@@ -150,6 +154,9 @@ impl Tree {
             self.set(&path, &metadata)
                 .with_context(|| format!("cannot write {}", path.display()))?;
         }
+        self.s3_list
+            .finish()
+            .context("cannot write the list of S3 metadata")?;
         if self.skipped > 0 {
             complain!(
                 "skipped {} devices, extended attributes or paths longer than 4,095 bytes, which this user or filesystem cannot create",
@@ -185,6 +192,8 @@ impl Tree {
             kind.is_dir() || path != self.dir.join("files"),
             "the root of a snapshot must be a directory"
         );
+        self.s3_list
+            .note(&member.path_bytes(), kind.is_dir(), metadata.s3.as_deref())?;
         let found = path.symlink_metadata().ok();
         let was_directory = found.as_ref().is_some_and(fs::Metadata::is_dir);
         if was_directory {

@@ -30,6 +30,7 @@ use utoipa::OpenApi;
     super::snapshots::omissions::purge,
     super::snapshots::omissions::purge_progress,
     super::snapshots::send::send,
+    super::snapshots::object_metadata::restore_s3_metadata,
     super::snapshots::versions::versions,
     super::snapshots::restore::restore,
 ))]

@@ -6,6 +6,7 @@ mod catalog;
 mod layout;
 pub(super) mod lock;
 pub(super) mod manage;
+pub(super) mod object_metadata;
 pub(super) mod omissions;
 mod origins;
 mod pairs;
@@ -22,6 +23,7 @@ pub(super) mod versions;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post, put};
 
 pub use self::catalog::{named_in as snapshot_named_in, no_snapshot};
@@ -48,6 +50,11 @@ pub(super) fn routes() -> Router<Arc<Service>> {
         .route("/snapshot-purge", get(omissions::purge_progress))
         .route("/snapshot-purge/", post(omissions::purge))
         .route("/snapshot-purge/{*path}", post(omissions::purge))
+        .route(
+            "/s3-metadata/{*path}",
+            put(object_metadata::restore_s3_metadata)
+                .layer(DefaultBodyLimit::max(object_metadata::BODY_BYTES_MAX)),
+        )
         .route("/versions/", get(versions::versions))
         .route("/versions/{*path}", get(versions::versions))
         .route("/restore/", post(restore::restore))

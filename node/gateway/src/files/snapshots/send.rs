@@ -31,6 +31,7 @@ use tar::{Builder, EntryType, Header};
 
 use super::catalog::{SnapshotView, named_in, snapshot_name};
 use super::layout::Layout;
+use super::object_metadata;
 use super::origins::{Base, Origins};
 use super::pairs::{Pair, Pairs, is_unchanged};
 use crate::connections::{ClientProgress, monitored_body};
@@ -393,6 +394,13 @@ impl Sender {
             Body::Content(layout, _) => (None, Some(layout)),
             Body::Own | Body::Same(_) => (None, None),
         };
+        // This leaves out special files, and the empty file that precedes a directory.
+        if of.kind == FileKind::Directory || !matches!(body, Body::Own) {
+            let saved = object_metadata::export(&self.access, of.inode)
+                .await
+                .map_err(io::Error::other)?;
+            records.extend(saved.map(|saved| ("QUORUMFS.s3".to_string(), saved)));
+        }
         if of.xattr_count > 0 {
             for (name, value) in self.access.xattrs(of.inode).await.map_err(io::Error::other)? {
                 if let Some(kind) = AclKind::of(&name)

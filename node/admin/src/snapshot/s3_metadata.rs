@@ -1,0 +1,119 @@
+//! `quorumfs snapshot restore-s3-metadata`: sends the S3 metadata in a backup to a node, which checks it against the restored files.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use parking_lot::Mutex;
+use reqwest::Method;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::arguments::S3MetadataArgs;
+use crate::backup::{self, s3_list};
+use crate::node::{Node, encoded, has_error_code};
+use crate::output::{complain, say};
+
+/// The number of concurrent requests, which share log flushes.
+const REQUESTS_MAX: usize = 8;
+/// The error codes that concern only one path. Any other error ends the command.
+const PATH_ERRORS: [&str; 4] = [
+    "not_found",
+    "differs_from_backup",
+    "invalid_metadata",
+    "invalid_path",
+];
+
+#[derive(Default, Serialize)]
+struct Tally {
+    restored: u64,
+    kept: u64,
+    failed: u64,
+    #[serde(skip)]
+    fatal: Option<anyhow::Error>,
+}
+
+pub(super) fn restore(node: &Node, options: &S3MetadataArgs, json: bool) -> anyhow::Result<()> {
+    let dir = &options.dir;
+    ensure!(
+        backup::last_received(dir)?
+            .or(backup::interrupted(dir)?)
+            .is_some(),
+        "{} is not a backup; specify the directory that contains `files` and `snapshot.json`",
+        dir.display()
+    );
+    let tally = Mutex::new(Tally::default());
+    for list in s3_list::lists_in(dir) {
+        let unreadable = || format!("cannot read {}", list.display());
+        let lines = Mutex::new(s3_list::lines(&list).with_context(unreadable)?);
+        let next = || lines.lock().next().filter(|_| tally.lock().fatal.is_none());
+        std::thread::scope(|scope| {
+            for _ in 0..REQUESTS_MAX {
+                scope.spawn(|| {
+                    while let Some(line) = next() {
+                        let line = line.with_context(unreadable);
+                        if let Err(error) = line.and_then(|line| restore_line(node, options, &line, &tally)) {
+                            tally.lock().fatal.get_or_insert(error);
+                        }
+                    }
+                });
+            }
+        });
+    }
+    let mut tally = tally.into_inner();
+    if let Some(error) = tally.fatal.take() {
+        return Err(error.context("not all S3 metadata is restored; run the command again to continue"));
+    }
+    let Tally {
+        restored,
+        kept,
+        failed,
+        ..
+    } = tally;
+    if json {
+        say!("{}", json!(tally));
+    } else if restored + kept + failed == 0 {
+        say!("The backup has no S3 metadata for these files.");
+    } else {
+        say!("Restored: {restored}. Already present: {kept}. Failed: {failed}.");
+    }
+    ensure!(failed == 0, "the S3 metadata of the paths above was not restored");
+    Ok(())
+}
+
+fn restore_line(
+    node: &Node,
+    options: &S3MetadataArgs,
+    line: &[u8],
+    tally: &Mutex<Tally>,
+) -> anyhow::Result<()> {
+    let (path, value) = s3_list::parse(line);
+    let only = options
+        .only
+        .as_deref()
+        .unwrap_or_default()
+        .trim_start_matches('/');
+    let Ok(below) = Path::new(OsStr::from_bytes(&path)).strip_prefix(only) else {
+        return Ok(());
+    };
+    let to = Path::new("/").join(options.to.as_deref().unwrap_or(only));
+    let path: PathBuf = to.components().chain(below.components()).collect();
+    // The root is never an object.
+    if path.parent().is_none() {
+        return Ok(());
+    }
+    let url = format!("/s3-metadata/{}", encoded(path.as_os_str().as_bytes()));
+    let body = json!({"metadata": String::from_utf8_lossy(value)});
+    let response = node.send_json(&Method::PUT, &url, Some(&body));
+    match response.and_then(|response| Ok(response.json::<Value>()?)) {
+        Ok(result) if result["restored"] == true => tally.lock().restored += 1,
+        Ok(_) => tally.lock().kept += 1,
+        Err(error) if PATH_ERRORS.iter().any(|code| has_error_code(&error, code)) => {
+            complain!("{}: {error}", path.display());
+            tally.lock().failed += 1;
+        }
+        Err(error) => return Err(error.context(path.display().to_string())),
+    }
+    Ok(())
+}
