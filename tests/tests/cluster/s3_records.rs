@@ -42,6 +42,8 @@ fn records_are_hidden_from_mounts_and_restored_from_snapshots() {
         assert_eq!(restored.header("x-amz-meta-key"), Some(key));
         s3.delete(key).expect(&[204]);
     }
+    run("quorumfs restore bucket/removed/a/file --at then");
+    s3.delete("/bucket/removed/a/file").expect(&[204]);
     // The restored directories were implicit again, so the empty ones have been pruned.
     assert_eq!(run("ls bucket"), "copy\nmarker\n");
 }

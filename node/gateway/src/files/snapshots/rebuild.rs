@@ -401,7 +401,7 @@ impl Rebuild {
     }
 
     /// Returns the operation that gives `to` the ETag and the headers that S3 showed for `wanted`.
-    fn set_object(&self, wanted: &Attributes, to: InodeNumber) -> Option<Operation> {
+    pub(super) fn set_object(&self, wanted: &Attributes, to: InodeNumber) -> Option<Operation> {
         self.commands.access.has_objects.then_some(Operation::SetObject {
             inode: Target::Inode(to),
             change: ObjectChange::Restore { from: wanted.inode },

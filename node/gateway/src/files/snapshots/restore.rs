@@ -359,7 +359,11 @@ async fn parent_at(
         let wanted = then.filter(|then| then.kind == FileKind::Directory);
         let (name, other) = (path[at].clone(), None);
         let made = rebuild.name(parent, Pair { name, wanted, other }).await?;
-        parent = made.ok_or_else(|| no_directory(&path[..=at]))?.inode;
+        let made = made.ok_or_else(|| no_directory(&path[..=at]))?;
+        if let Some(operation) = rebuild.set_object(&made.wanted, made.inode) {
+            rebuild.commands.apply(vec![operation]).await?;
+        }
+        parent = made.inode;
     }
     Ok(parent)
 }
