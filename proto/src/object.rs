@@ -87,7 +87,8 @@ pub enum ObjectChange {
         /// The parts. They are stored apart from the record, so that listings do not read them.
         parts: Vec<Part>,
     },
-    /// Marks a directory as implicit: it exists only for the sake of the objects below it.
+    /// Marks a directory as implicit: it exists only for the sake of the objects below it. A directory that S3 did not create,
+    /// or whose mode, owner or extended attributes have changed, only loses its folder marker.
     Implicit,
     /// Like `Implicit` if the same command has created the directory, and otherwise without effect.
     ImplicitIfNew,

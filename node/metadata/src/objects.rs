@@ -31,6 +31,8 @@ pub(super) enum ObjectRow {
         version: u64,
         record: Box<ObjectRecord>,
     },
+    /// The folder marker of a directory that does not become implicit when it loses the marker.
+    ExplicitMarker(Box<ObjectRecord>),
 }
 
 impl Summary {
@@ -49,6 +51,7 @@ impl Layers {
         let (record, is_implicit) = match row {
             Some(ObjectRow::Implicit) => (None, !summary.has_settings(attributes.inode)),
             Some(ObjectRow::Record { version, record }) if is_current(version) => (Some(*record), false),
+            Some(ObjectRow::ExplicitMarker(record)) => (Some(*record), false),
             _ => (None, false),
         };
         Ok(Object {
@@ -68,7 +71,7 @@ impl Layers {
             .unwrap_or_default())
     }
 
-    fn hidden<T: DeserializeOwned>(
+    pub(super) fn hidden<T: DeserializeOwned>(
         &self,
         summary: &Summary,
         inode: InodeNumber,

@@ -177,6 +177,7 @@ impl<'w> Transaction<'w> {
                 None => transaction.operate(operation)?,
             };
             transaction.restrict_privileges(operation)?;
+            transaction.keep_customized_directory(operation)?;
             transaction.results.push(result);
         }
         if let Some(recalled) = recalled {

@@ -136,6 +136,14 @@ fn check_indexes(view: &View) {
     assert!(rows.is_empty(), "rows without entries: {:?}", rows.keys());
 }
 
+fn create_implicit(parent: InodeNumber, text: &str) -> Vec<Operation> {
+    let mark = Operation::SetObject {
+        inode: Target::Created(0),
+        change: ObjectChange::Implicit,
+    };
+    vec![create(parent, text, NewKind::Directory), mark]
+}
+
 fn set_object(inode: InodeNumber, change: ObjectChange) -> Operation {
     let inode = Target::Inode(inode);
     Operation::SetObject { inode, change }
@@ -185,9 +193,10 @@ proptest! {
             }
             let operations = match action {
                 0..=3 => vec![create(here, text, NewKind::File)],
-                4..=7 => vec![create(here, text, NewKind::Directory)],
+                4 | 5 => vec![create(here, text, NewKind::Directory)],
+                6 | 7 | 9 => create_implicit(here, text),
                 8 => vec![create(there, text, NewKind::Fifo)],
-                9..=11 => vec![set_object(there, ObjectChange::Implicit)],
+                10 | 11 => vec![set_object(there, ObjectChange::Implicit)],
                 12 | 13 => vec![moving],
                 14 => vec![set_object(there, ObjectChange::record(ObjectRecord::default()))],
                 15 => vec![remove(here, text)],
@@ -249,8 +258,10 @@ fn a_page_scans_as_many_rows_in_a_directory_of_ten_times_the_size() {
 fn hidden_directories_are_skipped_in_bounded_queries() {
     let mut node = Node::at_newest_level(1);
     let mut implicit = |parent, text: &str| {
-        let directory = node.entry(create(parent, text, NewKind::Directory));
-        node.entry(set_object(directory, ObjectChange::Implicit))
+        node.call(1, Command::of(create_implicit(parent, text)))
+            .0
+            .unwrap();
+        node.view().lookup(parent, &name(text)).unwrap().inode
     };
     let top = implicit(ROOT, "top");
     let mut last = top;

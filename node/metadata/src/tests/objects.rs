@@ -233,6 +233,57 @@ fn only_a_directory_that_nobody_asked_for_may_be_pruned() {
 }
 
 #[test]
+fn a_directory_with_its_own_permissions_is_never_pruned() {
+    let mut node = Node::at_newest_level(1);
+    for (round, mark) in [ObjectChange::Implicit, described()].into_iter().enumerate() {
+        for case in ["same", "mode", "owner", "group", "xattr"] {
+            let text = format!("{case}{round}");
+            let marking = Operation::SetObject {
+                inode: Target::Created(0),
+                change: mark.clone(),
+            };
+            node.call(
+                1,
+                Command::of(vec![create(ROOT, &text, NewKind::Directory), marking]),
+            )
+            .0
+            .unwrap();
+            let made = node.view().lookup(ROOT, &name(&text)).unwrap();
+            let changes = AttributeChanges {
+                mode: Some(made.mode ^ u16::from(case == "mode")),
+                uid: Some(made.uid + u32::from(case == "owner")),
+                gid: Some(made.gid + u32::from(case == "group")),
+                ..AttributeChanges::default()
+            };
+            node.entry(set(made.inode, changes));
+            if case == "xattr" {
+                node.entry(Operation::SetXattr {
+                    inode: Target::Inode(made.inode),
+                    name: XattrName::new("user.a").unwrap(),
+                    value: Bytes::new(),
+                    mode: XattrMode::Set,
+                });
+            }
+            let object = found(&node, made.inode);
+            assert_eq!(
+                (object.is_implicit, object.record.is_some()),
+                (text == "same0", round == 1),
+                "{text}"
+            );
+            // Neither does it help to store a folder marker and delete it.
+            node.entry(set_object(made.inode, described()));
+            node.entry(set_object(made.inode, ObjectChange::Implicit));
+            let object = found(&node, made.inode);
+            assert_eq!(
+                (object.is_implicit, object.record),
+                (case == "same", None),
+                "{text}"
+            );
+        }
+    }
+}
+
+#[test]
 fn an_upload_completes_once_and_its_parts_count_once() {
     let mut node = Node::at_newest_level(1);
     let bucket = directory(&mut node, ROOT, "bucket");

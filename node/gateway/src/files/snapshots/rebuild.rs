@@ -188,8 +188,9 @@ impl Rebuild {
         // Set the directory's attributes last, because changing its entries updates its mtime.
         let mut last = Vec::new();
         if has_changed {
-            last.extend(self.set_object(&wanted, inode));
             last.push(self.set_attributes(&wanted, Target::Inode(inode)));
+            // In the other order, a change of the mode or owner would remove the mark of an implicit directory.
+            last.extend(self.set_object(&wanted, inode));
         }
         self.send(&mut batch, inode, last).await?;
         Ok(batch.below)
