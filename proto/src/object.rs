@@ -175,6 +175,8 @@ pub struct ObjectLookup {
     pub parts: Vec<Part>,
     /// The first extents of `found`, if it is a file, and the offset up to which they are complete.
     pub extents: Option<(Vec<Extent>, u64)>,
+    /// Whether `found` is a directory with a quota or a mount token.
+    pub is_boundary: bool,
 }
 
 impl ObjectLookup {

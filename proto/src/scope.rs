@@ -91,7 +91,9 @@ impl Scope {
             | Operation::SetQuota { .. }
             | Operation::LockPath { .. }
             | Operation::Require(Condition::Unlocked { .. } | Condition::Restoring { .. })
-            | Operation::Require(Condition::Implicit { .. } | Condition::Completing { .. })
+            | Operation::Require(
+                Condition::Implicit { .. } | Condition::NoBoundary { .. } | Condition::Completing { .. },
+            )
             | Operation::SetObject { .. }
             | Operation::Snapshot(_)
             | Operation::AdministerSnapshots(_)

@@ -134,6 +134,7 @@ impl View {
             let page = self.extents(at.inode, 0, FILE_BYTES_MAX, EXTENTS_MAX)?;
             lookup.extents = Some((page.extents, page.known_to));
         }
+        lookup.is_boundary = self.summary.is_boundary(at.inode);
         let found = self.object(at)?;
         if detail.parts {
             lookup.parts = self.layers.parts(&self.summary, &found)?;

@@ -51,6 +51,11 @@ pub enum Condition {
         /// The total size of the parts.
         part_bytes: u64,
     },
+    /// The directory has neither a quota nor a mount token. Otherwise the command fails with [`crate::FsError::Stale`].
+    NoBoundary {
+        /// The directory.
+        directory: InodeNumber,
+    },
 }
 
 /// An expected inode, optionally with its content version.

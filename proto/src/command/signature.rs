@@ -63,6 +63,7 @@ impl Operation {
             }
             Operation::Require(
                 Condition::Implicit { directory }
+                | Condition::NoBoundary { directory }
                 | Condition::Completing {
                     upload: directory, ..
                 },

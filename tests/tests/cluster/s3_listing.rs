@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use quorumfs_tests::s3::{S3, encode};
-use quorumfs_tests::{Cluster, Sandbox};
+use quorumfs_tests::{Cluster, Sandbox, posix};
 
 /// Returns the keys and common prefixes of all pages, which the nodes serve in turn. Both versions of the listing must agree.
 #[track_caller]
@@ -131,6 +131,12 @@ fn buckets_are_directories_and_are_deleted_only_without_objects() {
     assert!(rejection.element("Message").contains("7/link"));
     assert!((0..40).all(|number| mount.path(format!("bucket/{number}/empty")).exists()));
     fs::remove_file(mount.path("bucket/7/link")).expect("unlink");
+    for limited in ["bucket", "bucket/7/empty"] {
+        posix::set_xattr(&mount.path(limited), "user.quorumfs.quota", b"bytes=1MiB", 0).expect("a quota");
+    }
+    let rejection = s3.delete("/bucket").expect_error(409, "BucketNotEmpty");
+    assert!(rejection.element("Message").contains("7/empty/"));
+    fs::remove_dir(mount.path("bucket/7/empty")).expect("rmdir");
     s3.delete("/bucket").expect(&[204]);
     assert!(!mount.path("bucket").exists());
     s3.head("/bucket").expect(&[404]);

@@ -49,6 +49,12 @@ impl Transaction<'_> {
                 }
                 Ok(OperationResult::Done)
             }
+            Condition::NoBoundary { directory } => {
+                if self.writer.summary.is_boundary(*directory) {
+                    return Err(FsError::Stale.into());
+                }
+                Ok(OperationResult::Done)
+            }
             Condition::Completing { upload, part_bytes } => {
                 if self.inode(*upload)?.attributes.links == 0 {
                     return Err(FsError::Stale.into());

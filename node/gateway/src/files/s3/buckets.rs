@@ -163,6 +163,11 @@ pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
             Ok(()) => return Ok(StatusCode::NO_CONTENT.into_response()),
             Err(Obstacle::Call(CallError::Rejected(error))) if is_outdated(error) => {}
             Err(Obstacle::Call(error)) => return Err(error.into()),
+            Err(Obstacle::Boundary(key)) => {
+                return Err(Code::BucketNotEmpty.because(format!(
+                    "the bucket contains the directory '{key}', which has a quota or a mount token; remove that directory first"
+                )));
+            }
             Err(Obstacle::Entry(kind, key)) => {
                 let place = if matches!(kind, FileKind::File | FileKind::Directory) {
                     ""
@@ -183,6 +188,8 @@ pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
 /// The reason why a bucket was not removed.
 enum Obstacle {
     Entry(FileKind, String),
+    /// The key of a subdirectory that has a quota or a mount token.
+    Boundary(String),
     Call(CallError),
 }
 
@@ -214,6 +221,11 @@ async fn remove_empty_tree(access: &Access, bucket: &Entry, required: &[Operatio
         let mut operations = vec![seen.unchanged(Version::Any)];
         if object.is_implicit {
             operations.push(Operation::Require(Condition::Implicit { directory }));
+        } else if !key.is_empty() {
+            if lookup.is_boundary {
+                return Err(Obstacle::Boundary(key));
+            }
+            operations.push(Operation::Require(Condition::NoBoundary { directory }));
         }
         let reading = access.for_each_entry(directory, |entry| {
             let (name, path) = (entry.name.clone(), format!("{key}{}", entry.name));
