@@ -26,6 +26,7 @@ mod recovery;
 mod repair;
 mod rest;
 mod retention;
+mod s3;
 mod scaling;
 mod sessions;
 mod stage;
