@@ -19,8 +19,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::activity::{Activity, ClientAddress};
 
-/// The maximum frame size. A client that reads 4 KiB/s consumes a frame in about half of the timeout.
-const FRAME_BYTES_MAX: usize = 64 << 10;
+/// The maximum frame size on a shared connection. A client that reads 4 KiB/s consumes a frame in about half of the timeout.
+const SHARED_FRAME_BYTES_MAX: usize = 64 << 10;
+/// The maximum frame size if the connection's traffic shows the progress. Each frame costs a system call and two task switches.
+const EXCLUSIVE_FRAME_BYTES_MAX: usize = 256 << 10;
 
 /// Marks a request that is not waiting for its client.
 const NOT_WAITING: u64 = u64::MAX;
@@ -179,6 +181,10 @@ async fn forward<E>(
 ) where
     E: Into<axum::BoxError> + Send,
 {
+    let frame_bytes_max = match progress.connection {
+        Some(_) => EXCLUSIVE_FRAME_BYTES_MAX,
+        None => SHARED_FRAME_BYTES_MAX,
+    };
     tokio::pin!(source);
     loop {
         let next = tokio::select! {
@@ -195,7 +201,7 @@ async fn forward<E>(
             if bytes.is_empty() {
                 break;
             }
-            let frame = bytes.split_to(bytes.len().min(FRAME_BYTES_MAX));
+            let frame = bytes.split_to(bytes.len().min(frame_bytes_max));
             match progress.wait_for_client(frames.reserve()).await {
                 Some(Ok(slot)) => slot.send(BodyEvent::Frame(frame)),
                 Some(Err(_)) | None => return,
