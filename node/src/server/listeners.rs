@@ -144,7 +144,12 @@ pub async fn serve_http(
     let gateway = Gateway::new(&state);
     let own = (!config.open).then(|| OwnToken::load_or_make(&config.data));
     let own = own.transpose().context("cannot create this node's admin token")?;
-    let authorizer = Arc::new(Authorizer::new(node.clone(), own, tls.is_some()));
+    let authorizer = Arc::new(Authorizer::new(
+        node.clone(),
+        own,
+        tls.is_some(),
+        state.request_timeout,
+    ));
     let admin = admin::router(node.clone(), config.secret.clone())
         .layer((
             Extension(client),

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use quorumfs_tests::environment::{HANG, binary, wait_for};
+use quorumfs_tests::environment::{HANG, binary, wait_for, wait_until};
 use quorumfs_tests::http::{Http, Reply};
 use quorumfs_tests::s3::Keys;
 use quorumfs_tests::{Cluster, Sandbox};
@@ -136,6 +136,29 @@ fn s3_keys_have_the_rights_of_their_token_and_end_with_it() {
         let line = format!("quorumfs_s3_requests_total{{operation=\"PutObject\",status=\"{status}\"}} 1\n");
         assert!(metrics.contains(&line), "{metrics}");
     }
+}
+
+#[test]
+fn a_node_that_lags_knows_new_and_revoked_s3_keys() {
+    let sandbox = Sandbox::light("s3-lag");
+    let cluster = Cluster::builder(&sandbox).s3().guarded().for_faults().start();
+    let (leader, followers) = cluster.roles();
+    let (http, s3) = (cluster.http(leader), cluster.s3(followers[0]));
+    for _ in 0..5 {
+        let token = create_token(http, json!({"name": "new", "scope": "read", "s3": true}));
+        s3.with_keys(keys_of(&token)).get("/").expect(&[200]);
+    }
+
+    cluster.kill(followers[0]);
+    http.delete(&format!("/tokens/{}", s3.keys().access))
+        .expect(&[204]);
+    cluster.start_node(followers[0]);
+    let reply = wait_until("the node serves S3", HANG, || {
+        s3.try_ask("GET", "/", &[], "")
+            .ok()
+            .filter(|reply| reply.status != 503)
+    });
+    reply.expect_error(403, "InvalidAccessKeyId");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //!
 //! The gateway verifies signatures, but does not know tokens and decides nothing about who may do what.
 
+use futures::future::BoxFuture;
 use quorumfs_proto::Name;
 
 use crate::files::error::ApiError;
@@ -11,7 +12,7 @@ use crate::s3::error::S3Error;
 pub trait Credentials: Send + Sync {
     /// Returns the holder of `access_key`, which is `None` for an unsigned request. The result is never cached, so revoking a token
     /// also ends its presigned URLs.
-    fn look_up(&self, access_key: Option<&str>) -> Result<Identity, S3Error>;
+    fn look_up<'a>(&'a self, access_key: Option<&'a str>) -> BoxFuture<'a, Result<Identity, S3Error>>;
 }
 
 /// What a request does with a path.

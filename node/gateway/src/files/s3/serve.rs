@@ -1,6 +1,6 @@
 //! Authenticates and authorizes S3 requests, and passes them to their handlers.
 //!
-//! Invariants: a request that is rejected here causes no call to the cluster, and none of its body is kept. Every response is
+//! Invariants: a request that is rejected here causes no filesystem call, and none of its body is kept. Every response is
 //! sandboxed, because browsers send the dashboard's cookie to all ports of a host, and carries its [`Operation`] as an extension.
 
 use std::panic::AssertUnwindSafe;
@@ -108,7 +108,7 @@ impl Server {
             .signature
             .as_ref()
             .map(|signature| signature.access_key.as_str());
-        let identity = self.options.credentials.look_up(access_key)?;
+        let identity = self.options.credentials.look_up(access_key).await?;
         let chain = match (&identity.secret, head.signature) {
             (Some(secret), Some(signature)) => {
                 Some(signature.verify(secret, Timestamp::from(SystemTime::now()).seconds)?)

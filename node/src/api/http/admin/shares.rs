@@ -186,7 +186,7 @@ pub(super) async fn download(
     let parsed = request.uri().path().strip_prefix(PREFIX).and_then(Share::parse);
     let served = async move {
         let (share, signature) = parsed.ok_or_else(invalid_link)?;
-        let home = authorizer.admit_link(&share, &signature)?;
+        let home = authorizer.admit_link(&share, &signature).await?;
         gateway.serve_share(share, home, request).await
     };
     match served.await {

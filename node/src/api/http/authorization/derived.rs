@@ -4,10 +4,11 @@
 //! - Each is a MAC under the cluster key over the token's ID and digest. Every node can compute it, and it does not reveal the token.
 //! - The token is looked up for every request, so a derived credential never permits more than its token, and ends with it.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use axum::http::header::COOKIE;
 use axum::http::{HeaderMap, StatusCode};
+use futures::future::BoxFuture;
 use quorumfs_metadata::{ClusterKey, Token, TokenId, TokenScope};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::s3::{Credentials, Identity, Intent};
@@ -26,6 +27,8 @@ const S3_PURPOSE: &[u8] = b"quorumfs s3 secret 1";
 const SHARE_PURPOSE: &[u8] = b"quorumfs share link 1";
 /// In hexadecimal, a secret key has the 40 characters that some clients insist on.
 const S3_SECRET_BYTES: usize = 20;
+/// No node accepts a derived credential for longer than this after its token was revoked.
+const REVOCATION_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// The issuer of links on a node that requires no credentials. Only such a node accepts them.
 pub(in crate::api) const NOBODY: TokenId = TokenId(0);
@@ -57,7 +60,17 @@ pub(in crate::api) fn parse_token_id(text: &str) -> Option<TokenId> {
 
 impl Authorizer {
     /// Returns the cluster key, and the token `id` if it exists. Mount tokens are in another table, so they are never found.
-    fn key_and_token(&self, id: TokenId) -> Result<(ClusterKey, Option<Token>), ApiError> {
+    async fn key_and_token(&self, id: TokenId) -> Result<(ClusterKey, Option<Token>), ApiError> {
+        self.freshness.require(&self.node, REVOCATION_DELAY_MAX).await?;
+        if let Ok((key, Some(token))) = self.local_key_and_token(id) {
+            return Ok((key, Some(token)));
+        }
+        // Another node may have just created the token, and clients do not retry after a 403.
+        self.freshness.require(&self.node, Duration::ZERO).await?;
+        self.local_key_and_token(id)
+    }
+
+    fn local_key_and_token(&self, id: TokenId) -> Result<(ClusterKey, Option<Token>), ApiError> {
         let view = self.view()?;
         let key = view.cluster_key().ok_or_else(|| {
             ApiError::unavailable("this node does not have the cluster key yet")
@@ -82,13 +95,13 @@ impl Authorizer {
     }
 
     /// Checks a share link, and returns the directory to which its issuer is restricted.
-    pub(in crate::api) fn admit_link(
+    pub(in crate::api) async fn admit_link(
         &self,
         share: &Share,
         signature: &Signature,
     ) -> Result<Vec<Name>, ApiError> {
         let issuer = TokenId(share.issuer);
-        let (key, token) = self.key_and_token(issuer)?;
+        let (key, token) = self.key_and_token(issuer).await?;
         let (digest, permission) = match token {
             Some(token) => (token.secret, Permission::of_token(&token)),
             None if issuer == NOBODY && self.is_open() => {
@@ -109,10 +122,8 @@ impl Authorizer {
         permission.require(&Requirement::Files(TokenScope::Read, share.path.clone()))?;
         Ok(permission.directory)
     }
-}
 
-impl Credentials for Authorizer {
-    fn look_up(&self, access_key: Option<&str>) -> Result<Identity, S3Error> {
+    async fn s3_identity(&self, access_key: Option<&str>) -> Result<Identity, S3Error> {
         const REMEDY: &str = "`quorumfs token create NAME --s3` creates keys";
         let unknown = || {
             Code::InvalidAccessKeyId.because(format!(
@@ -127,12 +138,18 @@ impl Credentials for Authorizer {
                 None => Err(Code::AccessDenied.because(format!("the request is not signed; {REMEDY}"))),
             };
         };
-        let (key, token) = self.key_and_token(id)?;
+        let (key, token) = self.key_and_token(id).await?;
         let token = token.ok_or_else(unknown)?;
         let permission = Permission::of_token(&token).ok_or_else(|| {
             Code::ExpiredToken.because(format!("the token of this access key has expired; {REMEDY}"))
         })?;
         Ok(identity(Some(s3_secret(&key, id, &token.secret)), permission))
+    }
+}
+
+impl Credentials for Authorizer {
+    fn look_up<'a>(&'a self, access_key: Option<&'a str>) -> BoxFuture<'a, Result<Identity, S3Error>> {
+        Box::pin(self.s3_identity(access_key))
     }
 }
 

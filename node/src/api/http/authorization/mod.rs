@@ -9,12 +9,13 @@
 //! needs a credential. S3 keys and share links are [`derived`] from tokens.
 
 pub(in crate::api) mod derived;
+mod freshness;
 pub(in crate::api) mod login;
 pub(crate) mod own_token;
 pub(in crate::api) mod requirement;
 
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -29,6 +30,7 @@ use quorumfs_metadata::{Token, TokenId, TokenScope, View};
 use quorumfs_proto::{Name, Timestamp};
 use tracing::{error, warn};
 
+use self::freshness::Freshness;
 use self::own_token::OwnToken;
 use self::requirement::{Requirement, endpoint_of, is_public, requirement_of};
 use crate::api::token_text::TokenText;
@@ -120,16 +122,23 @@ pub struct Authorizer {
     said: Mutex<RecentMessages>,
     /// Whether the node serves HTTPS, in which case the cookie is marked `Secure`.
     is_encrypted: bool,
+    freshness: Freshness,
 }
 
 impl Authorizer {
     /// Creates an authorizer for `node`, whose local admin token is `own`. A node without one requires no credentials.
-    pub fn new(node: Arc<Node>, own: Option<OwnToken>, is_encrypted: bool) -> Authorizer {
+    pub fn new(
+        node: Arc<Node>,
+        own: Option<OwnToken>,
+        is_encrypted: bool,
+        request_timeout: Duration,
+    ) -> Authorizer {
         Authorizer {
             node,
             own,
             said: Mutex::default(),
             is_encrypted,
+            freshness: Freshness::new(request_timeout),
         }
     }
 

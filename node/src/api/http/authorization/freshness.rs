@@ -1,0 +1,75 @@
+//! Limits how outdated the tokens are against which this node checks S3 keys and share links.
+//!
+//! A node serves files through the leader even while its own metadata lags, so it would otherwise honour a revoked token for as long.
+//!
+//! Invariant: at most one call to the leader is in progress, because unauthenticated requests can cause one.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_gateway::files::error::ApiError;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Tracks when this node last caught up with the leader.
+pub(super) struct Freshness {
+    /// This node has applied all changes that were acknowledged before this time.
+    confirmed: Mutex<Option<Instant>>,
+    asking: tokio::sync::Mutex<()>,
+    timeout: Duration,
+}
+
+impl Freshness {
+    pub(super) fn new(timeout: Duration) -> Freshness {
+        Freshness {
+            confirmed: Mutex::default(),
+            asking: tokio::sync::Mutex::default(),
+            timeout,
+        }
+    }
+
+    /// Waits until `node` has applied all changes that are older than `lag_max`. Fails with 503 after the timeout.
+    pub(super) async fn require(&self, node: &Node, lag_max: Duration) -> Result<(), ApiError> {
+        let began = Instant::now();
+        let is_fresh = || self.confirmed.lock().is_some_and(|at| at + lag_max >= began);
+        if is_fresh() {
+            return Ok(());
+        }
+        let parts = node
+            .parts()
+            .ok_or_else(|| ApiError::unavailable(node.not_ready()))?;
+        let confirm = Box::pin(async {
+            let _turn = self.asking.lock().await;
+            while !is_fresh() {
+                let asked = Instant::now();
+                if catch_up(parts).await {
+                    *self.confirmed.lock() = Some(asked);
+                } else {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+            }
+        });
+        tokio::time::timeout(self.timeout, confirm).await.map_err(|_| {
+            ApiError::unavailable(
+                "this node cannot check credentials, because it has no majority or lags behind the leader",
+            )
+            .hint("retry on another node, or try again shortly")
+        })
+    }
+}
+
+/// Returns whether this node has caught up. It stops waiting for a leader that has been replaced.
+async fn catch_up(parts: &Components) -> bool {
+    let leader = || parts.consensus.leader().map(|leader| leader.id);
+    let asked = leader();
+    let replaced = async {
+        while leader() == asked {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        result = parts.repair.come_up_to_date() => result.is_ok(),
+        () = replaced => false,
+    }
+}
