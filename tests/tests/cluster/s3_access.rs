@@ -214,6 +214,10 @@ fn a_share_link_serves_one_path_on_every_node_until_it_ends() {
     assert_eq!(reply.text(), "contents");
     assert_eq!(reply.header("content-security-policy"), Some("sandbox"));
     assert_eq!(stranger.get_with(&file, ("range", "bytes=3-6")).text(), "tent");
+    assert_eq!(
+        stranger.get(&directory).header("cache-control"),
+        Some("private, no-cache")
+    );
     stranger.ask("PUT", &file, "changed").expect(&[405]);
     stranger.get(&file.replace("a%20b.html", "other")).expect(&[403]);
     for at in "/shared/".len()..file.len() {

@@ -6,7 +6,7 @@
 //! Invariant: a link reaches only its own path, and only while that has the same kind. Its query is ignored.
 
 use axum::extract::Request;
-use axum::http::header::REFERRER_POLICY;
+use axum::http::header::{CACHE_CONTROL, REFERRER_POLICY};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use base64::Engine as _;
@@ -153,6 +153,8 @@ impl Gateway {
         let headers = response.headers_mut();
         headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
         headers.insert("x-robots-tag", HeaderValue::from_static("noindex"));
+        // A proxy's cache would serve an archive after its link has ended.
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
         Ok(response)
     }
 }
