@@ -171,6 +171,7 @@ pub async fn serve_http(
         if let (Some(listener), Some(s3)) = (s3_listener, config.s3) {
             let router = gateway.s3(S3Options {
                 credentials: authorizer,
+                address: s3.address,
                 domains: s3.domains,
             });
             let router = with_s3_metrics(until_stopping::<S3Error>(router, stopping), &node);

@@ -39,11 +39,35 @@ impl Address {
     }
 }
 
-fn bucket_in_host<'a>(host: &'a str, domains: &[String]) -> Option<&'a str> {
-    let host = host
-        .rsplit_once(':')
+/// Rejects a subdomain of the node's advertised `address` that `domains` do not cover. Clients derive such hosts from the endpoint,
+/// and in path style the beginning of their key would be taken for the bucket.
+pub fn check_host(host: &str, address: &str, domains: &[String]) -> Result<(), S3Error> {
+    let [host, own] = [host, address].map(|text| host_name(text).to_ascii_lowercase());
+    let is_subdomain = host
+        .strip_suffix(own.as_str())
+        .is_some_and(|start| start.ends_with('.'));
+    if is_subdomain && !domains.contains(&host) && bucket_in_host(&host, domains).is_none() {
+        return Err(unknown_domain());
+    }
+    Ok(())
+}
+
+/// Returns the error for a request in virtual-host style whose domain is not configured.
+pub fn unknown_domain() -> S3Error {
+    Code::InvalidRequest.because(
+        "the bucket seems to be part of the host name; enable path-style addresses in the client, or start the nodes with \
+         --s3-domain and the host name of the client's endpoint",
+    )
+}
+
+fn host_name(host: &str) -> &str {
+    host.rsplit_once(':')
         .map_or(host, |(name, _port)| name)
-        .trim_end_matches('.');
+        .trim_end_matches('.')
+}
+
+fn bucket_in_host<'a>(host: &'a str, domains: &[String]) -> Option<&'a str> {
+    let host = host_name(host);
     let is_domain =
         |name: &str| name == "localhost" || domains.iter().any(|domain| domain.eq_ignore_ascii_case(name));
     if is_domain(host) {

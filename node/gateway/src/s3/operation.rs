@@ -5,7 +5,7 @@
 
 use axum::http::{HeaderMap, Method};
 
-use super::address::Address;
+use super::address::{Address, unknown_domain};
 use super::error::{Code, S3Error};
 use super::unsupported;
 use super::uri::Parameters;
@@ -73,7 +73,16 @@ impl Operation {
         use Address::{Bucket, Object, Service};
         let has = |name: &str| parameters.has(name);
         let is_copy = headers.contains_key("x-amz-copy-source");
+        // Several SDKs name the operation in `x-id`.
+        let is_for_object = parameters
+            .get("x-id")
+            .is_some_and(|name| name.ends_with("Object"));
         let operation = match (address, method.as_str()) {
+            // A client would read the list of buckets as an empty bucket, and a sync would then delete its local files.
+            (Service, "GET") if ["list-type", "encoding-type", "max-keys"].into_iter().any(has) => {
+                return Err(unknown_domain());
+            }
+            (Bucket(_), _) if is_for_object => return Err(unknown_domain()),
             (Service, "GET") => Operation::ListBuckets,
             (Bucket(_), "GET") if unsupported::bucket_setting(parameters).is_some() => {
                 return Ok(Operation::GetBucketSetting);

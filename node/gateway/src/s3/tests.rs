@@ -4,7 +4,7 @@ use axum::http::Request;
 use bytes::Bytes;
 use quorumfs_proto::Timestamp;
 
-use super::address::{Address, copy_source};
+use super::address::{Address, check_host, copy_source};
 use super::chunked::Decoder;
 use super::error::{Code, S3Error};
 use super::head::Head;
@@ -249,6 +249,12 @@ fn a_request_is_never_taken_for_another() {
         ("PUT /b/k?partNumber=1", "NotImplemented"),
         ("POST /b/k?restore", "NotImplemented"),
         ("GET /b?versions", "NotImplemented"),
+        ("GET /?x-id=ListBuckets&prefix=a", "ListBuckets"),
+        ("GET /?list-type=2\nhost: b.example.org", "InvalidRequest"),
+        (
+            "DELETE /k?x-id=DeleteObject\nhost: b.example.org",
+            "InvalidRequest",
+        ),
         ("PATCH /b/k", "MethodNotAllowed"),
         ("GET /b?prefix=a&prefix=b", "InvalidArgument"),
         ("DELETE /b//", "InvalidKey"),
@@ -270,6 +276,16 @@ fn a_request_is_never_taken_for_another() {
     ] {
         let found = parse(request).map_or_else(|error| error.code.name(), |head| head.operation.name());
         assert_eq!(found, expected, "{request}");
+    }
+}
+
+#[test]
+fn a_subdomain_of_the_endpoint_must_be_configured() {
+    let accepts = |host: &str, domain: &str| check_host(host, "Store.test:9000", &[domain.into()]).is_ok();
+    assert!(!accepts("b.store.test:9000", "other.test"));
+    assert!(accepts("b.store.test:9000", "store.test"));
+    for host in ["store.test:9000", "restore.test", "s3.store.test", "[::1]:9000"] {
+        assert!(accepts(host, "s3.store.test"), "{host}");
     }
 }
 

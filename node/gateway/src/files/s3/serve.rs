@@ -29,12 +29,14 @@ use crate::s3::address::{self, Address};
 use crate::s3::error::{Code, S3Error};
 use crate::s3::head::{self, Head};
 use crate::s3::operation::Operation;
-use crate::s3::unsupported;
+use crate::s3::{signature, unsupported};
 
 /// The dependencies of the S3 API.
 pub struct S3Options {
     /// The source of secrets and permissions.
     pub credentials: Arc<dyn Credentials>,
+    /// The advertised `HOST:PORT`.
+    pub address: String,
     /// The domains, besides `localhost`, whose subdomains name buckets.
     pub domains: Vec<String>,
 }
@@ -58,7 +60,9 @@ async fn serve(State(server): State<Arc<Server>>, request: Request) -> Response 
     let body = lingering(body, expects_continue);
     let mut operation = Operation::Unknown;
     let handling = async {
-        let head = Head::parse(parts, &server.options.domains)?;
+        let options = &server.options;
+        address::check_host(signature::host(&parts), &options.address, &options.domains)?;
+        let head = Head::parse(parts, &options.domains)?;
         operation = head.operation;
         let request = server.admit(method, head, body, progress).await?;
         if request.method.is_safe() {
