@@ -3,7 +3,10 @@
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 
+use nix::sys::signal::Signal;
+use quorumfs_tests::environment::Finally;
 use quorumfs_tests::http::Reply;
+use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::s3::S3;
 use quorumfs_tests::{Cluster, Sandbox, posix};
 
@@ -210,4 +213,24 @@ fn uploads_are_listed_in_pages_until_they_are_aborted() {
     assert_eq!(s3.get("/bucket/empty").expect(&[200]).text(), "");
     s3.post("/bucket/empty/below?uploads", "")
         .expect_error(409, "KeyConflict");
+}
+
+#[test]
+fn an_upload_ends_without_waiting_for_a_mount_that_works_elsewhere() {
+    let sandbox = Sandbox::light("s3-paused-mount");
+    let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
+    let (s3, mount) = (cluster.s3(1), cluster.mount_with(MountOptions::by_default()));
+    s3.put("/bucket", "").expect(&[200]);
+    s3.put("/elsewhere", "").expect(&[200]);
+    let [completed, aborted] = ["a", "b"].map(|key| create(&s3, key, &[]));
+    let parts = part(&s3, &completed, 1, b"data");
+    part(&s3, &aborted, 1, b"data");
+    for number in 0..20 {
+        fs::write(mount.path(format!("elsewhere/{number}")), "data").expect("write");
+    }
+    mount.signal(Signal::SIGSTOP);
+    let _resume = Finally(|| mount.signal(Signal::SIGCONT));
+    // A request would time out before the mount is evicted.
+    complete(&s3, &completed, &[], &parts).expect(&[200]);
+    s3.delete(&aborted).expect(&[204]);
 }

@@ -3,21 +3,62 @@
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::table::QuotaSpace;
 use quorumfs_metadata::View;
-use quorumfs_proto::command::{NameUse, Signature, Target};
+use quorumfs_proto::command::{Condition, NameUse, Signature, Target};
 use quorumfs_proto::lease::Allowance;
+use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::{Attributes, Command, FileKind, InodeNumber, Operation};
+
+/// Maximum number of entries of a removed directory whose leases are recalled individually. A multipart upload has no more parts.
+const REMOVED_FILES_MAX: u64 = 10_000;
 
 /// Returns the inodes that `command` reads or writes.
 pub fn concerned_inodes(view: &View, command: &Command) -> ShownInodes {
-    let removes_tree = |operation: &Operation| {
-        let is_tree = |found: Attributes| found.kind == FileKind::Directory && found.size > 0;
-        matches!(operation, Operation::Remove { .. }) && found_by(view, operation).any(is_tree)
-    };
-    if command.operations.iter().any(removes_tree) {
-        return ShownInodes::Any;
-    }
     let lookup = |parent, name: &_| Some(view.lookup(parent, name).ok()?.inode);
-    ShownInodes::These(command.concerned_inodes(lookup))
+    let mut inodes = command.concerned_inodes(lookup);
+    let trees = command
+        .operations
+        .iter()
+        .filter(|operation| matches!(operation, Operation::Remove { .. }))
+        .flat_map(|operation| found_by(view, operation))
+        .filter(|found| found.kind == FileKind::Directory && found.size > 0);
+    for (index, tree) in trees.enumerate() {
+        // Reading at most one directory bounds the work.
+        let Some(files) = (index == 0)
+            .then(|| removed_files(view, command, &tree))
+            .flatten()
+        else {
+            return ShownInodes::Any;
+        };
+        inodes.extend(files);
+        inodes.sort_unstable();
+        inodes.dedup();
+    }
+    ShownInodes::These(inodes)
+}
+
+/// Returns all inodes below `directory`, if it has no subdirectories and `command` fails once it gains an entry. The end of a
+/// multipart upload is such a command, and must not wait for mounts that work elsewhere.
+fn removed_files(view: &View, command: &Command, directory: &Attributes) -> Option<Vec<InodeNumber>> {
+    let requires_version = |operation: &Operation| match operation {
+        Operation::Require(Condition::Entry { seen: Some(seen), .. }) => {
+            seen.inode == directory.inode
+                && seen
+                    .content_version
+                    .is_some_and(|version| version <= directory.content_version)
+        }
+        _ => false,
+    };
+    if directory.size > REMOVED_FILES_MAX || !command.operations.iter().any(requires_version) {
+        return None;
+    }
+    let page = view
+        .read_directory(directory.inode, 0, u32::MAX, EntryDetail::Name)
+        .ok()
+        .filter(|page| page.end)?;
+    page.entries
+        .iter()
+        .map(|entry| (entry.kind != FileKind::Directory).then_some(entry.inode))
+        .collect()
 }
 
 /// Whether `command` changes which quotas apply to a directory. That invalidates the allowances of all write leases, including the

@@ -70,7 +70,11 @@ pub(super) async fn create(request: S3Request) -> Result<Response, S3Error> {
 pub(super) async fn abort(request: S3Request) -> Result<Response, S3Error> {
     let upload = Upload::find(&request).await?;
     let operations = vec![unlocked(&request, &upload.id, PathUse::Removes), upload.removal()];
-    if_exists(request.access.apply(operations).await)?.ok_or_else(no_such_upload)?;
+    // Without this condition, the leader must recall the write leases of all mounts. It fails only if a part has just arrived.
+    let if_unchanged = [vec![upload.unchanged()], operations.clone()].concat();
+    if if_exists(request.access.apply(if_unchanged).await)?.is_none() {
+        if_exists(request.access.apply(operations).await)?.ok_or_else(no_such_upload)?;
+    }
     prune(&request.access, upload.bucket).await;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
