@@ -234,3 +234,22 @@ fn an_upload_ends_without_waiting_for_a_mount_that_works_elsewhere() {
     complete(&s3, &completed, &[], &parts).expect(&[200]);
     s3.delete(&aborted).expect(&[204]);
 }
+
+#[test]
+fn the_quota_of_parts_is_available_as_soon_as_their_upload_ends() {
+    let sandbox = Sandbox::light("s3-part-quota");
+    let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
+    let (s3, mount) = (cluster.s3(1), cluster.mount());
+    s3.put("/bucket", "").expect(&[200]);
+    posix::set_xattr(&mount.path("bucket"), "user.quorumfs.quota", b"bytes=48KiB", 0).expect("a quota");
+    let data = vec![7; 32 << 10];
+    for _ in 0..3 {
+        let [completed, aborted] = ["a", "b"].map(|key| create(&s3, key, &[]));
+        part(&s3, &aborted, 1, &data);
+        s3.delete(&aborted).expect(&[204]);
+        complete(&s3, &completed, &[], &part(&s3, &completed, 1, &data)).expect(&[200]);
+        s3.put("/bucket/small", "data").expect(&[200]);
+        s3.delete("/bucket/a").expect(&[204]);
+        s3.delete("/bucket/small").expect(&[204]);
+    }
+}

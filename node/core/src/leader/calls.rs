@@ -30,9 +30,13 @@ use super::names::NamesInUse;
 use super::read::ReadPath;
 use super::removals::{self, Removers};
 use super::rewrite::Rewriter;
+use super::sessions::RECLAIM_WORK_MAX;
 use super::snapshots::SnapshotKeeper;
 use super::space_advice::space_advice;
 use super::write::WritePath;
+
+/// Maximum number of steps that free removed trees for one command. The largest multipart upload takes ten.
+const REGAINING_STEPS_MAX: usize = 16;
 
 /// Executes commands and queries on the leader.
 pub struct LeaderCalls {
@@ -155,6 +159,7 @@ impl LeaderCalls {
         let (quotas, growth) = self.growth_below_quotas(command)?;
         let claim = (!quotas.is_empty()).then(|| leases.claim(quotas.clone(), growth));
         if growth != Allowance::default() {
+            self.regain_quota(&quotas, growth).await?;
             let spaces = footprint::spaces(&self.view()?, &quotas);
             leases.wait_until_covered(&spaces).await;
         }
@@ -246,6 +251,30 @@ impl LeaderCalls {
             return Ok((quotas, Allowance::default()));
         }
         Ok((quotas, footprint::growth_max(&view, command)))
+    }
+
+    /// Frees removed trees while `growth` does not fit `quotas`. Their files count until then, so a multipart upload that has just
+    /// been completed counts twice.
+    async fn regain_quota(&self, quotas: &[InodeNumber], growth: Allowance) -> Result<(), Refusal> {
+        let may_help = |view: View| {
+            view.feature_level() >= level::OBJECTS
+                && footprint::spaces(&view, quotas)
+                    .iter()
+                    .any(|space| !space.left.covers(growth))
+                && matches!(view.is_removing_tree(), Ok(true))
+        };
+        for _ in 0..REGAINING_STEPS_MAX {
+            if !may_help(self.view()?) {
+                break;
+            }
+            let step = LogBody::Reclaim {
+                work_max: RECLAIM_WORK_MAX,
+            };
+            if Box::pin(self.write_path.housekeep(step)).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the write leases that `session` should get with `command`, if any, and makes the command record the new ones.

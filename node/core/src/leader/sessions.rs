@@ -49,7 +49,7 @@ const HELD_PER_COMMAND_MAX: usize = 4096;
 const ASKED_PER_S_MAX: u64 = 200;
 
 /// Rows freed by one command: keeps each apply short.
-const RECLAIM_WORK_MAX: u32 = 1024;
+pub(super) const RECLAIM_WORK_MAX: u32 = 1024;
 /// Number of directory entries that one command counts for quotas.
 const COUNTED_ENTRIES_MAX: u32 = 4096;
 /// Limits for feature levels below [`level::BOUNDED_WORK`]: inodes reclaimed in one check, extents of an inode freed by one command,

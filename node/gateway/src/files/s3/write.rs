@@ -21,6 +21,10 @@ use crate::files::store::{Parents, Replace, Staged, Target, Upload};
 use crate::s3::checksums::{Digests, Expected};
 use crate::s3::error::{Code, S3Error};
 
+/// A command that directly follows the completion of an upload in the log finds its parts still counted. The leader frees them
+/// before the next attempt, which clients would not make.
+const QUOTA_ATTEMPTS_MAX: usize = 3;
+
 /// A write whose key and preconditions were acceptable when it began.
 pub(super) struct ObjectWrite {
     upload: Upload,
@@ -113,7 +117,14 @@ impl ObjectWrite {
         self.is_target_used = true;
         self.target.required.extend(before);
         self.target.object = Some(change);
-        let stored = self.upload.try_link(staged, &self.target).await?;
+        let mut attempts = 0;
+        let stored = loop {
+            attempts += 1;
+            match self.upload.try_link(staged, &self.target).await {
+                Err(error) if error.code == "quota_exceeded" && attempts < QUOTA_ATTEMPTS_MAX => {}
+                linked => break linked?,
+            }
+        };
         Ok(stored.map(|stored| Object {
             attributes: stored.attributes,
             record: match self.target.object.take() {
