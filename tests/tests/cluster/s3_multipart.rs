@@ -252,4 +252,10 @@ fn the_quota_of_parts_is_available_as_soon_as_their_upload_ends() {
         s3.delete("/bucket/a").expect(&[204]);
         s3.delete("/bucket/small").expect(&[204]);
     }
+
+    // A setting of the directory of the uploads outlasts them.
+    let (upload, uploads) = (create(&s3, "a", &[]), mount.path("bucket/.s3-uploads"));
+    posix::set_xattr(&uploads, "user.quorumfs.quota", b"bytes=1MiB", 0).expect("a quota");
+    s3.delete(&upload).expect(&[204]);
+    assert!(uploads.exists());
 }

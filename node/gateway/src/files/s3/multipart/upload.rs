@@ -58,6 +58,10 @@ impl Upload {
                 inode: Target::Created(1),
                 change: ObjectChange::record(record),
             },
+            Operation::SetObject {
+                inode: Target::Created(0),
+                change: ObjectChange::ImplicitIfNew,
+            },
         ]
     }
 
@@ -171,18 +175,20 @@ pub(super) fn unchanged(parent: InodeNumber, name: Name, seen: &Attributes) -> O
     })
 }
 
-/// Removes the `.s3-uploads` of `bucket` if it is empty. Errors are ignored, because the search for abandoned uploads tries again.
+/// Removes the `.s3-uploads` of `bucket` if it is empty and implicit, so that it keeps a quota or an exclusion from snapshots. Errors
+/// are ignored, because the search for abandoned uploads tries again.
 pub(super) async fn prune(access: &Access, bucket: InodeNumber) {
     let name = uploads_name();
-    if access
-        .lookup(bucket, &name)
-        .await
-        .is_ok_and(|found| found.size == 0)
-    {
-        let parent = Target::Inode(bucket);
-        let _ = access
-            .apply(vec![Operation::RemoveDirectory { parent, name }])
-            .await;
+    let query = Query::object(bucket, vec![name.clone()], ObjectDetail::default());
+    let found = access.query(query).await.ok().and_then(|lookup| lookup.found);
+    if let Some(found) = found.filter(|found| found.is_implicit && found.attributes.size == 0) {
+        let (parent, directory) = (Target::Inode(bucket), found.attributes.inode);
+        let operations = vec![
+            unchanged(bucket, name.clone(), &found.attributes),
+            Operation::Require(Condition::Implicit { directory }),
+            Operation::RemoveDirectory { parent, name },
+        ];
+        let _ = access.apply(operations).await;
     }
 }
 
