@@ -154,6 +154,7 @@ impl SnapshotKeeper {
     pub fn note_read(&self, query: &Query) {
         let inode = match query {
             Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } => *inode,
+            Query::Object { from, detail, .. } if detail.extents => *from,
             Query::ListKeys(keys) => keys.from,
             _ => return,
         };
