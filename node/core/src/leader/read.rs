@@ -214,14 +214,18 @@ impl ReadPath {
             }
             _ => return Err(reason),
         }
-        let found = self.fetch_from_peers(id, offset, length, responded).await;
+        let was_referenced = self.is_referenced(id);
+        let found = self
+            .fetch_from_peers(id, offset, length, was_referenced, responded)
+            .await;
         match &found {
             // Only a chunk that exists elsewhere is worth recovering; a chunk that no node has may be dead.
             Some(_) => {
                 let recovery = self.recovery.clone();
                 drop(quorumfs_runtime::blocking(move || recovery.request_fetch(id)));
             }
-            None if self.is_referenced(id) => {
+            // A node that was behind has searched only briefly, which proves nothing.
+            None if was_referenced && self.is_referenced(id) => {
                 warn!(chunk = %id, %reason, "no reachable node holds a requested chunk")
             }
             // The file has changed since the client read its extents. The client will read them again.
@@ -247,11 +251,11 @@ impl ReadPath {
         id: ChunkId,
         offset: u32,
         length: u32,
+        is_referenced: bool,
         responded: &mut Vec<(NodeId, FetchError)>,
     ) -> Option<ChunkRange> {
         let (order, mut asked) = (self.placement.fetch_order(id), FuturesUnordered::new());
         let mut members = order.iter();
-        let is_referenced = self.is_referenced(id);
         let patience = if is_referenced {
             NEXT_PEER_AFTER
         } else {
