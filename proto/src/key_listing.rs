@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::InodeNumber;
 use crate::name::Name;
-use crate::object::Object;
+use crate::object::ObjectSummary;
 
 /// Maximum size of a key, as in S3.
 pub const KEY_BYTES_MAX: usize = 1024;
@@ -91,8 +91,8 @@ pub fn after_prefix(prefix: &[u8]) -> Vec<u8> {
 pub struct KeyEntry {
     /// The key or the common prefix.
     pub key: String,
-    /// The object, whose record has no headers; `None` for a common prefix.
-    pub object: Option<Object>,
+    /// The object; `None` for a common prefix.
+    pub object: Option<ObjectSummary>,
 }
 
 /// The reason why a page has no further entries.
@@ -125,7 +125,7 @@ impl KeyPage {
     /// Returns the inodes whose deferred changes could alter the page.
     pub fn shown(&self) -> impl Iterator<Item = InodeNumber> {
         let objects = self.entries.iter().filter_map(|entry| entry.object.as_ref());
-        let objects = objects.map(|object| object.attributes.inode);
+        let objects = objects.map(|object| object.inode);
         self.directories.iter().copied().chain(objects)
     }
 }

@@ -1,16 +1,18 @@
 //! The data that S3 keeps about a file or directory, beyond its attributes.
 //!
 //! Invariants:
-//! - [`Object::etag`] alone decides an ETag.
+//! - [`Object::summary`] alone decides an ETag.
 //! - A record describes one version of a file's data. After any change to the data, the file has no record, because even user
 //!   metadata may contain digests.
 //!
 //! These types are stored in the log and in the metadata. Append variants, and do not change fields.
 
+use std::fmt;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::attributes::{Attributes, FileKind};
+use crate::attributes::{Attributes, FileKind, Timestamp};
 use crate::chunk::Extent;
 use crate::codec;
 use crate::error::FsError;
@@ -23,7 +25,7 @@ pub const PARTS_MAX: usize = 10_000;
 /// Maximum size of the checksum of a part: that of a SHA-256.
 const DIGEST_BYTES_MAX: usize = 32;
 /// The MD5 of no data.
-const EMPTY_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
+const EMPTY_MD5: u128 = 0xd41d_8cd9_8f00_b204_e980_0998_ecf8_427e;
 
 /// An algorithm of the `x-amz-checksum-*` headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,19 +136,62 @@ pub struct Object {
 }
 
 impl Object {
-    /// Returns the ETag, without quotes. If no MD5 is known, it ends in `-1` like that of a multipart upload, so that clients do
-    /// not compare it with the MD5 of the data.
+    /// Returns the ETag, without quotes.
     pub fn etag(&self) -> String {
-        let record = self.record.as_ref();
-        let digest = record.and_then(|record| Some((u128::from_be_bytes(record.md5?), record.part_count)));
-        match digest {
-            Some((md5, 0)) => format!("{md5:032x}"),
-            Some((md5, parts)) => format!("{md5:032x}-{parts}"),
-            None if self.attributes.kind == FileKind::Directory => EMPTY_ETAG.to_string(),
+        self.summary().etag.to_string()
+    }
+
+    /// Returns what a listing shows. If no MD5 is known, the ETag ends in `-1` like that of a multipart upload, so that clients do
+    /// not compare it with the MD5 of the data.
+    pub fn summary(&self) -> ObjectSummary {
+        let (attributes, record) = (&self.attributes, self.record.as_ref());
+        let is_directory = attributes.kind == FileKind::Directory;
+        let (digest, part_count) = match record.and_then(|record| Some((record.md5?, record.part_count))) {
+            Some(recorded) => recorded,
+            None if is_directory => (EMPTY_MD5.to_be_bytes(), 0),
             None => {
-                let inode = self.attributes.inode.in_present();
-                format!("{:016x}{:016x}-1", inode.0, self.attributes.content_version)
+                let inode = u128::from(attributes.inode.in_present().0);
+                (
+                    ((inode << 64) | u128::from(attributes.content_version)).to_be_bytes(),
+                    1,
+                )
             }
+        };
+        ObjectSummary {
+            inode: attributes.inode,
+            size: if is_directory { 0 } else { attributes.size },
+            mtime: attributes.mtime,
+            etag: ETag { digest, part_count },
+        }
+    }
+}
+
+/// What a listing shows of an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectSummary {
+    /// The inode.
+    pub inode: InodeNumber,
+    /// The size in bytes; 0 for a folder marker.
+    pub size: u64,
+    /// The time of the last change of the data.
+    pub mtime: Timestamp,
+    /// The ETag.
+    pub etag: ETag,
+}
+
+/// An ETag, which is displayed without quotes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ETag {
+    digest: [u8; 16],
+    part_count: u16,
+}
+
+impl fmt::Display for ETag {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let digest = u128::from_be_bytes(self.digest);
+        match self.part_count {
+            0 => write!(out, "{digest:032x}"),
+            count => write!(out, "{digest:032x}-{count}"),
         }
     }
 }

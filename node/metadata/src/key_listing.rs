@@ -12,13 +12,13 @@ use quorumfs_proto::key_listing::{
     KEY_BYTES_MAX, KEYS_REPLY_MAX, KeyEntry, KeyPage, KeyQuery, PageEnd, UPLOADS_DIRECTORY, after_key,
     after_prefix,
 };
-use quorumfs_proto::object::Object;
+use quorumfs_proto::object::{Object, ObjectSummary};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
 use crate::fault::Failure;
 use crate::limits::UNSORTED_ENTRIES_MAX;
 use crate::overlay::{Direction, KeyRange};
-use crate::tables::{DirentRecord, Rows as _, SortedNames, key_segment};
+use crate::tables::{Rows as _, SortedEntry, SortedNames, key_segment};
 use crate::view::View;
 
 /// The number of rows after which a query ends: some tens of milliseconds of work.
@@ -27,7 +27,7 @@ pub(crate) const ROWS_MAX: usize = if cfg!(test) { 60 } else { 32_768 };
 const INDEX_BATCH_ROWS: usize = if cfg!(test) { 3 } else { 32 };
 
 /// A directory entry with its [`key_segment`].
-type Entry = (Vec<u8>, DirentRecord);
+type Entry = (Vec<u8>, SortedEntry);
 
 /// A directory that the walk has entered.
 struct Level {
@@ -115,7 +115,7 @@ impl Walk<'_> {
                 let kind = FileKind::Directory;
                 (
                     rest[..=slash].to_vec(),
-                    found.map(|inode| DirentRecord { inode, kind }),
+                    found.map(|inode| SortedEntry::new(inode, kind)),
                 )
             } else {
                 while level.pending.pop_if(|(segment, _)| segment[..] < *rest).is_some() {}
@@ -151,7 +151,7 @@ impl Walk<'_> {
     }
 
     /// Lists, enters or skips the entry at `path`.
-    fn visit(&mut self, path: &[u8], entry: Option<DirentRecord>) -> Result<(), Failure> {
+    fn visit(&mut self, path: &[u8], entry: Option<SortedEntry>) -> Result<(), Failure> {
         self.advance(path.to_vec());
         if !self.is_within(&self.query.prefix) {
             return Ok(());
@@ -163,8 +163,11 @@ impl Walk<'_> {
             Some((key, entry)) if entry.kind == FileKind::File => match self.query.common_prefix(key) {
                 Some(common) => self.add(common, None),
                 None => {
-                    let object = self.object(entry.inode)?;
-                    self.add(key, Some(object));
+                    let summary = match entry.summary {
+                        Some(summary) => summary,
+                        None => self.object(entry.inode)?.summary(),
+                    };
+                    self.add(key, Some(summary));
                 }
             },
             _ if path.ends_with(b"/") => self.advance(after_prefix(path)),
@@ -185,7 +188,7 @@ impl Walk<'_> {
                     return Ok(());
                 }
             } else if is_marker {
-                self.add(&key, Some(object));
+                self.add(&key, Some(object.summary()));
             }
             self.advance(after_key(key.as_bytes()));
         }
@@ -220,14 +223,10 @@ impl Walk<'_> {
 
     fn object(&mut self, inode: InodeNumber) -> Result<Object, Failure> {
         self.rows += 2;
-        let mut object = self.view.object(self.view.named(inode)?)?;
-        if let Some(record) = &mut object.record {
-            record.headers = Vec::new();
-        }
-        Ok(object)
+        self.view.object(self.view.named(inode)?)
     }
 
-    fn add(&mut self, key: &str, object: Option<Object>) {
+    fn add(&mut self, key: &str, object: Option<ObjectSummary>) {
         self.advance(self.query.position_after(key));
         let key = key.to_string();
         self.page.entries.push(KeyEntry { key, object });
@@ -260,7 +259,7 @@ impl Level {
                 let (inode, kind) = (entry.inode, entry.kind);
                 let segment = key_segment(&entry.name, kind);
                 if segment[..] >= *first {
-                    self.pending.push((segment, DirentRecord { inode, kind }));
+                    self.pending.push((segment, SortedEntry::new(inode, kind)));
                 }
                 if self.pending.len() == 2 * UNSORTED_ENTRIES_MAX {
                     self.keep_lowest();

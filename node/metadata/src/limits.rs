@@ -36,7 +36,7 @@ pub const COMMAND_FREED_EXTENTS_MAX: u32 = if cfg!(test) { 3 } else { 4096 };
 pub(super) const UNSORTED_ENTRIES_MAX: usize = if cfg!(test) { 4 } else { 4096 };
 
 /// The number of entries that one command copies into an index, which is a few milliseconds of work.
-pub(super) const SORTED_PER_STEP: usize = if cfg!(test) { 3 } else { 2048 };
+pub(super) const SORTED_PER_STEP: usize = if cfg!(test) { 3 } else { 512 };
 
 /// Maximum number of unfinished truncations of a file. A further truncation waits until the older ones have been processed.
 pub(super) const CUTS_MAX: usize = if cfg!(test) { 3 } else { 64 };

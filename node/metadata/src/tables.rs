@@ -35,7 +35,7 @@ pub(super) use records::{
     SnapshotSet, UnlinkedRecord, WalkRecord,
 };
 pub(super) use scopes::{ClusterKeyRow, MountTokens, RemovedTokens, Reservations, Scopes, SessionTokens};
-pub(super) use sorted_names::{SortedDirectories, SortedNames, key_segment};
+pub(super) use sorted_names::{SortedDirectories, SortedEntry, SortedNames, SummarizedFiles, key_segment};
 pub(super) use upload_buckets::UploadBuckets;
 pub(super) use versions::{Record, decode};
 
@@ -107,6 +107,7 @@ tables! {
     37 Reservations "reservations",
     38 SortedDirectories "sorted_directories",
     39 SortedNames "sorted_names",
+    40 SummarizedFiles "summarized_files",
 }
 
 impl Table {

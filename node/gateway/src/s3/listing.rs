@@ -103,17 +103,11 @@ impl<'a> Listing<'a> {
             self.version == ListVersion::V1 || self.text("fetch-owner").eq_ignore_ascii_case("true");
         for entry in entries {
             let Some(object) = &entry.object else { continue };
-            // The size of a directory is the number of its entries.
-            let size = if entry.key.ends_with('/') {
-                0
-            } else {
-                object.attributes.size
-            };
             xml.open("Contents")
                 .text("Key", self.encode(&entry.key))
-                .time("LastModified", object.attributes.mtime)
-                .text("ETag", format_args!("\"{}\"", object.etag()))
-                .text("Size", size)
+                .time("LastModified", object.mtime)
+                .text("ETag", format_args!("\"{}\"", object.etag))
+                .text("Size", object.size)
                 .text("StorageClass", "STANDARD");
             if has_owner {
                 xml.owner("Owner");

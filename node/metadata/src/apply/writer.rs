@@ -101,6 +101,11 @@ impl RowWriter {
             self.saving.fault = Some(fault);
         }
         let previous = Arc::make_mut(&mut self.layers.active).set(table, key.clone(), cell);
+        if matches!(table, Table::Inodes | Table::Xattrs)
+            && let Err(fault) = self.keep_summarized(&key)
+        {
+            self.saving.fault = Some(fault);
+        }
         self.undo_log.push(Change { table, key, previous });
     }
 

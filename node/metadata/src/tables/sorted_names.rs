@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorumfs_proto::object::ObjectSummary;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
+use serde::{Deserialize, Serialize};
 
-use super::records::DirentRecord;
 use super::{RowKey, Rows, Table};
 
 rows_by_number!(
@@ -15,13 +16,39 @@ rows_by_number!(
     Option<Bytes>
 );
 
-/// The entries of those directories: (directory, [`key_segment`]).
+rows_by_number!(
+    /// The key of the row of [`SortedNames`] that contains the summary of a file.
+    SummarizedFiles,
+    InodeNumber,
+    (InodeNumber, Vec<u8>)
+);
+
+/// A directory entry in an index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SortedEntry {
+    pub(crate) inode: InodeNumber,
+    pub(crate) kind: FileKind,
+    /// The current summary of a regular file. Without it, a listing has to read the inode and its record.
+    pub(crate) summary: Option<ObjectSummary>,
+}
+
+impl SortedEntry {
+    pub(crate) fn new(inode: InodeNumber, kind: FileKind) -> SortedEntry {
+        SortedEntry {
+            inode,
+            kind,
+            summary: None,
+        }
+    }
+}
+
+/// The entries of the directories that have an index: (directory, [`key_segment`]).
 pub(crate) struct SortedNames;
 
 impl Rows for SortedNames {
     const TABLE: Table = Table::SortedNames;
     type Key = (InodeNumber, Vec<u8>);
-    type Value = DirentRecord;
+    type Value = SortedEntry;
     fn key((directory, segment): &(InodeNumber, Vec<u8>)) -> RowKey {
         Arc::from([&directory.0.to_be_bytes()[..], segment].concat())
     }

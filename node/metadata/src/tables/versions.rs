@@ -63,6 +63,7 @@ macro_rules! single_layout {
 single_layout! {
     crate::retention::RetentionRecord,
     quorumfs_proto::layout::LayoutTable,
+    super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
     OmissionRecord, WalkRecord, ClusterKey, MountToken, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>,
     (), u32, u64, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
     MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget, Token,

@@ -6,17 +6,18 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use quorumfs_proto::command::{NewKind, RenameMode, Target};
 use quorumfs_proto::key_listing::{KeyQuery, PageEnd};
-use quorumfs_proto::object::{ObjectChange, ObjectRecord};
+use quorumfs_proto::object::{ObjectChange, ObjectRecord, ObjectSummary};
 use quorumfs_proto::query::{DirectoryEntry, EntryDetail};
 use quorumfs_proto::{Command, FileKind, FsError, InodeNumber, Name, Operation};
 
+use super::quotas::link;
 use super::snapshots::rename;
-use super::support::{Node, create, name};
+use super::support::{Node, create, name, truncate};
 use crate::View;
 use crate::key_listing::ROWS_MAX;
 use crate::overlay::visited;
 use crate::summary::Summary;
-use crate::tables::{SortedNames, key_segment};
+use crate::tables::{SortedNames, SummarizedFiles, key_segment};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 /// Names whose order depends on the slash after a directory.
@@ -51,8 +52,8 @@ const POSITIONS: &[&str] = &[
     ".s3-uploads/",
 ];
 
-/// Keys with their inodes, and common prefixes without.
-type Listed = Vec<(String, Option<InodeNumber>)>;
+/// Keys with their summaries, and common prefixes without.
+type Listed = Vec<(String, Option<ObjectSummary>)>;
 
 fn everything() -> KeyQuery {
     KeyQuery::new(ROOT, Vec::new())
@@ -88,7 +89,7 @@ fn modelled(view: &View, query: &KeyQuery, after: &str) -> Listed {
                     listed.insert(format!("{prefix}{first}{delimiter}"), None);
                 }
                 None if is_key => {
-                    listed.insert(key, Some(entry.inode));
+                    listed.insert(key, Some(object.summary()));
                 }
                 _ => {}
             }
@@ -108,7 +109,7 @@ fn list(node: &mut Node, mut query: KeyQuery) -> Listed {
         assert!(query.may_scan || query.from.is_past() || visited::rows() - before < 3 * ROWS_MAX as u64);
         assert!(page.entries.len() <= query.entries_max);
         for entry in page.entries {
-            listed.push((entry.key, entry.object.map(|object| object.attributes.inode)));
+            listed.push((entry.key, entry.object));
         }
         match page.end {
             PageEnd::Complete => return listed,
@@ -125,6 +126,21 @@ fn check_indexes(view: &View) {
     let indexed = &view.summary.sorted_directories;
     assert_eq!(*indexed, Summary::load(&view.layers).unwrap().sorted_directories);
     let mut rows = BTreeMap::from_iter(view.layers.scan_all::<SortedNames>().unwrap().map(Result::unwrap));
+    let mut summarized = BTreeMap::from_iter(
+        view.layers
+            .scan_all::<SummarizedFiles>()
+            .unwrap()
+            .map(Result::unwrap),
+    );
+    for (key, row) in rows.iter().filter(|(_, row)| row.summary.is_some()) {
+        let object = view.object(view.attributes(row.inode).unwrap()).unwrap();
+        assert_eq!(row.summary, Some(object.summary()));
+        assert_eq!(summarized.remove(&row.inode).as_ref(), Some(key));
+    }
+    assert!(
+        summarized.is_empty(),
+        "files without their summaries: {summarized:?}"
+    );
     for (directory, cursor) in indexed {
         for entry in entries(view, *directory) {
             match rows.remove(&(*directory, key_segment(&entry.name, entry.kind))) {
@@ -177,7 +193,7 @@ proptest! {
     #[test]
     fn listings_equal_the_model(
         steps in prop::collection::vec((
-            (0..20, 0..5usize, select(NAMES), 0..30usize, select(NAMES)),
+            (0..26, 0..5usize, select(NAMES), 0..30usize, select(NAMES)),
             (select(POSITIONS), select(POSITIONS), select(&["", "", "/", "/", "-", ".", "/a", "a/", "é"][..]), 1..9usize),
         ), 160),
     ) {
@@ -191,6 +207,9 @@ proptest! {
             if let (13, Operation::Rename { mode, .. }) = (action, &mut moving) {
                 *mode = RenameMode::Exchange;
             }
+            let files = entries(&node.view(), here).into_iter().filter(|entry| entry.kind == FileKind::File);
+            let file = files.cycle().nth(step).map_or(here, |entry| entry.inode);
+            let record = ObjectRecord { md5: Some([step as u8; 16]), ..ObjectRecord::default() };
             let operations = match action {
                 0..=3 => vec![create(here, text, NewKind::File)],
                 4 | 5 => vec![create(here, text, NewKind::Directory)],
@@ -202,6 +221,10 @@ proptest! {
                 15 => vec![remove(here, text)],
                 16 => vec![remove(here, text), remove(here, "missing")],
                 17 => vec![create(there, text, NewKind::File)],
+                18 | 19 => vec![set_object(file, ObjectChange::record(record))],
+                20 | 21 => vec![truncate(file, step as u64)],
+                22 => vec![link(file, (here, other))],
+                23 => vec![link(file, (there, other))],
                 _ => vec![Operation::SortNames(here)],
             };
             // A rejected command must leave the indexes intact too.
@@ -242,6 +265,16 @@ fn a_page_scans_as_many_rows_in_a_directory_of_ten_times_the_size() {
             node.entry(create(ROOT, &format!("{number:03}"), NewKind::File));
         }
         assert_eq!(list(&mut node, everything()).len(), files);
+        node.entry(create(ROOT, "later", NewKind::File));
+        node.operate(rename((ROOT, "000"), (ROOT, "moved"))).unwrap();
+        // The count below misses the lookups that a row without a summary causes.
+        assert!(
+            node.view()
+                .layers
+                .scan_all::<SortedNames>()
+                .unwrap()
+                .all(|row| row.unwrap().1.summary.is_some())
+        );
         let query = KeyQuery {
             position: format!("{:03}", files / 2).into(),
             entries_max: 12,
@@ -293,7 +326,7 @@ fn paths_that_cannot_be_keys_are_not_listed() {
     let binary = node.entry(binary);
     node.entry(create(binary, "file", NewKind::File));
     let listed = list(&mut node, everything());
-    assert_eq!((listed.len(), listed[0].1), (1, Some(longest)));
+    assert_eq!((listed.len(), listed[0].1.unwrap().inode), (1, longest));
 }
 
 #[test]

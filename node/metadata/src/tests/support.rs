@@ -321,6 +321,7 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     dump_table::<Reservations>(view, b"", &mut rows);
     dump_table::<SortedDirectories>(view, b"", &mut rows);
     dump_table::<SortedNames>(view, b"", &mut rows);
+    dump_table::<SummarizedFiles>(view, b"", &mut rows);
     dump_table::<PathLocks>(view, b"", &mut rows);
     dump_table::<Snapshots>(view, b"", &mut rows);
     dump_table::<History>(view, b"", &mut rows);

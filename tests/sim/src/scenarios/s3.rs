@@ -228,8 +228,8 @@ fn an_index_that_is_filled_across_restarts_misses_no_change() {
         );
         matches!(reply, quorumfs_proto::Reply::Keys(page) if page.end == PageEnd::Limit)
     };
-    // The index takes four steps.
-    let mut keys = BTreeSet::from_iter((0..6200).map(|number| format!("{number:04}")));
+    // The index takes nine steps.
+    let mut keys = BTreeSet::from_iter((0..4200).map(|number| format!("{number:04}")));
     let mut creations = Vec::from_iter(keys.iter().map(|key| create_in_root(key, NewKind::File)));
     for creation in &mut creations {
         if let Operation::Create { parent, .. } = creation {
