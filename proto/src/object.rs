@@ -101,6 +101,8 @@ pub enum ObjectChange {
         /// The inode in the snapshot.
         from: InodeNumber,
     },
+    /// Marks a directory as implicit although S3 did not create it, because it is the copy of an implicit one in a backup.
+    RestoreImplicit,
 }
 
 impl ObjectChange {

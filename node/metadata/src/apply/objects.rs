@@ -37,6 +37,8 @@ impl Transaction<'_> {
         let (change, is_explicit) = if let ObjectChange::Restore { from } = change {
             restored = self.recorded_in_snapshot(*from)?;
             (&restored, kind == FileKind::Directory && self.is_explicit(*from)?)
+        } else if *change == ObjectChange::RestoreImplicit {
+            (&ObjectChange::Implicit, false)
         } else {
             (
                 change,

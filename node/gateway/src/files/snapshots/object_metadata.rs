@@ -125,7 +125,7 @@ pub(in crate::files) async fn restore_s3_metadata(
     let saved = Saved::decode(&body.metadata).ok_or_else(|| {
         ApiError::bad_request(
             "invalid_metadata",
-            "the saved metadata is damaged, or is from a newer release",
+            "the saved metadata is corrupt, or is from a newer release",
         )
     })?;
     let access = service.access().await?;
@@ -144,7 +144,7 @@ pub(in crate::files) async fn restore_s3_metadata(
     }
     let found = &object.attributes;
     let (change, version) = match (saved, found.kind) {
-        (Saved::Implicit, FileKind::Directory) => (ObjectChange::Implicit, Version::Any),
+        (Saved::Implicit, FileKind::Directory) => (ObjectChange::RestoreImplicit, Version::Any),
         (Saved::Folder(record), FileKind::Directory) => (ObjectChange::record(record), Version::Any),
         (
             Saved::File {
