@@ -93,7 +93,10 @@ impl Access {
         let status = (self.status)();
         match status.get("reason").and_then(|reason| reason.as_str()) {
             Some(reason) if !reason.is_empty() => reason.to_string(),
-            _ => format!("no quorum responded within {} ms", self.timeout.as_millis()),
+            _ => format!(
+                "no quorum responded within {} ms, or an unresponsive mount has uncommitted changes to these files",
+                self.timeout.as_millis()
+            ),
         }
     }
 
