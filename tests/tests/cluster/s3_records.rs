@@ -83,7 +83,9 @@ fn records_return_from_a_backup_only_to_the_same_data() {
     run(
         "mkdir .snapshots/two; quorumfs snapshot send two --to $backup; rm -r bucket; cp -a $backup/files/bucket .",
     );
-    run("printf DATA >bucket/edited; touch -r $backup/files/bucket/edited bucket/edited");
+    run(
+        "printf DATA >bucket/edited; touch -r $backup/files/bucket/edited bucket/edited; chmod 700 bucket/new",
+    );
     let errors = shell_fails(&script("quorumfs snapshot restore-s3-metadata $backup"));
     assert!(errors.contains("/bucket/edited: it differs"), "{errors}");
     assert_eq!(errors.lines().count(), 2, "{errors}");
@@ -96,9 +98,13 @@ fn records_return_from_a_backup_only_to_the_same_data() {
         }
         s3.delete(key).expect(&[204]);
     }
-    assert_eq!(run("ls bucket"), "edited\n");
+    assert_eq!(run("ls bucket"), "edited\nnew\n");
 
     run("cp -a $backup/files/bucket/edited bucket/copy");
-    run("quorumfs snapshot restore-s3-metadata $backup --only bucket/edited --to bucket/copy");
+    run("quorumfs snapshot restore-s3-metadata $backup --only ./bucket/edited --to bucket/copy");
+    let errors = shell_fails(&script(
+        "quorumfs snapshot restore-s3-metadata $backup --only typo",
+    ));
+    assert!(errors.contains("does not contain 'typo'"), "{errors}");
     assert_eq!(s3.head("/bucket/copy").header("content-type"), Some("a/b"));
 }

@@ -1,13 +1,13 @@
 //! `quorumfs snapshot restore-s3-metadata`: sends the S3 metadata in a backup to a node, which checks it against the restored files.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
 use reqwest::Method;
-use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::arguments::S3MetadataArgs;
@@ -25,12 +25,12 @@ const PATH_ERRORS: [&str; 4] = [
     "invalid_path",
 ];
 
-#[derive(Default, Serialize)]
+#[derive(Default)]
 struct Tally {
     restored: u64,
     kept: u64,
-    failed: u64,
-    #[serde(skip)]
+    /// An interrupted backup has several lines for a path, which has failed only if none of them matches.
+    failures: BTreeMap<PathBuf, String>,
     fatal: Option<anyhow::Error>,
 }
 
@@ -43,6 +43,11 @@ pub(super) fn restore(node: &Node, options: &S3MetadataArgs, json: bool) -> anyh
         "{} is not a backup; specify the directory that contains `files` and `snapshot.json`",
         dir.display()
     );
+    let only = Path::new(options.only.as_deref().unwrap_or_default()).components();
+    let only: PathBuf = only
+        .filter(|part| !matches!(part, Component::RootDir | Component::CurDir))
+        .collect();
+    let to = Path::new("/").join(options.to.as_deref().map_or(only.as_path(), Path::new));
     let tally = Mutex::new(Tally::default());
     for list in s3_list::lists_in(dir) {
         let unreadable = || format!("cannot read {}", list.display());
@@ -53,7 +58,9 @@ pub(super) fn restore(node: &Node, options: &S3MetadataArgs, json: bool) -> anyh
                 scope.spawn(|| {
                     while let Some(line) = next() {
                         let line = line.with_context(unreadable);
-                        if let Err(error) = line.and_then(|line| restore_line(node, options, &line, &tally)) {
+                        if let Err(error) =
+                            line.and_then(|line| restore_line(node, &only, &to, &line, &tally))
+                        {
                             tally.lock().fatal.get_or_insert(error);
                         }
                     }
@@ -65,14 +72,22 @@ pub(super) fn restore(node: &Node, options: &S3MetadataArgs, json: bool) -> anyh
     if let Some(error) = tally.fatal.take() {
         return Err(error.context("not all S3 metadata is restored; run the command again to continue"));
     }
-    let Tally {
-        restored,
-        kept,
-        failed,
-        ..
-    } = tally;
+    for (path, error) in &tally.failures {
+        complain!("{}: {error}", path.display());
+    }
+    let (restored, kept, failed) = (tally.restored, tally.kept, tally.failures.len() as u64);
+    let files = dir.join("files");
+    ensure!(
+        restored + kept + failed > 0 || files.join(&only).symlink_metadata().is_ok(),
+        "the backup does not contain '{}'; give --only a path relative to {}",
+        only.display(),
+        files.display()
+    );
     if json {
-        say!("{}", json!(tally));
+        say!(
+            "{}",
+            json!({"restored": restored, "kept": kept, "failed": failed})
+        );
     } else if restored + kept + failed == 0 {
         say!("The backup has no S3 metadata for these files.");
     } else {
@@ -84,20 +99,15 @@ pub(super) fn restore(node: &Node, options: &S3MetadataArgs, json: bool) -> anyh
 
 fn restore_line(
     node: &Node,
-    options: &S3MetadataArgs,
+    only: &Path,
+    to: &Path,
     line: &[u8],
     tally: &Mutex<Tally>,
 ) -> anyhow::Result<()> {
     let (path, value) = s3_list::parse(line);
-    let only = options
-        .only
-        .as_deref()
-        .unwrap_or_default()
-        .trim_start_matches('/');
     let Ok(below) = Path::new(OsStr::from_bytes(&path)).strip_prefix(only) else {
         return Ok(());
     };
-    let to = Path::new("/").join(options.to.as_deref().unwrap_or(only));
     let path: PathBuf = to.components().chain(below.components()).collect();
     // The root is never an object.
     if path.parent().is_none() {
@@ -107,11 +117,17 @@ fn restore_line(
     let body = json!({"metadata": String::from_utf8_lossy(value)});
     let response = node.send_json(&Method::PUT, &url, Some(&body));
     match response.and_then(|response| Ok(response.json::<Value>()?)) {
-        Ok(result) if result["restored"] == true => tally.lock().restored += 1,
-        Ok(_) => tally.lock().kept += 1,
+        Ok(result) => {
+            let mut tally = tally.lock();
+            tally.failures.remove(&path);
+            if result["restored"] == true {
+                tally.restored += 1;
+            } else {
+                tally.kept += 1;
+            }
+        }
         Err(error) if PATH_ERRORS.iter().any(|code| has_error_code(&error, code)) => {
-            complain!("{}: {error}", path.display());
-            tally.lock().failed += 1;
+            tally.lock().failures.insert(path, error.to_string());
         }
         Err(error) => return Err(error.context(path.display().to_string())),
     }

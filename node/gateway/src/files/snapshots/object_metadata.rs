@@ -36,7 +36,7 @@ const FORMAT: u8 = 1;
 /// The metadata of one entry. Backups store it, so append variants, and never change one.
 #[derive(Serialize, Deserialize)]
 enum Saved {
-    Implicit,
+    Implicit(Permissions),
     Folder(ObjectRecord),
     File {
         size: u64,
@@ -45,6 +45,26 @@ enum Saved {
         record: ObjectRecord,
         parts: Vec<Part>,
     },
+}
+
+/// The attributes that show whether a directory has been customized since the backup.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+struct Permissions {
+    mode: u16,
+    uid: u32,
+    gid: u32,
+    xattr_count: u32,
+}
+
+impl Permissions {
+    fn of(directory: &Attributes) -> Permissions {
+        Permissions {
+            mode: directory.mode,
+            uid: directory.uid,
+            gid: directory.gid,
+            xattr_count: directory.xattr_count,
+        }
+    }
 }
 
 impl Saved {
@@ -68,7 +88,9 @@ pub(super) async fn export(access: &Access, inode: InodeNumber) -> Result<Option
     };
     let ObjectLookup { found, parts, .. } = *access.query(Query::object(inode, Vec::new(), detail)).await?;
     let saved = found.and_then(|object| match object.record {
-        None => object.is_implicit.then_some(Saved::Implicit),
+        None => object
+            .is_implicit
+            .then(|| Saved::Implicit(Permissions::of(&object.attributes))),
         Some(record) if object.attributes.kind == FileKind::Directory => Some(Saved::Folder(record)),
         Some(record) => Some(Saved::File {
             size: object.attributes.size,
@@ -90,7 +112,7 @@ pub(in crate::files) struct SavedMetadata {
 /// The result of restoring S3 metadata.
 #[derive(Serialize, ToSchema)]
 pub(in crate::files) struct RestoredMetadata {
-    /// False if the path already had S3 metadata, which was kept.
+    /// False if the path already had S3 metadata, or is a directory whose permissions have changed.
     restored: bool,
 }
 
@@ -144,7 +166,11 @@ pub(in crate::files) async fn restore_s3_metadata(
     }
     let found = &object.attributes;
     let (change, version) = match (saved, found.kind) {
-        (Saved::Implicit, FileKind::Directory) => (ObjectChange::RestoreImplicit, Version::Any),
+        // Pruning the directory would discard its new permissions.
+        (Saved::Implicit(then), FileKind::Directory) if then != Permissions::of(found) => {
+            return Ok(Json(RestoredMetadata { restored: false }));
+        }
+        (Saved::Implicit(_), FileKind::Directory) => (ObjectChange::RestoreImplicit, Version::Any),
         (Saved::Folder(record), FileKind::Directory) => (ObjectChange::record(record), Version::Any),
         (
             Saved::File {
