@@ -39,8 +39,6 @@ const LIMITS: NodeLimits = NodeLimits {
 pub(crate) struct StandIns {
     cluster: Arc<Cluster>,
     nodes: Mutex<HashMap<String, Arc<StandIn>>>,
-    /// The start and the duration of the put that was completed last.
-    latest_put: Mutex<Option<(Instant, Duration)>>,
 }
 
 /// The stream of puts to one node.
@@ -48,7 +46,8 @@ pub(crate) struct StandIn {
     address: String,
     calls: NodeCalls<PutChunkRequest, PutChunkResponse>,
     meter: LinkMeter,
-    answered_at: Mutex<Option<Instant>>,
+    /// The start and the duration of the put that was completed last.
+    latest_put: Mutex<Option<(Instant, Duration)>>,
     failed_at: Mutex<Option<Instant>>,
 }
 
@@ -57,7 +56,6 @@ impl StandIns {
         StandIns {
             cluster,
             nodes: Mutex::default(),
-            latest_put: Mutex::default(),
         }
     }
 
@@ -109,8 +107,7 @@ impl StandIns {
             answer = node.calls.call(request, ()) => match answer {
                 Ok(answer) if answer.status() == ChunkStatus::Ok && !answer.holders.is_empty() => {
                     transfer.complete();
-                    *node.answered_at.lock() = Some(Instant::now());
-                    *self.latest_put.lock() = Some((began, began.elapsed()));
+                    *node.latest_put.lock() = Some((began, began.elapsed()));
                     return Some(answer.holders);
                 }
                 Ok(answer) => format!("{}: {}", answer.status().as_str_name(), answer.detail),
@@ -124,12 +121,18 @@ impl StandIns {
     }
 
     /// Whether the put that was sent to `node` at `began` should have completed long ago, judging by a later put. The meters take
-    /// longer to show this, because the time that they measure includes the whole chain.
+    /// longer to show this, because the time that they measure includes the whole chain. Every stand-in counts, because
+    /// those whose chains pass through the slow node are delayed too.
     fn is_overtaken(&self, node: &StandIn, began: Instant) -> bool {
-        let waits_since = node.answered_at.lock().map_or(began, |at| at.max(began));
-        self.latest_put.lock().is_some_and(|(later, took)| {
-            later > waits_since && waits_since.elapsed() > STALL_TIME.max(OVERTAKEN_FACTOR * took)
-        })
+        let waits_since = node
+            .latest_put
+            .lock()
+            .map_or(began, |(start, took)| began.max(start + took));
+        let (waited, nodes) = (waits_since.elapsed(), self.nodes.lock());
+        nodes
+            .values()
+            .filter_map(|other| *other.latest_put.lock())
+            .any(|(later, took)| later > waits_since && waited > STALL_TIME.max(OVERTAKEN_FACTOR * took))
     }
 
     fn connect(&self, address: &str) -> Arc<StandIn> {
@@ -146,7 +149,7 @@ impl StandIns {
             address: address.to_string(),
             calls,
             meter: LinkMeter::default(),
-            answered_at: Mutex::default(),
+            latest_put: Mutex::default(),
             failed_at: Mutex::default(),
         })
     }
