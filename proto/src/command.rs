@@ -13,6 +13,7 @@ use crate::lease::Tenure;
 use crate::limits;
 use crate::lock::{Lock, LockAction};
 use crate::name::{Name, XattrName};
+use crate::object::ObjectChange;
 use crate::path_lock::PathLockAction;
 use crate::quota::QuotaLimits;
 use crate::snapshot::SnapshotAction;
@@ -70,7 +71,10 @@ impl Command {
         let stands_alone = |operation: &Operation| {
             matches!(
                 operation,
-                Operation::Accessed { .. } | Operation::Snapshot(_) | Operation::AdministerSnapshots(_)
+                Operation::Accessed { .. }
+                    | Operation::Snapshot(_)
+                    | Operation::SortNames(_)
+                    | Operation::AdministerSnapshots(_)
             )
         };
         if self.operations.len() > 1 && self.operations.iter().any(stands_alone) {
@@ -433,6 +437,16 @@ pub enum Operation {
     },
     /// Like [`Operation::Snapshot`], with the rights of an administrator.
     AdministerSnapshots(SnapshotAction),
+    /// Records how S3 describes a file or directory. For a file, it must follow the last change to the data. Returns `Entry`.
+    SetObject {
+        /// The file or directory.
+        inode: Target,
+        /// What to record.
+        change: ObjectChange,
+    },
+    /// Takes one step towards indexing a large directory by name. It has no effect on any other inode, or once the index is
+    /// complete. It must be the only operation of its command. Returns `Done`.
+    SortNames(InodeNumber),
 }
 
 impl Operation {
@@ -440,7 +454,9 @@ impl Operation {
     pub fn needs_administrator(&self) -> bool {
         matches!(
             self,
-            Operation::AdministerSnapshots(_) | Operation::Require(Condition::Restoring { .. })
+            Operation::AdministerSnapshots(_)
+                | Operation::SetObject { .. }
+                | Operation::Require(Condition::Restoring { .. } | Condition::Completing { .. })
         )
     }
 
@@ -491,6 +507,7 @@ impl Operation {
                 ..
             } if lock.owner.len() > limits::LOCK_OWNER_BYTES_MAX => Err(FsError::TooBig),
             Operation::Allocate { range, .. } | Operation::CopyRange { range, .. } => range.end().map(|_| ()),
+            Operation::SetObject { change, .. } => change.validate(),
             Operation::Accessed { files } if files.len() > limits::COMMAND_ACCESSED_MAX => {
                 Err(FsError::InvalidArgument)
             }

@@ -7,8 +7,10 @@ use crate::attributes::{Attributes, FileKind};
 use crate::chunk::Extent;
 use crate::durability::{Durability, WriteBackSettings};
 use crate::ids::InodeNumber;
+use crate::key_listing::{KeyPage, KeyQuery};
 use crate::lock::FileLocks;
 use crate::name::{Name, SymlinkTarget, XattrName};
+use crate::object::{ObjectDetail, ObjectLookup};
 use crate::omission::{OmissionList, PurgePreview};
 use crate::path_lock::LockedPath;
 use crate::quota::Quota;
@@ -100,6 +102,17 @@ pub enum Query {
     WriteBack,
     /// Requests an explanation of ENOSPC, for a log: [`Reply::SpaceAdvice`].
     SpaceAdvice,
+    /// Follows a path as far as it exists, from [`crate::level::OBJECTS`] on: [`Reply::Object`]. Symbolic links are not followed.
+    Object {
+        /// The inode where the path begins.
+        from: InodeNumber,
+        /// The names, outermost first; empty means `from` itself.
+        path: Vec<Name>,
+        /// The optional fields of the reply.
+        detail: ObjectDetail,
+    },
+    /// Requests S3 keys in order, from [`crate::level::OBJECTS`] on: [`Reply::Keys`].
+    ListKeys(Box<KeyQuery>),
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -174,6 +187,10 @@ pub enum Reply {
     Purge(PurgePreview),
     /// The locks, settings and space of snapshots.
     SnapshotDetails(SnapshotDetails),
+    /// The inodes on a path, with what S3 has recorded about them.
+    Object(Box<ObjectLookup>),
+    /// S3 keys in order.
+    Keys(KeyPage),
 }
 
 impl Reply {
@@ -185,7 +202,11 @@ impl Reply {
             _ => (None, &[][..]),
         };
         let listed = entries.iter().filter_map(|entry| entry.attributes.as_ref());
-        one.into_iter().chain(listed)
+        let on_path = match self {
+            Reply::Object(lookup) => Some(lookup.attributes()),
+            _ => None,
+        };
+        one.into_iter().chain(listed).chain(on_path.into_iter().flatten())
     }
 }
 
@@ -320,6 +341,11 @@ impl Query {
         typed!(Attributes, Query::Resolve { from, path })
     }
 
+    /// Follows `path` from `from` as far as it exists, and requests what S3 has recorded about its end.
+    pub fn object(from: InodeNumber, path: Vec<Name>, detail: ObjectDetail) -> TypedQuery<Box<ObjectLookup>> {
+        typed!(Object, Query::Object { from, path, detail })
+    }
+
     /// Requests the entries of the directory `inode` after the cookie `after` (0 for the first), about `bytes_max` bytes of them.
     pub fn read_directory(
         inode: InodeNumber,
@@ -336,6 +362,11 @@ impl Query {
                 detail,
             }
         )
+    }
+
+    /// Requests S3 keys in order.
+    pub fn list_keys(query: KeyQuery) -> TypedQuery<KeyPage> {
+        typed!(Keys, Query::ListKeys(Box::new(query)))
     }
 
     /// Requests the target of the symbolic link `inode`.

@@ -91,9 +91,14 @@ impl Scope {
             | Operation::SetQuota { .. }
             | Operation::LockPath { .. }
             | Operation::Require(Condition::Unlocked { .. } | Condition::Restoring { .. })
+            | Operation::Require(
+                Condition::Implicit { .. } | Condition::NoBoundary { .. } | Condition::Completing { .. },
+            )
+            | Operation::SetObject { .. }
             | Operation::Snapshot(_)
             | Operation::AdministerSnapshots(_)
             | Operation::SetDurability(_)
+            | Operation::SortNames(_)
             | Operation::SetWriteBack { .. }
             | Operation::RecordWriteLeases { .. } => return Err(FsError::NotPermitted),
             Operation::Create { inode, .. }
@@ -156,7 +161,11 @@ impl Scope {
             | Query::Locks { inode }
             | Query::Quotas { inode } => Ok(Some(*inode)),
             Query::Space | Query::Durability | Query::WriteBack => Ok(None),
-            Query::PathLocks { .. } | Query::Past(_) | Query::SpaceAdvice => Err(FsError::NotPermitted),
+            Query::PathLocks { .. }
+            | Query::Past(_)
+            | Query::SpaceAdvice
+            | Query::Object { .. }
+            | Query::ListKeys(_) => Err(FsError::NotPermitted),
         }
     }
 }

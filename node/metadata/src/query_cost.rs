@@ -13,7 +13,7 @@ impl View {
     pub fn is_long(&self, query: &Query) -> bool {
         let attributes = |inode| self.attributes(inode).ok();
         match query {
-            Query::Past(_) => true,
+            Query::Past(_) | Query::ListKeys(_) => true,
             // These scans must skip the rows that are not part of the snapshot.
             Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } if inode.is_past() => true,
             Query::ReadDirectory { inode, .. } => {
@@ -25,6 +25,10 @@ impl View {
             }
             Query::ListXattrs { inode } => {
                 attributes(*inode).is_some_and(|inode| u64::from(inode.xattr_count) > SHORT_QUERY_ROWS_MAX)
+            }
+            // Each component costs four rows.
+            Query::Object { from, path, detail } => {
+                from.is_past() || detail.parts || 4 * path.len() as u64 > SHORT_QUERY_ROWS_MAX
             }
             Query::Lookup { .. }
             | Query::Attributes { .. }

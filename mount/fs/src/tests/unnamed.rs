@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use quorumfs_proto::command::IfExists;
+use quorumfs_proto::object::{ObjectChange, ObjectRecord};
 use quorumfs_proto::{FsError, InodeNumber, Name};
 
 use super::support::{
@@ -31,6 +32,7 @@ fn at(directory: InodeNumber, missing: &[&str], name: &str, existing: IfExists) 
         name: named(name),
         attributes: Vec::new(),
         mtime: None,
+        object: None,
         before: Vec::new(),
         existing,
     }
@@ -200,4 +202,86 @@ async fn a_version_is_read_whole_or_not_at_all() {
     assert_eq!(read(MIB).await, Err(FsError::Stale), "another version is known");
     assert!(cluster.gets.load(Ordering::Relaxed) > 0);
     close(&other, writer).await;
+}
+
+#[tokio::test]
+async fn an_object_is_opened_with_one_query_and_outlives_its_name() {
+    let cluster = MemoryCluster::new();
+    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let record = ObjectRecord {
+        md5: Some([1; 16]),
+        ..ObjectRecord::default()
+    };
+    let destination = Destination {
+        object: Some(ObjectChange::record(record.clone())),
+        ..at(ROOT, &["d"; 150], "file", IfExists::Refuse)
+    };
+    let mut key = destination.missing.clone();
+    key.push(destination.name.clone());
+    other.store(NEW, Bytes::from("data"), destination).await.unwrap();
+
+    let before = cluster.queries.load(Ordering::Relaxed);
+    let (lookup, handle) = fs.open_object(ROOT, key, false).await.unwrap();
+    assert!(
+        lookup.directories[1..]
+            .iter()
+            .all(|directory| directory.is_implicit)
+    );
+    let found = lookup.found.clone().unwrap();
+    assert_eq!(found.record, Some(record));
+    let version = found.attributes.content_version;
+    let read = fs.read_version(handle.unwrap(), version, 0, 4, ReadaheadLimits::default());
+    assert_eq!(read.await.unwrap(), "data");
+    assert_eq!(cluster.queries.load(Ordering::Relaxed), before + 1);
+
+    other
+        .unlink(lookup.directories[150].attributes.inode, b"file")
+        .await
+        .unwrap();
+    assert!(fs.reclaimer.not_held(&[found.attributes.inode]).is_empty());
+}
+
+#[tokio::test]
+async fn an_object_can_be_opened_after_a_late_poll_for_its_upload() {
+    let cluster = MemoryCluster::new();
+    let fs = mount(&cluster, 1);
+    let destination = at(ROOT, &[], "file", IfExists::Refuse);
+    let key = vec![destination.name.clone()];
+    let handle = fs.create_unnamed(NEW).await.unwrap();
+    let inode = fs.link_into(handle, NEW, destination).await.unwrap().inode;
+    fs.discard(handle).await.unwrap();
+    assert_eq!(fs.reclaimer.not_held(&[inode]), [inode]);
+    assert!(fs.open_object(ROOT, key, false).await.unwrap().1.is_some());
+}
+
+#[tokio::test]
+async fn an_upload_can_be_read_before_the_reply_to_its_link_arrives() {
+    let mut overtaken = 0;
+    // The in-memory cluster delays most replies, depending on the number of earlier calls.
+    for earlier_calls in 0..3 {
+        let cluster = MemoryCluster::new();
+        let fs = mount_with(&cluster, 1, without_commits_by_age());
+        let destination = at(ROOT, &[], "file", IfExists::Refuse);
+        let key = vec![destination.name.clone()];
+        for _ in 0..earlier_calls {
+            fs.open_object(ROOT, key.clone(), false).await.unwrap();
+        }
+        let writer = fs.create_unnamed(NEW).await.unwrap();
+        write(&fs, writer, 0, b"data").await;
+        let before = cluster.commands.lock().len();
+        let mut link = Box::pin(futures::future::maybe_done(fs.link_into(
+            writer,
+            NEW,
+            destination,
+        )));
+        while futures::poll!(&mut link).is_pending() && cluster.commands.lock().len() == before {
+            tokio::task::yield_now().await;
+        }
+        let (lookup, reader) = fs.open_object(ROOT, key, false).await.unwrap();
+        overtaken += u32::from(fs.dirty_bytes() > 0);
+        let version = lookup.found.unwrap().attributes.content_version;
+        let read = fs.read_version(reader.unwrap(), version, 0, 4, ReadaheadLimits::default());
+        assert_eq!(futures::future::join(read, link).await.0.unwrap(), "data");
+    }
+    assert!(overtaken > 0);
 }

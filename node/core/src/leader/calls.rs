@@ -30,9 +30,13 @@ use super::names::NamesInUse;
 use super::read::ReadPath;
 use super::removals::{self, Removers};
 use super::rewrite::Rewriter;
+use super::sessions::RECLAIM_WORK_MAX;
 use super::snapshots::SnapshotKeeper;
 use super::space_advice::space_advice;
 use super::write::WritePath;
+
+/// Maximum number of steps that free removed trees for one command. The largest multipart upload takes ten.
+const REGAINING_STEPS_MAX: usize = 16;
 
 /// Executes commands and queries on the leader.
 pub struct LeaderCalls {
@@ -155,6 +159,7 @@ impl LeaderCalls {
         let (quotas, growth) = self.growth_below_quotas(command)?;
         let claim = (!quotas.is_empty()).then(|| leases.claim(quotas.clone(), growth));
         if growth != Allowance::default() {
+            self.regain_quota(&quotas, growth).await?;
             let spaces = footprint::spaces(&self.view()?, &quotas);
             leases.wait_until_covered(&spaces).await;
         }
@@ -248,6 +253,30 @@ impl LeaderCalls {
         Ok((quotas, footprint::growth_max(&view, command)))
     }
 
+    /// Frees removed trees while `growth` does not fit `quotas`. Their files count until then, so a multipart upload that has just
+    /// been completed counts twice.
+    async fn regain_quota(&self, quotas: &[InodeNumber], growth: Allowance) -> Result<(), Refusal> {
+        let may_help = |view: View| {
+            view.feature_level() >= level::OBJECTS
+                && footprint::spaces(&view, quotas)
+                    .iter()
+                    .any(|space| !space.left.covers(growth))
+                && matches!(view.is_removing_tree(), Ok(true))
+        };
+        for _ in 0..REGAINING_STEPS_MAX {
+            if !may_help(self.view()?) {
+                break;
+            }
+            let step = LogBody::Reclaim {
+                work_max: RECLAIM_WORK_MAX,
+            };
+            if Box::pin(self.write_path.housekeep(step)).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the write leases that `session` should get with `command`, if any, and makes the command record the new ones.
     fn record_wanted_writes(
         &self,
@@ -322,7 +351,7 @@ impl LeaderCalls {
         }
         let mut _needed = None;
         let mut is_leased = call.as_mut().is_some_and(|call| call.skip_confirmation(request));
-        let (answer, as_of, shown) = loop {
+        let (mut answer, as_of, shown) = loop {
             // A retry always waits for the barrier, so that it sees the changes that the query was waiting for.
             if !std::mem::take(&mut is_leased) {
                 self.read_path.barrier().await?;
@@ -353,10 +382,15 @@ impl LeaderCalls {
             (Query::Lookup { parent: inode, .. } | Query::ReadDirectory { inode, .. }, _) => {
                 self.leases.note_use(session, [*inode]);
             }
-            (Query::Resolve { .. }, ShownInodes::These(path)) => {
+            (Query::Resolve { .. } | Query::Object { .. }, ShownInodes::These(path)) => {
                 self.leases.note_use(session, path.iter().copied())
             }
             _ => {}
+        }
+        if let Ok(Reply::Keys(page)) = &mut answer {
+            // Only the leader needs them.
+            self.leases
+                .note_use(session, std::mem::take(&mut page.directories));
         }
         self.leases.settle(session, &shown, as_of).await;
         if let (Query::Locks { inode }, Ok(Reply::Locks(file))) = (query, &answer)

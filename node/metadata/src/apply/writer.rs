@@ -95,7 +95,17 @@ impl RowWriter {
         {
             self.put::<History>(&key, &before);
         }
+        if matches!(table, Table::Dirents | Table::Inodes)
+            && let Err(fault) = self.keep_sorted(table, &key, &cell)
+        {
+            self.saving.fault = Some(fault);
+        }
         let previous = Arc::make_mut(&mut self.layers.active).set(table, key.clone(), cell);
+        if matches!(table, Table::Inodes | Table::Xattrs)
+            && let Err(fault) = self.keep_summarized(&key)
+        {
+            self.saving.fault = Some(fault);
+        }
         self.undo_log.push(Change { table, key, previous });
     }
 

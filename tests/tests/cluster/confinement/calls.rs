@@ -6,8 +6,10 @@ use quorumfs_proto::command::{
     AttributeChanges, Condition, FileRange, Held, IfExists, NewInode, NewKind, Privileges, RenameMode,
     Target, XattrMode,
 };
+use quorumfs_proto::key_listing::KeyQuery;
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::lock::{Lock, LockAction, LockMode, LockOwner, LockRange};
+use quorumfs_proto::object::{ObjectChange, ObjectDetail};
 use quorumfs_proto::path_lock::{LockToken, PathLockAction, PathUse};
 use quorumfs_proto::query::{EntryDetail, PastQuery};
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId};
@@ -302,7 +304,18 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
         }),
         Operation::Snapshot(SnapshotAction::Delete(name("then"))),
         Operation::AdministerSnapshots(SnapshotAction::Delete(name("then"))),
+        Operation::SetObject {
+            inode: Target::Inode(tree.file),
+            change: ObjectChange::Clear,
+        },
+        Operation::Require(Condition::Implicit { directory: tree.root }),
+        Operation::Require(Condition::NoBoundary { directory: tree.root }),
+        Operation::Require(Condition::Completing {
+            upload: tree.root,
+            part_bytes: 1,
+        }),
         Operation::SetDurability(Durability::Close),
+        Operation::SortNames(tree.root),
         Operation::SetWriteBack {
             eviction_s: Some(60),
             defers_appends: None,
@@ -369,6 +382,12 @@ pub fn forbidden_reads(tree: Tree) -> Vec<Query> {
     assert_complete(&past);
     past.into_iter()
         .map(Query::Past)
+        .chain([Query::ListKeys(Box::new(KeyQuery::new(tree.root, Vec::new())))])
         .chain([Query::PathLocks { path: path() }, Query::SpaceAdvice])
+        .chain([Query::Object {
+            from: tree.root,
+            path: path(),
+            detail: ObjectDetail::default(),
+        }])
         .collect()
 }

@@ -137,6 +137,7 @@ kinds! {
         Health "health" "health",
         Recovery "recovery" "recovery",
         Repair "repair" "repair",
+        S3 "s3" "all requests on the S3 port",
         Other "other" "all other requests",
     }
 }
@@ -164,13 +165,14 @@ impl OperationKind {
             Operation::SetAttributes { .. } => OperationKind::SetAttributes,
             Operation::Write { .. } => OperationKind::Write,
             Operation::Append { .. } => OperationKind::Append,
-            Operation::SetXattr { .. } => OperationKind::SetXattr,
+            Operation::SetXattr { .. } | Operation::SetObject { .. } => OperationKind::SetXattr,
             Operation::RemoveXattr { .. } => OperationKind::RemoveXattr,
             Operation::ReleaseUnlinked { .. } => OperationKind::Release,
             Operation::Locks { .. } => OperationKind::Lock,
             Operation::Allocate { .. } => OperationKind::Allocate,
             Operation::CopyRange { .. } => OperationKind::CopyRange,
             Operation::Accessed { .. } => OperationKind::Accessed,
+            Operation::SortNames(_) => OperationKind::List,
             Operation::SetQuota { .. } => OperationKind::SetQuota,
             Operation::Remove { .. } => OperationKind::Delete,
             Operation::CreateDetached { .. } => OperationKind::Mkdir,
@@ -192,9 +194,9 @@ impl OperationKind {
     /// Returns the kind of a query.
     pub fn of_query(query: &Query) -> OperationKind {
         match query {
-            Query::Lookup { .. } | Query::Resolve { .. } => OperationKind::Lookup,
+            Query::Lookup { .. } | Query::Resolve { .. } | Query::Object { .. } => OperationKind::Lookup,
             Query::Attributes { .. } => OperationKind::GetAttributes,
-            Query::ReadDirectory { .. } => OperationKind::List,
+            Query::ReadDirectory { .. } | Query::ListKeys(_) => OperationKind::List,
             Query::ReadLink { .. } => OperationKind::ReadLink,
             Query::GetXattr { .. } => OperationKind::GetXattr,
             Query::ListXattrs { .. } => OperationKind::ListXattrs,
@@ -232,7 +234,7 @@ impl Endpoint {
         match (first, method) {
             ("upload", "POST" | "PUT") | ("dav", "PUT") => Endpoint::Upload,
             ("upload" | "dav", "DELETE") => Endpoint::Delete,
-            ("upload" | "download" | "archive" | "dav", "GET" | "HEAD") => Endpoint::Download,
+            ("upload" | "download" | "archive" | "dav" | "shared", "GET" | "HEAD") => Endpoint::Download,
             ("files", _) | ("dav", "PROPFIND") => Endpoint::List,
             ("status", _) => Endpoint::Status,
             ("metrics", _) => Endpoint::Metrics,
