@@ -164,8 +164,22 @@ fn a_purge_sees_a_deferred_deletion() {
     let sandbox = Sandbox::light("purge-deferred");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount_by_default();
-    let script =
-        "echo data >secret; mkdir .snapshots/one; rm secret; quorumfs snapshot purge secret --yes 2>&1";
+    let script = "echo data >secret; mkdir .snapshots/one; rm secret; quorumfs snapshot purge secret --yes";
     let output = shell(&cluster.script_in(mount.directory(), script));
     assert!(!output.contains("still exists"), "{output}");
+}
+
+#[test]
+fn a_slow_purge_reports_its_progress_only_on_a_terminal() {
+    let sandbox = Sandbox::light("purge-slow");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    // A purge waits for several seconds while a deleted file is open. `shell` fails if anything is written to standard error.
+    let purge = |command: &str| {
+        let prepare = "echo data >secret; mkdir .snapshots/$$; exec 3<secret; rm secret";
+        shell(&cluster.script_in(mount.directory(), &format!("{prepare}; {command}")))
+    };
+    purge("quorumfs snapshot purge secret --yes");
+    let shown = purge("script -qec 'quorumfs snapshot purge secret --yes' /dev/null");
+    assert!(shown.contains("continues if you interrupt"), "{shown}");
 }
