@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use quorumfs_tests::concurrent::change_and_look;
 use quorumfs_tests::damage::open_metadata;
 use quorumfs_tests::environment::{Finally, HANG, earlier_binary, wait_for};
-use quorumfs_tests::healing::assert_same_metadata;
+use quorumfs_tests::healing::{ask, assert_same_metadata};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::shell::shell_fails;
 use quorumfs_tests::tree::{self, TreeSize};
@@ -335,6 +335,10 @@ fn audits_agree_at_every_step_of_an_upgrade_to_a_new_row_layout() {
         }
     }
     assert_eq!(incarnations(&cluster), before);
+    // A stopping node finishes a flush that has begun, but leaves newer rows in its log only.
+    wait_for("the node flushes its metadata", HANG, || {
+        ask(&cluster, upgraded, "/metrics")["memory"]["metadata_overlay_bytes"] == 0
+    });
     assert!(cluster.terminate(upgraded).success());
     assert_eq!(inode_layouts(&cluster, upgraded), BTreeSet::from([1, 2]));
 }
