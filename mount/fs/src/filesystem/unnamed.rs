@@ -3,11 +3,13 @@
 //! [`Filesystem::tmpfile`] serves O_TMPFILE. Uploads use [`Filesystem::create_unnamed`] and [`Filesystem::link_into`], or
 //! [`Filesystem::store`] if all data is available. These create missing directories, and replace an existing file if
 //! [`Destination::existing`] allows it. The command that creates the name carries the last bytes, and is sent only after all earlier
-//! bytes are committed.
+//! bytes are committed. It is not sent if the caller was interrupted meanwhile, because it could then replace a newer file.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::{OptionFuture, join_all};
 use quorumfs_proto::command::{
     AttributeChanges, IfExists, NewInode, NewKind, Privileges, SetTime, Target, XattrMode,
 };
@@ -21,7 +23,7 @@ use super::Filesystem;
 use super::open::{NewFile, Opened};
 use crate::commit_lock::lock_after_append;
 use crate::handles::{Handle, Scope};
-use crate::interrupt::check_interrupted;
+use crate::interrupt::{check_interrupted, interruptible};
 use crate::metadata::inherit;
 use crate::open_flags::OpenFlags;
 use crate::queue::Deferral;
@@ -236,6 +238,9 @@ impl<C: Cluster> Filesystem<C> {
                     operations.push(Operation::SetAttributes { inode, changes });
                     destination.add_link(operations, inode);
                 };
+                // `send` checks the results of the puts.
+                let puts = Vec::from_iter(node.state.lock().puts.values().cloned());
+                interruptible(join_all(puts).map(Ok)).await?;
                 check_interrupted().await?;
                 break self.sender.send(node, &packs, &add).await?;
             }
@@ -295,6 +300,7 @@ impl<C: Cluster> Filesystem<C> {
                 chunks: named,
                 operations,
             };
+            check_interrupted().await?;
             match self.metadata.mutate_all(command, &stored).await {
                 Ok(outcome) => {
                     let attributes = entry_of(&outcome)?;
@@ -306,6 +312,13 @@ impl<C: Cluster> Filesystem<C> {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Returns a future that completes when the put of the file's latest chunk has ended, even if it has failed.
+    pub fn latest_put(&self, handle: Handle) -> Result<impl Future<Output = ()> + Send + use<C>, FsError> {
+        let file = self.open.get(handle)?;
+        let put = file.node.state.lock().puts.values().next_back().cloned();
+        Ok(OptionFuture::from(put).map(drop))
     }
 
     /// Returns the error that the next fsync of this handle would return, without consuming it.

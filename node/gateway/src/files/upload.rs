@@ -138,13 +138,14 @@ pub(super) async fn store(
         mtime,
         announced_bytes,
     };
-    // Use a separate task, because the server drops this handler if the client disconnects. The task then sees the body end and
-    // cleans up.
+    // The server drops this handler if the client disconnects, which cancels the upload.
+    let Some(pending) = pending else {
+        return Ok((upload.run(body).await?, false));
+    };
+    // A client with a key will ask again, so the outcome must be recorded.
     let task = quorumfs_runtime::spawn(async move {
         let stored = upload.run(body).await?;
-        if let Some(pending) = pending {
-            PendingUpload::complete(pending, stored.clone());
-        }
+        PendingUpload::complete(pending, stored.clone());
         Ok::<Stored, ApiError>(stored)
     });
     let stored = task

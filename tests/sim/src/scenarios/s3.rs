@@ -1,6 +1,8 @@
 //! S3 requests that take several steps, interrupted by leader changes and restarts.
 
 use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use quorumfs_proto::call::ClientResponse;
@@ -13,7 +15,7 @@ use quorumfs_tests::s3::S3;
 use quorumfs_tests::wire_client::{WireClient, create_in_root};
 use quorumfs_tests::{Cluster, Sandbox, wait_until};
 
-use super::stage::stage;
+use super::stage::{machine_of, stage};
 
 /// The number of moments at which a request is interrupted.
 const MOMENTS: u32 = 9;
@@ -254,4 +256,27 @@ fn an_index_that_is_filled_across_restarts_misses_no_change() {
     assert!(listed.iter().eq(&keys) && is_indexed());
     interrupt(&cluster, Some((Victim::All, Duration::ZERO)), |_| ());
     assert!(is_indexed() && list(&s3).iter().eq(&keys));
+}
+
+#[test]
+fn an_upload_whose_client_has_gone_does_not_replace_a_later_one() {
+    let sandbox = stage("s3-abandoned");
+    let cluster = start_with_bucket(&sandbox);
+    let s3 = cluster.s3(cluster.followers()[0]);
+    machine_of(&cluster, cluster.leader()).set_bandwidth(Some(2_000_000));
+    let body = vec![7; 3 << 20];
+    let mut stream = TcpStream::connect(s3.unsigned().address()).expect("connect");
+    let head = format!(
+        "PUT /bucket/key HTTP/1.1\r\nhost: {}\r\ncontent-length: {}\r\n\r\n",
+        s3.unsigned().address(),
+        body.len()
+    );
+    stream
+        .write_all(&[head.as_bytes(), &body].concat())
+        .expect("send the request");
+    std::thread::sleep(Duration::from_secs(2));
+    drop(stream);
+    ask(&s3, "PUT", "/bucket/key", "newer");
+    std::thread::sleep(Duration::from_secs(60));
+    assert!(ask(&s3, "GET", "/bucket/key", "").body == b"newer");
 }

@@ -10,6 +10,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse as _, Response};
 use tokio::task::JoinError;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::files::error::ApiError;
 use crate::s3::error::S3Error;
@@ -18,7 +19,7 @@ use crate::s3::xml::{DECLARATION, Xml};
 /// Longer than the default request timeout, so that a missing quorum gets its own status. SDKs wait for 30 s or more.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// Responds with the result of `work`, which continues if the client disconnects.
+/// Responds with the result of `work`, which is cancelled if the client disconnects.
 pub(super) async fn respond(
     work: impl Future<Output = Result<Xml, S3Error>> + Send + 'static,
 ) -> Result<Response, S3Error> {
@@ -29,7 +30,7 @@ async fn respond_within(
     silence: Duration,
     work: impl Future<Output = Result<Xml, S3Error>> + Send + 'static,
 ) -> Result<Response, S3Error> {
-    let mut work = quorumfs_runtime::spawn(work);
+    let mut work = AbortOnDropHandle::new(quorumfs_runtime::spawn(work));
     if let Ok(ended) = timeout(silence, &mut work).await {
         return Ok(result_of(ended)?.into_response());
     }

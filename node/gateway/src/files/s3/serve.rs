@@ -2,6 +2,9 @@
 //!
 //! Invariants: a request that is rejected here causes no filesystem call, and none of its body is kept. Every response is
 //! sandboxed, because browsers send the dashboard's cookie to all ports of a host, and carries its [`Operation`] as an extension.
+//!
+//! A handler is dropped when its client disconnects, so that it cannot overwrite what that client does next. Each of its steps must
+//! therefore leave a valid state, as it must for a crash.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -64,15 +67,7 @@ async fn serve(State(server): State<Arc<Server>>, request: Request) -> Response 
         address::check_host(signature::host(&parts), &options.address, &options.domains)?;
         let head = Head::parse(parts, &options.domains)?;
         operation = head.operation;
-        let request = server.admit(method, head, body, progress).await?;
-        if request.method.is_safe() {
-            handle(request).await
-        } else {
-            // The server drops this future if the client disconnects, but a change must finish or clean up.
-            quorumfs_runtime::spawn(handle(request))
-                .await
-                .map_err(|_| crashed())?
-        }
+        handle(server.admit(method, head, body, progress).await?).await
     };
     let result = AssertUnwindSafe(handling)
         .catch_unwind()
