@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use axum::http::Extensions;
 use axum::{Extension, Router};
+use nix::sys::socket::{setsockopt, sockopt};
 use quorumfs_flow::Watched;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_wire::file_system_server::FileSystemServer;
@@ -40,6 +41,10 @@ use quorumfs_runtime::tls::Certificates;
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 
+/// The receive buffer of an S3 connection, which Linux doubles. S3 clients send many parts in parallel, and time out if a response
+/// does not soon follow the last byte. A buffer that grew automatically would accept whole parts long before a slow cluster stores them.
+const S3_RECEIVE_BUFFER_BYTES: usize = 192 << 10;
+
 /// The open ports of a node.
 pub struct Listeners {
     pub(super) grpc: TcpListener,
@@ -57,7 +62,7 @@ impl Listeners {
             grpc: bind(config.listen_grpc, "gRPC").await?,
             http: bind(config.listen_http, "HTTP").await?,
             s3: match &config.s3 {
-                Some(s3) => Some(bind(s3.listen, "S3").await?),
+                Some(s3) => Some(bind_s3(s3.listen).await?),
                 None => None,
             },
         })
@@ -68,6 +73,13 @@ async fn bind(address: SocketAddr, what: &str) -> anyhow::Result<TcpListener> {
     TcpListener::bind(address)
         .await
         .with_context(|| format!("cannot listen for {what} on {address}"))
+}
+
+async fn bind_s3(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    let listener = bind(address, "S3").await?;
+    setsockopt(&listener, sockopt::RcvBuf, &S3_RECEIVE_BUFFER_BYTES)
+        .context("cannot set the receive buffer of the S3 port")?;
+    Ok(listener)
 }
 
 /// Serves nodes and mounts until `stopped` is true.

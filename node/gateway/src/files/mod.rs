@@ -59,6 +59,7 @@ mod tar_head;
 pub mod times;
 mod upload;
 mod upload_body;
+mod upload_turns;
 mod walk;
 
 #[cfg(test)]
@@ -91,6 +92,7 @@ use limiter::{RequestLimiter, RequestPermit};
 use path::FilePath;
 pub use snapshots::{Unprivileged, no_snapshot, snapshot_named_in};
 use store::Stored;
+use upload_turns::UploadTurns;
 
 use super::connections::{ClientProgress, ClientTimeouts};
 
@@ -182,6 +184,7 @@ impl Gateway {
             timeouts: state.timeouts,
             idempotency: Arc::new(IdempotencyCache::new()),
             uploads: RequestLimiter::new("uploads", UPLOADS_MAX),
+            upload_turns: UploadTurns::new(DIRTY_BYTES_MAX as usize),
             small_uploads: RequestLimiter::new("small uploads", SMALL_MAX),
             downloads: RequestLimiter::new("downloads", DOWNLOADS_MAX),
             small_downloads: RequestLimiter::new("small downloads", SMALL_MAX),
@@ -270,6 +273,7 @@ struct Service {
     timeouts: ClientTimeouts,
     idempotency: Arc<IdempotencyCache<Stored>>,
     uploads: Arc<RequestLimiter>,
+    upload_turns: Arc<UploadTurns>,
     small_uploads: Arc<RequestLimiter>,
     downloads: Arc<RequestLimiter>,
     small_downloads: Arc<RequestLimiter>,

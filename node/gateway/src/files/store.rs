@@ -2,7 +2,7 @@
 //!
 //! A body of at most one chunk is stored with one command. A larger one is written to an unnamed file as it arrives, and that file
 //! is linked after the last byte. In both cases the same command creates missing directories and replaces an existing file. If an
-//! upload fails, its unnamed file is closed and thereby removed.
+//! upload fails or is dropped, its unnamed file is closed and thereby removed.
 //!
 //! REST and WebDAV call [`Upload::run`]. S3 calls its steps, because it resolves the path differently and verifies digests.
 
@@ -11,13 +11,16 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use bytes::Bytes;
-use quorumfs_fs::{Destination, NewFile, Order, WritePosition};
+use futures::FutureExt as _;
+use quorumfs_fs::interrupt::interruptible;
+use quorumfs_fs::{Destination, Handle, NewFile, Order, WritePosition};
 use quorumfs_proto::attributes::Attributes;
 use quorumfs_proto::command::{IfExists, Privileges};
+use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{
-    Acl, AclKind, FileKind, FsError, InodeNumber, Name, Operation, Sha256, Timestamp, XattrName,
+    Acl, AclKind, FileKind, FsError, InodeNumber, Name, Operation, Query, Sha256, Timestamp, XattrName,
 };
 
 use super::access::{ATTEMPTS_MAX, Access, OpenFile, fs_result, if_exists, is_outdated};
@@ -103,6 +106,7 @@ pub(super) struct Target {
     /// The record of an S3 object.
     pub(super) object: Option<ObjectChange>,
     is_new: bool,
+    replaced_bytes: u64,
     resolved: Instant,
 }
 
@@ -173,6 +177,7 @@ impl Upload {
         body: Body,
         inspector: &mut impl Inspect,
     ) -> Result<Staged, ApiError> {
+        self.check_announced_size(target).await?;
         let mut body = UploadBody::new(body, self.announced_bytes, Arc::clone(&self.progress));
         // Receive a small body before taking a permit, so that an inactive client cannot hold one.
         let limiter = if body.fits_in(SMALL_BYTES_MAX).await? {
@@ -184,19 +189,12 @@ impl Upload {
         let mut chunk = body.next_chunk().await?;
         let data = if body.has_more().await? {
             let file = self.create_unnamed(target).await?;
-            let handle = file.handle;
             let mut offset = 0;
             while !chunk.is_empty() {
                 inspector.inspect(&chunk).await?;
-                let position = WritePosition::At(offset);
-                offset += chunk.len() as u64;
-                self.access
-                    .change(|filesystem| async move {
-                        let written =
-                            filesystem.write(handle, position, chunk, Privileges::Keep, Order::default());
-                        written.await
-                    })
-                    .await?;
+                let length = chunk.len() as u64;
+                self.write_in_turn(file.handle, offset, chunk).await?;
+                offset += length;
                 check_written(&file)?;
                 chunk = body.next_chunk().await?;
             }
@@ -209,6 +207,38 @@ impl Upload {
             data,
             _permit: Some(permit),
         })
+    }
+
+    /// Rejects a file that is larger than an entire quota. Quotas are enforced at the link, when the file could already have filled
+    /// the disks. The current usage decides nothing here, because it includes deleted files that the leader frees on demand.
+    async fn check_announced_size(&self, target: &Target) -> Result<(), ApiError> {
+        let bytes = self.announced_bytes.unwrap_or(0);
+        // Usage that does not grow is allowed even above the limit.
+        if !self.access.has_objects || bytes <= target.replaced_bytes.max(CHUNK_BYTES_MAX.into()) {
+            return Ok(());
+        }
+        let quotas = if_exists(self.access.query(Query::quotas(target.directory)).await)?;
+        let mut limits = quotas.iter().flatten().filter_map(|quota| quota.limits.bytes);
+        if limits.any(|limit| bytes > limit) {
+            return Err(FsError::QuotaExceeded.into());
+        }
+        Ok(())
+    }
+
+    /// Writes `chunk` at `offset` when it is this upload's turn.
+    async fn write_in_turn(&self, handle: Handle, offset: u64, chunk: Bytes) -> Result<(), ApiError> {
+        let remaining_bytes = self.announced_bytes.map_or(u64::MAX, |bytes| bytes - offset);
+        let turn = Arc::clone(&self.service.upload_turns).next(remaining_bytes);
+        let written = self.access.change(|filesystem| async move {
+            let permit = interruptible(turn.map(|permit| permit.ok_or(FsError::TimedOut))).await?;
+            let position = WritePosition::At(offset);
+            filesystem
+                .write(handle, position, chunk, Privileges::Keep, Order::default())
+                .await?;
+            quorumfs_runtime::spawn(filesystem.latest_put(handle)?.map(|()| permit.complete()));
+            Ok(())
+        });
+        Ok(written.await?)
     }
 
     pub(super) async fn create_unnamed(&self, target: &Target) -> Result<OpenFile, ApiError> {
@@ -275,6 +305,7 @@ impl Upload {
             required: Vec::new(),
             object: None,
             is_new: true,
+            replaced_bytes: existing.as_ref().map_or(0, |found| found.size),
             resolved: Instant::now(),
         };
         if let Some(found) = &existing {

@@ -58,6 +58,10 @@ pub(super) struct State {
     pub(super) mutations: AtomicU64,
     /// Each get of a chunk consumes a permit.
     pub(super) gets: Semaphore,
+    /// Each put of a chunk consumes a permit.
+    pub(super) puts: Semaphore,
+    /// Number of puts that have arrived.
+    pub(super) arrived_puts: AtomicU64,
 }
 
 impl TestCluster {
@@ -86,6 +90,8 @@ impl TestCluster {
             full: AtomicBool::new(false),
             mutations: AtomicU64::new(0),
             gets: Semaphore::new(Semaphore::MAX_PERMITS),
+            puts: Semaphore::new(Semaphore::MAX_PERMITS),
+            arrived_puts: AtomicU64::new(0),
         });
         state.apply(LogBody::RaiseFeatureLevel { level: level::NEWEST });
         let service = FileSystemServer::new(Service(Arc::clone(&state)))
@@ -232,7 +238,9 @@ impl State {
         Failure::split(self.metadata.view().unwrap().answer(query)).unwrap()
     }
 
-    fn put(&self, request: PutChunkRequest) -> PutChunkResponse {
+    async fn put(&self, request: PutChunkRequest) -> PutChunkResponse {
+        self.arrived_puts.fetch_add(1, Ordering::SeqCst);
+        self.puts.acquire().await.unwrap().forget();
         let status = if self.leaderless.load(Ordering::SeqCst) {
             ChunkStatus::Unavailable
         } else if self.full.load(Ordering::SeqCst) {
@@ -306,7 +314,13 @@ impl FileSystem for Service {
         requests: Request<Streaming<PutChunkRequest>>,
     ) -> Result<Response<Self::PutChunksStream>, Status> {
         let state = Arc::clone(&self.0);
-        let answers = requests.into_inner().map(move |request| Ok(state.put(request?)));
+        let answers = requests
+            .into_inner()
+            .map(move |request| {
+                let state = Arc::clone(&state);
+                async move { Ok(state.put(request?).await) }
+            })
+            .buffer_unordered(CONCURRENT);
         Ok(Response::new(Box::pin(answers)))
     }
 
