@@ -11,7 +11,8 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorumfs_proto::{FileKind, Name};
+use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{FileKind, InodeNumber, Name};
 
 use super::error::ApiError;
 use super::path::{FilePath, PathError, encode_path, joined};
@@ -106,11 +107,16 @@ impl Gateway {
     /// Returns the type of `path`, as seen by a token that is restricted to `home`.
     ///
     /// # Errors
-    /// 400 for the root, 404 if the path does not exist, and 409 if it is neither a file nor a directory.
+    /// 400 for the root and for `.snapshots`, 404 if the path does not exist, and 409 if it is neither a file nor a directory.
     pub async fn share_kind(&self, path: &[Name], home: Vec<Name>) -> Result<ShareKind, ApiError> {
         let path = FilePath::from_names(path.to_vec()).ok_or(PathError::Empty)?;
         let access = confinement::within(home, self.0.access()).await?;
         let found = locate::find_entry(&access, &path).await?;
+        if found.inode.snapshot() == Some(SnapshotId::LIST) || found.inode.in_present() == InodeNumber::ROOT {
+            let message = "a link cannot share all snapshots at once, or the root in a snapshot";
+            return Err(ApiError::bad_request("invalid_path", message)
+                .hint("name a file or a directory in one snapshot, such as docs/.snapshots/NAME"));
+        }
         if found.kind == FileKind::Directory {
             return Ok(ShareKind::Directory);
         }

@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::cluster_key::key_and_view;
 use super::{Urls, parts, refusal};
 use crate::api::http::authorization::Authorizer;
-use crate::api::http::authorization::derived::{parse_token_id, s3_secret};
+use crate::api::http::authorization::derived::{NO_SECRET, parse_token_id, s3_secret};
 
 /// The settings of an S3 client.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
@@ -94,12 +94,16 @@ pub(super) async fn of_token(
 
 async fn respond(node: &Node, id: TokenId, urls: Urls) -> Result<Response, ApiError> {
     let (key, view) = key_and_view(parts(node)?).await?;
-    let token = view.token(id).map_err(refusal)?.ok_or_else(no_such_token)?;
+    let token = view.token(id).map_err(refusal)?;
+    // The common token of share links must not become a way to log in.
+    let token = token
+        .filter(|token| token.secret != NO_SECRET)
+        .ok_or_else(no_such_token)?;
     let credentials = S3Credentials::new(&key, id, &token, urls);
     Ok(([(CACHE_CONTROL, "no-store")], Json(credentials)).into_response())
 }
 
 fn no_such_token() -> ApiError {
     ApiError::not_found("no_such_token", "there is no API token with this ID")
-        .hint("`quorumfs token list` shows the token IDs; mount tokens have no S3 keys")
+        .hint("`quorumfs token list` shows the token IDs; mount tokens and the token of share links have no S3 keys")
 }

@@ -111,7 +111,8 @@ pub(super) async fn create(
     let (id, digest, limit) = issuer.map_or((NOBODY, NO_SECRET, None), |(id, token)| {
         (id, token.secret, token.expires)
     });
-    let wanted = Timestamp::from(SystemTime::now()).plus(Duration::from_secs(seconds));
+    // A link expires at a whole second. Rounding up keeps it from ending early.
+    let wanted = Timestamp::from(SystemTime::now()).plus(Duration::new(seconds, 999_999_999));
     let mut expires = wanted.min(limit.unwrap_or(wanted));
     expires.nanoseconds = 0;
     let share = Share {
