@@ -260,23 +260,17 @@ fn not_permitted(permission: &Permission, requirement: &Requirement) -> ApiError
         Requirement::Files(scope, _) | Requirement::FilesInAnyForm(scope, _) => (*scope, ""),
         Requirement::Cluster(scope) => (*scope, " for the whole cluster"),
     };
-    let error = ApiError::forbidden(
-        "not_permitted",
-        format!(
-            "the request requires the scope {}{place}; the token has {}",
-            scope_name(needed),
-            scope_name(permission.scope)
-        ),
-    );
-    if permission.directory.is_empty() {
-        error
-    } else {
-        let directory = display(&joined(&permission.directory));
-        error.hint(format!(
-                "the token is restricted to /{directory}/: paths and listings must begin with it, and the directory \
-                 itself cannot be removed"
-            ))
+    if permission.scope < needed {
+        let (needed, granted) = (scope_name(needed), scope_name(permission.scope));
+        let message = format!("the request requires the scope {needed}{place}; the token has {granted}");
+        return ApiError::forbidden("not_permitted", message).hint("use a token with that scope");
     }
+    let directory = display(&joined(&permission.directory));
+    let message = format!("the request reaches outside the token's directory /{directory}/");
+    ApiError::forbidden("not_permitted", message).hint(format!(
+        "the token is restricted to /{directory}/: paths and listings must begin with it, and the directory itself cannot \
+         be removed"
+    ))
 }
 
 /// Returns the name of a scope, as in JSON.
