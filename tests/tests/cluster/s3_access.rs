@@ -120,6 +120,22 @@ fn s3_keys_have_the_rights_of_their_token_and_end_with_it() {
             .expect_error(403, "InvalidAccessKeyId");
     }
 
+    let newcomer = create_token(
+        http,
+        json!({"name": "n", "scope": "write", "directory": "apps/new", "s3": true}),
+    );
+    cluster
+        .s3(3)
+        .with_keys(keys_of(&newcomer))
+        .put("/first", "")
+        .expect(&[200]);
+    cluster.s3(3).put("/apps/new/first/object", "").expect(&[200]);
+    cluster
+        .s3(3)
+        .with_keys(keys_of(&newcomer))
+        .head("/first/object")
+        .expect(&[200]);
+
     let presigned = writing.presign("GET", "/photos/cat", 3600);
     writing.unsigned().get(&presigned).expect(&[200]);
     cluster.http(2).delete(&format!("/tokens/{id}")).expect(&[204]);
@@ -236,6 +252,9 @@ fn a_share_link_serves_one_path_on_every_node_until_it_ends() {
     http.get("/download/anna/moved/.snapshots/before/old")
         .expect(&[200]);
     share("anna/moved/.snapshots/before/old").expect(&[404]);
+    share("anna/.snapshots").expect(&[400]);
+    share("anna/.snapshots/before").expect(&[201]);
+    http.ask("POST", "/shares/.snapshots/before", "").expect(&[400]);
     let archive = stranger
         .get(&format!("{directory}?only=.snapshots/before"))
         .expect(&[200])
@@ -268,6 +287,8 @@ fn a_share_link_serves_one_path_on_every_node_until_it_ends() {
     };
     let (short, long) = (as_root("1s"), as_root("1y"));
     assert_eq!(short["token_id"], long["token_id"]);
+    http.get(&format!("/tokens/{}/s3-credentials", text(&long, "token_id")))
+        .expect(&[404]);
     wait_for("the link has expired", HANG, || {
         stranger.get(&text(&short, "path")).status == 410
     });

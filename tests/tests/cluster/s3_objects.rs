@@ -122,6 +122,12 @@ fn copies_follow_their_directives_and_respect_snapshots_and_locks() {
     assert_eq!(colour("/box/d/b").as_deref(), Some("red"));
     copy("/box/d/b", "box/a", &[ABSENT]).expect(&[412]);
     copy("/box/c", "box/a", &[("x-amz-copy-source-if-none-match", ETAG)]).expect(&[412]);
+    let long_ago = (
+        "x-amz-copy-source-if-unmodified-since",
+        "Mon, 1 Jan 2001 00:00:00 GMT",
+    );
+    copy("/box/c", "box/a", &[long_ago]).expect(&[412]);
+    copy("/box/c", "box/a", &[("x-amz-copy-source-range", "bytes=0-1")]).expect_error(400, "InvalidArgument");
     copy("/box/c", "box/d", &[]).expect_error(404, "NoSuchKey");
     let checked = copy("/box/c", "box/a", &[("x-amz-checksum-algorithm", "CRC32")]);
     assert_eq!(checked.element("ChecksumCRC32"), CRC.1);
@@ -196,6 +202,21 @@ fn only_implicit_directories_come_and_go_with_their_keys() {
     let exists = |name| fs::read_dir(path(name)).is_ok();
     assert_eq!(["made", "kept", "link"].map(exists), [true; 3]);
     assert_eq!(["a", "made/x", "made/marker"].map(exists), [false; 3]);
+
+    // A tree from a mount has no keys for its directories, so it is deleted by its prefix once it has no objects.
+    for directory in ["tree/a/b", "tree/.s3-uploads"] {
+        fs::create_dir_all(path(directory)).expect("mkdir");
+    }
+    for key in ["tree/a/marker/", "tree/.s3-uploads/file"] {
+        let key = format!("/box/{key}");
+        s3.put(&key, "").expect(&[200]);
+        s3.delete("/box/tree/").expect(&[204]);
+        assert!(exists("tree/a/b"));
+        s3.head(&key).expect(&[200]);
+        s3.delete(&key).expect(&[204]);
+    }
+    s3.delete("/box/tree/").expect(&[204]);
+    assert!(!exists("tree"));
 
     // Pruning this many directories takes two commands.
     let deep = format!("/box/{}file", "deep/".repeat(70));

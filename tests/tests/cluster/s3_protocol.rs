@@ -18,7 +18,20 @@ fn rejected_s3_requests_change_nothing() {
     a_presigned_upload_cannot_become_a_copy(&s3);
     unsupported_features_fail(&s3);
     bodies_are_verified(&s3);
+    cluster
+        .http(1)
+        .ask_with(
+            "PUT",
+            "/quota/bucket",
+            &[("content-type", "application/json")],
+            r#"{"bytes": 2000000}"#,
+        )
+        .expect(&[204]);
     rejections_do_not_depend_on_the_body(&s3);
+
+    let many = Vec::from_iter((0..81).map(|number| format!("x-amz-meta-{number}=a"))).join("&");
+    s3.put(&format!("/bucket/key?{many}"), "new")
+        .expect_error(400, "MetadataTooLarge");
 
     let reply = s3.ask("GET", "/key", &[("host", "bucket.localhost")], "");
     assert_eq!(reply.text(), "original");
@@ -121,12 +134,12 @@ fn bodies_are_verified(s3: &S3) {
 
 fn rejections_do_not_depend_on_the_body(s3: &S3) {
     const BODY_BYTES: usize = 16 << 20;
-    let respond = |target: &str, sent_bytes: usize| {
+    let respond = |method: &str, target: &str, sent_bytes: usize| {
         let mut stream = TcpStream::connect(s3.unsigned().address()).expect("connect");
         stream.set_read_timeout(Some(HANG)).expect("set a timeout");
-        let mut head = format!("POST {target} HTTP/1.1\r\ncontent-length: {BODY_BYTES}\r\n");
+        let mut head = format!("{method} {target} HTTP/1.1\r\ncontent-length: {BODY_BYTES}\r\n");
         for (name, value) in s3.sign(
-            "POST",
+            method,
             target,
             &[("content-type", "multipart/form-data; boundary=a")],
             b"",
@@ -142,9 +155,10 @@ fn rejections_do_not_depend_on_the_body(s3: &S3) {
         }
         String::from_utf8(response).expect("text")
     };
-    // Neither a form nor oversized XML is awaited, and a client that sends all of it first still gets the response.
+    // A form, oversized XML and an object larger than a quota are not awaited. A client that sends them still gets the response.
     for sent_bytes in [0, BODY_BYTES] {
-        assert!(respond("/bucket", sent_bytes).contains("NotImplemented"));
-        assert!(respond("/bucket?delete", sent_bytes).contains("MaxMessageLengthExceeded"));
+        assert!(respond("POST", "/bucket", sent_bytes).contains("NotImplemented"));
+        assert!(respond("POST", "/bucket?delete", sent_bytes).contains("MaxMessageLengthExceeded"));
+        assert!(respond("PUT", "/bucket/key", sent_bytes).contains("QuotaExceeded"));
     }
 }

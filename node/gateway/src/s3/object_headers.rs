@@ -23,6 +23,8 @@ const STANDARD: [(&str, &str); 6] = [
 const METADATA_PREFIX: &str = "x-amz-meta-";
 /// The maximum size of the names and values of all stored headers, including user metadata.
 const STORED_BYTES_MAX: usize = 8 << 10;
+/// The maximum number of stored headers. Python's clients reject a response with more than 100 headers.
+const STORED_COUNT_MAX: usize = 80;
 
 fn is_stored(name: &str) -> bool {
     name.starts_with(METADATA_PREFIX) || STANDARD.iter().any(|(header, _)| *header == name)
@@ -38,9 +40,11 @@ pub fn from_request(headers: &HeaderMap) -> Result<ObjectRecord, S3Error> {
         bytes += name.as_str().len() + value.len();
         record.headers.push((name.to_string(), value));
     }
-    if bytes > STORED_BYTES_MAX {
+    let count = record.headers.len();
+    if bytes > STORED_BYTES_MAX || count > STORED_COUNT_MAX {
         return Err(Code::MetadataTooLarge.because(format!(
-            "the object's metadata has {bytes} bytes; shorten it to at most {STORED_BYTES_MAX}"
+            "the object's metadata has {bytes} bytes in {count} headers; shorten it to at most {STORED_BYTES_MAX} bytes and \
+             {STORED_COUNT_MAX} headers"
         )));
     }
     Ok(record)

@@ -1,13 +1,16 @@
-//! The preconditions of S3 requests. They are those of HTTP, except that an ETag need not be quoted.
+//! The preconditions of S3 requests. They are those of HTTP, except that an ETag need not be quoted, and that the dates of
+//! reads may have any form of RFC 2822.
 //!
 //! A write that passes here must also require, in its command, that the key is still as it was seen.
 
 use axum::http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE};
 use axum::http::{HeaderMap, HeaderValue};
+use quorumfs_proto::Timestamp;
 use quorumfs_proto::object::Object;
 
 use super::request::no_such_key;
 use crate::files::conditional::{self, PreconditionResult};
+use crate::files::times;
 use crate::s3::error::{Code, S3Error};
 
 /// Returns the ETag as it appears in headers.
@@ -31,6 +34,18 @@ fn tags(list: &[u8]) -> Vec<String> {
         .collect()
 }
 
+/// Rewrites a date in the form that HTTP requires. Another form, such as a day with one digit, would make its condition be ignored.
+fn standard_date(value: &HeaderValue) -> Option<HeaderValue> {
+    let date = jiff::fmt::rfc2822::parse(value.to_str().ok()?).ok()?;
+    let seconds = date.timestamp().as_second();
+    times::http_date(Timestamp {
+        seconds,
+        nanoseconds: 0,
+    })?
+    .try_into()
+    .ok()
+}
+
 /// Evaluates the preconditions and the range of a read. The names of their headers begin with `prefix`.
 pub(super) fn evaluate(headers: &HeaderMap, prefix: &str, object: &Object) -> PreconditionResult {
     let known = [
@@ -50,6 +65,8 @@ pub(super) fn evaluate(headers: &HeaderMap, prefix: &str, object: &Object) -> Pr
         let mut value = value.clone();
         if name == IF_MATCH || name == IF_NONE_MATCH {
             value = HeaderValue::try_from(tags(value.as_bytes()).join(", ")).unwrap_or(value);
+        } else if let Some(date) = standard_date(&value) {
+            value = date;
         }
         standard.append(name, value);
     }

@@ -160,6 +160,11 @@ async fn copy_object(request: S3Request) -> Result<Xml, S3Error> {
             return Err(Code::InvalidArgument.because("x-amz-metadata-directive must be COPY or REPLACE"));
         }
     };
+    if request.header("x-amz-copy-source-range").is_some() {
+        return Err(
+            Code::InvalidArgument.because("only a part can be copied from a range; use UploadPartCopy")
+        );
+    }
     let is_onto_itself = request.copy_source()?.path == at.path;
     if is_onto_itself
         && new_headers.is_none()

@@ -1,16 +1,18 @@
 //! DeleteObject and DeleteObjects.
 //!
-//! Deleting a key that has no object succeeds, and leaves alone whatever else has that path. A delete is never recursive.
+//! Deleting a key that has no object succeeds, and leaves alone whatever else has that path. A delete never removes
+//! another object.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt as _, stream};
-use quorumfs_proto::Operation;
 use quorumfs_proto::command::{Held, Target};
 use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::path_lock::PathUse;
+use quorumfs_proto::{FileKind, Operation};
 
 use super::conditions::WriteCondition;
+use super::empty_tree::{Obstacle, remove_empty_tree};
 use super::folders::{self, unless_outdated};
 use super::lookup::Resolved;
 use super::request::{Object, S3Request};
@@ -96,6 +98,21 @@ async fn remove_item(request: &S3Request, item: &Element) -> Result<(), S3Error>
     remove(&request.access, &at, &condition).await
 }
 
+/// Removes a folder that holds nothing but empty directories, as after a recursive delete of a tree from a mount. Listings show it as
+/// a common prefix, but it has no keys with which a client could delete it.
+async fn remove_prefix(access: &Access, at: &Object, resolved: &Resolved<'_>) -> Result<(), S3Error> {
+    let entry = resolved.entry();
+    if !at.key.is_folder() || entry.found.as_ref().map(|found| found.kind) != Some(FileKind::Directory) {
+        return Ok(());
+    }
+    let unlocked = resolved.unlocked(access, PathUse::Removes)?;
+    match Box::pin(remove_empty_tree(access, &entry, at.key.as_str(), unlocked)).await {
+        Ok(()) => Box::pin(folders::prune(access, at.path.split().0, at.bucket_path.len())).await,
+        Err(Obstacle::Call(error)) => unless_outdated::<()>(Err(error)).map(drop),
+        Err(Obstacle::Entry(..) | Obstacle::Boundary(_)) => Ok(()),
+    }
+}
+
 async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Result<(), S3Error> {
     let (path, bucket_depth, is_folder) = (at.path.names(), at.bucket_path.len(), at.key.is_folder());
     for _ in 0..ATTEMPTS_MAX {
@@ -103,7 +120,7 @@ async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Res
         let found = resolved.object(is_folder);
         condition.check(found)?;
         let Some(found) = found else {
-            return Ok(());
+            return remove_prefix(access, at, &resolved).await;
         };
         let entry = resolved.entry();
         let (parent, name) = (Target::Inode(entry.parent), entry.name());

@@ -47,12 +47,12 @@ pub(super) async fn put(
         resolved.require_kind(FileKind::Directory)?;
         condition.check(resolved.object(true))?;
         if !resolved.missing_parents().is_empty() {
-            create(access, &resolved, ObjectChange::Implicit).await?;
+            create(access, &resolved, Some(ObjectChange::Implicit)).await?;
             continue;
         }
         let change = ObjectChange::record(record.clone());
         let marked = match &resolved.lookup.found {
-            None => create(access, &resolved, change).await?,
+            None => create(access, &resolved, Some(change)).await?,
             Some(found) => {
                 let directory = found.attributes.inode;
                 let mut operations = resolved.unlocked(access, PathUse::Changes)?;
@@ -80,14 +80,14 @@ pub(super) async fn put(
 }
 
 /// Creates the first missing directory of a path. Returns `None` if the path has changed.
-async fn create(
+pub(super) async fn create(
     access: &Access,
     resolved: &Resolved<'_>,
-    change: ObjectChange,
+    change: Option<ObjectChange>,
 ) -> Result<Option<Attributes>, S3Error> {
     let mut then = resolved.unlocked(access, PathUse::Adds)?;
     let inode = Target::Created(0);
-    then.push(Operation::SetObject { inode, change });
+    then.extend(change.map(|change| Operation::SetObject { inode, change }));
     let new = NewInode {
         kind: NewKind::Directory,
         mode: DIRECTORY_MODE,

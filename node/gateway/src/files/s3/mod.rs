@@ -9,6 +9,7 @@ mod conditions;
 mod copy;
 mod credentials;
 mod delete;
+mod empty_tree;
 mod errors;
 mod folders;
 mod get;

@@ -1,0 +1,92 @@
+//! Removes a bucket or a folder that contains directories, but no objects.
+//!
+//! Invariant: apart from a bucket's unfinished uploads, only empty directories are removed, so a concurrent PUT cannot be lost.
+
+use quorumfs_proto::command::{Condition, Target};
+use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
+use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
+use quorumfs_proto::object::ObjectDetail;
+use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Operation, Query};
+
+use crate::files::access::Access;
+use crate::files::error::CallError;
+use crate::files::guard::{Entry, Version};
+
+/// The number of directories that one command removes. Each takes up to three operations, and the top needs a few more.
+const REMOVED_PER_COMMAND: usize = COMMAND_OPERATIONS_MAX / 4;
+
+/// The reason why a tree was not removed.
+pub(super) enum Obstacle {
+    Entry(FileKind, String),
+    /// The key of a subdirectory that has a quota or a mount token.
+    Boundary(String),
+    Call(CallError),
+}
+
+impl From<CallError> for Obstacle {
+    fn from(error: CallError) -> Obstacle {
+        Obstacle::Call(error)
+    }
+}
+
+/// Removes `top`, whose key is empty if it is a bucket. Nothing is removed until the entire tree is known to have no objects.
+pub(super) async fn remove_empty_tree(
+    access: &Access,
+    top: &Entry,
+    key: &str,
+    unlocked: Vec<Operation>,
+) -> Result<(), Obstacle> {
+    let required = [unlocked, vec![top.unchanged(Version::Any)]].concat();
+    // The operations for each directory, parents first.
+    let mut removals: Vec<Vec<Operation>> = Vec::new();
+    let mut pending: Vec<(InodeNumber, Name, String)> = vec![(top.parent, top.name(), key.to_string())];
+    while let Some((parent, name, key)) = pending.pop() {
+        let lookup = access
+            .query(Query::object(parent, vec![name.clone()], ObjectDetail::default()))
+            .await?;
+        let object = lookup.found.ok_or(CallError::Rejected(FsError::NotFound))?;
+        let directory = object.attributes.inode;
+        if object.record.is_some() && !key.is_empty() {
+            return Err(Obstacle::Entry(FileKind::Directory, key));
+        }
+        let seen = Entry {
+            path: vec![name.clone()],
+            parent,
+            found: Some(object.attributes),
+        };
+        let mut operations = vec![seen.unchanged(Version::Any)];
+        if object.is_implicit {
+            operations.push(Operation::Require(Condition::Implicit { directory }));
+        } else if !key.is_empty() {
+            if lookup.is_boundary {
+                return Err(Obstacle::Boundary(key));
+            }
+            operations.push(Operation::Require(Condition::NoBoundary { directory }));
+        }
+        let reading = access.for_each_entry(directory, |entry| {
+            let (name, path) = (entry.name.clone(), format!("{key}{}", entry.name));
+            match entry.kind {
+                FileKind::Directory if path == UPLOADS_DIRECTORY => {
+                    operations.push(Operation::Remove {
+                        parent: Target::Inode(directory),
+                        name,
+                    });
+                }
+                FileKind::Directory => pending.push((directory, name, path + "/")),
+                kind => return Err(Obstacle::Entry(kind, path)),
+            }
+            Ok(())
+        });
+        reading.await?;
+        operations.push(Operation::RemoveDirectory {
+            parent: Target::Inode(parent),
+            name,
+        });
+        removals.push(operations);
+    }
+    removals.reverse();
+    for batch in removals.chunks(REMOVED_PER_COMMAND) {
+        access.apply([&required[..], &batch.concat()].concat()).await?;
+    }
+    Ok(())
+}
