@@ -177,7 +177,6 @@ impl Upload {
         body: Body,
         inspector: &mut impl Inspect,
     ) -> Result<Staged, ApiError> {
-        self.check_announced_size(target).await?;
         let mut body = UploadBody::new(body, self.announced_bytes, Arc::clone(&self.progress));
         // Receive a small body before taking a permit, so that an inactive client cannot hold one.
         let limiter = if body.fits_in(SMALL_BYTES_MAX).await? {
@@ -211,10 +210,12 @@ impl Upload {
 
     /// Rejects a file that is larger than an entire quota. Quotas are enforced at the link, when the file could already have filled
     /// the disks. The current usage decides nothing here, because it includes deleted files that the leader frees on demand.
-    async fn check_announced_size(&self, target: &Target) -> Result<(), ApiError> {
+    ///
+    /// REST does not call this, because its clients would get a broken pipe instead of the error.
+    pub(super) async fn check_announced_size(&self, target: &Target) -> Result<(), ApiError> {
         let bytes = self.announced_bytes.unwrap_or(0);
         // Usage that does not grow is allowed even above the limit.
-        if !self.access.has_objects || bytes <= target.replaced_bytes.max(CHUNK_BYTES_MAX.into()) {
+        if bytes <= target.replaced_bytes.max(CHUNK_BYTES_MAX.into()) {
             return Ok(());
         }
         let quotas = if_exists(self.access.query(Query::quotas(target.directory)).await)?;
@@ -305,7 +306,7 @@ impl Upload {
             required: Vec::new(),
             object: None,
             is_new: true,
-            replaced_bytes: existing.as_ref().map_or(0, |found| found.size),
+            replaced_bytes: existing.as_ref().map_or(0, |found| found.allocated_bytes),
             resolved: Instant::now(),
         };
         if let Some(found) = &existing {

@@ -78,6 +78,7 @@ impl ObjectWrite {
         let expected = expected.with_payload_hash(payload.sha256);
         let mut hashing = Hashing::new(&expected);
         self.upload.announced_bytes = payload.length;
+        self.upload.check_announced_size(&self.target).await?;
         let staged = self
             .upload
             .receive(&self.target, payload.body, &mut hashing)
