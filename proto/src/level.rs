@@ -44,7 +44,7 @@ pub const LAYOUT: u32 = 17;
 /// Mount tokens (`LogBody::CreateMountToken`, `LogBody::RemoveMountToken`, `LogBody::OpenScopedSession`) and the cluster key. A quota
 /// directory does not move into another quota during a recount.
 pub const MOUNT_TOKENS: u32 = 18;
-/// S3: `Operation::SetObject`, the conditions `Implicit`, `Completing` and `NoBoundary`, `LogBody::SetClusterKey` and the
+/// S3: `Operation::SetObject`, the conditions `Implicit`, `Completing` and `Plain`, `LogBody::SetClusterKey` and the
 /// index of sorted names.
 pub const OBJECTS: u32 = 19;
 /// The highest level that this version supports.

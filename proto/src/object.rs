@@ -222,8 +222,8 @@ pub struct ObjectLookup {
     pub parts: Vec<Part>,
     /// The first extents of `found`, if it is a file, and the offset up to which they are complete.
     pub extents: Option<(Vec<Extent>, u64)>,
-    /// Whether `found` is a directory with a quota or a mount token.
-    pub is_boundary: bool,
+    /// Whether `found` is a directory with a quota, a mount token or an exclusion from snapshots.
+    pub has_settings: bool,
 }
 
 impl ObjectLookup {

@@ -92,7 +92,7 @@ impl Scope {
             | Operation::LockPath { .. }
             | Operation::Require(Condition::Unlocked { .. } | Condition::Restoring { .. })
             | Operation::Require(
-                Condition::Implicit { .. } | Condition::NoBoundary { .. } | Condition::Completing { .. },
+                Condition::Implicit { .. } | Condition::Plain { .. } | Condition::Completing { .. },
             )
             | Operation::SetObject { .. }
             | Operation::Snapshot(_)

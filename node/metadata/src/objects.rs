@@ -37,7 +37,7 @@ pub(super) enum ObjectRow {
 
 impl Summary {
     /// Whether the directory has a quota, a mount token or an exclusion from snapshots, which pruning it would discard.
-    fn has_settings(&self, directory: InodeNumber) -> bool {
+    pub(super) fn has_settings(&self, directory: InodeNumber) -> bool {
         self.is_boundary(directory) || self.omissions.exclusion_of(directory, OPEN_END).is_some()
     }
 }
@@ -134,7 +134,7 @@ impl View {
             let page = self.extents(at.inode, 0, FILE_BYTES_MAX, EXTENTS_MAX)?;
             lookup.extents = Some((page.extents, page.known_to));
         }
-        lookup.is_boundary = self.summary.is_boundary(at.inode);
+        lookup.has_settings = self.summary.has_settings(at.inode);
         let found = self.object(at)?;
         if detail.parts {
             lookup.parts = self.layers.parts(&self.summary, &found)?;

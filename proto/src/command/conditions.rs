@@ -51,8 +51,9 @@ pub enum Condition {
         /// The total size of the parts.
         part_bytes: u64,
     },
-    /// The directory has neither a quota nor a mount token. Otherwise the command fails with [`crate::FsError::Stale`].
-    NoBoundary {
+    /// The directory has no folder marker, quota, mount token or exclusion from snapshots. Otherwise the command fails with
+    /// [`crate::FsError::Stale`].
+    Plain {
         /// The directory.
         directory: InodeNumber,
     },

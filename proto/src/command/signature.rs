@@ -63,7 +63,7 @@ impl Operation {
             }
             Operation::Require(
                 Condition::Implicit { directory }
-                | Condition::NoBoundary { directory }
+                | Condition::Plain { directory }
                 | Condition::Completing {
                     upload: directory, ..
                 },

@@ -215,8 +215,20 @@ fn only_implicit_directories_come_and_go_with_their_keys() {
         s3.head(&key).expect(&[200]);
         s3.delete(&key).expect(&[204]);
     }
-    s3.delete("/box/tree/").expect(&[204]);
-    assert!(!exists("tree"));
+    for (method, stays) in [("PUT", true), ("DELETE", false)] {
+        cluster
+            .http(1)
+            .ask(method, "/snapshot-exclusions/box/tree/a", "")
+            .expect(&[200, 201, 204]);
+        s3.delete("/box/tree/").expect(&[204]);
+        assert_eq!(exists("tree"), stays);
+    }
+
+    // A repeated delete prunes what an interrupted one has left.
+    s3.put("/box/left/behind/file", "").expect(&[200]);
+    fs::remove_file(path("left/behind/file")).expect("unlink");
+    s3.delete("/box/left/behind/file").expect(&[204]);
+    assert!(!exists("left"));
 
     // Pruning this many directories takes two commands.
     let deep = format!("/box/{}file", "deep/".repeat(70));

@@ -49,8 +49,10 @@ impl Transaction<'_> {
                 }
                 Ok(OperationResult::Done)
             }
-            Condition::NoBoundary { directory } => {
-                if self.writer.summary.is_boundary(*directory) {
+            Condition::Plain { directory } => {
+                let attributes = self.inode(*directory)?.attributes.clone();
+                let object = self.writer.layers.object(&self.writer.summary, attributes)?;
+                if object.record.is_some() || self.writer.summary.has_settings(*directory) {
                     return Err(FsError::Stale.into());
                 }
                 Ok(OperationResult::Done)

@@ -229,8 +229,11 @@ fn only_a_directory_that_nobody_asked_for_may_be_pruned() {
         let result = node.operate(Operation::Require(Condition::Implicit { directory }));
         assert_eq!(result.err(), (directory != new).then_some(FsError::Stale));
         assert_eq!(found(&node, directory).record.is_some(), directory == marker);
-        let result = node.operate(Operation::Require(Condition::NoBoundary { directory }));
-        assert_eq!(result.err(), (directory == limited).then_some(FsError::Stale));
+        let result = node.operate(Operation::Require(Condition::Plain { directory }));
+        assert_eq!(
+            result.err(),
+            [limited, marker].contains(&directory).then_some(FsError::Stale)
+        );
     }
 }
 

@@ -309,7 +309,7 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
             change: ObjectChange::Clear,
         },
         Operation::Require(Condition::Implicit { directory: tree.root }),
-        Operation::Require(Condition::NoBoundary { directory: tree.root }),
+        Operation::Require(Condition::Plain { directory: tree.root }),
         Operation::Require(Condition::Completing {
             upload: tree.root,
             part_bytes: 1,

@@ -140,9 +140,10 @@ pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
             Ok(()) => return Ok(StatusCode::NO_CONTENT.into_response()),
             Err(Obstacle::Call(CallError::Rejected(error))) if is_outdated(error) => {}
             Err(Obstacle::Call(error)) => return Err(error.into()),
-            Err(Obstacle::Boundary(key)) => {
+            Err(Obstacle::Settings(key)) => {
                 return Err(Code::BucketNotEmpty.because(format!(
-                    "the bucket contains the directory '{key}', which has a quota or a mount token; remove that directory first"
+                    "the bucket contains the directory '{key}', which has a quota, a mount token or a snapshot exclusion; remove that \
+                     directory first"
                 )));
             }
             Err(Obstacle::Entry(kind, key)) => {

@@ -109,7 +109,7 @@ async fn remove_prefix(access: &Access, at: &Object, resolved: &Resolved<'_>) ->
     match Box::pin(remove_empty_tree(access, &entry, at.key.as_str(), unlocked)).await {
         Ok(()) => Box::pin(folders::prune(access, at.path.split().0, at.bucket_path.len())).await,
         Err(Obstacle::Call(error)) => unless_outdated::<()>(Err(error)).map(drop),
-        Err(Obstacle::Entry(..) | Obstacle::Boundary(_)) => Ok(()),
+        Err(Obstacle::Entry(..) | Obstacle::Settings(_)) => Ok(()),
     }
 }
 
@@ -120,6 +120,13 @@ async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Res
         let found = resolved.object(is_folder);
         condition.check(found)?;
         let Some(found) = found else {
+            // An earlier attempt may have been interrupted before it pruned.
+            if let [above @ .., parent] = &resolved.lookup.directories[..]
+                && parent.is_implicit
+                && parent.attributes.size == 0
+            {
+                return Box::pin(folders::prune(access, &path[..above.len()], bucket_depth)).await;
+            }
             return remove_prefix(access, at, &resolved).await;
         };
         let entry = resolved.entry();

@@ -18,8 +18,8 @@ const REMOVED_PER_COMMAND: usize = COMMAND_OPERATIONS_MAX / 4;
 /// The reason why a tree was not removed.
 pub(super) enum Obstacle {
     Entry(FileKind, String),
-    /// The key of a subdirectory that has a quota or a mount token.
-    Boundary(String),
+    /// The key of a subdirectory that has a quota, a mount token or an exclusion from snapshots.
+    Settings(String),
     Call(CallError),
 }
 
@@ -58,10 +58,10 @@ pub(super) async fn remove_empty_tree(
         if object.is_implicit {
             operations.push(Operation::Require(Condition::Implicit { directory }));
         } else if !key.is_empty() {
-            if lookup.is_boundary {
-                return Err(Obstacle::Boundary(key));
+            if lookup.has_settings {
+                return Err(Obstacle::Settings(key));
             }
-            operations.push(Operation::Require(Condition::NoBoundary { directory }));
+            operations.push(Operation::Require(Condition::Plain { directory }));
         }
         let reading = access.for_each_entry(directory, |entry| {
             let (name, path) = (entry.name.clone(), format!("{key}{}", entry.name));
