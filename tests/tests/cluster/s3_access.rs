@@ -209,7 +209,12 @@ fn a_share_link_serves_one_path_on_every_node_until_it_ends() {
     let sandbox = Sandbox::light("share-links");
     let cluster = Cluster::builder(&sandbox).guarded().start();
     let (http, stranger) = (cluster.http(1), cluster.http(2).clone().without_token());
-    for path in ["anna/a%20b.html", "anna/other", "moved/old"] {
+    for path in [
+        "anna/a%20b.html",
+        "anna/other",
+        "anna/.s3-uploads/id/00001",
+        "moved/old",
+    ] {
         http.ask("PUT", &format!("/upload/{path}"), "contents")
             .expect(&[201]);
     }
@@ -234,6 +239,9 @@ fn a_share_link_serves_one_path_on_every_node_until_it_ends() {
         stranger.get(&directory).header("cache-control"),
         Some("private, no-cache")
     );
+    let has_parts = |reply: Reply| reply.expect(&[200]).text().contains(".s3-uploads");
+    assert!(has_parts(http.get("/archive/anna")));
+    assert!(!has_parts(stranger.get(&directory)));
     stranger.ask("PUT", &file, "changed").expect(&[405]);
     stranger.get(&file.replace("a%20b.html", "other")).expect(&[403]);
     for at in "/shared/".len()..file.len() {

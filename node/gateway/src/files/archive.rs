@@ -27,7 +27,7 @@ use super::locate::find_entry;
 use super::omitted::Omitted;
 use super::path::{FilePath, encode_path, query_value};
 use super::tar_head::push_head;
-use super::walk::{Depth, Step, Walk, WalkEntry};
+use super::walk::{Depth, Step, Walk, WalkEntry, Wanted};
 use super::{Service, names_of};
 use crate::connections::{ClientProgress, monitored_body};
 
@@ -65,14 +65,16 @@ pub(super) async fn archive(
         names_of(request.uri())?,
         chosen(request.uri().query().unwrap_or_default())?,
     );
-    archive_of(service, names, chosen, request).await
+    archive_of(service, names, chosen, &|_, _| true, request).await
 }
 
-/// Serves the `chosen` entries of the directory `names`, or all of them, ignoring the URL of `request`.
+/// Serves the `chosen` entries of the directory `names`, or all of them, ignoring the URL of `request`. Below them, only
+/// the entries that are `wanted` are included.
 pub(super) async fn archive_of(
     service: Arc<Service>,
     names: Vec<Name>,
     chosen: Vec<FilePath>,
+    wanted: Wanted<'static>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let progress = ClientProgress::of(&request, service.timeouts);
@@ -102,7 +104,7 @@ pub(super) async fn archive_of(
         service.permit(&service.archives, &progress).await?,
         service.permit(&service.downloads, &progress).await?,
     );
-    let stream = stream(access, names.clone(), tops, permits)
+    let stream = stream(access, names.clone(), tops, wanted, permits)
         .inspect_err(|error| tracing::warn!(%error, "an archive was aborted"));
     let headers = [
         (CONTENT_TYPE, "application/x-tar".to_string()),
@@ -133,13 +135,14 @@ fn stream(
     access: Access,
     directory: Vec<Name>,
     tops: Vec<WalkEntry>,
+    wanted: Wanted<'static>,
     permits: (RequestPermit, RequestPermit),
 ) -> impl Stream<Item = io::Result<Bytes>> {
     try_stream! {
         let (_walking, reading) = (permits.0, Arc::new(permits.1));
         for top in tops {
             let is_tree = top.attributes.kind == FileKind::Directory;
-            let mut walk = is_tree.then(|| walk_below(&access, top.attributes.inode, &top.path));
+            let mut walk = is_tree.then(|| walk_below(&access, top.attributes.inode, &top.path, wanted));
             let mut next = Step::Entry(top);
             while let Step::Entry(entry) = next {
                 for await bytes in member(&access, &directory, entry, &reading) {
@@ -153,11 +156,16 @@ fn stream(
     }
 }
 
-fn walk_below<'a>(access: &'a Access, directory: InodeNumber, path: &[u8]) -> Walk<'a, Access> {
+fn walk_below<'a>(
+    access: &'a Access,
+    directory: InodeNumber,
+    path: &[u8],
+    wanted: Wanted<'a>,
+) -> Walk<'a, Access> {
     let start = (directory, [path, b"/"].concat());
     Walk::new(
         access,
-        &|_, _| true,
+        wanted,
         start,
         Vec::new(),
         Vec::new(),

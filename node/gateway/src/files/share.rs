@@ -11,6 +11,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 
@@ -103,6 +104,13 @@ pub fn invalid_link() -> ApiError {
         .hint("check that all of it was copied, or ask its sender for a new one")
 }
 
+/// Whether an entry of an archive is outside the unfinished S3 uploads. S3 hides those, so their owner would not know that a link
+/// to the bucket includes them. The first component of `path` is the shared directory itself.
+fn is_shared(path: &[u8], _: FileKind) -> bool {
+    let mut below = path.split(|byte| *byte == b'/').skip(1);
+    !below.any(|name| name == UPLOADS_DIRECTORY.as_bytes())
+}
+
 impl Gateway {
     /// Returns the type of `path`, as seen by a token that is restricted to `home`.
     ///
@@ -138,7 +146,9 @@ impl Gateway {
         let service = self.0.clone();
         let served = confinement::within(home, async move {
             match share.kind {
-                ShareKind::Directory => archive::archive_of(service, share.path, Vec::new(), request).await,
+                ShareKind::Directory => {
+                    archive::archive_of(service, share.path, Vec::new(), &is_shared, request).await
+                }
                 ShareKind::File => {
                     let path = FilePath::from_names(share.path).ok_or(PathError::Empty)?;
                     download::download_from(service, path, request).await
