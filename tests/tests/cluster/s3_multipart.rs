@@ -125,6 +125,8 @@ fn an_upload_completes_once_on_any_node_and_counts_once() {
     part(a, &upload, 1, b"genuine");
     for condition in [("if-none-match", "*"), ("if-match", "\"other\"")] {
         complete(b, &upload, &[condition], &parts).expect_error(412, "PreconditionFailed");
+        b.ask("POST", "/bucket/new/key?uploads", &[condition], "")
+            .expect_error(412, "PreconditionFailed");
     }
     complete(b, &upload, &[("if-match", &head.etag())], &parts).expect(&[200]);
     assert_eq!(c.get("/bucket/new/key").text(), "genuine");

@@ -48,8 +48,9 @@ pub(super) async fn create(request: S3Request) -> Result<Response, S3Error> {
             ("x-amz-checksum-type", checksums::kind(kind)),
         ]
     }));
-    // A key that cannot be stored is rejected now, before the client sends its data.
-    ObjectWrite::prepare(&request, object.path, WriteCondition::default(), Parents::Created).await?;
+    // A key that cannot be stored, or a condition that does not hold, is rejected now, before the client sends its data.
+    let condition = WriteCondition::of(&request.headers)?;
+    ObjectWrite::prepare(&request, object.path, condition, Parents::Created).await?;
     let (bucket, id) = (request.find_bucket().await?, new_id());
     let mut operations = Upload::creation(&bucket, &id, object.key.as_str(), record);
     operations.push(unlocked(&request, &id, PathUse::Adds));
