@@ -156,6 +156,22 @@ fn copies_follow_their_directives_and_respect_snapshots_and_locks() {
         assert_eq!(refused.element("Code"), "Locked");
     }
     assert_eq!(s3.get("/box/a").text(), BODY);
+
+    // A lock that prevents pruning does not fail the delete of a missing key.
+    s3.put("/box/locked/file", "").expect(&[200]);
+    cluster.http(1).delete("/dav/box/locked/file").expect(&[204]);
+    cluster
+        .http(1)
+        .ask("LOCK", "/dav/box/locked/", lock)
+        .expect(&[200]);
+    s3.delete("/box/locked/file").expect(&[204]);
+
+    let batch = "<Delete><Object><Key>c</Key></Object></Delete>";
+    for (method, target, body) in [("POST", "/box?delete", batch), ("DELETE", "/box", "")] {
+        s3.ask(method, target, &[("if-match", "\"other\"")], body)
+            .expect_error(501, "NotImplemented");
+    }
+    s3.head("/box/c").expect(&[200]);
 }
 
 #[test]
@@ -222,6 +238,18 @@ fn only_implicit_directories_come_and_go_with_their_keys() {
             .expect(&[200, 201, 204]);
         s3.delete("/box/tree/").expect(&[204]);
         assert_eq!(exists("tree"), stays);
+    }
+
+    // An empty directory with a setting loses only its marker.
+    s3.put("/box/private/", "").expect(&[200]);
+    for (method, stays) in [("PUT", true), ("DELETE", false)] {
+        cluster
+            .http(1)
+            .ask(method, "/snapshot-exclusions/box/private", "")
+            .expect(&[200, 201, 204]);
+        s3.delete("/box/private/").expect(&[204]);
+        assert_eq!(exists("private"), stays);
+        assert!(s3.get("/box?prefix=private").elements("Key").is_empty());
     }
 
     // A repeated delete prunes what an interrupted one has left.

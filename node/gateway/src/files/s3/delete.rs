@@ -1,7 +1,7 @@
 //! DeleteObject and DeleteObjects.
 //!
 //! Deleting a key that has no object succeeds, and leaves alone whatever else has that path. A delete never removes
-//! another object.
+//! another object, or a directory that has a quota, a mount token or an exclusion from snapshots.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -9,11 +9,12 @@ use futures::{StreamExt as _, stream};
 use quorumfs_proto::command::{Held, Target};
 use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::{FileKind, Operation};
+use quorumfs_proto::{FileKind, Name, Operation};
 
 use super::conditions::WriteCondition;
 use super::empty_tree::{Obstacle, remove_empty_tree};
 use super::folders::{self, unless_outdated};
+use super::keep_alive;
 use super::lookup::Resolved;
 use super::request::{Object, S3Request};
 use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time};
@@ -34,9 +35,15 @@ pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
 }
 
 pub(super) async fn delete_many(mut request: S3Request) -> Result<Response, S3Error> {
-    let wrong_count =
-        || Code::MalformedXML.because(format!("the request must name 1 to {BATCH_KEYS_MAX} objects"));
     let document = request.xml("Delete").await?.ok_or_else(wrong_count)?;
+    keep_alive::respond_or_disconnect(async move { remove_items(&request, &document).await }).await
+}
+
+fn wrong_count() -> S3Error {
+    Code::MalformedXML.because(format!("the request must name 1 to {BATCH_KEYS_MAX} objects"))
+}
+
+async fn remove_items(request: &S3Request, document: &Element) -> Result<Xml, S3Error> {
     let is_quiet = document
         .text_of("Quiet")
         .is_some_and(|quiet| quiet.trim().eq_ignore_ascii_case("true"));
@@ -48,7 +55,7 @@ pub(super) async fn delete_many(mut request: S3Request) -> Result<Response, S3Er
         return Err(wrong_count());
     }
     request.find_bucket().await?;
-    let (request, items) = (&request, &items);
+    let items = &items;
     let mut results = stream::iter(0..items.len())
         .map(|index| async move { (index, remove_item(request, items[index].1).await) })
         .buffered(BATCH_CONCURRENCY);
@@ -74,7 +81,7 @@ pub(super) async fn delete_many(mut request: S3Request) -> Result<Response, S3Er
             }
         }
     }
-    Ok(xml.into_response())
+    Ok(xml)
 }
 
 async fn remove_item(request: &S3Request, item: &Element) -> Result<(), S3Error> {
@@ -107,9 +114,19 @@ async fn remove_prefix(access: &Access, at: &Object, resolved: &Resolved<'_>) ->
     }
     let unlocked = resolved.unlocked(access, PathUse::Removes)?;
     match Box::pin(remove_empty_tree(access, &entry, at.key.as_str(), unlocked)).await {
-        Ok(()) => Box::pin(folders::prune(access, at.path.split().0, at.bucket_path.len())).await,
+        Ok(()) => {
+            try_to_prune(access, at.path.split().0, at.bucket_path.len()).await;
+            Ok(())
+        }
         Err(Obstacle::Call(error)) => unless_outdated::<()>(Err(error)).map(drop),
         Err(Obstacle::Entry(..) | Obstacle::Settings(_)) => Ok(()),
+    }
+}
+
+/// Prunes the empty directories at the end of `path`. A failure does not fail the delete, because S3 hides such directories.
+async fn try_to_prune(access: &Access, path: &[Name], bucket_depth: usize) {
+    if let Err(error) = Box::pin(folders::prune(access, path, bucket_depth)).await {
+        tracing::debug!(error = %error.message, "an empty implicit directory was not pruned");
     }
 }
 
@@ -125,14 +142,15 @@ async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Res
                 && parent.is_implicit
                 && parent.attributes.size == 0
             {
-                return Box::pin(folders::prune(access, &path[..above.len()], bucket_depth)).await;
+                try_to_prune(access, &path[..above.len()], bucket_depth).await;
+                return Ok(());
             }
             return remove_prefix(access, at, &resolved).await;
         };
         let entry = resolved.entry();
         let (parent, name) = (Target::Inode(entry.parent), entry.name());
-        // A folder that has entries loses only its marker.
-        let stays = is_folder && found.attributes.size > 0;
+        // A folder that has entries or settings loses only its marker.
+        let stays = is_folder && (found.attributes.size > 0 || resolved.lookup.has_settings);
         let mut operations =
             resolved.unlocked(access, if stays { PathUse::Changes } else { PathUse::Removes })?;
         if condition.is_about_version() {
@@ -162,10 +180,8 @@ async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Res
         } else {
             (entry.parent, at.path.split().0)
         };
-        if folders::is_emptied(&outcome, directory)
-            && let Err(error) = Box::pin(folders::prune(access, its_path, bucket_depth)).await
-        {
-            tracing::debug!(error = %error.message, "an empty implicit directory was not pruned");
+        if folders::is_emptied(&outcome, directory) {
+            try_to_prune(access, its_path, bucket_depth).await;
         }
         return Ok(());
     }

@@ -1,8 +1,8 @@
 //! Keeps a client waiting for an operation that may outlast its read timeout.
 //!
-//! S3 lets copies and completions send the status 200 early, then white space, and finally a result or an error document.
+//! S3 lets copies, completions and batch deletions send the status 200 early, then white space, and finally a result or an error document.
 
-use std::convert::Infallible;
+use std::io;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -19,15 +19,31 @@ use crate::s3::xml::{DECLARATION, Xml};
 /// Longer than the default request timeout, so that a missing quorum gets its own status. SDKs wait for 30 s or more.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
+/// How an error is reported after the status 200 has been sent.
+#[derive(Clone, Copy)]
+enum LateError {
+    Document,
+    Disconnect,
+}
+
 /// Responds with the result of `work`, which is cancelled if the client disconnects.
 pub(super) async fn respond(
     work: impl Future<Output = Result<Xml, S3Error>> + Send + 'static,
 ) -> Result<Response, S3Error> {
-    respond_within(SILENCE_MAX, work).await
+    respond_within(SILENCE_MAX, LateError::Document, work).await
+}
+
+/// Like [`respond`], for an operation whose response some clients do not parse. They would take a late error document for success,
+/// whereas every client retries after a broken connection.
+pub(super) async fn respond_or_disconnect(
+    work: impl Future<Output = Result<Xml, S3Error>> + Send + 'static,
+) -> Result<Response, S3Error> {
+    respond_within(SILENCE_MAX, LateError::Disconnect, work).await
 }
 
 async fn respond_within(
     silence: Duration,
+    late_error: LateError,
     work: impl Future<Output = Result<Xml, S3Error>> + Send + 'static,
 ) -> Result<Response, S3Error> {
     let mut work = AbortOnDropHandle::new(quorumfs_runtime::spawn(work));
@@ -36,11 +52,17 @@ async fn respond_within(
     }
     let body = async_stream::stream! {
         // Nothing may precede the declaration, not even white space.
-        yield Ok::<_, Infallible>(DECLARATION.to_string());
+        yield Ok(DECLARATION.to_string());
         let document = loop {
             match timeout(silence / 4, &mut work).await.map(result_of) {
                 Ok(Ok(xml)) => break xml.finish(),
-                Ok(Err(error)) => break error.to_xml(),
+                Ok(Err(error)) => match late_error {
+                    LateError::Document => break error.to_xml(),
+                    LateError::Disconnect => {
+                        yield Err(io::Error::other(error.message.to_string()));
+                        return;
+                    }
+                },
                 Err(_) => yield Ok(" ".to_string()),
             }
         };
@@ -64,7 +86,9 @@ mod tests {
     #[tokio::test]
     async fn a_late_error_arrives_in_a_well_formed_body() {
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        let response = respond_within(Duration::from_millis(4), async { Err(receiver.await.unwrap()) });
+        let response = respond_within(Duration::from_millis(4), LateError::Document, async {
+            Err(receiver.await.unwrap())
+        });
         let mut pieces = response
             .await
             .unwrap()
@@ -79,5 +103,15 @@ mod tests {
             xml::parse(&body.concat(), "Error").unwrap().text_of("Code"),
             Some("InvalidPart")
         );
+    }
+
+    #[tokio::test]
+    async fn a_late_error_can_break_the_response() {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let work = async { Err(receiver.await.unwrap()) };
+        let response = respond_within(Duration::from_millis(4), LateError::Disconnect, work).await;
+        sender.send(Code::ServiceUnavailable.because("late")).unwrap();
+        let body = axum::body::to_bytes(response.unwrap().into_body(), usize::MAX).await;
+        assert!(body.is_err());
     }
 }
