@@ -3,6 +3,7 @@
 //! Invariant: a request that changes something has only the parameters of its operation. S3 selects operations by parameters, so
 //! ignoring an unknown one would turn `DELETE /bucket?cors` into the deletion of the bucket.
 
+use axum::http::header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use axum::http::{HeaderMap, Method};
 
 use super::address::{Address, unknown_domain};
@@ -133,6 +134,23 @@ impl Operation {
                 Err(Code::MethodNotAllowed.because(format!("S3 has no such {method} request for this URL")))
             }
             operation => Ok(operation),
+        }
+    }
+
+    /// Rejects a precondition on a delete that has no single object to compare it with.
+    pub fn check_conditions(self, headers: &HeaderMap) -> Result<(), S3Error> {
+        let remedy = match self {
+            Operation::DeleteObjects => "give each key an ETag in the body",
+            Operation::DeleteBucket => "send the request without it",
+            _ => return Ok(()),
+        };
+        let conditions = [IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE];
+        match conditions.iter().find(|name| headers.contains_key(*name)) {
+            Some(name) => Err(Code::NotImplemented.because(format!(
+                "{} does not support the header {name}; {remedy}",
+                self.name()
+            ))),
+            None => Ok(()),
         }
     }
 }

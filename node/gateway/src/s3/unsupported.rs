@@ -4,10 +4,8 @@
 //! of a bucket in which it was never configured.
 
 use axum::http::HeaderMap;
-use axum::http::header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 
 use super::error::{Code, S3Error};
-use super::operation::Operation;
 use super::uri::Parameters;
 use super::xml::{OWNER, Xml};
 
@@ -73,23 +71,6 @@ pub fn check_headers(headers: &HeaderMap) -> Result<(), S3Error> {
         }
     }
     Ok(())
-}
-
-/// Rejects a precondition on a delete that has no single object to compare it with.
-pub fn check_conditions(operation: Operation, headers: &HeaderMap) -> Result<(), S3Error> {
-    let remedy = match operation {
-        Operation::DeleteObjects => "give each key an ETag in the body",
-        Operation::DeleteBucket => OMIT,
-        _ => return Ok(()),
-    };
-    let conditions = [IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE];
-    match conditions.iter().find(|name| headers.contains_key(*name)) {
-        Some(name) => Err(Code::NotImplemented.because(format!(
-            "{} does not support the header {name}; {remedy}",
-            operation.name()
-        ))),
-        None => Ok(()),
-    }
 }
 
 /// Rejects a `versionId` other than `null`, which is the only version of an object in a bucket without versioning.

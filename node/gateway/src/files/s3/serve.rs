@@ -153,7 +153,7 @@ impl Server {
             (identity.permits)(Intent::Read, source.path.names())?;
         }
         unsupported::check_headers(&head.headers)?;
-        unsupported::check_conditions(head.operation, &head.headers)?;
+        head.operation.check_conditions(&head.headers)?;
         unsupported::check_version(&head.parameters)?;
 
         let mut access = self.service.access().await?;
