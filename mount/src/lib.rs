@@ -18,6 +18,16 @@
 //! - [`fuse`] and [`errno`] translate the kernel's requests, and [`statistics`] counts them.
 //! - `quorumfs_fs` implements the POSIX operations, buffers and caches, independently of FUSE.
 //! - `quorumfs_client` provides sessions, exactly-once calls and chunk transfer.
+//!
+//! A mount supervises `certificates`, which reloads changed TLS files, and these background tasks, which may finish normally:
+//!
+//! - `client-leader`: finds the leader.
+//! - `client-calls`: maintains the stream for metadata requests.
+//! - `client-puts`, `client-small-puts`: maintain the stream for large puts, and the stream for small puts and reports.
+//! - `client-keep-alive`: keeps the session alive.
+//! - `client-leases`: renews leases while they are in use.
+//! - `release-unlinked`: releases unlinked files that are no longer in use.
+//! - `write-back`: commits dirty data and deferred changes as they age.
 
 pub mod contact;
 pub mod daemon;

@@ -2,13 +2,13 @@
 //!
 //! # The path of a write
 //!
-//! An application writes 3 MiB and calls `fsync`. P1 to P9 refer to the guarantees in `node/docs/guarantees.md`.
+//! An application writes 3 MiB and calls `fsync`. P1 to P9 refer to the guarantees in `node/docs/semantics.md`.
 //!
 //! 1. The mount splits the data into chunks and sends them to the leader on its `PutChunks` stream. [`api::grpc::filesystem`] decodes
 //!    each chunk and calls [`WritePath::put_chunk`].
 //! 2. The leader replicates the chunk to the nodes that should hold it, either directly or along a chain ([`PeerChunks::push`],
 //!    served by [`api::grpc::peer`]). Each holder appends the chunk to its store ([`quorumfs_content::ContentStore::put`]) and
-//!    responds after a flush, which concurrent chunks share. The leader acknowledges the chunk once a majority has it on disk (P2).
+//!    responds after a flush, which concurrent chunks share. The leader acknowledges the chunk once f + 1 members have it on disk (P2).
 //! 3. The mount sends one command that references the chunks. [`LeaderCalls::mutate`] recalls conflicting write leases.
 //!    [`WritePath::mutate`] checks that a quorum has confirmed each chunk in this term, adds a timestamp, and proposes the command to
 //!    [`quorumfs_consensus::Consensus`].
@@ -29,6 +29,52 @@
 //!    reads one consistent [`quorumfs_metadata::View`].
 //! 2. The mount requests a range of a chunk from any node. [`ReadPath::chunk`] reads whole blocks and checks their CRCs. If the local
 //!    replica is missing or corrupt, the node fetches the data from a peer for the caller and repairs its own replica (P3, P7).
+//!
+//! # Background tasks
+//!
+//! These are the names in `/status` and the metrics. Tasks marked † may finish normally.
+//!
+//! - `abandoned-uploads`: hourly on the leader, removes S3 multipart uploads that have received no part for seven days.
+//! - `applied-effects`: passes the effects of applied commands to recovery and the sweep.
+//! - `audit-schedule`, `audit-comparing`: start audits and compare the digests.
+//! - `certificates`: reloads changed TLS files; also runs in mounts.
+//! - `clock`†: queries NTP servers.
+//! - `consensus-barrier`: confirms leadership for reads.
+//! - `consensus-maintenance`: bounds the length of the log, and reacts to a full or slow disk.
+//! - `consensus-recovery`†: waits for the state to be recovered at startup.
+//! - `consensus-stop`†: detects that openraft has stopped.
+//! - `feature-level`: raises the feature level.
+//! - `first-election`†: starts one early election if a test has set long election timeouts.
+//! - `health-clocks`†: makes the first clock comparison with the peers.
+//! - `health-probes`: probes the peers and collects their status. Also listed as `survey`.
+//! - `history`†: records rates and events.
+//! - `leadership`: estimates the round trip to a majority, and transfers leadership to a better node.
+//! - `members`: detects a foreign cluster, changed addresses, and this node's removal.
+//! - `membership-promotions`, `membership-removals`: choose the voters, and remove members.
+//! - `metadata-check`: verifies all metadata blocks.
+//! - `metrics-samples`, `metrics-summary`: compute current rates, and log a periodic summary.
+//! - `own-session`†: opens the session of the HTTP gateway.
+//! - `disks`, `recovery-disks`: watch the node's further disks, and start recovery when one leaves or enters service.
+//! - `disks-mover`: drains disks, relieves the home store and removes duplicate chunks.
+//! - `placement`, `recovery-placement`: update chunk placement and recovery when the members or the layout table change.
+//! - `rebalancer`: counts the silence of members and, on the leader, moves groups.
+//! - `recovery-passes`, `recovery-fetches`: find and fetch missing chunks.
+//! - `recovery-log`: on a full disk, releases inline data from the log once enough other members store it.
+//! - `recovery-surplus`: deletes excess replicas.
+//! - `rewriting`: compacts partly dead chunks and fragmented files.
+//! - `scrub`, `repair-settling`: verify replicas and complete repairs.
+//! - `session-credential`: saves the credential needed to close the gateway's session after a crash.
+//! - `sessions-expiry`: ends silent sessions, and those whose mount token was revoked or has expired.
+//! - `sessions-answers`, `sessions-reclaiming`: record which unlinked inodes are still in use, and free the others.
+//! - `snapshots-schedule`: records the observed time, and creates, locks and expires snapshots.
+//! - `snapshots-freeing`: prunes the history, and deletes snapshots when space is short or they exceed their cap.
+//! - `snapshots-counting`: computes the space used by snapshots.
+//! - `snapshots-omissions`: applies exclusions and purges to whole trees, and frees purged data.
+//! - `space`: polls the peers for free space.
+//! - `sweep-hurried`: frees the chunks of failed writes early while space is short.
+//! - `sweep-passes`, `sweep-discards`, `sweep-rewriting`: find dead chunks, discard them, and compact sparse segments.
+//! - `took-part`†: records in the data directory that the node has a log.
+//! - `write-leases`: recalls idle write leases, evicts silent holders, and trims the lease records.
 //!
 //! # Layers
 //!

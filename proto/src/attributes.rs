@@ -114,7 +114,7 @@ pub enum FileKind {
 /// The attributes that stat(2) returns, plus those that caches need.
 ///
 /// The derived encoding is the wire format, which released mounts depend on. Nodes store attributes in a separate layout; see
-/// `node/docs/format-metadata.md` before adding a field.
+/// `node/docs/internals/formats.md` before adding a field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attributes {
     /// The inode's number.

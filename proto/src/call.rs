@@ -145,7 +145,7 @@ pub enum Refusal {
         /// Explanation for `/status` and the log.
         reason: String,
     },
-    /// These chunks are not known to be on f + 1 voters: the client puts them again, then sends the same mutation
+    /// These chunks are not known to be on f + 1 members: the client puts them again, then sends the same mutation
     /// again.
     PutAgain {
         /// Ids of the chunks.

@@ -22,13 +22,14 @@ pub struct Recall {
 pub enum RecallScope {
     /// These inodes.
     Inodes(Vec<RecalledInode>),
-    /// All leases granted so far, because the session has nearly used up its share of the leader's lease table.
+    /// All leases granted so far, because the session has nearly used up its share of the leader's lease table. The session also
+    /// commits its write-back queue.
     All,
     /// The write leases on these inodes: the session must commit its deferred changes. An empty list means that a snapshot is about
     /// to be taken, and that the session must commit everything its applications have written.
     Writes(Vec<InodeNumber>),
-    /// The write leases on these inodes, if they are idle. The session commits its deferred changes and lists the returned leases
-    /// in its response.
+    /// The write leases on these inodes, if they are idle. The session commits its deferred changes and lists the returned leases in
+    /// its response. A lease is idle if it has not been used for 600 ms.
     IdleWrites(Vec<InodeNumber>),
 }
 

@@ -10,8 +10,13 @@ pub const AUDITS: u32 = 2;
 /// The work of every command is bounded (`ApplyResult::TooFragmented`), and fragmented files are rewritten (`LogBody::Rewrite`).
 /// Every write drops file capabilities, and its mtime is capped at the time of its command. Extended attributes must be in a known
 /// namespace. Adds `LogBody::OpenSessionWithKey` through `LogBody::NoteSilences`, so an unlink no longer writes a row per session.
+///
+/// A command frees or replaces at most 4,096 extents beyond its own, a file has at most 64 cuts, and a rename visits at most 16,384
+/// ancestors. Freeing an orphan resumes where its last step ended. An inode has at most 1,024 extended attributes, in the namespaces
+/// `user.`, `trusted.` and `security.`. A truncation also drops file capabilities.
 pub const BOUNDED_WORK: u32 = 3;
-/// `Operation::Locks` and `Operation::Deferred`; a write changes ctime to the time of the application's write.
+/// `Operation::Locks` and `Operation::Deferred`; a write changes ctime to the time of the application's write. The ctime still always
+/// increases.
 pub const LOCKS: u32 = 4;
 /// `Operation::Allocate`, `Operation::CopyRange` and `Operation::Accessed`, `RenameMode::Whiteout`, and access control lists.
 pub const RANGES: u32 = 5;
@@ -19,18 +24,20 @@ pub const RANGES: u32 = 5;
 pub const QUOTAS: u32 = 6;
 /// Tokens (`LogBody::SetToken`).
 pub const TOKENS: u32 = 7;
-/// `Operation::Remove`, `Operation::CreateDetached`, `Operation::Require` and `Operation::LockPath`.
+/// `Operation::Remove`, `Operation::CreateDetached`, `Operation::Require` and `Operation::LockPath`. A cluster that is upgraded from
+/// a level between 2 and 6 requires no REST token until its first token is created.
 pub const CONDITIONS: u32 = 8;
-/// Snapshots (`Operation::Snapshot`). The name `.snapshots` is reserved.
+/// Snapshots (`Operation::Snapshot`). The name `.snapshots` is reserved. `Operation::CopyRange` can copy from a snapshot.
 pub const SNAPSHOTS: u32 = 9;
-/// `Operation::ReserveInodes` and `Operation::DeferredWriteV1`.
+/// `Operation::ReserveInodes` and `Operation::DeferredWriteV1`. A deferred creation uses a reserved inode number.
 pub const WRITE_BACK: u32 = 10;
 /// `Operation::SetDurability`. Clusters bootstrapped at this level or later default to `fsync`.
 pub const DURABILITY: u32 = 11;
 /// `Operation::DeferredPermissions`.
 pub const PERMISSIONS: u32 = 12;
 /// Write leases are recorded in the log (`Operation::RecordWriteLeases`, `LogBody::WriteLeases`), and none are granted below this
-/// level. `Operation::DeferredRemoval`, `Operation::DeferredWrite` and `Operation::SetWriteBack`. Quotas do not reject deferred changes.
+/// level. `Operation::DeferredRemoval`, `Operation::DeferredWrite` and `Operation::SetWriteBack`. Quotas do not reject deferred
+/// changes. A new cluster allows deferred appends.
 pub const WRITE_LEASES: u32 = 13;
 /// A new entry may be called `.snapshots` again.
 pub const UNRESERVED_NAMES: u32 = 14;
@@ -38,14 +45,25 @@ pub const UNRESERVED_NAMES: u32 = 14;
 /// `Operation::CreateDetached` also accepts regular files.
 pub const RECORDS: u32 = 15;
 /// Compaction of partly dead chunks. Snapshot locks and settings, excluded directories and purging.
+///
+/// Adds `LogBody::Relocate`, `LogBody::WalkOmissions`, `LogBody::FinishPurge`, `LogBody::ObserveTime`, `LogBody::SetTimeBack`,
+/// `Operation::AdministerSnapshots`, `Condition::Restoring`, `PastQuery::Details`, the snapshot actions `Omit`, `Lock` and
+/// `ChangeSettings`, tables 31 to 33 and inode layout 3. `Operation::CopyRange` writes the `copied` rows. In a new cluster,
+/// `Operation::Snapshot` only creates and deletes manual snapshots. The digest covers all rows of `meta`.
 pub const SPACE: u32 = 16;
-/// The layout table (`LogBody::ChangeLayout`).
+/// The layout table (`LogBody::ChangeLayout`). The row `purge_horizon`.
 pub const LAYOUT: u32 = 17;
 /// Mount tokens (`LogBody::CreateMountToken`, `LogBody::RemoveMountToken`, `LogBody::OpenScopedSession`) and the cluster key. A quota
 /// directory does not move into another quota during a recount.
+///
+/// Adds tables 34 to 37. During a recount, a new boundary is assigned to its enclosing one immediately, and a step ends after reading
+/// 16,384 ancestors. Moving a directory into a removed tree whose top has been freed fails with `NotFound`.
 pub const MOUNT_TOKENS: u32 = 18;
 /// S3: `Operation::SetObject`, the conditions `Implicit`, `Completing` and `Plain`, `LogBody::SetClusterKey` and the
 /// index of sorted names.
+///
+/// Adds `Operation::SortNames`, tables 38 to 40 and the `uploads` rows of `meta`. A change of the mode, owner or extended attributes
+/// of a directory prevents it from being implicit.
 pub const OBJECTS: u32 = 19;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = OBJECTS;

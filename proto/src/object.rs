@@ -6,6 +6,8 @@
 //!   metadata may contain digests.
 //!
 //! These types are stored in the log and in the metadata. Append variants, and do not change fields.
+//!
+//! Without a record, the ETag derives from the inode number and the content version, so every change to the data changes it.
 
 use std::fmt;
 

@@ -2,6 +2,9 @@
 //!
 //! An inode in a snapshot has its own inode number, so queries and caches need nothing else to distinguish it from the live inode.
 //! These snapshots are unrelated to Raft snapshots, which transfer a node's state to another node.
+//!
+//! Inode numbers have 40 bits, and the bits above them hold the snapshot number. One lease covers all inodes of a snapshot. No lookup
+//! on a node leads from the live tree into a snapshot: mounts request snapshot inodes by number.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,9 @@
 //!
 //! This module knows the encoding, and which refusals the stream handles itself. It does not know lanes or sessions. Callers
 //! decode replies, so that a long listing does not delay the task that reads the stream; that task only decodes refusals.
+//!
+//! When the stream is lost, the mount immediately invalidates its own and the kernel's caches, and commits its write-back queue. A
+//! new leader therefore waits the full lease time only if a mount failed together with the old leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -7,6 +7,8 @@
 //!
 //! Invariants: one stream for each node, opened with the first request; the bytes in flight are bounded by a window. An attempt
 //! ends if its stream breaks, or if nothing arrives from the node for [`ATTEMPT_SILENCE_MS_MAX`].
+//!
+//! A reader abandons a holder that is eight times slower than another.
 
 mod parts;
 

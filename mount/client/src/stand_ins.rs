@@ -2,6 +2,10 @@
 //!
 //! With more nodes than replicas, this keeps the leader's link from limiting the whole cluster. If a stand-in fails, stalls or is
 //! much slower than the others, the client abandons all puts to it and avoids it for [`AVOID_TIME`].
+//!
+//! The leader still admits each chunk and queries the holders itself. Small chunks, retries and puts of older mounts go through the
+//! leader, as do all puts while space is short or the voters are changing. So does a chunk whose first holder is slow, or would need
+//! lagging nodes to reach a quorum.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -5,6 +5,9 @@
 //! - After a sync, the header is copied to the other slot, which protects against later corruption of either.
 //!
 //! If both slots are intact, the one with the higher number is newer.
+//!
+//! If either slot has an unknown version, the file is rejected; if neither is intact, it is corrupt. The file is synced when it is
+//! opened, because a killed process may have left the newest header unsynced.
 
 use std::fs::File;
 use std::io;

@@ -2,6 +2,17 @@
 //!
 //! The free space below [`reserve::needed_for_commands`] is the metadata reserve. Deletions may use all of it. Restores may use
 //! it while a new log file and a flush of the metadata would still fit, so that deletions can always become durable.
+//!
+//! The log is purged in whole files: a `Purge` record is flushed, and then the files that contain only purged entries are removed,
+//! oldest first and never the newest. The bounds are multiples of a unit, which is 1/64 of the disk, from 8 to 64 MiB.
+//!
+//! - A snapshot is built after 50,000 entries, or when the log has grown by more than 4 units plus one file since the last snapshot.
+//! - One unit is kept before a snapshot, so that a follower can catch up from the log after a short outage.
+//! - A log of more than 32 MiB that has hardly grown for 10 s is shortened: a snapshot is built, and the log that is kept before it
+//!   is limited to a quarter of the size of the metadata database.
+//! - If a purge has waited 1 s for a follower, and the log has reached 16 units or its reserve is used up, the leader sends that
+//!   follower a snapshot instead.
+//! - While the log's reserve or the metadata reserve is used up, every file that the snapshot covers may be purged.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

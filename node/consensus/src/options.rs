@@ -1,4 +1,7 @@
 //! A node's consensus options and their defaults.
+//!
+//! Pre-vote is enabled. A restarted leader must be elected again, and a restarted follower neither votes nor campaigns for 400 ms. A
+//! node serves nothing until it has recovered its state.
 
 use std::fmt;
 use std::path::PathBuf;

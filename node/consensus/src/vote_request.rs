@@ -1,4 +1,7 @@
 //! The wire format of a vote request. It is independent of openraft's type, so that nodes of all releases can elect each other.
+//!
+//! It has a flag for a leadership transfer. The only other Raft payload that differs from openraft's type is a rejected append, which
+//! has no conflict hint.
 
 use openraft::raft::VoteRequest;
 use serde::{Deserialize, Serialize};

@@ -11,6 +11,11 @@
 //! flush. `store`, `place`, `reclaim` and `rewrite` implement the public interface.
 //!
 //! This crate does not read metadata: its callers decide which chunks are still needed.
+//!
+//! Inline data of commands is stored here too, rather than in metadata rows. A row of 4 KiB would occupy 8 KiB on every node, in a
+//! database file that never shrinks. Audits, integrity checks and Raft snapshots would all have to read it, and on a full disk, the
+//! flush that allows the log to be purged would need space for it. Rows would also be no faster, because this store postpones
+//! punching holes for small dead chunks until their segment is sealed.
 
 mod direct;
 mod error;

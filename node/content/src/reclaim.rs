@@ -11,6 +11,9 @@
 //! discarded, and its space is freed when the store is opened, or with its segment.
 //!
 //! Invariants: no hole is punched under a record whose mark is not on disk. One discard, quarantine or rewriting runs at a time.
+//!
+//! A page that a live record shares is not punched. Payloads below 64 KiB count as small, and are also punched when the store is
+//! quiet. The disk is short of space if four segments do not fit.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;

@@ -5,6 +5,13 @@
 //!
 //! Invariants: a record is discarded only after its copy is on disk. A step copies a bounded number of bytes, and discards their
 //! originals, so that a nearly full disk needs space for one step only.
+//!
+//! `st_blocks` is trusted on ext4, XFS, F2FS, ZFS and tmpfs. On other filesystems except btrfs, a segment is rewritten only if there
+//! is space to copy all its live records.
+//!
+//! The store is checked every 10 s, and is *quiet* if less than 1 MiB was stored or discarded in that time. The sparsest segment
+//! comes first. A step copies 8 MiB, and at most 16 MiB are copied per second. If the store is quiet or has more waste than free
+//! space, an open segment with enough waste is sealed so that it can be rewritten.
 
 use std::sync::Arc;
 

@@ -6,6 +6,11 @@
 //!
 //! No readable record is lost, with one exception: the scan gives up after too many unreadable pages. The rest of such a file may
 //! hold readable records, so it must be kept until other nodes have its chunks.
+//!
+//! The errors EIO, EUCLEAN, EBADMSG, ENODATA, EILSEQ and EREMOTEIO mean that the medium does not have the data. Quarantined files
+//! stay until an administrator removes them, and `/repair/status` lists them. A chunk directory that cannot be listed in five
+//! attempts is renamed to `unreadable-content-N` and replaced by an empty one; if there is no other node to fetch the data from, the
+//! node refuses to start instead.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

@@ -7,6 +7,10 @@
 //! - `flushed` never exceeds what a successful flush covered.
 //!
 //! This module does not know the index or threads.
+//!
+//! A segment is 256 MiB by default. On a nearly full disk, it is limited to a quarter of the free space above the reserve, but gets
+//! at least 4 MiB if that much is free. It is sparse if the filesystem cannot preallocate. On btrfs it is preallocated in extents of
+//! 1 MiB, because btrfs frees an extent only when no part of it is in use; the end, which sealing cuts off, has extents of 16 KiB.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice};

@@ -6,6 +6,9 @@
 //!
 //! A session opened before all nodes supported keys gets its key at a keep-alive, but only on the stream that opened it. On any other
 //! stream, its client cannot be distinguished from one that has merely learned the session ID.
+//!
+//! A call on a stream that has not presented the secret is rejected. A stream remembers at most four sessions. If an older leader
+//! rejects `OpenSessionWithKey` as malformed, the client falls back to `OpenSession`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

@@ -2,6 +2,8 @@
 //!
 //! New files are created without access for other users ([`keep_new_files_private`]). The permissions of files from older versions
 //! are corrected when the data directory is opened ([`make_private`]).
+//!
+//! Directories get mode 0700 and files 0600. The correction goes up to four levels deep, and follows symbolic links.
 
 use std::fs::{self, File, Permissions};
 use std::io;

@@ -3,6 +3,17 @@
 //! The database is stored in checksummed blocks ([`quorumfs_blocks`]), so a read of corrupt data fails instead of returning a wrong
 //! row. Readers (apply, queries, the scrub, audits and Raft snapshots) need not report this, because the failing read itself raises
 //! the [`CorruptionSignal`]. A panic inside redb also counts as corruption ([`Database::guarded`]).
+//!
+//! Missing tables are created when the database is opened. A new database has three rows: `format`, `state` (index 0, feature level
+//! 1, 3 replicas, next inode 2) and inode 1, the root directory, with mode 0755 and all timestamps at the Unix epoch.
+//!
+//! A file that begins with redb's own magic number is a plain file of an earlier version. At startup its integrity is checked, and it
+//! is copied into blocks, by way of a file with the suffix `.converted`, if the disk has 9/8 of its size free. Without that space it
+//! stays plain, without block checksums, until a later start. An unexpected end of file and the errors of an unreadable medium count
+//! as corruption too.
+//!
+//! redb 4.6 and 5.0 share file format 3, so either can open a file that the other wrote. They differ only in the encodings of typed
+//! keys and values, and all tables here use plain bytes.
 
 use std::any::Any;
 use std::fs::{File, OpenOptions};

@@ -3,6 +3,11 @@
 //! The records are hidden rows of `xattrs`, so snapshots preserve them and they are freed with their inode.
 //!
 //! Invariant: the record of a file is returned only while the file has the content version that it describes.
+//!
+//! The hidden rows are named by the byte 255 and `object` or `parts`. Each holds the version 1 and a postcard encoding. In `object`,
+//! variant 0 is an implicit directory, variant 1 is a content version and a record, and variant 2 is the folder marker of a directory
+//! that cannot become implicit. `parts` is absent if there are no parts. A write does not remove these rows, so it costs the same as
+//! for any other file.
 
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::object::{Object, ObjectDetail, ObjectLookup, ObjectRecord, Part};

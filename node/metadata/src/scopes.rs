@@ -5,6 +5,8 @@
 //! snapshot's rows. A token for the root directory needs no boundary.
 //!
 //! Invariant: an inode outside the scope gives [`FsError::Stale`], like one that does not exist.
+//!
+//! A file that is created without a name belongs to its session's scope, and an unlinked file stays in its last scope.
 
 use quorumfs_proto::query::{DirectoryPage, EntryDetail};
 use quorumfs_proto::quota::{Quota, QuotaLimits};

@@ -1,6 +1,11 @@
 //! Raft snapshots: exports the durable state as a sequence of rows, and loads such a sequence into a new database.
 //!
 //! A snapshot contains all rows sorted by table and key, including `meta` with the log position. Rows are copied byte for byte.
+//!
+//! The receiver writes into a file with the suffix `.install-N`, and rejects unknown tables, corrupt values and rows out of order. It
+//! aborts if the free space falls below `1.5 * row bytes received - file size + 4 MiB`. The task that applies entries installs the
+//! file while no flush is running: it makes the file durable and renames it into place. A file that was not installed is removed at
+//! the next start.
 
 use std::ops::Bound;
 use std::path::PathBuf;

@@ -6,6 +6,10 @@
 //!   and that index.
 //! - Views are consistent: all layers change together under the `state` lock, which is held only briefly.
 //! - Only one flush or snapshot installation runs at a time (`flushing`). Applies and views do not wait for it.
+//!
+//! Commits use redb's `Immediate` durability and quick repair, so the file opens after a crash without a full scan. redb cannot
+//! recover from a full disk during a commit, so a flush starts only if the free space is at least
+//! `min(rows * 4096, file size) + 2 * overlay bytes + 4 MiB`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -261,7 +261,8 @@ row_of_meta!(
     quorumfs_proto::Durability
 );
 row_of_meta!(
-    /// The settings for deferred changes. Absent in an upgraded cluster that has not changed them.
+    /// The settings for deferred changes. Absent in an upgraded cluster that has not changed them, which means an eviction
+    /// time of 15 s and no deferred appends.
     WriteBack,
     b"write_back",
     quorumfs_proto::durability::WriteBackSettings
@@ -291,7 +292,8 @@ row_of_meta!(
     SnapshotCounter
 );
 row_of_meta!(
-    /// Absent in an upgraded cluster that has not changed the settings.
+    /// Absent in an upgraded cluster that has not changed the settings: no daily locks, no cap, and mounts may delete
+    /// automatic snapshots.
     SnapshotSettingsRow,
     b"snapshot_settings",
     quorumfs_proto::snapshot::SnapshotSettings
@@ -386,7 +388,7 @@ impl DirentKey {
     }
 }
 
-/// The extents of files: (inode, offset). Rows of one inode never overlap.
+/// The extents of files: (inode, offset). Rows of one inode never overlap, and a hole has no row.
 pub(super) struct Extents;
 
 impl Rows for Extents {

@@ -1,4 +1,8 @@
 //! Checks the state that the nodes must reach without intervention once the faults have ended (P7, P8).
+//!
+//! No node exits with an error unless a disk fault was injected. All nodes become voters again and have the same metadata at the same
+//! log index, and the replica counts match the referenced chunks. One run in seven deletes everything, after which no chunk, snapshot
+//! or mount session may remain. No endpoint lists locks, so the check for leaked locks is that their sessions are gone.
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};

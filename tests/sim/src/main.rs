@@ -1,9 +1,35 @@
-//! Deterministic fault injection for whole clusters on simulated machines. See `node/docs/simulation.md` for usage.
+//! Deterministic fault injection for whole clusters on simulated machines. See `node/docs/internals/testing.md` for usage.
 //!
 //! In a [`random_run`], the seed determines a [`plan`], the [`nodes`] and [`mounts`] start, and the workloads in [`programs`] run
 //! while [`faults`] are injected. The workloads and the [`checkers`] then verify the final state, and panic on a violation. Each
 //! run has its own process ([`seeds`]), whose output is its [`trace`]. With `--days`, a run is a [`year`] of use instead,
 //! and with `--hardware` it changes and destroys unequal [`hardware`].
+//!
+//! # Mutation testing
+//!
+//! Removing any one of these rules from the source has made a randomized run fail. The words in parentheses are a `--with` filter
+//! that finds such a run sooner. The first failing seed was always below 1,000, but seeds change with the source.
+//!
+//! - Raft: a vote is flushed before the reply, and an append before its acknowledgement (`Blackout`); reads wait for the barrier
+//!   (`Terminate`); a node that is behind the log installs a snapshot (`flood`); a node without metadata votes with its log, and a
+//!   quorum is confirmed before a node discards its state (`Rotten`).
+//! - Calls: a repeated call is not applied again; changes wait for recalls, which cover the inodes that a command finds by name;
+//!   writes under a lost lock are fenced (`LongAway`).
+//! - Data: it is durable before metadata references it (`Blackout`); missing chunks are fetched.
+//! - Deferred changes (`Fsync`): they are committed in order (`MountCrash,diaries`), stay within the granted quota (`/quota`), and
+//!   stay queued on full disks (`/moves,FullDisks`); write leases last for the eviction time, and a new leader takes them over
+//!   (`/moves,MountAwayAtFailover`).
+//! - Evictions (`Fsync,/moves,MountEvicted`): late writes and removals require the version that their mount saw; after a rejection,
+//!   later entries remove nothing, the data goes to the recovery directory, and only the affected files report the error.
+//! - Placement, with `--hardware`: a chunk is acknowledged on f + 1 members, in two zones (`attic`), and never as a single replica
+//!   with a witness (`Witness,Full`); an excess replica is deleted only after all holders have confirmed the chunk; data gets its
+//!   replicas before the voters change (`Join`) or a member is removed (`Remove`); the status claims that a zone may fail only if a
+//!   majority votes outside it (`attic`).
+//! - Disks, with `--hardware`: a directory without a marker is a missing disk (`UnmountedDisk`; removed together with the next rule);
+//!   two stores do not share a filesystem, and another node's disk is rejected (`WrongDisk`); a node with marked disks does not
+//!   bootstrap a cluster (`homes: true`); the log depends only on the home store, and the chunks of a lost disk are fetched again
+//!   (`edDisk`); failed and hung disks are taken out and acknowledge no put (`FailedDisk`, `HungDisk`); the mover flushes a copy
+//!   before it discards the original (`Drain`); a discard goes to every disk (`tidiness: true`).
 
 mod bursts;
 mod calls;

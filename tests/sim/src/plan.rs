@@ -2,6 +2,15 @@
 //!
 //! Each run enables only some kinds of faults, because rare interleavings need many faults of a few kinds (swarm testing). No plan
 //! exceeds the failures that the guarantees tolerate.
+//!
+//! The faults are SIGKILL, SIGTERM and SIGSTOP of nodes, and followers that stay stopped for longer than the eviction time;
+//! membership changes; power failures that lose or tear unflushed data; clock jumps and drift; busy CPUs; partitions, including
+//! one-way and single-pair ones; delay and packet loss; mount uplinks of 2 and 10 Mbit/s; slow, nearly full, full and wiped disks;
+//! flipped bits; and crashes and pauses of mounts, alone or together with the leader. A mount is away for 3 s, 20 s, 70 s or a day,
+//! usually right after a burst of work. A day lasts 75 simulated seconds, during which the clocks advance by a day.
+//!
+//! A run has three or five equal nodes, with a layout table or with hashed placement. Links between nodes have no bandwidth limit,
+//! and runs with a slow uplink write no file larger than 70 kB. Two thirds of the mounts have `durability=fsync`.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
 //! One randomized run: starts the cluster, injects faults while the workloads run, and checks the result.
+//!
+//! In the runs where one node fails at a time (one in seven), a call may block for at most 3 s. In the others, a limit applies only
+//! after the faults have ended and all nodes participate again: 10 s, plus the eviction time if a mount has crashed. Lock and
+//! snapshot calls only have to return eventually. Calls may fail only after full disks, an eviction or a lost session.
 
 use std::time::Duration;
 

@@ -2,6 +2,12 @@
 //!
 //! Deferring must be invisible until a mount crashes or could be evicted. A checker takes a [`Receipt`] when an operation returns, and
 //! later asks the receipt which guarantees still apply. A risk is always recorded before its consequences can be observed.
+//!
+//! After a crash, the operations since the last `fsync` may be lost, but only as a suffix. After a possible eviction they may take
+//! effect late or fail with EIO, and a quota may be exceeded, but their data must exist in place or below `/quorumfs-recovered`.
+//!
+//! A mount counts as possibly evicted once it has spent 9 s either stopped or partitioned from a node that can reach a quorum. That
+//! is the eviction time of 15 s, less the time that TCP needs to recover and a margin. Outages less than 4 s apart count as one.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;

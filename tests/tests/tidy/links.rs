@@ -232,6 +232,7 @@ fn the_link_check_finds_each_kind_of_mistake() {
         ),
         ("tests/a.rs", "// See gone.md.\nwrite(\"made-up.md\");", 1),
         ("node/docs/unlisted.md", "", 1),
+        ("node/docs/internals/unlisted.md", "", 1),
     ] {
         let files = [
             (INDEX, "[a](a.md)"),

@@ -5,6 +5,9 @@
 //!
 //! Invariant: like every commit of the queue, the command never waits for another mount's queue. The leader drops the piggybacked
 //! operation if it would have to wait, and the caller then sends it separately.
+//!
+//! On the wire, a `Create` or `Rename` is piggybacked if it is the first operation of a command and the second is a `DeferredWrite`.
+//! The leader also drops it if it is subject to a quota. The outcome then lacks its result.
 
 use std::sync::Arc;
 

@@ -1,6 +1,10 @@
 //! Divides the last free space of a disk among the stores, and sizes the log, on which that division depends.
 //!
 //! Invariant: the chunk store never takes the space that a restore needs, not even in order to free space.
+//!
+//! New data leaves 1/16 of the disk free for the log, the metadata and deletes: at least 23 MiB, at most 256 MiB, and 48 MiB under a
+//! filesystem quota. The rewriting of segments may use 5/8 of that reserve and compaction 3/8, so both work on a full disk. Both
+//! always leave what a restore needs, which is the size of a log file plus 5 MiB.
 
 use super::{DiskSpace, QUOTA_RESERVE_BYTES};
 

@@ -9,6 +9,16 @@
 //! - The reserve is a preallocated file of the same size. When the disk is full it becomes the next log file, so that commands
 //!   that free space can still be committed. Later files are small, so that purging one frees enough space for the next. A part of
 //!   the disk is left to the metadata, because nothing is purged until the metadata is flushed.
+//!
+//! A file is preallocated with `fallocate`, or is sparse if the filesystem does not support that. When the writer moves on, it
+//! truncates the old file to its used length. The reserve is created as `reserve.new`. The file that is created at startup may use
+//! the last free space of the disk.
+//!
+//! Opening modifies nothing until the whole log has been read. It first checks each file for signs of a newer version. A last file
+//! without an intact `Start` was being created, and is removed; if it contains a later batch header, it is corrupt instead. The scan
+//! decodes only the ID of an entry, unless the entry is short enough to be a change of the feature level. The log does not open if a
+//! file is missing, if a file ends before the length in the next `Start`, or if there is a gap between the purge mark and the first
+//! entry.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};

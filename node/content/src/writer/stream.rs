@@ -4,6 +4,9 @@
 //! state machine.
 //!
 //! This is only an optimization: [`SegmentWriter::append`] writes any chunk that is skipped here, and reports the errors.
+//!
+//! One write carries up to four chunks. The segment is not used if the filesystem lacks direct I/O, or has too little free space for
+//! four segments.
 
 use std::sync::atomic::Ordering;
 

@@ -4,6 +4,10 @@
 //! A call that its mount token does not permit neither recalls nor gets a lease.
 //!
 //! Streams, authentication and metrics belong to the API layer.
+//!
+//! A listing of S3 keys recalls the write leases on the directories that it reads and the objects that it returns. One command
+//! requires the directory of a multipart upload, removes it and names the object; if a later command would not fit its quota, the
+//! leader frees the parts first.
 
 use std::sync::Arc;
 

@@ -4,6 +4,10 @@
 //! Invariants:
 //! - A holder's silence is timed only while this node is running and leads a quorum. A new leader counts from zero.
 //! - An eviction takes effect only after the log has it, so that `apply` knows which deferred changes are late.
+//!
+//! Idle leases are recalled about twice a second, and a recall of write leases that has been open for 2 s is repeated. A successful
+//! put or command, and a response to such a recall, count as progress; a keep-alive does not. Silence does not count while the leader
+//! is processing a request of the holder.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

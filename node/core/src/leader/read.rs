@@ -4,6 +4,14 @@
 //!    dissertation section 6.4). [`ReadPath::query`] then reads one consistent view.
 //! 2. [`ReadPath::chunk`] reads a range of a chunk and checks its block CRCs. A corrupt replica is never served: it is quarantined
 //!    and repaired, and the data comes from a peer. A chunk that this node lacks is also fetched from a peer, which is not an error.
+//!
+//! With a layout table, a search of the peers waits for silent ones. If it fails, the status tells the client what to do:
+//!
+//! - `NOT_FOUND`: no file references the chunk, or every member denies having it. The client queries the extents again once most of
+//!   the nodes that it asked agree.
+//! - `UNAVAILABLE`: this node cannot reach a majority of the voters. The client retries, as for any call without a quorum.
+//! - `CORRUPT`: a replica is corrupt or, with `holders_unreachable`, some members cannot be reached. The client retries for 5 s, and
+//!   then fails with EIO.
 
 use std::sync::Arc;
 use std::time::Duration;

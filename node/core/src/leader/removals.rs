@@ -2,6 +2,9 @@
 //!
 //! A lease that is not used is returned after a second, but blocks other mounts if its holder becomes unreachable before that. The
 //! size of a prediction is therefore limited to a small multiple of the directories already removed.
+//!
+//! Granting a write lease in response to a listing takes an extra log entry, so the leader does that only for sessions that are
+//! removing names.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,6 @@
 //! Stores the credential of the node's own session in the data directory, so that the next process can end the session after a crash.
+//!
+//! The file holds the session and its 32 secret bytes in the versioned encoding. It is removed when the session is closed cleanly.
 
 use std::io::Write as _;
 use std::path::Path;

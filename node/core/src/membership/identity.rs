@@ -3,6 +3,10 @@
 //! The identity consists of the slot (node ID), the incarnation and, once known, the cluster's ID and initial members. The
 //! incarnation is chosen at random when the directory is first used. A wiped directory thus becomes a new member, never an old voter
 //! that has forgotten its vote. A process locks the directory while using it, and reads the identity before it starts Raft.
+//!
+//! The file is TOML, and is replaced through `identity.toml.new`. The incarnation has 16 hexadecimal digits and is never 0; the
+//! cluster ID has 32. Keys that are false or empty are left out, and unknown keys and versions are rejected. A directory that has
+//! other files but no identity is rejected; `lock`, `lost+found` and `identity.toml.new` do not count as other files.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;

@@ -4,6 +4,9 @@
 //! assigns each entry its time, and uses session lanes to apply each mutation exactly once. `writer` writes and rolls back rows,
 //! `transaction` runs the operations of one mutation, and the other files implement operations. `rows` connects to
 //! [`quorumfs_rules`], which implements the operations on names and attributes.
+//!
+//! The effective time of a command is the later of its timestamp and the last effective time plus 1 ns. From level 16, `SetTimeBack`
+//! replaces the last effective time by its own timestamp.
 
 mod acl;
 mod attributes;

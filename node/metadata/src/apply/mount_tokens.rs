@@ -4,6 +4,9 @@
 //!
 //! - The directory of a token, unless it is the root directory, has rows in `Scopes` and `Quotas` as long as the token exists.
 //! - A session is bound when it is first opened or never, and stays bound until it is forgotten.
+//!
+//! A token works only after its tree has been counted, and snapshots from before the count are hidden from it. A session cannot take
+//! an ID that another session or an existing chunk has. A reserved inode number works once, and only with the token that reserved it.
 
 use std::sync::Arc;
 

@@ -5,6 +5,10 @@
 //!   recognizes it.
 //! - A directory is explicit if S3 did not create it, or if its mode, owner or extended attributes have changed since. Only a restore
 //!   can make it implicit, because the next upload would recreate a pruned directory with default permissions.
+//!
+//! An upload marks only the directories that its own commands create as implicit, and the command that prunes a directory requires
+//! that it is empty and still implicit. A directory with a quota, a mount token or an exclusion from snapshots is never implicit. The
+//! command that names an object also stores its record. Mounts, WebDAV and archives neither show nor copy a record.
 
 use bytes::Bytes;
 use quorumfs_proto::command::Target;

@@ -13,6 +13,9 @@
 //! whose hard links are older than a boundary between them stays in the first scope that it enters.
 //!
 //! Invariant: a quota's `used` is the sum over all linked inodes that record its directory, plus all quotas directly inside it.
+//!
+//! `apply` never rejects a deferred change for exceeding a quota, because its write lease included an allowance. The exception is a
+//! confined session, which may exceed a quota only by a fixed amount, because its claim that a change was deferred cannot be trusted.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

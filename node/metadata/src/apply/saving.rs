@@ -1,6 +1,9 @@
 //! Copy-on-write for snapshots: saves the old value of a row on its first change after a snapshot. See [`crate::past`].
 //!
 //! History entries are written like any other row, so a rollback undoes them too.
+//!
+//! Access times, most quota recounts and the rows of newer inodes are not saved. While a confined token can see a snapshot, recounts
+//! do save the rows that they change. A deleted file is freed as usual, which moves its rows to the history.
 
 use quorumfs_proto::snapshot::SnapshotId;
 

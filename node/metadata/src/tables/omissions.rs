@@ -32,7 +32,8 @@ pub(crate) enum WalkKind {
     Mark = 1,
 }
 
-/// The directories whose entries have yet to be purged, or marked as excluded.
+/// The directories whose entries have yet to be purged, or marked as excluded. The key is 0 for a purge or 1 for marking (8 bytes),
+/// and then the directory.
 pub(crate) struct Walks;
 
 impl Rows for Walks {
@@ -51,7 +52,9 @@ impl Rows for Walks {
     }
 }
 
-/// Chunks that lost a reference during a purge but are still in use. They may hold purged bytes next to those of other files.
+/// Chunks that lost a reference during a purge but are still in use. They may hold purged bytes next to those of other files. They
+/// must be compacted. While a purge is pending, pruning adds rows; from level 17, so does reclaiming an inode below the purge
+/// horizon.
 pub(crate) struct PurgedChunks;
 
 impl Rows for PurgedChunks {

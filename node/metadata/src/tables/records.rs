@@ -178,7 +178,8 @@ pub(crate) struct OrphanRecord {
     pub(crate) maker: Option<SessionId>,
 }
 
-/// An inode without a name, from feature level 3 on.
+/// An inode without a name, from feature level 3 on. A directory with this record and a nonzero link count is detached: its session
+/// is filling it before linking it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UnlinkedRecord {
     /// The log index at which the last name was removed, or at which the inode was created without one.

@@ -27,7 +27,7 @@ rows_by_number!(
     TokenId
 );
 row_of_meta!(
-    /// Absent until the first mount token is created.
+    /// 32 random bytes that never change. The leader stores them at level 19, or earlier with the first mount token.
     ClusterKeyRow,
     b"cluster_key",
     ClusterKey

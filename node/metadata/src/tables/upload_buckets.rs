@@ -1,4 +1,7 @@
 //! The rows of `meta` that lead to unfinished S3 uploads, wherever their buckets have moved and whether or not a token remains.
+//!
+//! Each multipart upload is a directory in `.s3-uploads`. Its object record has the key in place of the upload ID, and a checksum
+//! with an empty digest.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! The on-disk layouts of records, and the conversions between them and the types that the state machine works with.
 //!
-//! Every row starts with the version of its layout. `node/docs/format-metadata.md` explains how to add one.
+//! Every row starts with the version of its layout. `node/docs/internals/formats.md` explains how to add one.
 //!
 //! Invariants:
 //!

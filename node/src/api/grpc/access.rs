@@ -6,6 +6,13 @@
 //! - A mount gives up after UNAUTHENTICATED, so a node that may merely be behind, or have a wrong clock, returns UNAVAILABLE.
 //!
 //! The metadata decides which inodes a token covers, and `chunk_access` decides about chunks.
+//!
+//! A token confines its client even with a certificate, or without TLS. A call on an inode outside the token's directory fails with
+//! `Stale`. `unlinked` lists no such inode, and a recall has no names of a directory that has been moved outside. An open stream ends
+//! within a second after its token has stopped working. An older node rejects the TLS handshake of a client without a certificate.
+//!
+//! With TLS, `AdministerSnapshots`, `SetObject` and the condition `Completing` need the certificate of a node or an administrator. No
+//! mount token permits the queries, operations and conditions of S3.
 
 use std::sync::Arc;
 use std::time::Duration;

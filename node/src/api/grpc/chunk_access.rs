@@ -2,6 +2,8 @@
 //!
 //! A chunk is a token's *own* if the session in its ID was opened with that token. Only own chunks may be put, because a store keeps
 //! the first bytes that arrive under an ID. Reading any other chunk needs a ticket.
+//!
+//! A put also needs a token that may write, and cannot change a chunk that a file references.
 
 use quorumfs_metadata::View;
 use quorumfs_node_core::node::Components;

@@ -2,6 +2,13 @@
 //!
 //! Chunk IDs can be guessed, and a chunk can hold data of files in different directories. A ticket is therefore a MAC over the token,
 //! the chunk and a range of bytes, and a response reveals nothing outside that range, not even through its CRCs.
+//!
+//! A ticket covers the bytes of an extent and of the reply's extents that are adjacent in the chunk. A response has a `place` only if
+//! the ticket covers the entire chunk.
+//!
+//! The MAC is the first 16 bytes of the HMAC-SHA-256 of the chunk's session, its counter, the offset and the length, each as a
+//! big-endian 64-bit number. The key is the HMAC-SHA-256, under the cluster key, of `quorumfs ticket 1` and the token's ID. Every
+//! node can therefore verify a ticket for as long as the token is valid.
 
 use quorumfs_metadata::{ClusterKey, TokenId};
 use quorumfs_proto::chunk::block_crcs;

@@ -1,6 +1,8 @@
 //! Detects inodes that are recalled so often that a lease on them costs more than it saves.
 //!
 //! Such an inode is not leased for a while: its calls then cost one round trip each, and wait for no other session.
+//!
+//! By default, eight recalls in a second suspend leases for the next second.
 
 use quorumfs_proto::{InodeNumber, SessionId};
 

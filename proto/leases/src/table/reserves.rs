@@ -7,6 +7,8 @@
 //! violate this invariant waits until the holders have returned their leases. If a commit of deferred changes violates it, the
 //! leader recalls the leases before it responds, so that no queue is refilled. The log does not record allowances, so a new leader
 //! assumes the maximum for each inherited holder.
+//!
+//! An unreachable mount therefore blocks growth only under a quota with less than 8 MiB or 2,048 inodes left.
 
 use quorumfs_proto::lease::{Allowance, Recall};
 use quorumfs_proto::quota::Quota;

@@ -2,6 +2,8 @@
 //!
 //! Such a directory gets no write lease. A lease there would bounce between the mounts, and a holder that vanishes would block a
 //! path that the others need.
+//!
+//! A use counts for 10 s by default. A new file in such a directory does get a write lease.
 
 use quorumfs_proto::{InodeNumber, SessionId};
 

@@ -1,6 +1,6 @@
 //! Finds the replicas on a simulated disk that would survive a power failure at this moment.
 //!
-//! It reads segments as `node/docs/format-chunk-store.md` describes them, and must not use the node's code or ask a node. Each file of a run
+//! It reads segments as `node/docs/internals/formats.md` describes them, and must not use the node's code or ask a node. Each file of a run
 //! is one chunk, which is known by the [value](crate::content) of its data.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,6 +2,18 @@
 //!
 //! It must not use the product's rules, its table or its counts. It takes only Raft's members and voters from the nodes, and asks them
 //! whether they are still rebalancing.
+//!
+//! A run fails unless all of this holds:
+//!
+//! - At each acknowledgement, and every 10 ms afterwards, each file is on f + 1 members, and not only in a zone whose loss the voters
+//!   would survive. The replicas that the current round has destroyed still count. So does inline data in a node's log, until that
+//!   node has stored it.
+//! - Every read returns the right data, and a write fails only with ENOSPC after a disk was full.
+//! - After each round, every file has all its replicas, in two zones if there are two, and enough members vote. One run in four also
+//!   waits until no excess replica is left.
+//! - The status never claims for 8 s that the cluster survives a failure that it would not, and no node does so after a round.
+//! - No data is stored below the mount point of an unmounted disk. Nodes that have all lost their home disks do not bootstrap a new
+//!   cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,14 @@
 //! The parameters of a run on unequal hardware, drawn from its seed before it starts.
+//!
+//! A run has one to seven members with up to three disks each, weights, zones and perhaps a witness, and one to three rounds. The
+//! events of a round overlap. In two rounds out of three, a silent member is rebuilt after one or two seconds.
+//!
+//! - One change: the table is enabled; a member joins, is removed, or both; a weight, a zone or the number of replicas changes; or a
+//!   disk is added or drained, or a wrong one is offered.
+//! - At most one loss: a node or a zone is destroyed; a home disk is replaced; another disk fails, hangs, or is unmounted or erased;
+//!   or one of a node's two replicas is corrupted during a move.
+//! - Up to three outages: crashes, power failures, pauses, partitions of nodes and zones, leadership transfers, and slow or full
+//!   disks. Losses and outages prefer the node that took the last step of the change.
 
 use rand::seq::IndexedRandom as _;
 use rand::{random_bool, random_range};

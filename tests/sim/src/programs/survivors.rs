@@ -1,4 +1,8 @@
 //! The invariant of every run: acknowledged data exists intact in at least one place, unless a later operation deliberately removed it (P1).
+//!
+//! Even with evictions and full disks, the source of a copy stays unless the copy has taken its place. A closed file, a successful
+//! link and an append are lost only if their mount crashes before an `fsync`. Writing and syncing a new file in a new directory never
+//! fails with EIO because of another file.
 
 use std::collections::BTreeSet;
 

@@ -3,6 +3,20 @@
 //!
 //! The file has 96 bytes: a magic number, the counters, and a CRC-32C. It need not be flushed, because a corrupt file only restarts
 //! the pass.
+//!
+//! All numbers are little-endian and have 8 bytes:
+//!
+//! ```text
+//! offset  field
+//!  0      magic QFSscrb1
+//!  8      1 if there is a cursor, else 0
+//! 16      cursor: session and counter of the last chunk examined
+//! 32      start of this pass, in ms since 1970
+//! 40      chunks and bytes examined in this pass
+//! 56      passes completed
+//! 64      end time, duration in ms and chunk count of the last completed pass
+//! 88      CRC-32C of bytes 0 to 87
+//! ```
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -11,6 +11,11 @@
 //!   directly, and does not use that relay for a while ([`Suspects`]).
 //! - If a holder fails or lags, a spare node, if there is one, stores the replica instead ([`Targets`]).
 //! - Transfers time out only when they stop making progress. Only queries and writes to the head's own disk have fixed deadlines.
+//!
+//! A relay is bypassed for 5 s if it is eight times slower than another peer or than the head's idle link. A stall is 0.5 s of
+//! silence, or up to 2 s if the head's own link is slow. Before its first transfer, the head estimates the speed of its link from the
+//! incoming chunks. A relay never waits to forward: if a replica is not needed for the quorum and does not fit into the queue,
+//! recovery creates it later.
 
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;

@@ -1,4 +1,7 @@
 //! Lists the chunks that this node lacks, using the recovery ledger instead of a metadata scan.
+//!
+//! A member reports a group as complete only after a flush, and excuses only chunks that every member denies having. A change of the
+//! layout table makes it walk the metadata only if its own groups have changed.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
