@@ -12,22 +12,21 @@ use quorumfs_tests::{Cluster, Sandbox, shell};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const README: &str = "README.md";
-const ADMINISTRATION: &str = "node/docs/administration.md";
 const BACKUP: &str = "node/docs/backup.md";
-const CONTAINERS: &str = "node/docs/containers.md";
-const DISKS: &str = "node/docs/disks.md";
-const INSTALLATION: &str = "node/docs/installation.md";
-const LAYOUTS: &str = "node/docs/layouts.md";
-const MEMBERSHIP: &str = "node/docs/membership.md";
-const MONITORING: &str = "node/docs/monitoring.md";
+const CLUSTER: &str = "node/docs/cluster.md";
+const HARDWARE: &str = "node/docs/hardware.md";
+const HTTP: &str = "node/docs/http.md";
+const INSTALL: &str = "node/docs/install.md";
 const MOUNTING: &str = "node/docs/mounting.md";
-const OMISSIONS: &str = "node/docs/exclude-and-purge.md";
-const RANSOMWARE: &str = "node/docs/ransomware.md";
-const RECOVERY: &str = "node/docs/recovery.md";
+const OPERATIONS: &str = "node/docs/operations.md";
+const RECIPES: &str = "node/docs/recipes.md";
+const REFERENCE: &str = "node/docs/reference.md";
 const S3: &str = "node/docs/s3.md";
 const SECURITY: &str = "node/docs/security.md";
-const SIMULATION: &str = "node/docs/simulation.md";
+const SEMANTICS: &str = "node/docs/semantics.md";
 const SNAPSHOTS: &str = "node/docs/snapshots.md";
+const SPACE: &str = "node/docs/space.md";
+const TESTING: &str = "node/docs/internals/testing.md";
 const TOUR: &str = "node/docs/tour.md";
 
 /// Commands that no test runs, and why.
@@ -37,14 +36,14 @@ const NOT_RUN: [(&str, &str); 7] = [
     ("cryptsetup luksFormat", "it needs the device mapper and systemd"),
     ("scripts/test.sh  ", "it runs this test"),
     (
-        "apt install ./quorumfs_*.deb ./quorumfs-node_*.deb\n",
-        "scripts/package.sh check installs the packages",
-    ),
-    (
         "apt install ./quorumfs_*.deb ./quorumfs-node_*.deb  ",
         "scripts/package.sh check upgrades them",
     ),
     ("systemctl enable", "there is no systemd in a test"),
+    (
+        "systemctl start quorumfs-node",
+        "it needs systemd; the tests in disks.rs and setup.rs restart a node with an empty data directory",
+    ),
 ];
 
 /// Returns the code blocks of a document that are marked as `language`.
@@ -71,17 +70,32 @@ fn block(document: &str, part: &str) -> String {
 
 /// Returns the example that creates a container volume.
 pub fn volume_example() -> String {
-    block(CONTAINERS, "podman volume create")
+    block(RECIPES, "podman volume create")
 }
 
-/// Returns the README's commands that set up a cluster.
+/// Returns the README's commands that set up a cluster, and checks that the manual has the same ones.
 pub fn setup_example() -> String {
-    block(README, "quorumfs init a b c")
+    let example = block(README, "quorumfs init a b c");
+    let manual = block(INSTALL, "quorumfs init a b c");
+    assert_eq!(without_comments(&example), without_comments(&manual));
+    example
+}
+
+fn without_comments(commands: &str) -> Vec<&str> {
+    commands
+        .lines()
+        .map(|line| line.split('#').next().unwrap_or(line).trim())
+        .collect()
+}
+
+/// Returns the two commands that share a directory: one for a node, and one for the laptop.
+pub fn laptop_example() -> String {
+    block(SECURITY, "quorumfs invite laptop")
 }
 
 /// Returns the example that mounts with a token.
 pub fn token_mount_example() -> String {
-    block(MOUNTING, "--token-file desk.token")
+    block(SECURITY, "--token-file desk.token")
 }
 
 /// Returns the example that creates S3 keys and uses them.
@@ -89,22 +103,29 @@ pub fn s3_example() -> String {
     block(S3, "aws s3 mb s3://notes")
 }
 
-/// Returns all shell examples of the page on layouts.
+/// Returns the examples that change the layout.
 pub fn layout_examples() -> String {
-    blocks(LAYOUTS, "sh").concat()
+    block(CLUSTER, "layout rebuild-after") + &block(CLUSTER, "members set 1")
+}
+
+fn pages_in(directory: &str) -> Vec<String> {
+    fs::read_dir(workspace_directory().join(directory))
+        .expect("list the manual")
+        .map(|entry| PathBuf::from(entry.expect("list the manual").file_name()))
+        .filter(|name| name.extension().is_some_and(|extension| extension == "md"))
+        .map(|name| format!("{directory}/{}", name.display()))
+        .collect()
 }
 
 #[test]
 fn every_command_is_run_or_it_is_said_why_not() {
     let own = include_str!("documents.rs");
-    let pages = fs::read_dir(workspace_directory().join("node/docs"))
-        .expect("list the manual")
-        .map(|entry| PathBuf::from(entry.expect("list the manual").file_name()))
-        .filter(|name| name.extension().is_some_and(|extension| extension == "md"))
-        .map(|name| format!("node/docs/{}", name.display()))
-        // The tour and the layouts are run in full, and the examples for the simulation start test runs themselves.
-        .filter(|page| page != TOUR && page != LAYOUTS && page != SIMULATION);
-    for document in pages.chain([README.to_string()]) {
+    let mut documents = vec![README.to_string()];
+    documents.extend(pages_in("node/docs"));
+    documents.extend(pages_in("node/docs/internals"));
+    // The tour is run in full, and the examples for the simulation start test runs themselves.
+    documents.retain(|page| page != TOUR && page != TESTING);
+    for document in documents {
         for block in blocks(&document, "sh") {
             let calls = own
                 .split("block(")
@@ -125,7 +146,7 @@ fn a_disk_is_added_and_removed_as_the_manual_says() {
     let sandbox = Sandbox::light("manual-disks");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     sandbox.small_disk("disk1", 128);
-    let printed = block(DISKS, "quorumfs disk add") + &block(DISKS, "quorumfs disk drain");
+    let printed = block(HARDWARE, "quorumfs disk add") + &block(HARDWARE, "quorumfs disk drain");
     let here = printed
         .replace("/mnt/", "")
         .replace("chown quorumfs:", "chown root:");
@@ -139,6 +160,27 @@ fn a_disk_is_added_and_removed_as_the_manual_says() {
         !sandbox.path("disk1/content").exists(),
         "the disk is still mounted: {shown}"
     );
+}
+
+#[test]
+fn a_failed_disk_is_replaced_as_the_manual_says() {
+    let sandbox = Sandbox::light("manual-failed-disk");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    sandbox.small_disk("disk1", 128);
+    sandbox.small_disk("disk2", 128);
+    let run = |printed: &str| {
+        let here = printed
+            .replace("/mnt/", "")
+            .replace("chown quorumfs:", "chown root:");
+        shell(&cluster.script_in(sandbox.folder(), &here))
+    };
+    run("quorumfs disk add disk1; umount --lazy disk1");
+    wait_for("the disk has failed", PATIENCE, || {
+        run("quorumfs disk list").contains(" failed ")
+    });
+    run(&block(HARDWARE, "quorumfs disk add /mnt/disk2"));
+    let shown = run("quorumfs disk list");
+    assert!(shown.contains("/disk2") && !shown.contains("/disk1"), "{shown}");
 }
 
 #[test]
@@ -173,9 +215,15 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
         run("ls projects; diff -r . ../backup/files; ls .snapshots | grep -c backup-"),
         "drafts\nplan.odt\n1\n"
     );
+    run("rm -r projects");
+    run(&format!("exec 2>&1\n{}", block(BACKUP, "restore-s3-metadata")));
+    assert_eq!(run("cat projects/plan.odt"), "plan\n");
+    run(&block(SEMANTICS, "sync /mnt/shared"));
+    // The status may report warnings.
+    run(&block(SPACE, "df -h /mnt/shared").replace("quorumfs status", "quorumfs status || test $? = 1"));
     run("mkdir projects/cache; echo secret >projects/credentials.env; mkdir .snapshots/leaked");
-    run(&block(OMISSIONS, "snapshot exclude projects"));
-    run(&block(OMISSIONS, "snapshot purge projects"));
+    run(&block(SNAPSHOTS, "snapshot exclude projects"));
+    run(&block(SNAPSHOTS, "snapshot purge projects"));
 }
 
 #[test]
@@ -195,9 +243,9 @@ fn encrypted_files_are_recovered_as_the_manual_says() {
     };
     run("mkdir docs; echo plan >docs/plan.odt; quorumfs snapshot create good");
     run("echo noise >docs/plan.odt.locked; rm docs/plan.odt");
-    run(&block(RANSOMWARE, "quorumfs history docs"));
-    run(&block(RANSOMWARE, "quorumfs restore docs"));
-    run(&block(RANSOMWARE, "T193012-before-restore"));
+    run(&block(SNAPSHOTS, "quorumfs history docs"));
+    run(&block(SNAPSHOTS, "quorumfs restore docs"));
+    run(&block(SNAPSHOTS, "T193012-before-restore"));
     assert_eq!(
         run("cat docs/*; ls .snapshots | grep -v '^2.*[0-9]$'"),
         "plan\ngood\n"
@@ -306,8 +354,8 @@ fn the_installation_steps_produce_a_valid_configuration() {
     let sandbox = Sandbox::light("installation");
     let programs = programs();
     let [machine] = machines(&sandbox, &programs, ["a.example.org"]);
-    machine.run_checked(&block(INSTALLATION, "quorumfs tls node a.example.org"));
-    let config = blocks(INSTALLATION, "toml")
+    machine.run_checked(&block(INSTALL, "quorumfs tls node a.example.org"));
+    let config = blocks(INSTALL, "toml")
         .concat()
         .replace("/etc/quorumfs", "quorumfs-tls");
     fs::write(machine.home().join("node.toml"), config).expect("write the configuration");
@@ -349,7 +397,7 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     }
 
     // The manual shows the command of the second node. The others differ only in slot and host name.
-    let second = block(INSTALLATION, "quorumfs-node --slot 2");
+    let second = block(INSTALL, "quorumfs-node --slot 2");
     for (slot, (name, machine)) in ["a", "b", "c"].iter().zip(&all).enumerate() {
         let own = second
             .replace("--slot 2", &format!("--slot {}", slot + 1))
@@ -374,11 +422,13 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     ));
     let said = a.run_checked(&block(SECURITY, "TOKEN=$("));
     assert_eq!(said, "plan\n");
-    let transfer = |command: &str| desk.run(&format!("{admin}\n{command}"));
-    desk.run_checked(&format!(
-        "{admin}\n{}",
-        block(MEMBERSHIP, "members transfer-leader")
+    let said = desk.run_checked(&format!(
+        "{admin}\nTOKEN=$(quorumfs token create web --scope write)\n{}",
+        block(HTTP, "api -T plan.odt")
     ));
+    assert!(said.contains("plan\n"), "{said}");
+    let transfer = |command: &str| desk.run(&format!("{admin}\n{command}"));
+    desk.run_checked(&format!("{admin}\n{}", block(CLUSTER, "members transfer-leader")));
     let again = transfer("quorumfs members transfer-leader 2");
     assert_eq!(again.stdout, b"Node 2 is already the leader.\n");
     assert_eq!(again.status.code(), Some(0));
@@ -397,11 +447,11 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
         "plan\nplan\n"
     );
     assert!(
-        desk.run_checked(&block(MONITORING, "user.quorumfs.statistics"))
+        desk.run_checked(&block(OPERATIONS, "user.quorumfs.statistics"))
             .starts_with('{')
     );
 
-    let fourth = block(MEMBERSHIP, "--slot 4 --join");
+    let fourth = block(CLUSTER, "--slot 4 --join");
     let fifth = fourth
         .replace("--slot 4", "--slot 5")
         .replace("d:", "e:")
@@ -413,10 +463,16 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
         is_whole(5);
     };
     grow();
+    let everyday = [
+        block(CLUSTER, "quorumfs members remove 4 5"),
+        block(REFERENCE, "quorumfs du projects"),
+        block(OPERATIONS, "quorumfs debug bundle"),
+    ];
     run_each(
         desk,
         admin,
-        &block(ADMINISTRATION, "quorumfs members remove 4 5")
+        &everyday
+            .concat()
             .replace("quorumfs top ", "timeout 3 quorumfs top "),
         |command| {
             match command.split_whitespace().nth(1) {
@@ -432,7 +488,7 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
         machine.run_checked("rm -r /var/lib/quorumfs");
     }
     grow();
-    desk.run_checked(&format!("{admin}\n{}", block(MEMBERSHIP, "members remove 1 2")));
+    desk.run_checked(&format!("{admin}\n{}", block(CLUSTER, "members remove 1 2")));
     is_whole(3);
     assert_eq!(desk.run_checked("cat /mnt/shared/projects/plan.odt"), "plan\n");
     wait_for("the removed node says so", PATIENCE, || {
@@ -444,7 +500,7 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     }
     // A removed node still has a log to inspect.
     b.kill("quorumfs-node");
-    let said = b.run(&block(RECOVERY, "quorumfs-node recover"));
+    let said = b.run(&block(OPERATIONS, "quorumfs-node recover"));
     let said = String::from_utf8_lossy(&said.stdout).into_owned() + &String::from_utf8_lossy(&said.stderr);
     assert!(said.contains("last entry"), "{said}");
 }

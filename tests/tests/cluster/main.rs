@@ -48,6 +48,7 @@ mod programs;
 mod quotas;
 mod ransomware;
 mod recovery;
+mod reference;
 mod released;
 mod removed_in_use;
 mod requests;

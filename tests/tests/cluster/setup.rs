@@ -5,7 +5,7 @@ use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::machines::{Machine, machines};
 use quorumfs_tests::shell::FAILS;
 
-use crate::documents::{programs, setup_example};
+use crate::documents::{laptop_example, programs, setup_example};
 
 /// Does what the packages do, and maps the host name to 127.0.1.1 as Debian's installer does. The binaries are mounted where the
 /// user quorumfs can reach them.
@@ -93,6 +93,17 @@ fn six_commands_of_the_readme_give_three_nodes_and_a_mount() {
     run(
         desk,
         "echo hello >/mnt/shared/greeting; sync /mnt/shared/greeting",
+    );
+
+    // The same machine also serves as the manual's laptop.
+    let example = laptop_example();
+    let (invite, join) = example.split_once('\n').expect("two commands");
+    std::fs::write(desk.home().join("laptop"), run(b, invite)).expect("pass the invitation on");
+    run(desk, &format!("exec <laptop\n{join}"));
+    run(desk, "echo plan >/mnt/projects/plan; sync /mnt/projects/plan");
+    assert_eq!(
+        run(desk, "ls /mnt/projects; cat /mnt/shared/projects/plan"),
+        "plan\nplan\n"
     );
 
     // Repetitions change nothing, and secrets stay private.
