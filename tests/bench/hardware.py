@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tries the layouts of node/docs/layouts.md with real processes and loop devices. Needs root, fio and mkfs.ext4.
+"""Tries the layouts of node/docs/hardware.md with real processes and loop devices. Needs root, fio and mkfs.ext4.
 
 Each trial checks what its layout promises. It then adds a node under `fio --verify`, pulls a disk and kills the leader during the
 rebalance, waits for the cluster to heal, and verifies all data through a new mount with as many nodes dead as the status allows.

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures QuorumFS beside MooseFS on a network whose links are the limit.
+"""Measures QuorumFS beside MooseFS or CephFS on a network whose links are the limit.
 
 Every node and every mount has a network namespace of its own, and a link to one switch that carries --mbit in each
 direction. Throughput is printed as a share of the most that these links can carry with three replicas. The last row is
@@ -12,7 +12,8 @@ With --scaling, enough mounts to saturate 3, 4, 5, 7 and 9 nodes write until all
 a node joins while such mounts write and read. The bytes that move are printed as a multiple of the new node's share,
 and the speed of the mounts as a share of their earlier speed. Both measure only QuorumFS, by default at 100 Mbit/s.
 
-Needs root, curl and iproute2, and for MooseFS the Debian packages moosefs-master, moosefs-chunkserver and moosefs-client.
+Needs root, curl and iproute2. MooseFS needs the Debian packages moosefs-master, moosefs-chunkserver and moosefs-client,
+and CephFS needs ceph-mon, ceph-osd, ceph-mds and ceph-fuse.
 --round-trip-ms needs vde-switch and vde-wirefilter, which delay the packets in user space.
 """
 
@@ -20,6 +21,7 @@ import argparse
 import json
 import math
 import os
+import re
 import shutil
 import signal
 import statistics
@@ -27,6 +29,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -37,6 +40,7 @@ from typing import Any
 MIB = 1 << 20
 REPLICAS = 3
 MOUNTS = 3
+SYSTEMS = ["quorumfs", "moosefs", "cephfs"]
 # The share of a link's bandwidth that remains after Ethernet, IP and TCP headers.
 PAYLOAD_SHARE = 0.956
 # An address range that is reserved for documentation.
@@ -51,12 +55,26 @@ def run(*words: object) -> None:
     subprocess.run([str(word) for word in words], check=True, stdout=subprocess.DEVNULL)
 
 
-class Lan:
-    """A switch with its hosts and their processes. `cleanup` removes all of it."""
+def output(host: str, *words: object) -> str:
+    """Runs a command on a host, and returns what it printed."""
+    command = ["nsenter", f"--net=/run/netns/{host}", *map(str, words)]
+    result = subprocess.run(command, check=False, capture_output=True, text=True, timeout=START_S_MAX)
+    if result.returncode:
+        sys.exit(f"{result.stderr[-600:]}\n{words[0]} failed with status {result.returncode}")
+    return result.stdout
 
-    def __init__(self, mbit: int, round_trip_ms: float, cleanup: ExitStack) -> None:
+
+class Lan:
+    """A switch with its hosts and their processes. `cleanup` removes all of it.
+
+    If `mbit` is 0, there are no links: all hosts share one namespace and communicate over its loopback device.
+    `round_trip_ms` applies between any two hosts, and `mount_distance_ms` is added between a mount and a node.
+    """
+
+    def __init__(self, mbit: int, round_trip_ms: float, mount_distance_ms: float, cleanup: ExitStack) -> None:
         self.mbit = mbit
         self.round_trip_ms = round_trip_ms
+        self.mount_distance_ms = mount_distance_ms
         self.cleanup = cleanup
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="quorumfs-lan.")))
         self.data = self.directory / "data"
@@ -71,6 +89,7 @@ class Lan:
             run("mount", "--make-shared", directory)
         self.switch = self.add_namespace("switch")
         run("ip", "-n", self.switch, "link", "add", "br0", "up", "type", "bridge")
+        run("ip", "-n", self.switch, "link", "set", "lo", "up")
 
     def add_namespace(self, name: object) -> str:
         namespace = f"quorumfs-lan-{os.getpid()}-{name}"
@@ -78,10 +97,14 @@ class Lan:
         self.cleanup.callback(run, "ip", "netns", "delete", namespace)
         return namespace
 
-    def add_host(self, number: int) -> str:
+    def add_host(self, number: int, distance_ms: float = 0) -> str:
+        if not self.mbit:
+            run("ip", "-n", self.switch, "address", "add", f"{NET}.{number}/24", "dev", "br0")
+            return self.switch
         host, port = self.add_namespace(number), f"port{number}"
         run("ip", "-n", self.switch, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", host)
-        bridge = self.add_delay(number) if self.round_trip_ms else "br0"
+        delay_ms = self.round_trip_ms / 4 + distance_ms / 2
+        bridge = self.add_delay(number, delay_ms) if delay_ms else "br0"
         run("ip", "-n", self.switch, "link", "set", port, "master", bridge, "up")
         run("ip", "-n", host, "address", "add", f"{NET}.{number}/24", "dev", "eth0")
         for device in ("eth0", "lo"):
@@ -92,8 +115,8 @@ class Lan:
         self.hosts.append(host)
         return host
 
-    def add_delay(self, number: int) -> str:
-        """Returns a new bridge, from which packets take a quarter of the round trip to the switch and as long back."""
+    def add_delay(self, number: int, delay_ms: float) -> str:
+        """Returns a new bridge, from which packets take `delay_ms` to the switch and as long back."""
         bridge, near, far = f"bridge{number}", f"near{number}", f"far{number}"
         hub = self.directory / f"hub-{number}"
         run("ip", "-n", self.switch, "link", "add", bridge, "up", "type", "bridge")
@@ -102,7 +125,9 @@ class Lan:
             run("ip", "-n", self.switch, "link", "set", tap, "master", master, "up")
         self.start_tool("vde_switch", "--hub", "--tap", near, "--sock", hub)
         self.wait_for("the hub", (hub / "ctl").exists)
-        self.start_tool("wirefilter", "-v", f"{hub}:tap://{far}", "-d", self.round_trip_ms / 4)
+        # wirefilter drops fractions of a millisecond, so one direction rounds down and the other makes up for it.
+        delays = ("-d", f"LR{int(delay_ms)}", "-d", f"RL{round(2 * delay_ms) - int(delay_ms)}")
+        self.start_tool("wirefilter", "-v", f"{hub}:tap://{far}", *delays)
         return bridge
 
     def start_tool(self, *words: object) -> None:
@@ -124,7 +149,7 @@ class Lan:
 
     def mount(self, *words: object) -> str:
         """Runs `words` with a new mount point on a new host that cannot see the nodes' files; returns the host."""
-        host = self.add_host(100 + len(self.mounts))
+        host = self.add_host(100 + len(self.mounts), self.mount_distance_ms)
         point = self.directory / f"mount-{len(self.mounts)}"
         point.mkdir()
         hide = 'mount --make-private "$0" && mount -t tmpfs none "$0" && exec "$@"'
@@ -159,26 +184,36 @@ class Lan:
 
 
 @contextmanager
-def network(mbit: int, round_trip_ms: float = 0) -> Iterator[Lan]:
+def network(mbit: int, round_trip_ms: float = 0, mount_distance_ms: float = 0) -> Iterator[Lan]:
     with ExitStack() as cleanup:
-        yield Lan(mbit, round_trip_ms, cleanup)
+        yield Lan(mbit, round_trip_ms, mount_distance_ms, cleanup)
+
+
+def node_address(lan: Lan, slot: int) -> str:
+    """Without links, QuorumFS needs loopback addresses: it takes others for remote machines and paces its connections.
+
+    The peers keep their addresses, which use the loopback device too, because MooseFS rejects 127.0.0.0/8.
+    """
+    return f"{NET}.{slot}" if lan.mbit else f"127.0.0.{slot}"
 
 
 def start_node(programs: Path, lan: Lan, slot: int, *membership: str) -> None:
-    flags = ("--slot", slot, *membership, "--http", f"{NET}.{slot}:8081", "--data", lan.data / str(slot))
+    flags = ("--slot", slot, *membership, "--http", f"{node_address(lan, slot)}:8081", "--data", lan.data / str(slot))
     lan.start(lan.add_host(slot), programs / "quorumfs-node", *flags, "--insecure-plaintext", "--open")
 
 
 def start_quorumfs(programs: Path, lan: Lan, nodes: int, mounts: int = MOUNTS) -> None:
     slots = range(1, nodes + 1)
-    members = ",".join(f"{NET}.{slot}:3030" for slot in slots)
+    members = ",".join(f"{node_address(lan, slot)}:3030" for slot in slots)
     for slot in slots:
         start_node(programs, lan, slot, "--members", members)
     for _ in range(mounts):
         lan.mount(programs / "quorumfs-mount", "--foreground", members)
 
 
-def start_moosefs(lan: Lan, nodes: int) -> None:
+def start_moosefs(lan: Lan, nodes: int, mounts: int = MOUNTS) -> None:
+    """Starts one master and a chunk server on each node."""
+
     def write(name: str, text: str) -> Path:
         (lan.data / name).write_text(text)
         return lan.data / name
@@ -192,15 +227,90 @@ def start_moosefs(lan: Lan, nodes: int) -> None:
     master = settings("master", EXPORTS_FILENAME=write("exports", "* / rw,alldirs,admin,maproot=0:0\n"))
     shutil.copy("/var/lib/mfs/metadata.mfs.empty", lan.data / "master/metadata.mfs")
     lan.start(hosts[0], "mfsmaster", "-f", "-c", master, "start")
+    lan.wait_for("the master", lambda: ":9420 " in output(hosts[0], "ss", "-ltn"))
     for number, host in enumerate(hosts, 1):
         (lan.data / f"disk-{number}").mkdir()
         disks = write(f"disks-{number}", f"{lan.data}/disk-{number}\n")
-        own = settings(f"node-{number}", HDD_CONF_FILENAME=disks, MASTER_HOST=f"{NET}.1", BIND_HOST=f"{NET}.{number}")
+        addresses = {"MASTER_HOST": f"{NET}.1", "BIND_HOST": f"{NET}.{number}", "CSSERV_LISTEN_HOST": f"{NET}.{number}"}
+        own = settings(f"node-{number}", HDD_CONF_FILENAME=disks, **addresses)
         lan.start(host, "mfschunkserver", "-f", "-c", own, "start")
-    # A chunk server that found no master tries again after five seconds.
-    time.sleep(7)
-    clients = [lan.mount("mfsmount", "-f", "-H", f"{NET}.1") for _ in range(MOUNTS)]
-    run("nsenter", f"--net=/run/netns/{clients[0]}", "mfssetgoal", "-r", REPLICAS, lan.mounts[0])
+    clients = [lan.mount("mfsmount", "-f", "-H", f"{NET}.1") for _ in range(mounts)]
+    output(clients[0], "mfssetgoal", "-r", REPLICAS, lan.mounts[0])
+    holders: set[str] = set()
+
+    def is_replicated() -> bool:
+        """Returns whether a new file gets all its replicas, and every chunk server has received one."""
+        probe = lan.mounts[0] / f"probe-{uuid.uuid4()}"
+        probe.write_text("probe")
+        replicas = re.findall(r"copy \d+: (\S+) \(status:VALID", output(clients[0], "mfsfileinfo", probe))
+        holders.update(replicas)
+        return len(replicas) == min(REPLICAS, nodes) and len(holders) == nodes
+
+    lan.wait_for("MooseFS", is_replicated)
+
+
+def start_cephfs(lan: Lan, nodes: int, mounts: int = MOUNTS) -> None:
+    """Starts one monitor, one metadata server and a BlueStore OSD on each node, and mounts with ceph-fuse."""
+    hosts = [lan.add_host(number) for number in range(1, nodes + 1)]
+    fsid, config, monmap = uuid.uuid4(), lan.directory / "ceph.conf", lan.data / "monmap"
+    config.write_text(f"""[global]
+fsid = {fsid}
+mon host = v2:{NET}.1:3300
+auth cluster required = none
+auth service required = none
+auth client required = none
+run dir = {lan.directory}
+crash dir = {lan.directory}
+log file = /dev/null
+mon cluster log file = /dev/null
+mon data = {lan.data}/mon
+mon data avail crit = 1
+mds data = {lan.data}
+osd data = {lan.data}/osd-$id
+osd pool default size = {REPLICAS}
+# All OSDs have the same host name, so replicas must be spread over OSDs instead of hosts.
+osd crush chooseleaf type = 0
+bluestore block size = {8 << 30}
+""")
+
+    def tool(program: str, *words: object) -> str:
+        return output(hosts[0], program, "-c", config, *words)
+
+    def ceph(*words: object) -> Any:
+        return json.loads(tool("ceph", "--format", "json", *words).strip() or "null")
+
+    def create_osd(number: int) -> None:
+        (lan.data / f"osd-{number}").mkdir()
+        ceph("osd", "new", osd := uuid.uuid4(), number)
+        tool("ceph-osd", "-i", number, "--mkfs", "--osd-uuid", osd)
+
+    tool("monmaptool", "--create", "--addv", "a", f"[v2:{NET}.1:3300]", "--fsid", fsid, monmap)
+    tool("ceph-mon", "-i", "a", "--mkfs", "--monmap", monmap)
+    lan.start(hosts[0], "ceph-mon", "-c", config, "-i", "a", "-f")
+    with ThreadPoolExecutor(nodes) as pool:
+        list(pool.map(create_osd, range(nodes)))
+    for number, host in enumerate(hosts):
+        address = f"{NET}.{number + 1}"
+        lan.start(host, "ceph-osd", "-c", config, "-i", number, "-f", "--public-addr", address, "--cluster-addr", address)
+    lan.start(hosts[0], "ceph-mds", "-c", config, "-i", "a", "-f", "--public-addr", f"{NET}.1")
+    lan.wait_for("the OSDs", lambda: ceph("osd", "stat")["num_up_osds"] == nodes)
+    for name in ("metadata", "data"):
+        ceph("osd", "pool", "create", name, 32)
+    ceph("fs", "new", "bench", "metadata", "data")
+    for name in ("metadata", "data"):
+        # A listing waits until every placement group is active.
+        tool("rados", "-p", name, "ls")
+        if len(ceph("osd", "map", name, "probe")["acting"]) != min(REPLICAS, nodes):
+            sys.exit(f"Ceph's pool {name} does not have {REPLICAS} replicas")
+    for _ in range(mounts):
+        lan.mount("ceph-fuse", "-c", config, "-f")
+
+
+def start_system(system: str, programs: Path, lan: Lan, nodes: int, mounts: int = MOUNTS) -> None:
+    if system == "quorumfs":
+        start_quorumfs(programs, lan, nodes, mounts)
+    else:
+        {"moosefs": start_moosefs, "cephfs": start_cephfs}[system](lan, nodes, mounts)
 
 
 def write_large(path: Path, seconds: float) -> int:
@@ -293,9 +403,9 @@ def measure_transfers(lan: Lan, mib: int) -> dict[str, float]:
 
 def get(lan: Lan, slots: range, route: str) -> list[Any]:
     """Returns the JSON responses of these nodes."""
-    curl = ["nsenter", f"--net=/run/netns/{lan.hosts[0]}", "curl", "-fsS", "--noproxy", "*", "-w", "\f"]
-    output = subprocess.check_output([*curl, *(f"http://{NET}.{slot}:8081{route}" for slot in slots)], text=True)
-    return [json.loads(response) for response in output.split("\f")[:-1]]
+    urls = (f"http://{NET}.{slot}:8081{route}" for slot in slots)
+    responses = output(lan.hosts[0], "curl", "-fsS", "--noproxy", "*", "-w", "\f", *urls)
+    return [json.loads(response) for response in responses.split("\f")[:-1]]
 
 
 def recovery_total(lan: Lan, nodes: int, field: str) -> int:
@@ -379,17 +489,14 @@ def measure_system(arguments: argparse.Namespace, lan: Lan, system: str, nodes: 
         if arguments.scaling:
             return measure_scaling(lan, nodes, arguments.seconds)
         return measure_growth(programs, lan, nodes, arguments.seconds)
-    if system == "quorumfs":
-        start_quorumfs(programs, lan, nodes)
-    else:
-        start_moosefs(lan, nodes)
+    start_system(system, programs, lan, nodes)
     return measure_transfers(lan, arguments.transfer) if arguments.transfer else measure(lan, nodes, arguments.seconds)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--programs", type=Path, required=True, help="directory of quorumfs-node and quorumfs-mount")
-    parser.add_argument("--systems", nargs="+", choices=["quorumfs", "moosefs"], default=["quorumfs", "moosefs"])
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=["quorumfs", "moosefs"])
     parser.add_argument("--nodes", nargs="+", type=int, default=[3, 5])
     parser.add_argument("--mbit", type=int, default=400)
     parser.add_argument("--round-trip-ms", type=float, default=0)
@@ -404,7 +511,7 @@ def main() -> None:
     if parser.parse_args().add_node:
         parser.set_defaults(systems=["quorumfs"], mbit=100)
     arguments = parser.parse_args()
-    if (arguments.scaling or arguments.add_node) and ("moosefs" in arguments.systems or min(arguments.nodes) < REPLICAS):
+    if (arguments.scaling or arguments.add_node) and (arguments.systems != ["quorumfs"] or min(arguments.nodes) < REPLICAS):
         parser.error(f"--scaling and --add-node measure only QuorumFS, with at least {REPLICAS} nodes")
     if os.geteuid() != 0:
         parser.error("network namespaces and mounts need root")

@@ -1,0 +1,222 @@
+#!/usr/bin/env python3
+"""Measures QuorumFS, MooseFS and CephFS, and writes the results into node/docs/benchmarks.md and README.md.
+
+Each part (loopback, links, shell) runs on a fresh three-node cluster of each system, one cluster at a time. The results
+are saved to tests/bench/results.json after each cluster. A part that fails is shown as not measured, and the exit
+status is then 1. lan.py lists the Debian packages of the peers.
+"""
+
+import argparse
+import json
+import os
+import random
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+import page
+from lan import MOUNTS, SYSTEMS, Lan, measure, network, start_system
+
+HERE = Path(__file__).resolve().parent
+NODES = 3
+# The limit for one part on one system, so that a system that hangs leaves time for the others.
+PART_S_MAX = 180
+# No part is started with less time than this, because it could not finish.
+PART_S_MIN = 30
+VERSION_COMMANDS = {"moosefs": ["mfsmaster", "-v"], "cephfs": ["ceph-mon", "--version"]}
+
+
+@dataclass(frozen=True)
+class Settings:
+    loopback_row_s: int = 2
+    links_row_s: float = 6
+    mbit: int = 400
+    round_trip_ms: float = 5
+    tree_files: int = 150
+    # Longer than a QuorumFS mount keeps its metadata while it is idle.
+    break_s: float = 25
+    rest_s: float = 2
+
+
+SMOKE = Settings(loopback_row_s=1, links_row_s=0.3, tree_files=20, break_s=1, rest_s=0)
+# These rows have a fixed size.
+NOT_IN_SMOKE = {"rand_read_4k_iops", "readdir_10k_ms", "rename_per_s", "unlink_per_s"}
+
+# In these commands, $L is a local directory, and $A and $B are mounts.
+PREPARE = """cd "$L"; tar cf tree.tar tree; cp -a tree repo; cd repo; git init -qb main; git add .; git commit -qm one
+git checkout -qb other; git ls-files | awk 'NR % 3 == 0' | xargs sed -i '1i other'; git commit -qam two
+git checkout -q main; git gc -q"""
+GREP = '[ "$(grep -rl needle "$B/w/tree" | wc -l)" = "$FILES" ]'
+STATUS = 'changes=$(git -C "$A/w/repo" status -s); [ -z "$changes" ]'
+FILL = """fill() { for i in $(seq $((FILES / 4))); do echo "$i" >"$1/both/$2$i"; done; sync "$1/both"; }
+mkdir "$A/both"; fill "$A" a & fill "$B" b; wait $!"""
+
+
+def measure_loopback(lan: Lan, settings: Settings) -> dict[str, float]:
+    names = [row.key for row in page.ROWS["loopback"] if settings != SMOKE or row.key not in NOT_IN_SMOKE]
+    options = ["--keep", "--rows", ",".join(names), "--seconds", str(settings.loopback_row_s)]
+    result = json.loads(subprocess.check_output([sys.executable, HERE / "fsbench", lan.mounts[0], *options]))
+    if "readdir_entries" in result["notes"]:
+        # The system could not create the whole directory in time, so its listing is not comparable.
+        del result["rows"]["readdir_10k_ms"]
+    return {name: value for name, value in result["rows"].items() if value}
+
+
+def measure_links(lan: Lan, settings: Settings) -> dict[str, float]:
+    return measure(lan, NODES, settings.links_row_s)
+
+
+def measure_shell(lan: Lan, settings: Settings) -> dict[str, float]:
+    local, generator = lan.directory / "local", random.Random(1)
+    for number in range(settings.tree_files):
+        file = local / f"tree/d{number // 10}/f{number}.txt"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        lines = (f"{generator.getrandbits(252):063x}\n" for _ in range(generator.randint(16, 480)))
+        file.write_text("needle\n" + "".join(lines))
+    environment = {
+        "PATH": os.environ["PATH"],
+        **{f"GIT_{who}_{what}": "bench" for who in ("AUTHOR", "COMMITTER") for what in ("NAME", "EMAIL")},
+        **{name: str(value) for name, value in zip("LAB", (local, *lan.mounts), strict=True)},
+        "FILES": str(settings.tree_files),
+    }
+
+    def timed(command: str, rest_s: float = 0) -> float:
+        time.sleep(rest_s)
+        began = time.monotonic()
+        subprocess.run(["bash", "-ec", command], env=environment, check=True)
+        return time.monotonic() - began
+
+    timed(PREPARE)
+    rows = {"untar": timed('mkdir "$A/w"; tar xf "$L/tree.tar" -C "$A/w"; sync "$A/w"', settings.rest_s)}
+    rows["grep_first"] = timed(GREP, settings.rest_s)
+    rows["git_clone"] = timed('git clone -q --no-hardlinks "$L/repo" "$A/w/repo"; sync "$A/w"')
+    rows["git_checkout"] = timed('git -C "$A/w/repo" checkout -q other; sync "$A/w"', settings.rest_s)
+    # The first status after a checkout reads the newest files again, to refresh the index.
+    timed(STATUS, 1)
+    rows["grep_after_break"] = timed(GREP, settings.break_s)
+    rows["git_status_after_break"] = timed(STATUS)
+    rows["chmod"] = timed('chmod -R g+w "$A/w/tree"; sync "$A/w"')
+    rows["cp_over"] = timed('cp -r "$L/tree/." "$A/w/tree"; sync "$A/w"', settings.rest_s)
+    rows["one_directory"] = timed(FILL)
+    return rows
+
+
+@contextmanager
+def time_limit(lan: Lan, limit_s: float) -> Iterator[None]:
+    """Kills the cluster when the time is up, because nothing else ends a call that hangs in a mount."""
+    expired, finished = threading.Event(), threading.Event()
+
+    def watch() -> None:
+        finished.wait(limit_s)
+        while not finished.is_set():
+            expired.set()
+            for process in lan.processes:
+                process.kill()
+            finished.wait(1)
+
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield
+    finally:
+        finished.set()
+        if expired.is_set():
+            raise TimeoutError(f"not finished after {limit_s:.0f} s")
+
+
+def measure_part(part: str, system: str, programs: Path, settings: Settings, limit_s: float) -> page.Measurement:
+    if limit_s < PART_S_MIN:
+        raise TimeoutError("no time left")
+    command = VERSION_COMMANDS.get(system, [str(programs / "quorumfs-node"), "--version"])
+    version = re.findall(r"\d+\.\d+\.\d+", subprocess.check_output(command, text=True))[0]
+    work, mbit, distance_ms, mounts = {
+        "loopback": (measure_loopback, 0, 0.0, 1),
+        "links": (measure_links, settings.mbit, 0.0, MOUNTS),
+        "shell": (measure_shell, settings.mbit, settings.round_trip_ms, 2),
+    }[part]
+    with network(mbit, mount_distance_ms=distance_ms) as lan, time_limit(lan, limit_s):
+        start_system(system, programs, lan, NODES, mounts)
+        time.sleep(settings.rest_s)
+        rows = {name: float(f"{value:.4g}") for name, value in work(lan, settings).items()}
+    return {"version": version, "date": time.strftime("%Y-%m-%d", time.gmtime()), "rows": rows}
+
+
+def describe_machine() -> str:
+    cpu = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text()) or [os.uname().machine]
+    memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / (1 << 30)
+    name, kernel = re.sub(r"\((R|TM)\)", "", cpu[0]), os.uname().release.split("-")[0]
+    return f"{os.cpu_count()} cores ({name}), {memory_gib:.0f} GiB of memory, Linux {kernel}"
+
+
+def measure_all(arguments: argparse.Namespace, root: Path) -> bool:
+    """Measures the selected parts and systems, and saves the results; returns whether all rows were measured."""
+    settings = SMOKE if arguments.smoke else Settings()
+    results: page.Results = {"machine": describe_machine(), "settings": asdict(settings), "parts": {}}
+    if arguments.only and (root / page.RESULTS).exists():
+        saved = page.load(root)
+        if (saved["machine"], saved["settings"]) != (results["machine"], results["settings"]):
+            sys.exit("the saved results are from another machine or other settings; measure everything, without --only")
+        results = saved
+    parts = [part for part in page.ROWS if part in arguments.only] or list(page.ROWS)
+    systems = [system for system in SYSTEMS if system in arguments.only] or SYSTEMS
+    began, incomplete = time.monotonic(), []
+
+    def say(text: str) -> None:
+        print(f"[{time.strftime('%M:%S', time.gmtime(time.monotonic() - began))}] {text}", flush=True)
+
+    for part in parts:
+        for system in systems:
+            say(f"{part} on {system}")
+            measured = results["parts"].setdefault(part, {})
+            measured.pop(system, None)
+            limit_s = min(PART_S_MAX, began + arguments.max_minutes * 60 - time.monotonic())
+            try:
+                measured[system] = measure_part(part, system, arguments.programs.resolve(), settings, limit_s)
+                say(json.dumps(measured[system]["rows"]))
+            # lan.py reports its failures with sys.exit.
+            except (OSError, ValueError, LookupError, subprocess.SubprocessError, SystemExit) as error:
+                say(f"{part} on {system} FAILED: {error}")
+            expected = {row.key for row in page.ROWS[part]} - (NOT_IN_SMOKE if arguments.smoke else set())
+            if system not in measured or expected - measured[system]["rows"].keys():
+                incomplete.append(f"--only {part} {system}")
+            (root / page.RESULTS).write_text(json.dumps(results, indent=1) + "\n")
+    say("incomplete; repeat with " + ", then ".join(incomplete) if incomplete else "done")
+    return not incomplete
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("--programs", type=Path, help="directory of quorumfs-node and quorumfs-mount")
+    add("--only", nargs="+", choices=[*SYSTEMS, *page.ROWS], default=[], help="measure these again and keep the rest")
+    add("--max-minutes", type=float, default=30, help="give up the parts that are unfinished after this time (30)")
+    add("--smoke", action="store_true", help="try everything at a tiny size, and write below target/bench-smoke")
+    add("--render", action="store_true", help="write the pages from the saved results, without measuring")
+    arguments = parser.parse_args()
+    root = repository = HERE.parent.parent
+    if arguments.smoke:
+        root = repository / "target/bench-smoke"
+        for file in (page.RESULTS, page.PAGE):
+            (root / file).parent.mkdir(parents=True, exist_ok=True)
+        for file in (page.PAGE, page.README):
+            shutil.copy(repository / file, root / file)
+    if arguments.render and not (root / page.RESULTS).exists():
+        parser.error(f"{root / page.RESULTS} does not exist; measure first")
+    if not arguments.render and (os.geteuid() != 0 or not arguments.programs):
+        parser.error("measuring needs root and --programs")
+    # So that the cluster is removed.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    is_complete = arguments.render or measure_all(arguments, root)
+    page.write(root)
+    sys.exit(0 if is_complete else 1)
+
+
+if __name__ == "__main__":
+    main()
