@@ -2,6 +2,8 @@
 //!
 //! Every node keeps these counters, so they survive a change of leader. Invariants: time counts only while the cluster has a leader,
 //! so members that return one by one from a power failure are not rebuilt. Free space never changes a weight.
+//!
+//! A member that returns is marked in as soon as it follows the log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

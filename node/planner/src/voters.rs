@@ -5,6 +5,9 @@
 //! - At most f of the 2f + 1 voters are witnesses. The others can therefore hold f + 1 replicas, and if all data is in one zone, that
 //!   zone has a majority of the voters.
 //! - The choice is stable: applied to its own result, it changes nothing.
+//!
+//! A silent voter that is being removed goes out immediately if its vote cannot be moved yet. If the remaining data members are all
+//! in one zone, that zone first takes over the vote, and the data is then rebuilt inside it.
 
 use std::collections::BTreeSet;
 

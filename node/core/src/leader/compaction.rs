@@ -7,6 +7,9 @@
 //! Invariants: no progress is recorded anywhere, so the work can stop at any point. One move is in flight at a time, and every step
 //! is followed by a pause in proportion to its duration. Once a leader has found nothing to do, it does not survey an idle cluster
 //! again.
+//!
+//! An old chunk is freed with its last reference, and a mount that has cached its location looks up the new one. If the leader fails
+//! before the move is committed, the new chunk is freed instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -6,6 +6,10 @@
 //!
 //! Invariant: every move lowers the sum of the squared deviations from the quotas. The search therefore ends, and never returns to
 //! an earlier assignment.
+//!
+//! If there are several zones, no zone holds all replicas of a group. The search prefers holders that have few groups in common, so
+//! that a rebuild reads from and writes to all members. In a cluster that had data before it had a table, each group starts as a hash
+//! over the voters. Such a group changes only by dropping or pinning a member, and neither reshuffles the other replicas.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -2,6 +2,8 @@
 //!
 //! Invariants: a step fits into the room of every receiver before any replica is deleted, and the groups that have lost the most
 //! replicas go first.
+//!
+//! Groups whose holders are all silent go last. A cluster without data plans all groups in one step.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,9 @@
 //! Property tests of the planner on seeded random clusters. `QUORUMFS_PLANNER_CASES` sets the number of clusters for each test.
 //!
 //! Every step is planned from the table alone, as a new leader would plan it.
+//!
+//! The moved data is bounded by 1.25 instead of 1.2 times the minimum in one case: with two replicas, when an original member is
+//! removed from an upgraded cluster that has since grown.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,11 @@
 //! Invariants: a group is committed only after its receivers have confirmed it under the current epoch. A step is never abandoned
 //! for being slow, only if its aim has changed, a receiver is silent or full, or nothing arrives any more. Abandoning a step is
 //! safe, because the current holders keep their replicas until the commit.
+//!
+//! During a step, new chunks go to both the current and the planned holders, while the receivers fetch the older ones. If a receiver
+//! is full or silent, those of its groups that need a new holder go to other members, and the rest wait. A change of a weight, a
+//! zone, the members or the replica count makes the leader plan the step again. After a stall, the finished groups are committed, and
+//! the others go to the end of the queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -90,7 +90,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     tag = "files",
     params(("path" = String, Path, description = "The directory; empty for the root")),
     responses(
-        (status = 200, description = "Bytes, files and directories", body = UsageReport),
+        (status = 200, description = "Bytes, files and directories, in total and for the 10,000 largest subdirectories", body = UsageReport),
         (status = 400, description = "The path is invalid", body = ErrorBody),
         (status = 404, description = "The directory does not exist", body = ErrorBody),
         (status = 503, description = "There is no leader", body = ErrorBody),
