@@ -403,7 +403,7 @@ impl<'a> Cluster<'a> {
 
     /// Waits until each node of a new cluster has applied its feature level. Before that, locks and other features are unavailable.
     #[track_caller]
-    fn wait_feature_level(&self) {
+    pub fn wait_feature_level(&self) {
         wait_for("the cluster has its feature level", READY_LIMIT, || {
             self.any_log_says("the feature level was raised")
         });

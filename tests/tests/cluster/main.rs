@@ -3,6 +3,7 @@
 //! Each test has its own sandbox. The name of a test for a guarantee starts with the guarantee's number.
 
 mod admin;
+mod archives;
 mod authorization;
 mod bad_day;
 mod bad_disk;
@@ -29,6 +30,7 @@ mod metrics;
 mod mount_administration;
 mod mount_program;
 mod mounting;
+mod older_upgrades;
 mod omissions;
 mod openapi;
 mod p1_durability;
