@@ -425,10 +425,9 @@ mod tests {
         assert!(memory.slots.capacity() < ENTRIES as usize, "the index shrinks");
     }
 
-    /// Must run alone in its process: `cargo test --lib what_an_entry_takes -- --ignored`.
     #[test]
-    #[ignore = "measures the whole process"]
-    fn what_an_entry_takes_in_memory() {
+    #[ignore = "needs a process of its own"]
+    fn entry_memory_is_not_undercounted() {
         const ENTRIES: u64 = 100_000;
         let in_use = || {
             // SAFETY: the call only reads the allocator's counters.
@@ -445,10 +444,7 @@ mod tests {
             .collect();
         let taken = in_use() - before - ENTRIES * 8;
         let encoded = quorumfs_proto::codec::encode(&small_entry(ENTRIES - 1)).len() as u32;
-        println!(
-            "an entry of {encoded} bytes takes {} bytes, counted as {}",
-            taken / ENTRIES,
-            resident_bytes(&entries[0], encoded)
-        );
+        let (taken, counted) = (taken / ENTRIES, resident_bytes(&entries[0], encoded));
+        assert!(taken <= counted as u64, "{taken} bytes are counted as {counted}");
     }
 }

@@ -4,8 +4,8 @@ pub(crate) mod bad_sectors;
 mod damage;
 mod disk_full;
 mod filesystems;
+mod memory;
 mod model;
-mod speed;
 mod store;
 mod whole;
 

@@ -1,7 +1,6 @@
 //! Complete nodes in one process, with real connections: elections, proposals, crashes, restarts, snapshots and membership.
 
 mod node;
-mod rates;
 mod slow;
 mod transfer;
 
