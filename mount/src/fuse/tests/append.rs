@@ -35,13 +35,24 @@ fn torn_on(mounts: &[TestMount; 2], records: usize, bytes: usize, append: fn(&Fi
     });
     let all = fs::read(mounts[1].path("log")).unwrap();
     assert_eq!(all.len(), 4 * records * bytes, "records are lost");
-    for letter in b'a'..=b'd' {
-        let own = all.iter().filter(|byte| **byte == letter).count();
-        assert_eq!(own, records * bytes, "bytes of a writer are lost");
+    // Comparing slices is fast even in an unoptimized build, unlike a loop over the bytes.
+    let is_uniform = |piece: &[u8]| piece[1..] == piece[..piece.len() - 1];
+    let mut counts = [0; 256];
+    for piece in all.chunks(1024) {
+        if is_uniform(piece) {
+            counts[usize::from(piece[0])] += piece.len();
+        } else {
+            piece.iter().for_each(|byte| counts[usize::from(*byte)] += 1);
+        }
     }
-    all.chunks(bytes)
-        .filter(|record| record.iter().any(|byte| *byte != record[0]))
-        .count()
+    for letter in b'a'..=b'd' {
+        assert_eq!(
+            counts[usize::from(letter)],
+            records * bytes,
+            "bytes of a writer are lost"
+        );
+    }
+    all.chunks(bytes).filter(|record| !is_uniform(record)).count()
 }
 
 /// One write(2) from a buffer that begins `misalignment` bytes after the start of a page.
