@@ -4,18 +4,18 @@
 #   scripts/package.sh          builds them
 #   scripts/package.sh check    then installs, upgrades and purges them in a new Debian tree, as root
 #
-# QUORUMFS_PROFILE=dev packages the binaries of a development build.
+# It uses the `dist` profile, with LTO. QUORUMFS_PROFILE=release or QUORUMFS_PROFILE=dev builds faster.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 case ${1:-} in '' | check) ;; *) sed -n '2,7s/^# \{0,1\}//p' scripts/package.sh >&2; exit 2 ;; esac
-profile=${QUORUMFS_PROFILE:-release}
+profile=${QUORUMFS_PROFILE:-dist}
 # The package manifests refer to files in this directory.
 target=$PWD/target
 export CARGO_TARGET_DIR=$target PATH=$PATH:$target/tools/bin
 
 command -v cargo-deb >/dev/null || cargo install --quiet --locked --debug --root "$target/tools" cargo-deb
 command -v help2man >/dev/null || apt-get install -y -qq help2man >/dev/null
-cargo build --profile "$profile" --bin quorumfs-node --bin quorumfs-mount --bin quorumfs
+cargo build --locked --profile "$profile"
 programs=$target/${profile/#dev/debug} made=$target/package
 rm -rf "$made"
 mkdir -p "$made"/man-{admin,mount,node} "$target/debian"
@@ -55,6 +55,7 @@ inside sh -c 'apt-get install -y -qq --no-install-recommends /tmp/*.deb' >/dev/n
 inside sh -ec '
   quorumfs-node --version; quorumfs-mount --version; quorumfs --version; mount.quorumfs --version; umount.fuse.quorumfs --version
   getent passwd quorumfs
+  test -e /usr/share/doc/quorumfs-node/internals/formats.md
   test "$(stat -c "%U %a" /var/lib/quorumfs)" = "quorumfs 700"
   echo "# changed" >>/etc/quorumfs/node.toml'
 # The daemon must read its config file and report the missing setting.

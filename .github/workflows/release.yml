@@ -33,10 +33,10 @@ jobs:
           scripts/package.sh
       - name: Collect the files
         run: |
-          version=$(target/release/quorumfs --version | cut -d ' ' -f 2)
+          version=$(target/dist/quorumfs --version | cut -d ' ' -f 2)
           name=quorumfs-$version-linux-$(uname -m)
           mkdir dist "$name"
-          install --strip target/release/quorumfs target/release/quorumfs-node target/release/quorumfs-mount "$name"
+          install --strip target/dist/quorumfs target/dist/quorumfs-node target/dist/quorumfs-mount "$name"
           cp -r --parents LICENSE ./*.md node/docs "$name"
           tar czf "dist/$name.tar.gz" "$name"
           cp target/debian/*.deb dist

@@ -29,7 +29,9 @@ impl Sha256 {
     /// vector registers, in the time that it would need for two or three. They should therefore have similar lengths.
     pub fn of_each(payloads: &[&[u8]]) -> Vec<Sha256> {
         const LANES_USED_MIN: usize = 3;
-        if has_sha_instructions() || payloads.len() < LANES_USED_MIN || !has_wide_vectors() {
+        // Only release builds optimize the vector code, which takes minutes. Unoptimized, it is fifty times slower than `of`.
+        let has_lanes = !cfg!(debug_assertions) && has_wide_vectors();
+        if has_sha_instructions() || payloads.len() < LANES_USED_MIN || !has_lanes {
             payloads.iter().map(|payload| Sha256::of(payload)).collect()
         } else {
             Sha256::of_each_in_lanes(payloads)
@@ -374,7 +376,7 @@ mod tests {
     #[test]
     fn payloads_that_are_hashed_together_get_the_digests_that_they_have_alone() {
         let bytes = Vec::from_iter((0..CHUNK_BYTES_MAX + 40).map(|at| (at % 251) as u8));
-        let lengths = [CHUNK_BYTES_MAX as usize, 1, 55, 56, 63, 64, 65, 119, 120, 300_001];
+        let lengths = [30_001, 1, 55, 56, 63, 64, 65, 119, 120, CHUNK_BYTES_MAX as usize];
         for count in [0, 1, 3, 8, 9, 16, 17] {
             let payloads = Vec::from_iter((0..count).map(|at| &bytes[at..at + lengths[at % lengths.len()]]));
             let alone = payloads

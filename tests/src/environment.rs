@@ -46,14 +46,7 @@ pub fn binary(name: &str) -> PathBuf {
                 // The test runner sets this variable. Passing it on would rerun the build scripts that read it, and rebuild their
                 // dependents.
                 .env_remove("CARGO_MANIFEST_DIR")
-                .args([
-                    "build",
-                    "--quiet",
-                    "--bin=quorumfs-node",
-                    "--bin=quorumfs-mount",
-                    "--bin=quorumfs",
-                ])
-                .arg("--target-dir")
+                .args(["build", "--quiet", "--target-dir"])
                 .arg(target_directory());
             if folder.ends_with("release") {
                 cargo.arg("--release");
@@ -64,11 +57,7 @@ pub fn binary(name: &str) -> PathBuf {
         }
     });
     let path = folder.join(name);
-    assert!(
-        path.is_file(),
-        "{} is missing: cargo build --bins",
-        path.display()
-    );
+    assert!(path.is_file(), "{} is missing: cargo build", path.display());
     path
 }
 

@@ -46,7 +46,7 @@ const CLOSE_TIMEOUT_MS: u64 = 3_000;
 /// A client of a cluster: one session, its calls and its chunks. Clones share it. It ends with [`Client::close`], or
 /// when the last clone is dropped; the session then expires in the cluster. Once its mount token is revoked or has expired, all calls
 /// fail with [`FsError::AccessDenied`].
-#[derive(Clone)]
+#[derive(Clone, quorumfs_macros::ThreadSafe)]
 pub struct Client {
     inner: Arc<Inner>,
 }

@@ -35,6 +35,7 @@ struct Totals<Put> {
 const FILE_PUTS_MAX: usize = 32;
 
 /// The uncommitted data of all files of a mount.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub(crate) struct DirtyData<C: Cluster> {
     cluster: Arc<C>,
     options: Arc<FsOptions>,

@@ -50,6 +50,7 @@ const TICK_MS_MIN: u64 = 10;
 const CONCURRENT_COMMITS_MAX: usize = 16;
 
 /// A mounted filesystem. The crate documentation describes its components.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
     cluster: Arc<C>,
     options: Arc<FsOptions>,

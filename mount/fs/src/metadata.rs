@@ -23,6 +23,7 @@ use crate::write_back::WriteBack;
 use crate::{Cluster, Put};
 
 /// Queries and changes metadata, consistently with the cache and the deferred changes.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct Metadata<C: Cluster> {
     cluster: Arc<C>,
     open: Arc<OpenFiles<Put<C>>>,

@@ -97,6 +97,7 @@ impl<C: Cluster> WriteBackHolder for Holder<C> {
 }
 
 /// Defers changes and commits them in order.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct WriteBack<C: Cluster> {
     cluster: Arc<C>,
     options: Arc<FsOptions>,

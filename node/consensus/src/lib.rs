@@ -111,7 +111,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 const ADMISSION_UNIT_BYTES: usize = 1 << 10;
 
 /// A handle to this node's Raft instance. Clones share the instance.
-#[derive(Clone)]
+#[derive(Clone, quorumfs_macros::ThreadSafe)]
 pub struct Consensus(Arc<Inner>);
 
 struct Inner {

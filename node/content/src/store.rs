@@ -90,7 +90,7 @@ pub struct FlushCounts {
 }
 
 /// A node's chunk store. Dropping it stops its thread; records that were appended and not synced are not flushed.
-#[derive(Debug)]
+#[derive(Debug, quorumfs_macros::ThreadSafe)]
 pub struct ContentStore {
     pub(super) index: Arc<Index>,
     pub(super) writer: Arc<SegmentWriter>,

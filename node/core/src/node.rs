@@ -48,6 +48,7 @@ pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluste
  and modify every file; run `quorumfs token create` to require tokens";
 
 /// The state of a node that its gRPC and HTTP services share.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct Node {
     own: Member,
     profile: OwnProfile,
@@ -69,6 +70,7 @@ pub struct Node {
 pub type NodeHandle = Arc<dyn Deref<Target = Node> + Send + Sync>;
 
 /// The components of a node that knows its cluster.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct Components {
     /// The cluster's ID.
     pub cluster: ClusterId,

@@ -47,6 +47,7 @@ const PAGE_BYTES: u64 = 4096;
 const ROOT_MODE: u16 = 0o755;
 
 /// The metadata of one node.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct MetadataStore {
     path: PathBuf,
     options: MetadataOptions,

@@ -34,7 +34,7 @@ const ENTRY_ATTRIBUTES_BYTES: usize = 104;
 type Entries<'a> = Box<dyn Iterator<Item = Result<DirectoryEntry, StorageFault>> + 'a>;
 
 /// The state at one moment. Cheap to make and to clone.
-#[derive(Clone)]
+#[derive(Clone, quorumfs_macros::ThreadSafe)]
 pub struct View {
     pub(super) layers: Layers,
     pub(super) summary: Summary,

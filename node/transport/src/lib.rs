@@ -83,7 +83,7 @@ pub struct MemberAddress {
 }
 
 /// The connections of this node to other nodes.
-#[derive(Debug)]
+#[derive(Debug, quorumfs_macros::ThreadSafe)]
 pub struct Transport {
     tls: Option<Arc<Certificates>>,
     cluster: Mutex<Option<ClusterId>>,

@@ -8,13 +8,13 @@
 //! [`spawn`] and [`blocking`] start short-lived work. They box it, so that tokio's task machinery is not compiled for each
 //! caller, where the copies would make up a sixth of the node's code.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use futures::TryFutureExt as _;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::task::{JoinError, JoinHandle};
@@ -112,7 +112,7 @@ impl Tasks {
         Run: Future<Output = ()> + Send + 'static,
     {
         let make = move || -> Work { Box::pin(run(part.clone())) };
-        tokio::spawn(self.clone().run(name, Returns::Never, Box::new(make)))
+        self.start(name, Returns::Never, Box::new(make))
     }
 
     /// Runs `run(part)` until it returns, and restarts it after a panic.
@@ -127,7 +127,17 @@ impl Tasks {
         Run: Future<Output = ()> + Send + 'static,
     {
         let make = move || -> Work { Box::pin(run(part.clone())) };
-        tokio::spawn(self.clone().run(name, Returns::WhenDone, Box::new(make)))
+        self.start(name, Returns::WhenDone, Box::new(make))
+    }
+
+    /// Not generic, so that the supervisor is compiled here and not in each crate that has a task.
+    fn start(
+        self: &Arc<Self>,
+        name: &'static str,
+        returns: Returns,
+        make: Box<dyn Fn() -> Work + Send>,
+    ) -> JoinHandle<()> {
+        tokio::spawn(self.clone().run(name, returns, make))
     }
 
     /// Returns the reports about all tasks, by name.
@@ -206,12 +216,15 @@ pub type Blocking<T> = Pin<Box<dyn Future<Output = Result<T, JoinError>> + Send>
 /// # Errors
 /// The work panicked, or the runtime is shutting down.
 pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Blocking<T> {
-    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-    let work: Box<dyn FnOnce() + Send> = Box::new(move || {
-        let _ = sender.send(work());
-    });
-    let ended = tokio::task::spawn_blocking(work);
-    Box::pin(ended.map_ok(move |()| receiver.recv().expect("the work has sent its result")))
+    let ended = spawn_blocking_erased(Box::new(move || Box::new(work())));
+    Box::pin(async move { Ok(*ended.await?.downcast().expect("the work returns a `T`")) })
+}
+
+/// Not generic, so that it is compiled once and not for each type of result.
+fn spawn_blocking_erased(
+    work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
+) -> Blocking<Box<dyn Any + Send>> {
+    Box::pin(tokio::task::spawn_blocking(work))
 }
 
 fn unix_ms() -> u64 {

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
+use tokio::runtime::Handle;
 
 /// A future that survives cancellation. If it is dropped early inside a tokio runtime, a new task finishes the work.
 pub struct ToEnd<T: 'static> {
@@ -46,11 +47,16 @@ impl<T> Future for ToEnd<T> {
 impl<T> Drop for ToEnd<T> {
     fn drop(&mut self) {
         // Without a runtime the process is about to end.
-        if let (Some(work), Ok(runtime)) = (self.work.take(), tokio::runtime::Handle::try_current()) {
+        if let (Some(work), Ok(runtime)) = (self.work.take(), Handle::try_current()) {
             let rest = (self.when_dropped)(work);
-            runtime.spawn(async move { drop(rest.await) });
+            finish_on(&runtime, Box::pin(async move { drop(rest.await) }));
         }
     }
+}
+
+/// Not generic, so that tokio's task machinery is compiled once and not for each type of result.
+fn finish_on(runtime: &Handle, rest: BoxFuture<'static, ()>) {
+    runtime.spawn(rest);
 }
 
 #[cfg(test)]

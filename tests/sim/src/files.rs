@@ -1,11 +1,13 @@
 //! Path-based calls on a mount's real filesystem code. This module replaces the kernel and the FUSE adapter, and caches nothing.
+//!
+//! The calls that move data return boxed futures, so that they are compiled here and not again, unoptimized, in the scenarios.
 
 use std::fmt::Display;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, ready};
+use futures::future::{BoxFuture, LocalBoxFuture, ready};
 use futures::{FutureExt as _, TryFutureExt as _};
 use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder, MountToken};
 use quorumfs_fs::{
@@ -75,42 +77,44 @@ impl Mount {
         .await
     }
 
-    pub async fn at_risk(
+    pub fn at_risk(
         addresses: Vec<String>,
         token: Option<MountToken>,
         durability: Durability,
         risk: &'static Risk,
-    ) -> Mount {
-        let tasks = Arc::new(Tasks::default());
-        let options = ClientOptions {
-            addresses,
-            token,
-            connect_timeout: Duration::from_secs(600),
-            tasks: tasks.clone(),
-            ..ClientOptions::default()
-        };
-        let client = match Client::connect(options.clone()).await {
-            // The timeout has expired while the machine was suspended, and its user mounts again.
-            Err(_) if risk.was_away_for_a_day() => Client::connect(options).await,
-            connected => connected,
-        };
-        let client = client.expect("a mount starts");
-        client.set_statistics_source(Default::default);
-        let options = FsOptions {
-            durability,
-            root: client.scope().map_or(InodeNumber::ROOT, |scope| scope.root),
-            ..FsOptions::default()
-        };
-        let fs = Filesystem::with_leases(client.clone(), options, &tasks);
-        fs.leases()
-            .share_leases_with(Box::new(NoKernel(Arc::downgrade(&fs))));
-        Mount {
-            number: content::unique(),
-            durability,
-            fs,
-            risk,
-            client,
-        }
+    ) -> LocalBoxFuture<'static, Mount> {
+        Box::pin(async move {
+            let tasks = Arc::new(Tasks::default());
+            let options = ClientOptions {
+                addresses,
+                token,
+                connect_timeout: Duration::from_secs(600),
+                tasks: tasks.clone(),
+                ..ClientOptions::default()
+            };
+            let client = match Client::connect(options.clone()).await {
+                // The timeout has expired while the machine was suspended, and its user mounts again.
+                Err(_) if risk.was_away_for_a_day() => Client::connect(options).await,
+                connected => connected,
+            };
+            let client = client.expect("a mount starts");
+            client.set_statistics_source(Default::default);
+            let options = FsOptions {
+                durability,
+                root: client.scope().map_or(InodeNumber::ROOT, |scope| scope.root),
+                ..FsOptions::default()
+            };
+            let fs = Filesystem::with_leases(client.clone(), options, &tasks);
+            fs.leases()
+                .share_leases_with(Box::new(NoKernel(Arc::downgrade(&fs))));
+            Mount {
+                number: content::unique(),
+                durability,
+                fs,
+                risk,
+                client,
+            }
+        })
     }
 
     /// Whether an operation is durable when it returns.
@@ -425,11 +429,18 @@ impl File<'_> {
         .await
     }
 
-    async fn send(&self, what: &dyn Display, at: WritePosition, bytes: Bytes) -> Outcome {
-        let writing = self
-            .fs
-            .write(self.handle, at, bytes, Privileges::Keep, Order::default());
-        self.call(&format!("write {what} to"), writing).map_ok(drop).await
+    fn send<'b>(
+        &'b self,
+        what: &'b dyn Display,
+        at: WritePosition,
+        bytes: Bytes,
+    ) -> LocalBoxFuture<'b, Outcome> {
+        Box::pin(async move {
+            let writing = self
+                .fs
+                .write(self.handle, at, bytes, Privileges::Keep, Order::default());
+            self.call(&format!("write {what} to"), writing).map_ok(drop).await
+        })
     }
 
     /// Reads and checks all of it; returns the values of its pieces.
@@ -441,16 +452,18 @@ impl File<'_> {
         .await
     }
 
-    pub async fn read_at(&self, offset: usize, length: usize) -> Outcome<Bytes> {
-        self.fs
-            .read(
-                self.handle,
-                offset as u64,
-                length as u32,
-                Order::default(),
-                Reader::default(),
-            )
-            .await
+    pub fn read_at(&self, offset: usize, length: usize) -> LocalBoxFuture<'_, Outcome<Bytes>> {
+        Box::pin(async move {
+            self.fs
+                .read(
+                    self.handle,
+                    offset as u64,
+                    length as u32,
+                    Order::default(),
+                    Reader::default(),
+                )
+                .await
+        })
     }
 
     pub async fn bytes(&self) -> Outcome<Vec<u8>> {
@@ -464,7 +477,6 @@ impl File<'_> {
         }
     }
 
-    #[cfg(test)]
     pub async fn reserve(&self, length: u64) -> Outcome {
         let range = FileRange { offset: 0, length };
         let how = quorumfs_fs::Allocation {
@@ -474,11 +486,13 @@ impl File<'_> {
         self.fs.allocate(self.handle, range, how, Privileges::Keep).await
     }
 
-    pub async fn fsync(&self) -> Outcome {
-        let began = next_sequence();
-        self.call("fsync", self.fs.fsync(self.handle))
-            .await
-            .inspect(|()| self.risk.note_sync(began))
+    pub fn fsync(&self) -> LocalBoxFuture<'_, Outcome> {
+        Box::pin(async move {
+            let began = next_sequence();
+            self.call("fsync", self.fs.fsync(self.handle))
+                .await
+                .inspect(|()| self.risk.note_sync(began))
+        })
     }
 
     pub async fn lock(&self) -> Outcome {

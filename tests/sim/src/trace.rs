@@ -36,7 +36,6 @@ pub fn begin(log: Targets) {
 }
 
 /// Keeps the output of a long test readable.
-#[cfg(test)]
 pub fn tell_only_faults() {
     TELLS_ALL.store(false, Relaxed);
 }

@@ -50,7 +50,11 @@ struct Year<'a> {
 }
 
 /// Simulates `days` of use.
-pub async fn run(days: u32) {
+pub fn run(days: u32) {
+    crate::time::block_on(live(days));
+}
+
+async fn live(days: u32) {
     let hardware = || Hardware {
         disk_bytes: DISK_BYTES,
         ..Hardware::default()

@@ -48,6 +48,7 @@ struct Usage {
 }
 
 /// Manages the disks of a node.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct DiskManager {
     disks: Arc<Disks>,
     owner: Owner,

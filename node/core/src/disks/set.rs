@@ -43,6 +43,7 @@ impl Duplicates {
 }
 
 /// The chunk stores of a node.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct Disks {
     pub(super) home: Arc<Store>,
     /// The open stores, home first. A lookup holds the lock until it has seen them all; nobody holds it during I/O.

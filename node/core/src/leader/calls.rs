@@ -43,6 +43,7 @@ use super::write::WritePath;
 const REGAINING_STEPS_MAX: usize = 16;
 
 /// Executes commands and queries on the leader.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct LeaderCalls {
     /// The leases of all sessions.
     pub leases: Arc<Leases>,

@@ -55,6 +55,7 @@ const COMMIT_TIME_MAX: Duration = Duration::from_millis(2 * LEASE_MS as u64);
 const UNCONFIRMED_LEASE_MIN: Duration = Duration::from_millis(LEASE_MS as u64 * 3 / 4);
 
 /// The leases that this node has granted as leader.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct Leases {
     state: Mutex<State>,
     /// Notified when a session acknowledges a recall or reports its leases.

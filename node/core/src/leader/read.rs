@@ -50,6 +50,7 @@ const UNREFERENCED_SEARCH_TIME: Duration = Duration::from_millis(100);
 type QueryResult = (Result<Reply, FsError>, u64, Option<ShownInodes>);
 
 /// The read path of a node.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct ReadPath {
     /// Confirms the leadership.
     pub consensus: Consensus,

@@ -44,6 +44,7 @@ const COMBINE_MS_MAX: u64 = 20_000;
 const DESCRIPTION: &str = "rewriting of fragmented files";
 
 /// Copies file data to new chunks.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct Rewriter {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,

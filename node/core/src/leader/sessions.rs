@@ -107,6 +107,7 @@ impl Contact {
 type PendingReply = (UnlinkedReply, oneshot::Sender<Result<(), Refusal>>);
 
 /// The session tracker of a node.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct SessionTracker {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,

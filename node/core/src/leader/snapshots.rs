@@ -65,6 +65,7 @@ pub struct SnapshotUse {
 }
 
 /// Runs the snapshot schedule and frees deleted snapshots.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct SnapshotKeeper {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,

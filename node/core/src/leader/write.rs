@@ -58,6 +58,7 @@ const VERIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
 const PUT_ATTEMPTS_MAX: u32 = 16;
 
 /// The write path of a node.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct WritePath {
     /// Advances while writes wait for space, and counts as progress of pushes too.
     pub waiting: Activity,

@@ -96,6 +96,7 @@ impl From<MembershipError> for ChangeError {
 }
 
 /// Adds, promotes and removes members while this node leads.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct MembershipChanges {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,

@@ -59,6 +59,7 @@ const FIRST_COMPARISON_INTERVAL_MS: u64 = 50;
 const FRESH_ROUNDS: u32 = 3;
 
 /// Polls the members of the cluster and keeps the results.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct HealthMonitor {
     own: NodeId,
     interval: Duration,

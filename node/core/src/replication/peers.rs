@@ -121,6 +121,7 @@ struct PeerStreams {
 }
 
 /// The chunk stores of the other nodes.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct PeerChunks {
     transport: Arc<Transport>,
     progress_timeout: Duration,

@@ -181,6 +181,7 @@ impl State {
 }
 
 /// The placement as known to this node; the module documentation has its invariants.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct Placement {
     own: NodeId,
     metadata: Arc<MetadataStore>,

@@ -70,6 +70,7 @@ struct LeaderReport {
 }
 
 /// Tracks the free space of this node and the cluster.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct SpaceMonitor {
     /// The writes that wait for space.
     pub demand: Demand,

@@ -264,6 +264,7 @@ async fn explain_full_disks(State(service): State<Arc<Service>>, response: Respo
 }
 
 /// The state that all requests share.
+#[derive(quorumfs_macros::ThreadSafe)]
 struct Service {
     client: watch::Receiver<ClientHandle>,
     status: StatusSource,

@@ -109,6 +109,7 @@ pub struct RepairComponents {
 }
 
 /// Scrubs and repairs this node's replicas.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct Repair {
     parts: RepairComponents,
     options: RepairOptions,

@@ -42,6 +42,7 @@ const ORIGINS_MAX: usize = 16 << 10;
 const SAMPLE_INTERVAL_MS: u64 = 1_000;
 
 /// All counters of a node. Takes about 600 KiB.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct Metrics {
     began: Instant,
     /// By origin, then by kind.

@@ -59,6 +59,7 @@ const PAGE_CHUNKS: usize = 4096;
 const CATCH_UP_MS_MAX: u64 = 5_000;
 
 /// Fetches missing chunks and deletes excess replicas.
+#[derive(quorumfs_macros::ThreadSafe)]
 pub struct Recovery {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,

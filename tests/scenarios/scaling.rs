@@ -47,7 +47,7 @@ fn assert_fast_writes(nodes: usize, mib_per_mount: usize) {
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
 fn three_nodes_write_nearly_as_fast_as_their_links_allow() {
     assert_fast_writes(3, 64);
 }
@@ -59,19 +59,19 @@ fn four_nodes_write_nearly_as_fast_as_their_links_allow() {
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
 fn five_nodes_write_nearly_as_fast_as_their_links_allow() {
     assert_fast_writes(5, 64);
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
 fn seven_nodes_write_nearly_as_fast_as_their_links_allow() {
     assert_fast_writes(7, 96);
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
 fn nine_nodes_write_nearly_as_fast_as_their_links_allow() {
     assert_fast_writes(9, 112);
 }
@@ -124,7 +124,7 @@ fn a_fifth_node_gets_only_its_share_and_leaves_mounts_half_their_speed() {
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
 fn a_ninth_node_gets_only_its_share_and_leaves_mounts_half_their_speed() {
     assert_cheap_growth(8, 4, 192, 24);
 }

@@ -9,8 +9,8 @@ use quorumfs_machines::{Hardware, Link, Machine};
 use quorumfs_tests::Cluster;
 
 use super::stage::machine_of;
-use crate::files::Mount;
-use crate::time::block_on;
+use quorumfs_sim::files::Mount;
+use quorumfs_sim::time::block_on;
 
 pub const MIB: usize = 1 << 20;
 /// No work of these scenarios takes this long unless it is stuck.

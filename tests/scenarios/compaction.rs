@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use super::lan::{Lan, MIB, link_time};
 use super::stage::stage;
-use crate::files::Mount;
-use crate::time::sleep_ms;
+use quorumfs_sim::files::Mount;
+use quorumfs_sim::time::sleep_ms;
 
 const PIECE_BYTES: usize = 16 << 10;
 const IMAGE_BYTES: usize = 6 * MIB;
@@ -49,7 +49,7 @@ async fn overwrite(mount: &Mount, image: &mut [u8], bytes: usize) {
 async fn worn_image(mount: &Mount) -> Vec<u8> {
     administer(mount, SnapshotAction::SetSchedule(Schedule::default())).await;
     mount.create("/image", 1, IMAGE_BYTES).await.expect("create");
-    let mut image = crate::content::of(1, IMAGE_BYTES).to_vec();
+    let mut image = quorumfs_sim::content::of(1, IMAGE_BYTES).to_vec();
     overwrite(mount, &mut image, IMAGE_BYTES).await;
     image
 }

@@ -12,7 +12,7 @@ use quorumfs_tests::healing::{ask, number};
 
 use super::mount::Mount;
 use super::stage::{machine_of, stage};
-use crate::files::{self, Outcome};
+use quorumfs_sim::files::{self, Outcome};
 
 fn administer(mount: &Mount, action: SnapshotAction) -> Outcome {
     mount.at("", async |files, _| {

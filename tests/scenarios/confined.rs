@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::mount::Mount;
 use super::stage::{machine_of, set_cut, stage};
-use crate::files;
+use quorumfs_sim::files;
 
 #[test]
 fn a_confined_mount_survives_faults_and_reports_a_revocation() {

@@ -12,9 +12,9 @@ use quorumfs_tests::healing::assert_same_metadata;
 
 use super::mount::Mount;
 use super::stage::{machine_of, set_cut, stage};
-use crate::files::{self, File, Outcome};
-use crate::random_run::FAILOVER_PAUSE;
-use crate::time::sleep_ms;
+use quorumfs_sim::files::{self, File, Outcome};
+use quorumfs_sim::random_run::FAILOVER_PAUSE;
+use quorumfs_sim::time::sleep_ms;
 
 /// Small writes are inlined in their command; large ones are stored as chunks first.
 const LENGTHS: [usize; 2] = [100, 40_000];

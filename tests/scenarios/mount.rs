@@ -10,8 +10,8 @@ use quorumfs_tests::environment::HANG;
 use quorumfs_tests::mount_tokens::MountToken;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::files::{self, Outcome};
-use crate::risk::Risk;
+use quorumfs_sim::files::{self, Outcome};
+use quorumfs_sim::risk::Risk;
 
 pub struct Mount {
     files: files::Mount,

@@ -64,7 +64,7 @@ fn ten_nodes_start_together_and_five_vote() {
 }
 
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
 fn thirty_two_nodes_start_together_and_five_vote() {
     start_and_serve(32);
 }

@@ -23,7 +23,7 @@ use tracing_subscriber::fmt::layer;
 use tracing_subscriber::fmt::writer::EitherWriter;
 use tracing_subscriber::prelude::*;
 
-use crate::nodes::run_node;
+use quorumfs_sim::nodes::run_node;
 
 /// Moves the test into a new world; this must be its first step.
 pub fn stage(name: &str) -> Sandbox {
@@ -61,7 +61,7 @@ fn log_by_machine(sandbox: &Sandbox) {
     let files = log.with_filter(is_usual.clone());
     let details = std::io::stderr.with_filter(is_wanted.clone());
     let time: fn(&mut Writer<'_>) -> std::fmt::Result =
-        |line| line.write_str(&crate::trace::when_and_where());
+        |line| line.write_str(&quorumfs_sim::trace::when_and_where());
     tracing_subscriber::registry()
         .with(filter_fn(move |line| is_usual(line) || is_wanted(line)))
         .with(layer().with_ansi(false).with_writer(files))

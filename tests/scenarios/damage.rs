@@ -186,7 +186,7 @@ fn p7_flipped_bits_in_the_metadata_are_healed_and_never_seen() {
 }
 
 #[test]
-#[ignore = "takes some minutes: run by hand"]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
 fn p7_a_hundred_flipped_bits_in_the_metadata_are_healed_and_never_seen() {
     flip_bits(&stage("hundred-flips"), 100);
 }

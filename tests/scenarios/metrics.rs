@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::mount::Mount;
 use super::stage::stage;
-use crate::files;
+use quorumfs_sim::files;
 
 fn metrics(cluster: &Cluster<'_>, slot: usize) -> Value {
     cluster.http(slot).get("/metrics").expect(&[200]).json()
