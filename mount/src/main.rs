@@ -18,6 +18,8 @@ use quorumfs_mount::unmount::{UnmountRequest, remount};
 use syslog_tracing::{Facility, Options, Syslog};
 use tracing_subscriber::EnvFilter;
 
+const VERSION: &str = quorumfs_macros::version!();
+
 const EXIT_USAGE: u8 = 1;
 const EXIT_MOUNT_FAILED: u8 = 32;
 
@@ -32,7 +34,7 @@ const ARENAS_MAX: libc::c_int = 2;
 
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
-    if let Some(request) = UnmountRequest::from_arguments(&arguments) {
+    if let Some(request) = UnmountRequest::from_arguments(&arguments, VERSION) {
         return unmount(&request.unwrap_or_else(|error| error.exit()));
     }
     // SAFETY: mallopt only sets a parameter of the allocator. It runs before other threads exist, and overrides `MALLOC_ARENA_MAX`.
@@ -40,7 +42,7 @@ fn main() -> ExitCode {
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, ARENAS_MAX);
     }
-    let request = match MountRequest::from_arguments(arguments) {
+    let request = match MountRequest::from_arguments(arguments, VERSION) {
         Ok(request) => request,
         Err(Usage::Information(text)) => {
             // Fails if the reader has gone, as after `| head -1`.

@@ -76,23 +76,27 @@ impl MountRequest {
     }
 
     /// Parses a command line; its first word (the program's name) selects the form.
-    pub fn from_arguments(arguments: impl IntoIterator<Item = OsString>) -> Result<MountRequest, Usage> {
-        let arguments: Vec<OsString> = arguments.into_iter().collect();
+    pub fn from_arguments(arguments: Vec<OsString>, version: &'static str) -> Result<MountRequest, Usage> {
         let is_helper = arguments
             .first()
             .and_then(|name| Path::new(name).file_name())
             .is_some_and(|name| name.as_encoded_bytes().starts_with(b"mount."));
         if is_helper {
-            HelperArguments::try_parse_from(arguments)?.into_request()
+            parse_as::<HelperArguments>(&arguments, version)?.into_request()
         } else {
-            PlainArguments::try_parse_from(arguments)?.into_request()
+            parse_as::<PlainArguments>(&arguments, version)?.into_request()
         }
     }
 }
 
+/// Parses one form of the command line. Only the binary knows the `version`, which includes the commit.
+pub(crate) fn parse_as<T: Parser>(arguments: &[OsString], version: &'static str) -> Result<T, clap::Error> {
+    T::from_arg_matches(&T::command().version(version).try_get_matches_from(arguments)?)
+}
+
 /// Mounts a QuorumFS cluster as a local directory.
 #[derive(Debug, Parser)]
-#[command(name = "quorumfs-mount", version)]
+#[command(name = "quorumfs-mount")]
 #[command(override_usage = "quorumfs-mount [OPTIONS] <SPEC> <DIRECTORY>\n       \
                             quorumfs-mount [OPTIONS] --token-file <FILE> <DIRECTORY>")]
 struct PlainArguments {
@@ -144,7 +148,7 @@ struct PlainArguments {
 
 /// The mount(8) helper of QuorumFS, for a line in /etc/fstab such as `a:3030,b:3030,c:3030 /mnt/shared quorumfs _netdev,nofail 0 0`.
 #[derive(Debug, Parser)]
-#[command(name = "mount.quorumfs", version)]
+#[command(name = "mount.quorumfs")]
 struct HelperArguments {
     /// Nodes to contact and an optional subdirectory: `HOST:PORT[,HOST:PORT…][:/subdir]`
     spec: String,
@@ -330,7 +334,7 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<MountRequest, Usage> {
-        MountRequest::from_arguments(line.split_whitespace().map(OsString::from))
+        MountRequest::from_arguments(line.split_whitespace().map(OsString::from).collect(), "0")
     }
 
     fn mistake(line: &str) -> String {

@@ -39,7 +39,7 @@ const NOTICE_AFTER: Duration = Duration::from_secs(5);
 
 /// The umount(8) helper of QuorumFS: commits pending changes, then unmounts.
 #[derive(Debug, Parser)]
-#[command(name = "umount.fuse.quorumfs", version)]
+#[command(name = "umount.fuse.quorumfs")]
 pub struct UnmountRequest {
     /// The directory to unmount
     directory: PathBuf,
@@ -65,10 +65,13 @@ pub struct UnmountRequest {
 
 impl UnmountRequest {
     /// Parses a command line. Returns `None` if the binary was not called by the helper's name.
-    pub fn from_arguments(arguments: &[OsString]) -> Option<Result<UnmountRequest, clap::Error>> {
+    pub fn from_arguments(
+        arguments: &[OsString],
+        version: &'static str,
+    ) -> Option<Result<UnmountRequest, clap::Error>> {
         let program = std::path::Path::new(arguments.first()?).file_name()?;
         let is_helper = program.as_encoded_bytes().starts_with(PREFIX);
-        is_helper.then(|| UnmountRequest::try_parse_from(arguments))
+        is_helper.then(|| crate::options::parse_as(arguments, version))
     }
 
     /// Commits pending changes and unmounts. After an error the directory is still mounted.
@@ -208,7 +211,7 @@ mod tests {
 
     fn parse(words: &[&str]) -> Option<Result<UnmountRequest, clap::Error>> {
         let words: Vec<OsString> = words.iter().map(OsString::from).collect();
-        UnmountRequest::from_arguments(&words)
+        UnmountRequest::from_arguments(&words, "0")
     }
 
     #[test]

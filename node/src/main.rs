@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::Parser as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorumfs_node::server::{self, Listeners, StartAgain};
 use quorumfs_node_core::config::{Config, RecoverSettings, Settings};
@@ -52,9 +51,9 @@ fn main() -> ExitCode {
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
     if arguments.get(1).is_some_and(|first| first == RECOVER) {
         arguments.remove(1);
-        return run_recovery(RecoverSettings::parse_from(arguments));
+        return run_recovery(parse(arguments));
     }
-    let settings = Settings::parse_from(arguments);
+    let settings: Settings = parse(arguments);
     if settings.check {
         return check(settings);
     }
@@ -93,6 +92,14 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Parses the command line, or prints the help, the version or the mistake and exits.
+fn parse<T: clap::Parser>(arguments: Vec<OsString>) -> T {
+    let matches = T::command()
+        .version(quorumfs_macros::version!())
+        .get_matches_from(arguments);
+    T::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
 fn usage(error: &dyn std::error::Error) -> ExitCode {

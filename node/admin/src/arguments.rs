@@ -26,20 +26,28 @@ use quorumfs_proto::Durability;
 use quorumfs_proto::durability::WriteBackSettings;
 use serde::Serialize;
 
+/// The heading of the options that say how to reach the cluster.
+const CONNECTION: &str = "Connection options";
+
 /// Administer a QuorumFS cluster and access its files.
 ///
 /// Exit status: 0 on success; 1 if a check (`status`, `verify`, `audit`, `doctor`) found a problem that needs attention; 2 if the
 /// command failed or the cluster is unavailable. On a node, the manual starts at /usr/share/doc/quorumfs-node/README.md.
 #[derive(Debug, Parser)]
-#[command(name = "quorumfs", version, max_term_width = 100)]
+#[command(name = "quorumfs", max_term_width = 100)]
 pub struct Arguments {
+    /// Print JSON instead of text.
+    // The order puts it after a command's own options.
+    #[arg(long, global = true, display_order = 900)]
+    pub json: bool,
     /// HTTP addresses of nodes; the first reachable one is used. Defaults to the node in --config, or else localhost:8081.
     #[arg(
         long,
         global = true,
         env = "QUORUMFS_NODE",
         value_name = "HOST:PORT,…",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = CONNECTION
     )]
     pub node: Vec<String>,
     /// Config file of the local node; supplies its address, CA certificate and token path.
@@ -48,20 +56,19 @@ pub struct Arguments {
         global = true,
         env = "QUORUMFS_CONFIG",
         default_value = crate::settings::DEFAULT_FILE,
-        value_name = "FILE"
+        value_name = "FILE",
+        help_heading = CONNECTION
     )]
     pub config: PathBuf,
     #[command(flatten)]
     pub identity: Identity,
-    /// Print JSON instead of text.
-    #[arg(long, global = true)]
-    pub json: bool,
     #[command(subcommand)]
     pub command: Command,
 }
 
 /// The client's credentials, and the CA that it trusts.
 #[derive(Clone, Debug, Default, clap::Args)]
+#[command(next_help_heading = CONNECTION)]
 pub struct Identity {
     /// File containing an API token, such as admin-token in a node's data directory.
     ///

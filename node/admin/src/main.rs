@@ -15,6 +15,7 @@ mod disk;
 mod doctor;
 mod durability;
 mod files;
+mod help;
 mod layout;
 mod listing;
 mod local_paths;
@@ -45,11 +46,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::{CommandFactory as _, Parser as _};
+use clap::FromArgMatches as _;
 
 use arguments::{Arguments, Command, DebugAction};
 use node::Node;
 use output::complain;
+
+const VERSION: &str = quorumfs_macros::version!();
 
 /// Exit code if the cluster works but something needs attention.
 const ATTENTION: u8 = 1;
@@ -57,7 +60,8 @@ const ATTENTION: u8 = 1;
 const FAILED: u8 = 2;
 
 fn main() -> ExitCode {
-    let arguments = match Arguments::try_parse() {
+    let matches = help::command(VERSION).try_get_matches();
+    let arguments = match matches.and_then(|matches| Arguments::from_arg_matches(&matches)) {
         Ok(arguments) => arguments,
         // Sanitize the message: it quotes an argument, which may be a shell-expanded file name with control characters.
         Err(error)
@@ -127,15 +131,15 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Completions { shell } => {
             // Generate into a buffer, because `generate` panics on write errors.
             let mut script = Vec::new();
-            clap_complete::generate(*shell, &mut Arguments::command(), "quorumfs", &mut script);
+            clap_complete::generate(*shell, &mut help::command(VERSION), "quorumfs", &mut script);
             std::io::stdout().write_all(&script)?;
         }
         Command::Man { dir: Some(dir) } => {
-            let written = clap_mangen::generate_to(Arguments::command(), dir);
+            let written = clap_mangen::generate_to(help::command(VERSION), dir);
             written.with_context(|| format!("cannot write into {}", dir.display()))?;
         }
         Command::Man { dir: None } => {
-            clap_mangen::Man::new(Arguments::command().disable_help_subcommand(true))
+            clap_mangen::Man::new(help::command(VERSION).disable_help_subcommand(true))
                 .render(&mut std::io::stdout())?;
         }
     }

@@ -49,7 +49,7 @@ const YEAR_S: u64 = 365 * DAY_S;
 /// Start one node on each machine, with the same --members and its own --slot and --data. The nodes bootstrap the cluster once all of
 /// them are running with empty data directories. For disaster recovery, see `quorumfs-node recover --help`.
 #[derive(Debug, Default, Parser, Deserialize)]
-#[command(name = "quorumfs-node", version, max_term_width = 110)]
+#[command(name = "quorumfs-node", max_term_width = 110)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Settings {
     /// Node ID: this node's position in --members, starting at 1, or an unused number with --join

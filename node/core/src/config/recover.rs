@@ -16,7 +16,6 @@ use super::Settings;
 #[command(
     name = "quorumfs-node-recover",
     bin_name = "quorumfs-node recover",
-    version,
     max_term_width = 110
 )]
 pub struct RecoverSettings {
