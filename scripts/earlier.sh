@@ -30,19 +30,24 @@ syn = { version = "2", features = ["visit"] }
 END
 }
 
+# A commit never changes, so its programs are built again only if the way to build them has changed.
+profiles=$(sed -n '/^\[profile\.dev\]/,/^\[profile\.release\]/p' Cargo.toml | grep -v -e '^quorumfs-' -e '^#' -e '^\[profile\.release')
+key=$({ rustc --version; cat scripts/earlier.sh; echo "$profiles"; } | cksum)
+
 for commit in "$@"; do
   programs=$target/earlier/$commit work=$target/earlier/$commit.work
-  [ -d "$programs" ] && continue
-  rm -rf "$work"
+  [ "$(cat "$programs/key" 2>/dev/null)" != "$key" ] || continue
+  rm -rf "$programs" "$work"
   mkdir -p "$work/programs"
   git archive "$commit" | tar -xm -C "$work"
   # A version of its own, so that cargo takes none of its crates for today's.
   sed -i -e '/^\[profile\./,$d' -e "s/^version = \"\(.*\)\"/version = \"\1+$commit\"/" "$work/Cargo.toml"
-  sed -n '/^\[profile\./,$p' Cargo.toml | grep -v '^quorumfs-' >>"$work/Cargo.toml"
+  echo "$profiles" >>"$work/Cargo.toml"
   add_common_features "$work"
   (cd "$work" && CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR=$target \
     cargo build --quiet --workspace --bin quorumfs-node --bin quorumfs-mount --target-dir target)
   cp "$work"/target/debug/quorumfs-{node,mount} "$work/programs"
+  echo "$key" >"$work/programs/key"
   mv "$work/programs" "$programs"
   rm -rf "$work"
 done

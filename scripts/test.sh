@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Runs the tests. Needs root, because they mount filesystems. Installs any missing packages.
 #
-#   scripts/test.sh                    builds everything once, runs the unit tests, a few cluster tests and 30 simulation runs
-#   scripts/test.sh all                adds lints, documentation, all cluster tests, conformance suites and 1,000 simulation runs
+#   scripts/test.sh                    builds everything once, runs most unit tests, a few cluster tests and 3 simulation runs
+#   scripts/test.sh all                adds lints, documentation, all other tests, conformance suites and 1,000 simulation runs
+#   scripts/test.sh style              the checks of `all` that take seconds: formatting, scripts, import cycles, licences
 #   scripts/test.sh rest               only the steps that `all` adds to `scripts/test.sh` without arguments
-#   scripts/test.sh soak [MINUTES]     repeats the tests and the simulation with new seeds for MINUTES (default 60)
+#   scripts/test.sh soak [MINUTES]     repeats all tests, with the slow ones and older upgrades, on new seeds for MINUTES (default 60)
 #   scripts/test.sh sim [COUNT]        simulation runs with new seeds, until one fails or COUNT have passed
 #   scripts/test.sh quick              lints, documentation, unit tests
 #   scripts/test.sh cluster [FILTER]   all cluster tests, or those whose names contain FILTER
@@ -17,12 +18,15 @@ cd "$(dirname "$0")/.."
 part=${1:-first}
 # `storms` and QUORUMFS_TEST_STORMS are the names that earlier releases used.
 [ "$part" != storms ] || part=sim
-case $part in first | all | rest | soak | sim | quick | cluster) ;; *) sed -n '2,14s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
+case $part in first | all | style | rest | soak | sim | quick | cluster) ;; *) sed -n '2,15s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
 [[ $part != soak || ${2:-60} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is not a number of minutes; try: scripts/test.sh soak 60" >&2; exit 2; }
 [[ $part != sim || ${2:-1} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is not a number of runs; try: scripts/test.sh sim 1000" >&2; exit 2; }
+# Every build selects these packages, whose dependencies have the same features as in a plain `cargo build`. Another selection
+# would compile them again. The aliases `cargo tests` and `cargo scenarios` make the same choice.
+packages=(--workspace --exclude quorumfs-bench --exclude quorumfs-leases-model --exclude quorumfs-structure)
 new_seed() { od -An -N4 -tu4 /dev/urandom | tr -d ' '; }
 [ "$part" != sim ] ||
-  exec cargo run --profile sim --bin quorumfs-sim -- --seed "$(new_seed)" --count "${2:-1000000000}" --max-failures 1
+  exec cargo run --profile sim "${packages[@]}" --bin quorumfs-sim -- --seed "$(new_seed)" --count "${2:-1000000000}" --max-failures 1
 [ "$(id -u)" = 0 ] || { echo "test.sh: the tests mount, which needs root: sudo scripts/test.sh $*" >&2; exit 1; }
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 # Keep the user's QuorumFS settings from affecting the tests.
@@ -34,11 +38,25 @@ first_clusters='test(=rest::rest_any_node_takes_what_any_node_serves)
   or test(=p5_creations::p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed)
   or test(=p1_durability::p1_kill_of_every_process_at_once_loses_nothing_acknowledged)
   or test(=p7_membership::p7_a_wiped_node_comes_back_by_itself_and_is_whole_again)'
-first_runs=30
-scenarios='test(/^scenarios::/)'
-units="not (binary(cluster) or $scenarios)"
+units='not binary(cluster)'
+# Stress tests and long random histories, which take most of the CPU time of the unit tests. `rest` runs them.
+long_units='(package(quorumfs-mount) and test(/^fuse::tests::(append|names|programs|sizes|two_mounts)::/))
+  or (package(quorumfs-metadata) and test(/^tests::(compaction|damage|key_listing|omissions|retained|snapshots)::/))
+  or (package(quorumfs-fs) and test(/^tests::(changes|leased)::/))
+  or (package(quorumfs-planner) and test(/^balance::/))
+  or (package(quorumfs-node-gateway) and test(/^files::walk::/))
+  or package(quorumfs-blocks)'
+first_tests="($units and not ($long_units)) or $first_clusters"
 
-step() { printf '\n=== %s (%s)\n' "$*" "$(date +%T)"; }
+# Runs the command $2… as the step $1. The table at the end has its time on the clock and its CPU time, in seconds.
+step() {
+  printf '\n=== %s (%s)\n' "$1" "$(date +%T)"
+  local began=$SECONDS shell=$BASHPID cpu_before
+  cpu_before=$(children_cpu_s "$shell")
+  "${@:2}"
+  printf '%6d %6d  %s\n' $((SECONDS - began)) $(($(children_cpu_s "$shell") - cpu_before)) "$1" >>"$timings"
+}
+children_cpu_s() { sed 's/.*) //' "/proc/$1/stat" | awk -v hz="$(getconf CLK_TCK)" '{ print int(($14 + $15) / hz) }'; }
 
 # Installs missing commands; each is given with its Debian package, as COMMAND:PACKAGE.
 install_missing() {
@@ -48,8 +66,26 @@ install_missing() {
   done
   [ ${#missing[@]} = 0 ] && return
   command -v apt-get >/dev/null || { echo "test.sh: install these packages first: ${missing[*]}" >&2; exit 1; }
-  step "installing ${missing[*]}"
-  { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "${missing[@]}"; } >/dev/null
+  step "installing ${missing[*]}" apt_install "${missing[@]}"
+}
+apt_install() { { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@"; } >/dev/null; }
+install_venv() { python3 -c 'import ensurepip' 2>/dev/null || apt_install python3-venv; }
+
+# Installs the tool $1 with the command $3…, unless the version $2 is in target/tools already.
+install_version() {
+  [ "$(cat "$target/tools/$1.version" 2>/dev/null)" != "$2" ] || return 0
+  mkdir -p "$target/tools/bin"
+  rm -f "$target/tools/$1.version"
+  step "installing $1" "${@:3}"
+  echo "$2" >"$target/tools/$1.version"
+}
+
+# Installs the requirements $4… into the environment $1, and puts its command $2 into the PATH as $3.
+pip_install() {
+  install_venv
+  python3 -m venv --clear "$target/tools/$1"
+  "$target/tools/$1/bin/pip" install --quiet --disable-pip-version-check --no-compile "${@:4}"
+  ln -sf "../$1/bin/$2" "$target/tools/bin/$3"
 }
 
 # Installs the tools that every test run needs.
@@ -57,7 +93,7 @@ install_runner() {
   install_missing cc:gcc curl:curl rsync:rsync setfattr:attr setfacl:acl strace:strace python3:python3 tc:iproute2 \
     mkfs.btrfs:btrfs-progs mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs
   cargo nextest --version >/dev/null 2>&1 && return
-  step "installing cargo-nextest"
+  echo "installing cargo-nextest"
   mkdir -p "$target/tools/bin"
   # Use the official binaries (https://nexte.st/docs/installation/pre-built-binaries), or build from source.
   curl -fsSL --max-time 120 "https://get.nexte.st/0.9/linux$([ "$(uname -m)" = x86_64 ] || echo -arm)" 2>/dev/null |
@@ -77,156 +113,155 @@ install_tools() {
     mkdir -p /etc/postgresql-common
     [ -e /etc/postgresql-common/createcluster.conf ] ||
       echo "create_main_cluster = false" >/etc/postgresql-common/createcluster.conf
-    step "installing postgresql"
-    apt-get update -qq >/dev/null
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq -o Dpkg::Options::=--force-confold postgresql >/dev/null
+    step "installing postgresql" apt_install -o Dpkg::Options::=--force-confold postgresql
   fi
   if ! command -v promtool >/dev/null; then
-    step "installing promtool"
+    echo "installing promtool"
     # Extract only the binary from Debian's package, so that no service is started.
     (mkdir -p "$target/tools/bin" && cd "$target/tools" &&
       { apt-get download -qq prometheus >/dev/null 2>&1 || { apt-get update -qq && apt-get download -qq prometheus; } >/dev/null; } &&
       dpkg-deb --fsys-tarfile prometheus_*.deb | tar x --strip-components=3 -C bin ./usr/bin/promtool && rm prometheus_*.deb)
   fi
-  if ! command -v schemathesis >/dev/null; then
-    step "installing schemathesis"
-    python3 -c 'import ensurepip' 2>/dev/null || apt-get install -y -qq python3-venv >/dev/null
-    python3 -m venv "$target/tools/python"
-    "$target/tools/python/bin/pip" install --quiet --disable-pip-version-check schemathesis==4.32.5
-    mkdir -p "$target/tools/bin"
-    ln -sf ../python/bin/schemathesis "$target/tools/bin/schemathesis"
-  fi
-  local pinned=tests/s3-clients/requirements.txt clients=$target/tools/s3-clients
-  if ! cmp -s "$pinned" "$clients/installed"; then
-    step "installing S3 clients"
-    python3 -c 'import ensurepip' 2>/dev/null || apt-get install -y -qq python3-venv >/dev/null
-    python3 -m venv "$clients"
-    "$clients/bin/pip" install --quiet --disable-pip-version-check --no-compile -r "$pinned"
-    mkdir -p "$target/tools/bin"
-    ln -sf ../s3-clients/bin/aws "$target/tools/bin/pinned-aws"
-    cp "$pinned" "$clients/installed"
-  fi
-  local tool
-  for tool in pjdfstest fsx; do
-    command -v "$tool" >/dev/null && continue
-    step "installing $tool"
+  local tool=schemathesis==4.32.5 pinned=tests/s3-clients/requirements.txt
+  install_version schemathesis $tool pip_install python schemathesis schemathesis $tool
+  install_version s3-clients "$(<$pinned)" pip_install s3-clients aws pinned-aws -r $pinned
+  for tool in pjdfstest@0.2.2 fsx@0.3.2; do
     # Debian does not package these. They mostly wait for the filesystem, so a quick debug build is enough.
-    CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug --root "$target/tools" "$tool"
+    CARGO_PROFILE_DEV_DEBUG=false install_version "${tool%@*}" $tool cargo install --quiet --locked --debug --root "$target/tools" $tool
   done
   export QUORUMFS_TEST_TOOLS=required
 }
 
-lints() {
-  step "cargo fmt"; cargo fmt --all --check
-  step "cargo clippy"; cargo clippy --quiet --workspace --all-targets -- -D warnings
-  step "shell, Python and JavaScript"
+style() {
+  step "cargo fmt" cargo fmt --all --check
   install_missing shellcheck:shellcheck npm:npm
-  python3 -c 'import ensurepip' 2>/dev/null || { apt-get update -qq && apt-get install -y -qq python3-venv; } >/dev/null
-  scripts/lint.sh
-  step "cargo deny"
+  install_venv
+  step "shell, Python and JavaScript" scripts/lint.sh
+  step "import cycles" cargo nextest run --cargo-quiet --workspace --test imports
   if cargo deny --version >/dev/null 2>&1; then
     # Advisories are skipped: they need the network, and a new one says nothing about this change.
-    cargo deny --log-level error check --hide-inclusion-graph bans licenses sources
+    step "cargo deny" cargo deny --log-level error check --hide-inclusion-graph bans licenses sources
   else
-    echo "skipped; install it with \`cargo install --locked cargo-deny\`"
+    echo "NOT CHECKED: licences. Install the checker with \`cargo install --locked cargo-deny\`"
   fi
-  step "cargo doc"; RUSTDOCFLAGS="-D warnings" cargo doc --quiet --workspace --no-deps --document-private-items
 }
 
-# Builds the binaries and the tests. Neither command selects packages, because a different selection would make Cargo
-# recompile the shared dependencies.
+lints() {
+  step "cargo clippy" cargo clippy --quiet --workspace --all-targets -- -D warnings
+  RUSTDOCFLAGS="-D warnings" step "cargo doc" cargo doc --quiet --workspace --no-deps --document-private-items
+  step "examples of the macros" cargo test --quiet --package quorumfs-macros --doc
+}
+
 build() {
-  step "building the binaries"; cargo build --quiet --bins
-  step "building the tests"; cargo nextest run --cargo-quiet --no-run
+  step "building the binaries" cargo build --quiet "${packages[@]}" --bins
+  step "building the tests" cargo tests --cargo-quiet --no-run
   export QUORUMFS_BIN_DIR=$target/debug
 }
 
 # Builds optimized binaries. The cluster tests and the simulation save many times the cost of this build.
-optimized_build=(cargo build --quiet --profile sim --bins)
 optimize() {
-  step "building the optimized binaries"; "${optimized_build[@]}"
+  step "building the optimized binaries" cargo build --quiet --profile sim "${packages[@]}" --bins
   export QUORUMFS_BIN_DIR=$target/sim
 }
 
-# Starts the optimized build in the background at low priority. `optimize` waits for it and reports its errors.
-optimize_meanwhile() {
-  nice -n 19 "${optimized_build[@]}" >/dev/null 2>&1 &
-  optimizing=$!
-  trap 'kill "$optimizing" 2>/dev/null || true' EXIT
+# Starts the function $1 in the background, with the niceness $2. `finish $1` waits for it and prints its output.
+declare -A jobs_by_name=()
+meanwhile() {
+  # Job control gives the job a process group, through which it is ended if a step fails.
+  set -m
+  (renice -n "$2" -p "$BASHPID" >/dev/null || true; "$1") </dev/null >"$target/$1.log" 2>&1 &
+  set +m
+  jobs_by_name[$1]=$!
 }
+finish() {
+  local status=0
+  wait "${jobs_by_name[$1]}" || status=$?
+  unset "jobs_by_name[$1]"
+  cat "$target/$1.log"
+  return "$status"
+}
+end_jobs() { for job in "${jobs_by_name[@]}"; do kill -- "-$job" 2>/dev/null || true; done; }
 
-# Builds the earlier releases that the upgrade tests start from.
-releases=(1281b58 383fea2 b44cbbd) left_out='none()'
+# The releases that the upgrade tests start from. tests/tests/cluster/archives.rs opens the data of all of them.
+previous=458bb50 older=(1281b58 383fea2 b44cbbd)
+left_out='test(/^older_upgrades::/)'
 build_earlier() {
-  step "building earlier releases"
-  if git cat-file -e "${releases[0]}"; then
-    scripts/earlier.sh "${releases[@]}"
+  if git cat-file -e "$1" 2>/dev/null; then
+    step "building the releases $*" scripts/earlier.sh "$@"
   else
     echo "NOT TESTED: upgrades. They need the history of the repository (git fetch --unshallow)"
-    left_out='test(/^upgrades::/)'
+    left_out='test(/^(older_)?upgrades::/)'
   fi
 }
+build_all_earlier() { left_out='none()'; build_earlier "${older[@]}" "$previous"; }
 
-# Runs the tests that the filter $1 selects. Cluster tests limit their own concurrency (tests/src/sandbox.rs).
-run() { step "$2"; cargo nextest run --cargo-quiet --test-threads 6 -E "($1) and not $left_out"; }
+# Runs the tests that the filter $1 selects, as the step $2. Cluster tests limit their own concurrency (tests/src/sandbox.rs).
+run() { step "$2" cargo tests --cargo-quiet --test-threads 6 -E "($1) and not $left_out" "${@:3}"; }
 
 # Runs the randomized simulation (tests/sim).
-simulate() { step "simulation runs: $*"; "$QUORUMFS_BIN_DIR/quorumfs-sim" "$@"; }
+simulate() { step "simulation runs: $*" "$QUORUMFS_BIN_DIR/quorumfs-sim" "$@"; }
 
-# Runs the scripted simulation scenarios in an optimized build.
-scenarios() { step "simulated scenarios"; cargo nextest run --cargo-quiet --cargo-profile sim --bin quorumfs-sim -E "$scenarios"; }
-
-first() {
-  build
-  run "$units or ($first_clusters)" "unit tests and a few cluster tests"
-}
-# $1 is the number of simulation seeds that have already been run.
-rest() {
-  local count=${QUORUMFS_TEST_SIM_RUNS:-${QUORUMFS_TEST_STORMS:-$((1000 - $1))}}
-  optimize
-  # The simulation runs at low priority beside the other steps, because its results do not depend on real time.
-  nice -n 19 "$QUORUMFS_BIN_DIR/quorumfs-sim" --seed $(($1 + 1)) --count "$count" >"$target/sim.log" 2>&1 &
-  simulating=$!
-  trap 'kill "$simulating" 2>/dev/null || true; cat "$target/sim.log"' EXIT
-  lints
-  install_tools
-  build_earlier
-  run "binary(cluster) and not ($first_clusters)" "all other cluster tests"
-  scenarios
-  step "lease model and import cycles"
-  cargo nextest run --cargo-quiet -p quorumfs-leases-model -p quorumfs-structure
+# The simulations run beside other steps, because their results do not depend on real time.
+simulations() {
+  local count=${QUORUMFS_TEST_SIM_RUNS:-${QUORUMFS_TEST_STORMS:-1000}}
+  simulate --count "$count"
   simulate --count 5 --twice
   simulate --hardware --count 3 --twice
   simulate --hardware --count $((count / 6 + 1))
-  step "simulation runs: waiting for the rest of $count"
-  local status=0
-  wait "$simulating" || status=$?
-  trap - EXIT
-  cat "$target/sim.log"
-  return "$status"
 }
 
+first() {
+  build
+  run "$first_tests" "most unit tests and a few cluster tests"
+  simulate --count 3
+}
+rest() {
+  # This build ends with a few large crates, which would leave a core idle.
+  meanwhile optimize 0
+  lints
+  install_tools
+  build_earlier "$previous"
+  step "lease model" cargo nextest run --cargo-quiet --workspace --test model
+  finish optimize
+  export QUORUMFS_BIN_DIR=$target/sim
+  meanwhile simulations 19
+  run "$units and not ($first_tests)" "all other unit tests"
+  run "binary(cluster) and not ($first_tests)" "all other cluster tests"
+  step "simulated scenarios" cargo scenarios --cargo-quiet
+  finish simulations
+}
+
+mkdir -p "$target"
+timings=$(mktemp)
+trap 'end_jobs; printf "\n%6s %6s\n" clock CPU; cat "$timings"; rm -f "$timings"' EXIT
 install_runner
 case $part in
-  first) first; simulate --count "$first_runs" ;;
-  all) optimize_meanwhile; first; rest 0 ;;
-  rest) rest "$first_runs" ;;
-  quick) lints; build; run "$units" "unit tests" ;;
-  cluster) install_tools; build; [ $# -gt 1 ] || optimize; build_earlier; run "binary(cluster)${2:+ and test($2)}" "cluster tests" ;;
+  first) first ;;
+  style) style ;;
+  all) style; first; rest ;;
+  rest) style; rest ;;
+  quick) style; lints; build; run "$units" "unit tests" ;;
+  cluster)
+    install_tools
+    build
+    [ $# -gt 1 ] || optimize
+    if [[ ${2:-} = older_upgrades* ]]; then build_all_earlier; else build_earlier "$previous"; fi
+    run "binary(cluster)${2:+ and test($2)}" "cluster tests"
+    ;;
   soak)
     install_tools
     build
     optimize
-    build_earlier
+    build_all_earlier
     end=$((SECONDS + 60 * ${2:-60}))
     while [ $SECONDS -lt $end ]; do
       seed=$(new_seed)
       export QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed
-      run "not $scenarios" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed"
-      scenarios
+      run "all()" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed" --run-ignored all
+      step "simulated scenarios" cargo scenarios --cargo-quiet --run-ignored all
       simulate --seed "$seed" --count 1000
       simulate --hardware --seed "$seed" --count 1000
     done
     ;;
 esac
-step "all passed"
+echo "all passed in $SECONDS s"

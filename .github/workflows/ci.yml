@@ -37,5 +37,5 @@ jobs:
         if: failure()
         with:
           name: test-logs
-          path: target/test-logs
+          path: /var/cache/quorumfs-ci/*/test-logs
           if-no-files-found: ignore
