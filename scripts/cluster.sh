@@ -2,6 +2,7 @@
 # A sample cluster on this machine: three nodes and a mounted directory.
 #
 #   scripts/cluster.sh up [--data DIR] [--mount DIR] [--nodes 1..32]     build, start, mount; again: start stopped nodes
+#                         [--release]                                    run a release build instead of a debug build
 #   scripts/cluster.sh status                                            role and state of each node
 #   scripts/cluster.sh kill N | start N                                  kill -9 node N; start it again
 #   scripts/cluster.sh down [--keep]                                     stop and remove everything (--keep: keep the data)
@@ -16,12 +17,11 @@ called_from=$PWD
 # for the very quorum that `start` is meant to restore. So line 1 unsets both variables, and `dirname` is avoided.
 case $0 in */*) cd "${0%/*}/.." ;; *) cd .. ;; esac
 unset OLDPWD
-bin=${QUORUMFS_BIN_DIR:-${CARGO_TARGET_DIR:-$PWD/target}/debug}
 state=${QUORUMFS_STATE:-/tmp/quorumfs}
 settings=$state/cluster.env
 
 fail() { echo "cluster.sh: $*" >&2; exit 1; }
-usage() { sed -n '2,13s/^# \{0,1\}//p' "scripts/cluster.sh" >&2; exit 2; }
+usage() { sed -n '2,14s/^# \{0,1\}//p' "scripts/cluster.sh" >&2; exit 2; }
 is_root() { [ "$EUID" = 0 ]; }
 # The settings are sourced, so they must not come from another user.
 require_own_state() {
@@ -42,7 +42,12 @@ mount_pids() { pgrep -f "^[^ ]*quorumfs-mount .* $mount( |\$)" || true; }
 # Whether a QuorumFS is mounted at $mount. Reads the table, because an access to the mount would wait for a quorum.
 mounted() { local at=${mount//\\/\\134}; at=${at// /\\040}; grep -qF -- " $at fuse.quorumfs " /proc/mounts; }
 field() { curl -s -m 2 "http://$(http "$1")/status" | tr -d ' \n' | sed -n "s/.*\"$2\":\"\{0,1\}\([^\",}]*\).*/\1/p"; }
-load() { [ -f "$settings" ] || fail "no sample cluster is running; start one with scripts/cluster.sh up"; . "$settings"; }
+load() {
+  [ -f "$settings" ] || fail "no sample cluster is running; start one with scripts/cluster.sh up"
+  profile=debug
+  . "$settings"
+  bin=${QUORUMFS_BIN_DIR:-${CARGO_TARGET_DIR:-$PWD/target}/$profile}
+}
 node_number() { [[ ${1:-} =~ ^[1-9][0-9]?$ ]] && [ "$1" -le "$nodes" ] || fail "give the number of a node, 1 to $nodes"; }
 # Installs the package $2 if the command $1 is missing.
 need() {
@@ -70,42 +75,53 @@ wait_writable() {
   fail "no leader after 30 s; see the logs $data/node-*.log"
 }
 
-# Builds the binaries with the profile of scripts/test.sh, which reuses them. It runs nearly as fast as a release build, and compiles in half the time.
+# Builds the binaries. scripts/test.sh reuses the debug build.
 build() {
   command -v cargo >/dev/null || fail "cargo is missing; install it from https://rustup.rs"
   need cc gcc
-  echo "building the binaries (about five minutes the first time) …"
-  local programs=(--bin quorumfs-node --bin quorumfs-mount --bin quorumfs)
-  if [ -t 2 ]; then cargo build "${programs[@]}"; return; fi # Cargo shows its own progress.
+  echo "making a $profile build, which takes minutes the first time …"
+  local command=(cargo build --profile "${profile/debug/dev}")
+  if [ -t 2 ]; then "${command[@]}"; return; fi # Cargo shows its own progress.
   local crates; crates=$(cargo tree --prefix none --edges normal,build | cut -d' ' -f1,2 | sort -u | wc -l)
-  cargo build "${programs[@]}" 2>&1 | awk -v all="$crates" '
-    /^ *Compiling / { if (++built % 50 == 0) { print "  " built " of about " all " crates"; fflush() }; next }
-    !/^ *(Finished|Downloading|Downloaded|Updating|Locking) / { print; fflush() }'
+  # The shell reads line by line, whereas Debian's awk would wait until its buffer is full.
+  local line verb name built=0
+  "${command[@]}" 2>&1 | while IFS= read -r line; do
+    read -r verb name _ <<<"$line"
+    case $verb in
+      # The project's own crates come last, and take the longest.
+      Compiling) if ((++built % 25 == 0)) || [[ $name = quorumfs-* ]]; then echo "  crate $built of about $crates: $name ($SECONDS s)"; fi ;;
+      Finished | Downloading | Downloaded | Updating | Locking) ;;
+      *) echo "$line" ;;
+    esac
+  done
 }
 
 up() {
-  local given_data='' given_mount='' given_nodes=''
+  local given_data='' given_mount='' given_nodes='' given_profile=''
   while [ $# -gt 0 ]; do
+    if [ "$1" = --release ]; then given_profile=release; shift; continue; fi
     [ $# -ge 2 ] || usage
     case $1 in --data) given_data=$2 ;; --mount) given_mount=$2 ;; --nodes) given_nodes=$2 ;; *) usage ;; esac
     shift 2
   done
+  [ -z "$given_profile" ] || [ -z "${QUORUMFS_BIN_DIR:-}" ] || fail "--release chooses the build, but QUORUMFS_BIN_DIR names one; use only one of them"
   need curl curl; need pgrep procps
   [ -e /dev/fuse ] || modprobe fuse || fail "/dev/fuse is missing; load the module with: sudo modprobe fuse"
   [ -w /dev/fuse ] || fail "this user has no access to /dev/fuse; grant it with: sudo chmod 666 /dev/fuse"
   is_root || need fusermount3 fuse3
   if [ ! -f "$settings" ]; then
-    nodes=${given_nodes:-3}
+    nodes=${given_nodes:-3} profile=${given_profile:-debug}
     [[ $nodes =~ ^([1-9]|[12][0-9]|3[0-2])$ ]] || fail "--nodes takes a number from 1 to 32, not $nodes"
     data=$(cd "$called_from" && realpath -m "${given_data:-$state/data}")
     mount=$(cd "$called_from" && realpath -m "${given_mount:-$state/mnt}") made=()
     for directory in "$state" "$data" "$mount"; do [ -d "$directory" ] || { mkdir -p "$directory"; made=("$directory" "${made[@]}"); }; done
     grpc_port=${QUORUMFS_GRPC_PORT:-3030} http_port=${QUORUMFS_HTTP_PORT:-8081} s3_port=${QUORUMFS_S3_PORT:-}
-    declare -p data mount made nodes grpc_port http_port s3_port | sed 's/^declare/declare -g/' >"$settings"
+    declare -p data mount made nodes profile grpc_port http_port s3_port | sed 's/^declare/declare -g/' >"$settings"
   elif [ -n "$given_data$given_mount$given_nodes" ]; then
     fail "a sample cluster is already running; run scripts/cluster.sh down before changing its options"
   fi
   load
+  [ "${given_profile:-$profile}" = "$profile" ] || fail "the sample cluster runs a debug build; run scripts/cluster.sh down first"
   if [ -z "${QUORUMFS_BIN_DIR:-}" ]; then
     build
   fi
@@ -125,6 +141,9 @@ The cluster of $nodes nodes is mounted at $mount
 Data and logs: $data/node-*   gRPC: $(members)   HTTP: $(http 1) to $(http "$nodes")
 S3: http://$(s3 1) to $(s3 "$nodes"), with any keys; the top-level directories are the buckets
 END
+  if [ -z "${QUORUMFS_BIN_DIR:-}" ] && [ "$profile" = debug ]; then
+    echo "This is a debug build, which is several times slower. To judge the speed, start it with: scripts/cluster.sh up --release"
+  fi
 }
 
 status() {
