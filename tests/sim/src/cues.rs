@@ -1,7 +1,8 @@
 //! Lets faults wait for the steps of a rebalance, a membership change or a drain. Most steps are recognized by their log lines.
 //!
-//! Cues do not depend on `--log`, which therefore does not change a run.
+//! Evictions are recognized in the same way. Cues do not depend on `--log`, which therefore does not change a run.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -19,19 +20,33 @@ const MODULES: [&str; 4] = [
     "quorumfs_node_core::replication::recovery::excess",
 ];
 
+const EVICTIONS: &str = "quorumfs_node_core::leader::eviction";
+
+static HAS_EVICTED: AtomicBool = AtomicBool::new(false);
+
 static WAITING: Mutex<Vec<oneshot::Sender<Machine>>> = Mutex::new(Vec::new());
 
 struct Listener;
 
 impl<S: Subscriber> Layer<S> for Listener {
-    fn on_event(&self, _: &Event<'_>, _: Context<'_, S>) {
-        Machine::current().into_iter().for_each(give);
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        if event.metadata().target() != EVICTIONS {
+            Machine::current().into_iter().for_each(give);
+        } else if event.metadata().fields().field("silent_s").is_some() {
+            HAS_EVICTED.store(true, Relaxed);
+        }
     }
 }
 
 /// Returns the layer that turns log lines into cues.
 pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
-    Listener.with_filter(Targets::new().with_targets(MODULES.map(|module| (module, Level::DEBUG))))
+    let steps = Targets::new().with_targets(MODULES.map(|module| (module, Level::DEBUG)));
+    Listener.with_filter(steps.with_target(EVICTIONS, Level::WARN))
+}
+
+/// Whether a leader has evicted a mount.
+pub fn has_evicted() -> bool {
+    HAS_EVICTED.load(Relaxed)
 }
 
 /// Reports that `machine` has just taken a step.

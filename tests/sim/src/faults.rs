@@ -16,6 +16,7 @@ use crate::calls::cut_power_at_next_commit;
 use crate::mounts::Mounts;
 use crate::nodes::{DATA_DIRECTORY, Node, Nodes};
 use crate::plan::{Fault, Plan, one_of};
+use crate::risk::next_sequence;
 use crate::time::{sleep_ms, sleep_up_to, some_time, wait_until};
 use crate::trace::tell_fault;
 
@@ -105,6 +106,7 @@ impl Faults<'_> {
             | Fault::MountAwayForADay
             | Fault::MountDiesWithLeader
             | Fault::MountAwayAtFailover
+            | Fault::Shutdown
             | Fault::QuorumAway => {
                 if random_bool(0.75) {
                     bursts::wait_for_next(mount).await;
@@ -278,7 +280,31 @@ impl Faults<'_> {
             }
             Fault::RottenMajority => self.rot_majority().await,
             Fault::Members => self.change_members().await,
+            Fault::Shutdown => self.shut_down().await,
         }
+    }
+
+    /// No other fault is active, so everything that returned before the first signal must survive.
+    async fn shut_down(&self) {
+        let (began, mut nodes) = (next_sequence(), self.nodes.members());
+        nodes.shuffle(&mut rand::rng());
+        let gap_ms_max = one_of(&[0, 100, 2_000]);
+        for node in &nodes {
+            node.terminate();
+            sleep_up_to(gap_ms_max).await;
+        }
+        wait_until("all nodes end after SIGTERM", async || {
+            ensure!(nodes.iter().all(|node| !node.machine.has_process()), "one runs");
+            Ok(())
+        })
+        .await;
+        for machine in &self.mounts.machines {
+            self.mounts.risk_of(*machine).note_sync(began);
+            self.mounts.risk_of(*machine).note_crash();
+            machine.kill();
+        }
+        self.nodes.revive_all();
+        self.mounts.revive_all();
     }
 
     async fn down(&self, node: &'static Node, how: fn(Machine)) {

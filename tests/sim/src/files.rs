@@ -2,28 +2,26 @@
 //!
 //! The calls that move data return boxed futures, so that they are compiled here and not again, unoptimized, in the scenarios.
 
-use std::fmt::Display;
+mod open_file;
+
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::future::{BoxFuture, LocalBoxFuture, ready};
-use futures::{FutureExt as _, TryFutureExt as _};
 use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder, MountToken};
-use quorumfs_fs::{
-    Durability, Filesystem, FsOptions, Handle, NewFile, Order, Reader, WantedLock, WritePosition,
-};
-use quorumfs_machines::elapsed;
+use quorumfs_fs::{Durability, Filesystem, FsOptions, Handle, NewFile};
 use quorumfs_proto::command::{AttributeChanges, FileRange, NewInode, NewKind, Privileges, RenameMode};
 use quorumfs_proto::lease::RecalledInode;
-use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
 use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Query, Reply};
 use quorumfs_runtime::Tasks;
 
-use crate::calls::{blocking_call, call, note_commit};
+pub use self::open_file::File;
+use crate::calls::call;
 use crate::content;
+use crate::processes::restartable;
 use crate::risk::{Risk, next_sequence};
 
 const NEW_FILE: NewFile = NewFile {
@@ -35,9 +33,6 @@ const NEW_FILE: NewFile = NewFile {
 
 pub type Outcome<T = ()> = Result<T, FsError>;
 type Mounted = Filesystem<Client>;
-
-/// Maximum size of a kernel request.
-const REQUEST_BYTES: usize = 1 << 20;
 
 /// One mount, from its start to its end.
 pub struct Mount {
@@ -139,7 +134,8 @@ impl Mount {
     async fn walk(&self, path: &str) -> Outcome<InodeNumber> {
         let mut inode = self.fs.root();
         for name in path.split('/').skip(1) {
-            inode = self.fs.lookup(inode, name.as_bytes()).await?.inode;
+            let lookup = move || self.fs.lookup(inode, name.as_bytes()).boxed_local();
+            inode = restartable(&lookup).await?.inode;
         }
         Ok(inode)
     }
@@ -294,18 +290,18 @@ impl Mount {
         flags: i32,
         work: impl AsyncFnOnce(&File<'_>) -> Outcome<T>,
     ) -> Outcome<T> {
-        let file = File {
-            fs: &self.fs,
-            risk: self.risk,
-            path,
-            handle: self.open(path, flags).await?,
-        };
+        let file = self.open(path, flags).await?;
         let result = work(&file).boxed_local().await;
         let closed = file.close().await;
         result.and_then(|value| closed.and(Ok(value)))
     }
 
-    async fn open(&self, path: &str, flags: i32) -> Outcome<Handle> {
+    /// Opens a file, which the caller must close. O_EXCL creates it.
+    pub async fn open(&self, path: &str, flags: i32) -> Outcome<File<'_>> {
+        File::new(self, path, self.open_handle(path, flags).await?)
+    }
+
+    async fn open_handle(&self, path: &str, flags: i32) -> Outcome<Handle> {
         let creates = flags & libc::O_EXCL != 0;
         self.at(
             if creates { "create" } else { "open" },
@@ -369,163 +365,5 @@ impl Mount {
     pub async fn read(&self, path: &str) -> Outcome<Vec<u32>> {
         self.with_file(path, libc::O_RDONLY, async |file| file.read().await)
             .await
-    }
-}
-
-pub struct File<'a> {
-    fs: &'a Arc<Mounted>,
-    risk: &'a Risk,
-    path: &'a str,
-    handle: Handle,
-}
-
-impl File<'_> {
-    async fn call<T: std::fmt::Debug>(
-        &self,
-        verb: &str,
-        work: impl Future<Output = Outcome<T>>,
-    ) -> Outcome<T> {
-        let began = elapsed();
-        let result = call(format!("{verb} {}", self.path), work.boxed_local()).await;
-        if verb != "read" && elapsed() > began {
-            note_commit();
-        }
-        result
-    }
-
-    /// Writes the content of `value` at the start.
-    pub async fn write(&self, value: u32, length: usize) -> Outcome {
-        self.write_bytes(&value, content::of(value, length)).await
-    }
-
-    /// Writes at the start; the trace calls the bytes `what`.
-    pub async fn write_bytes(&self, what: &dyn Display, bytes: Bytes) -> Outcome {
-        for at in (0..bytes.len()).step_by(REQUEST_BYTES) {
-            self.send(
-                what,
-                WritePosition::At(at as u64),
-                bytes.slice(at..bytes.len().min(at + REQUEST_BYTES)),
-            )
-            .await?;
-        }
-        Ok(())
-    }
-
-    pub async fn write_at(&self, offset: usize, bytes: Bytes) -> Outcome {
-        self.send(&format!("at {offset}"), WritePosition::At(offset as u64), bytes)
-            .await
-    }
-
-    pub async fn append(&self, value: u32, length: usize) -> Outcome {
-        let offset = self.fs.known_attributes(self.handle)?.size;
-        self.send(
-            &value,
-            WritePosition::End {
-                offset,
-                more_bytes: None,
-            },
-            content::of(value, length),
-        )
-        .await
-    }
-
-    fn send<'b>(
-        &'b self,
-        what: &'b dyn Display,
-        at: WritePosition,
-        bytes: Bytes,
-    ) -> LocalBoxFuture<'b, Outcome> {
-        Box::pin(async move {
-            let writing = self
-                .fs
-                .write(self.handle, at, bytes, Privileges::Keep, Order::default());
-            self.call(&format!("write {what} to"), writing).map_ok(drop).await
-        })
-    }
-
-    /// Reads and checks all of it; returns the values of its pieces.
-    pub async fn read(&self) -> Outcome<Vec<u32>> {
-        self.call(
-            "read",
-            self.bytes().map_ok(|bytes| content::values_in(self.path, &bytes)),
-        )
-        .await
-    }
-
-    pub fn read_at(&self, offset: usize, length: usize) -> LocalBoxFuture<'_, Outcome<Bytes>> {
-        Box::pin(async move {
-            self.fs
-                .read(
-                    self.handle,
-                    offset as u64,
-                    length as u32,
-                    Order::default(),
-                    Reader::default(),
-                )
-                .await
-        })
-    }
-
-    pub async fn bytes(&self) -> Outcome<Vec<u8>> {
-        let mut bytes = Vec::new();
-        loop {
-            let part = self.read_at(bytes.len(), REQUEST_BYTES).await?;
-            bytes.extend_from_slice(&part);
-            if part.len() < REQUEST_BYTES {
-                return Ok(bytes);
-            }
-        }
-    }
-
-    pub async fn reserve(&self, length: u64) -> Outcome {
-        let range = FileRange { offset: 0, length };
-        let how = quorumfs_fs::Allocation {
-            clears: false,
-            extends: true,
-        };
-        self.fs.allocate(self.handle, range, how, Privileges::Keep).await
-    }
-
-    pub fn fsync(&self) -> LocalBoxFuture<'_, Outcome> {
-        Box::pin(async move {
-            let began = next_sequence();
-            self.call("fsync", self.fs.fsync(self.handle))
-                .await
-                .inspect(|()| self.risk.note_sync(began))
-        })
-    }
-
-    pub async fn lock(&self) -> Outcome {
-        let wanted = WantedLock {
-            owner: LockOwner::Flock(self.handle),
-            range: LockRange::WHOLE,
-            mode: LockMode::Exclusive,
-            process: 1,
-        };
-        blocking_call(
-            &format!("lock {}", self.path),
-            self.fs.locks().lock(self.handle, wanted, true).boxed_local(),
-        )
-        .await
-    }
-
-    pub async fn unlock(&self) -> Outcome {
-        self.call(
-            "unlock",
-            self.fs
-                .locks()
-                .unlock(self.handle, LockOwner::Flock(self.handle), LockRange::WHOLE),
-        )
-        .await
-    }
-
-    async fn close(self) -> Outcome {
-        self.call("close", async {
-            self.fs
-                .flush(self.handle)
-                .await
-                .and(self.fs.release(self.handle).await)
-        })
-        .await
     }
 }

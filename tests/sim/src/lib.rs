@@ -56,6 +56,7 @@ mod linearizable;
 mod mounts;
 pub mod nodes;
 mod plan;
+mod processes;
 mod programs;
 pub mod random_run;
 pub mod risk;

@@ -4,7 +4,7 @@
 //! exceeds the failures that the guarantees tolerate.
 //!
 //! The faults are SIGKILL, SIGTERM and SIGSTOP of nodes, and followers that stay stopped for longer than the eviction time;
-//! membership changes; power failures that lose or tear unflushed data; clock jumps and drift; busy CPUs; partitions, including
+//! membership changes; an orderly shutdown of everything; power failures that lose or tear unflushed data; clock jumps and drift; busy CPUs; partitions, including
 //! one-way and single-pair ones; delay and packet loss; mount uplinks of 2 and 10 Mbit/s; slow, nearly full, full and wiped disks;
 //! flipped bits; and crashes and pauses of mounts, alone or together with the leader. A mount is away for 3 s, 20 s, 70 s or a day,
 //! usually right after a burst of work. A day lasts 75 simulated seconds, during which the clocks advance by a day.
@@ -76,6 +76,8 @@ pub enum Fault {
     RottenMajority,
     /// The cluster grows from three members to five, or shrinks from five to three.
     Members,
+    /// All nodes get SIGTERM in a random order, and the mounts end without another commit.
+    Shutdown,
 }
 
 /// With only one of these faults at a time, the pause limit of P6 applies.
@@ -103,7 +105,7 @@ const ROUGH: [Fault; 12] = [
 ];
 /// A run has at most one of these faults: together they would destroy a majority or hide violations from a checker. The numbers are
 /// weights.
-const GRAVE: [(Fault, u32); 11] = [
+const GRAVE: [(Fault, u32); 12] = [
     (Fault::BlackoutAtElection, 4),
     (Fault::MountEvicted, 12),
     (Fault::MountLongAway, 4),
@@ -115,6 +117,7 @@ const GRAVE: [(Fault, u32); 11] = [
     (Fault::FlippedBits, 4),
     (Fault::RottenMajority, 4),
     (Fault::Members, 4),
+    (Fault::Shutdown, 4),
 ];
 /// The flush time in a run whose disks are slow throughout.
 const SLOW_FLUSH_TIME: Duration = Duration::from_millis(60);
@@ -130,7 +133,7 @@ pub struct Plan {
     pub has_slow_disks: bool,
     /// One node fails at a time, and the pauses of calls are checked.
     pub is_gentle: bool,
-    /// The faults that are injected repeatedly.
+    /// The faults that are injected repeatedly. Some gentle runs have none.
     pub faults: Vec<Fault>,
     /// A severe fault that is injected once, alongside the others.
     pub grave: Option<Fault>,
@@ -152,6 +155,11 @@ impl Plan {
         if no_deferring {
             mounts.fill(Durability::Close);
         }
+        let kinds_count = if is_gentle && random_bool(0.15) {
+            0
+        } else {
+            random_range(2..=5)
+        };
         let uplink = |_| (!is_gentle && random_bool(0.15)).then(|| one_of(&[2, 10]));
         let grave = GRAVE.choose_weighted(&mut rand::rng(), |(_, weight)| *weight);
         let (grave, _) = *grave.expect("the weights are positive");
@@ -162,7 +170,7 @@ impl Plan {
             has_slow_disks: !is_gentle && random_bool(0.1),
             mounts,
             is_gentle,
-            faults: (0..random_range(2..=5)).map(|_| one_of(&kinds)).collect(),
+            faults: (0..kinds_count).map(|_| one_of(&kinds)).collect(),
             grave: (!is_gentle && random_bool(0.6)).then_some(grave),
             length: Duration::from_secs(random_range(4..=12)),
         }
@@ -201,6 +209,7 @@ impl Plan {
                     | Fault::MountAwayForADay
                     | Fault::MountAwayAtFailover
                     | Fault::QuorumAway
+                    | Fault::Shutdown
             )
         )
     }

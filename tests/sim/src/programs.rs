@@ -3,6 +3,7 @@
 
 mod appends;
 mod counter;
+mod crowd;
 mod diaries;
 mod flood;
 mod images;
@@ -11,6 +12,7 @@ mod moves;
 mod quota;
 mod races;
 mod register;
+mod saves;
 mod survivors;
 
 use futures::future::LocalBoxFuture;
@@ -49,6 +51,8 @@ pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
         let has_new_node = plan.has(Fault::Wipe) || plan.has(Fault::Members);
         !plan.has_slow_uplink() && rand::random_bool(if has_new_node { 0.15 } else { 0.02 })
     };
+    // So does the crowd, which makes no sense with faults that excuse long pauses.
+    let has_crowd = plan.is_gentle && rand::random_bool(if plan.faults.is_empty() { 0.5 } else { 0.05 });
     let has_large_files = !plan.has_slow_uplink();
     let mut all: Vec<Box<dyn Program>> = vec![
         Box::new(Register::new(Storage::AsOwner, has_large_files)),
@@ -57,11 +61,12 @@ pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
         Box::new(appends::Appends::default()),
         Box::new(races::Races::default()),
         Box::new(counter::Counter::default()),
-        Box::new(diaries::Diaries::new(count == 1 && !has_flood)),
+        Box::new(diaries::Diaries::new(count == 1 && !has_flood && !has_crowd)),
         Box::new(moves::Moves::default()),
         Box::new(images::Images::new()),
         Box::new(links::Links::default()),
         Box::new(quota::Quota::new()),
+        Box::new(saves::Saves { has_large_files }),
     ];
     all.shuffle(&mut rand::rng());
     if plan.has(Fault::MountLongAway) {
@@ -75,6 +80,9 @@ pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
     all.truncate(count);
     if has_flood {
         all.push(Box::new(flood::Flood::default()));
+    }
+    if has_crowd {
+        all.push(Box::new(crowd::Crowd));
     }
     all
 }

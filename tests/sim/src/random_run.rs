@@ -2,7 +2,8 @@
 //!
 //! In the runs where one node fails at a time (one in seven), a call may block for at most 3 s. In the others, a limit applies only
 //! after the faults have ended and all nodes participate again: 10 s, plus the eviction time if a mount has crashed. Lock and
-//! snapshot calls only have to return eventually. Calls may fail only after full disks, an eviction or a lost session.
+//! snapshot calls only have to return eventually. Calls may fail only after full disks, an eviction or a lost session. No mount may
+//! be evicted while at most one node fails.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::programs::Program;
 use crate::risk::EVICTION_TIME;
 use crate::time::{sleep_ms, sleep_up_to};
 use crate::trace::tell_fault;
-use crate::{checkers, programs};
+use crate::{checkers, cues, processes, programs};
 
 /// Maximum pause of a call while one node fails (P6).
 pub const FAILOVER_PAUSE: Duration = Duration::from_secs(3);
@@ -42,6 +43,7 @@ pub async fn run(words: Vec<String>, no_deferring: bool) {
         return;
     }
     tell_fault(told);
+    processes::enable();
     let flags = format!(
         "--sweep-interval-s 2 --scrub-interval-s 10 --layout {}",
         plan.layout
@@ -107,11 +109,18 @@ async fn strike_and_recover(faults: Faults<'_>) {
         limit_pauses(LAST_PAUSE);
     }
     faults.mounts.end().await;
+    assert!(
+        !(faults.plan.is_gentle && cues::has_evicted()),
+        "P6: a healthy mount was evicted"
+    );
 }
 
 /// Injects one fault at a time, letting the cluster settle in between.
 async fn inject_single_faults(plan: &Plan, faults: &Faults<'_>) {
     limit_pauses(FAILOVER_PAUSE);
+    if plan.faults.is_empty() {
+        return tokio::time::sleep(plan.length).await;
+    }
     let end = elapsed() + plan.length;
     while elapsed() < end {
         sleep_ms(rand::random_range(500..2_000)).await;
@@ -130,17 +139,18 @@ async fn inject_faults(plan: &Plan, faults: &Faults<'_>) {
             faults.strike(one_of(&plan.faults)).await;
         }
     };
+    // These faults leave no node to spare.
+    let comes_last = |grave: &Fault| matches!(grave, Fault::RottenMajority | Fault::Shutdown);
     let once = async {
-        if let Some(grave) = plan.grave.filter(|grave| *grave != Fault::RottenMajority) {
+        if let Some(grave) = plan.grave.filter(|grave| !comes_last(grave)) {
             tokio::time::sleep(plan.length.mul_f64(rand::random())).await;
             faults.strike(grave).await;
         }
     };
     tokio::join!(again_and_again(), again_and_again(), once);
-    if plan.has(Fault::RottenMajority) {
-        // The severe fault leaves no node to spare.
+    if let Some(grave) = plan.grave.filter(comes_last) {
         checkers::all_take_part(faults.nodes).await;
-        faults.strike(Fault::RottenMajority).await;
+        faults.strike(grave).await;
     }
 }
 

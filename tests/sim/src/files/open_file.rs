@@ -1,0 +1,215 @@
+//! The calls on an open file. Each successful `fsync` is checked: the file must still extend to the end of the data that was written.
+
+use std::cell::Cell;
+use std::fmt::Display;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::LocalBoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
+use quorumfs_fs::{Handle, Order, Reader, WantedLock, WritePosition};
+use quorumfs_machines::elapsed;
+use quorumfs_proto::InodeNumber;
+use quorumfs_proto::command::{FileRange, Privileges};
+use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
+
+use super::{Mount, Mounted, Outcome};
+use crate::calls::{blocking_call, call, note_commit};
+use crate::risk::{Risk, next_sequence};
+use crate::{content, processes};
+
+/// Maximum size of a kernel request.
+const REQUEST_BYTES: usize = 1 << 20;
+
+pub struct File<'a> {
+    fs: &'a Arc<Mounted>,
+    risk: &'static Risk,
+    path: String,
+    inode: InodeNumber,
+    pub(super) handle: Handle,
+    /// The end of the data that was written at an offset since the last `fsync`.
+    written_to: Cell<u64>,
+}
+
+impl<'a> File<'a> {
+    pub(super) fn new(mount: &'a Mount, path: &str, handle: Handle) -> Outcome<File<'a>> {
+        Ok(File {
+            fs: &mount.fs,
+            risk: mount.risk,
+            path: path.to_owned(),
+            inode: mount.fs.known_attributes(handle)?.inode,
+            handle,
+            written_to: Cell::default(),
+        })
+    }
+
+    /// Sometimes closes an inherited descriptor, whose result no process sees.
+    async fn let_child_exit(&self) {
+        if processes::child_exits() {
+            let _ = self.call("a child closes", self.fs.flush(self.handle)).await;
+        }
+    }
+
+    pub(super) async fn call<T: std::fmt::Debug>(
+        &self,
+        verb: &str,
+        work: impl Future<Output = Outcome<T>>,
+    ) -> Outcome<T> {
+        let began = elapsed();
+        let result = call(format!("{verb} {}", self.path), work.boxed_local()).await;
+        if verb != "read" && elapsed() > began {
+            note_commit();
+        }
+        result
+    }
+
+    /// Writes the content of `value` at the start.
+    pub async fn write(&self, value: u32, length: usize) -> Outcome {
+        self.write_bytes(&value, content::of(value, length)).await
+    }
+
+    /// Writes at the start; the trace calls the bytes `what`.
+    pub async fn write_bytes(&self, what: &dyn Display, bytes: Bytes) -> Outcome {
+        for at in (0..bytes.len()).step_by(REQUEST_BYTES) {
+            self.send(
+                what,
+                WritePosition::At(at as u64),
+                bytes.slice(at..bytes.len().min(at + REQUEST_BYTES)),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    pub async fn write_at(&self, offset: usize, bytes: Bytes) -> Outcome {
+        self.send(&format!("at {offset}"), WritePosition::At(offset as u64), bytes)
+            .await
+    }
+
+    pub async fn append(&self, value: u32, length: usize) -> Outcome {
+        let offset = self.fs.known_attributes(self.handle)?.size;
+        self.send(
+            &value,
+            WritePosition::End {
+                offset,
+                more_bytes: None,
+            },
+            content::of(value, length),
+        )
+        .await
+    }
+
+    fn send<'b>(
+        &'b self,
+        what: &'b dyn Display,
+        at: WritePosition,
+        bytes: Bytes,
+    ) -> LocalBoxFuture<'b, Outcome> {
+        Box::pin(async move {
+            let writing = self
+                .fs
+                .write(self.handle, at, bytes, Privileges::Keep, Order::default());
+            let length = self.call(&format!("write {what} to"), writing).await?;
+            if let WritePosition::At(offset) = at {
+                self.written_to.update(|end| end.max(offset + u64::from(length)));
+            }
+            Ok(())
+        })
+    }
+
+    /// Reads and checks all of it; returns the values of its pieces.
+    pub async fn read(&self) -> Outcome<Vec<u32>> {
+        self.call(
+            "read",
+            self.bytes()
+                .map_ok(|bytes| content::values_in(&self.path, &bytes)),
+        )
+        .await
+    }
+
+    pub fn read_at(&self, offset: usize, length: usize) -> LocalBoxFuture<'_, Outcome<Bytes>> {
+        Box::pin(async move {
+            self.fs
+                .read(
+                    self.handle,
+                    offset as u64,
+                    length as u32,
+                    Order::default(),
+                    Reader::default(),
+                )
+                .await
+        })
+    }
+
+    pub async fn bytes(&self) -> Outcome<Vec<u8>> {
+        let mut bytes = Vec::new();
+        loop {
+            let part = self.read_at(bytes.len(), REQUEST_BYTES).await?;
+            bytes.extend_from_slice(&part);
+            if part.len() < REQUEST_BYTES {
+                return Ok(bytes);
+            }
+        }
+    }
+
+    pub async fn reserve(&self, length: u64) -> Outcome {
+        let range = FileRange { offset: 0, length };
+        let how = quorumfs_fs::Allocation {
+            clears: false,
+            extends: true,
+        };
+        self.fs.allocate(self.handle, range, how, Privileges::Keep).await
+    }
+
+    pub fn fsync(&self) -> LocalBoxFuture<'_, Outcome> {
+        Box::pin(async move {
+            self.let_child_exit().await;
+            let (began, written_to) = (next_sequence(), self.written_to.take());
+            self.call("fsync", self.fs.fsync(self.handle)).await?;
+            self.risk.note_sync(began);
+            let size = self.fs.known_attributes(self.handle)?.size;
+            assert!(
+                size >= written_to,
+                "P1: fsync succeeded, but {} has {size} of {written_to} bytes",
+                self.path
+            );
+            Ok(())
+        })
+    }
+
+    pub async fn lock(&self) -> Outcome {
+        let wanted = WantedLock {
+            owner: LockOwner::Flock(self.handle),
+            range: LockRange::WHOLE,
+            mode: LockMode::Exclusive,
+            process: 1,
+        };
+        let lock = || self.fs.locks().lock(self.handle, wanted, true).boxed_local();
+        blocking_call(&format!("lock {}", self.path), processes::restartable(&lock)).await?;
+        processes::note_locked(self.inode, self.risk, self.handle);
+        Ok(())
+    }
+
+    pub async fn unlock(&self) -> Outcome {
+        processes::note_unlocking(self.inode, self.risk, self.handle);
+        self.call(
+            "unlock",
+            self.fs
+                .locks()
+                .unlock(self.handle, LockOwner::Flock(self.handle), LockRange::WHOLE),
+        )
+        .await
+    }
+
+    pub async fn close(self) -> Outcome {
+        self.let_child_exit().await;
+        processes::note_unlocking(self.inode, self.risk, self.handle);
+        self.call("close", async {
+            self.fs
+                .flush(self.handle)
+                .await
+                .and(self.fs.release(self.handle).await)
+        })
+        .await
+    }
+}
