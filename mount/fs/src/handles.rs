@@ -1,11 +1,10 @@
 //! Open files: their handles, and one [`SharedInode`] for all handles of a file. This module does not know the cluster.
 //!
 //! Invariants: an inode is in the table from before its open is sent until its last handle is released and its last dirty byte is
-//! committed or lost, so an inode in use is never reported as unused. A failed commit is remembered until it is reported, though
-//! for at most `UNREPORTED_FILES_MAX` closed files. The table is locked before the state of a file, and neither lock is held across
-//! an await.
+//! committed or lost, so an inode in use is never reported as unused. The table is locked before the state of a file, and neither lock
+//! is held across an await.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -20,7 +19,7 @@ use crate::caches::extent_cache::{ExtentCache, ExtentCount};
 use crate::caches::page_tail::PageTail;
 use crate::caches::page_versions::{DropId, PageVersions};
 use crate::call_time::{Awaited, Uploads};
-use crate::failures::Failures;
+use crate::failures::{Failures, HandleFailures};
 use crate::open_flags::OpenFlags;
 use crate::readahead::Readahead;
 use crate::write_buffer::{Pack, WriteBuffer};
@@ -93,13 +92,12 @@ pub struct InodeState<Put> {
     pub queued_through: u64,
     /// Number of pending commits that do not go through the queue.
     pub direct_commits: u32,
-    /// Whether the cluster has rejected the creation of the file.
-    pub is_lost: bool,
+    /// The error with which the cluster has rejected the creation of the file.
+    pub lost_with: Option<FsError>,
     /// The scope of the queued background commit.
     pub queued_commit: Option<Scope>,
     /// The bytes charged to the mount's dirty bytes.
     pub charged_bytes: u64,
-    pub failures: Failures,
 }
 
 /// The data of a file that is in the write-back queue. After an eviction, it is committed only if the file is unchanged.
@@ -163,9 +161,6 @@ impl HeldAppend {
     }
 }
 
-/// Maximum number of closed files with unreported failures. Beyond that, the oldest is dropped; it was logged.
-const UNREPORTED_FILES_MAX: usize = 1024;
-
 impl<Put> InodeState<Put> {
     /// Whether the file is open for writing through the page cache, and its latest known attributes show no extended attributes.
     pub fn has_no_attributes_for_writers(&self) -> bool {
@@ -176,11 +171,9 @@ impl<Put> InodeState<Put> {
     /// Returns the error to report for a rejected change. If the file is missing because its deferred creation failed, the error of
     /// that creation replaces ESTALE.
     pub fn explain(&self, error: FsError) -> FsError {
-        if self.is_lost && error == FsError::Stale {
-            self.failures.last
-        } else {
-            error
-        }
+        self.lost_with
+            .filter(|_| error == FsError::Stale)
+            .unwrap_or(error)
     }
 
     /// Whether the file has never had committed data.
@@ -324,39 +317,7 @@ pub struct OpenFile<Put> {
     pub readahead: Mutex<Readahead>,
     /// The page cache invalidation requested at open. The first request on this handle proves that the kernel has performed it.
     pub drop_id: Mutex<Option<DropId>>,
-    failures_seen: Mutex<u64>,
-    /// The failures that a write through this handle has reported, or that precede its open.
-    failures_seen_by_writes: Mutex<u64>,
-}
-
-impl<Put> OpenFile<Put> {
-    /// Returns and consumes the last commit failure that this handle has not reported; see [`Failures`].
-    pub fn take_failure(&self) -> Result<(), FsError> {
-        let mut state = self.node.state.lock();
-        state.failures.report(&mut self.failures_seen.lock())
-    }
-
-    /// Reports a failed commit to one write, so that an application that never syncs or closes notices that it is losing data. The
-    /// next sync or close still reports the failure. If one of them already has, the write succeeds.
-    pub fn take_failure_for_write(&self) -> Result<(), FsError> {
-        let failures = self.node.state.lock().failures;
-        let seen = std::mem::replace(&mut *self.failures_seen_by_writes.lock(), failures.count);
-        if seen == failures.count {
-            Ok(())
-        } else {
-            self.failure()
-        }
-    }
-
-    /// Like [`OpenFile::take_failure`], but does not consume the failure.
-    pub fn failure(&self) -> Result<(), FsError> {
-        let state = self.node.state.lock();
-        if *self.failures_seen.lock() == state.failures.count {
-            Ok(())
-        } else {
-            Err(state.failures.last)
-        }
-    }
+    pub(crate) failures: HandleFailures,
 }
 
 #[derive(Debug)]
@@ -371,19 +332,6 @@ struct Tables<Put> {
     inodes: HashMap<InodeNumber, Entry<Put>>,
     files: HashMap<Handle, Arc<OpenFile<Put>>>,
     last_handle: Handle,
-    /// Unreported failures of files that are no longer in `inodes`, oldest first.
-    unreported: VecDeque<(InodeNumber, Failures)>,
-}
-
-impl<Put> Tables<Put> {
-    fn take_unreported(&mut self, inode: InodeNumber) -> Failures {
-        let at = self
-            .unreported
-            .iter()
-            .position(|(unreported, _)| *unreported == inode);
-        let taken = at.and_then(|at| self.unreported.remove(at));
-        taken.map_or_else(Failures::default, |(_, failures)| failures)
-    }
 }
 
 /// All open files of a mount. The kernel's limits on file descriptors bound their number.
@@ -392,6 +340,7 @@ pub struct OpenFiles<Put> {
     tables: Mutex<Tables<Put>>,
     extents: ExtentCount,
     pub(crate) page_versions: PageVersions,
+    pub(crate) failures: Failures,
 }
 
 impl<Put> Default for OpenFiles<Put> {
@@ -401,10 +350,10 @@ impl<Put> Default for OpenFiles<Put> {
                 inodes: HashMap::new(),
                 files: HashMap::new(),
                 last_handle: 0,
-                unreported: VecDeque::new(),
             }),
             extents: ExtentCount::default(),
             page_versions: PageVersions::default(),
+            failures: Failures::default(),
         }
     }
 }
@@ -413,11 +362,6 @@ impl<Put> OpenFiles<Put> {
     /// Counts a use of `inode`, before it is opened.
     pub fn acquire(&self, inode: InodeNumber) -> Arc<SharedInode<Put>> {
         let mut tables = self.tables.lock();
-        let failures = if tables.inodes.contains_key(&inode) {
-            Failures::default()
-        } else {
-            tables.take_unreported(inode)
-        };
         let entry = tables.inodes.entry(inode).or_insert_with(|| Entry {
             node: Arc::new(SharedInode {
                 inode,
@@ -443,10 +387,9 @@ impl<Put> OpenFiles<Put> {
                     queued: None,
                     queued_through: 0,
                     direct_commits: 0,
-                    is_lost: false,
+                    lost_with: None,
                     queued_commit: None,
                     charged_bytes: 0,
-                    failures,
                 }),
             }),
             use_count: 0,
@@ -467,21 +410,27 @@ impl<Put> OpenFiles<Put> {
         if let Some(entry) = tables.inodes.get_mut(&node.inode) {
             entry.use_count -= 1;
         }
-        remove_entry_if_idle(&mut tables, node.inode);
+        self.remove_entry_if_idle(&mut tables, node.inode);
     }
 
     /// Removes `node` if it is not in use and clean.
     pub fn remove_if_idle(&self, node: &SharedInode<Put>) {
-        remove_entry_if_idle(&mut self.tables.lock(), node.inode);
+        self.remove_entry_if_idle(&mut self.tables.lock(), node.inode);
+    }
+
+    fn remove_entry_if_idle(&self, tables: &mut Tables<Put>, inode: InodeNumber) {
+        let is_idle = |entry: &Entry<Put>| entry.use_count == 0 && entry.node.state.lock().is_clean();
+        if tables.inodes.get(&inode).is_some_and(is_idle) {
+            tables.inodes.remove(&inode);
+            self.failures
+                .closed(inode, |other| tables.inodes.contains_key(other));
+        }
     }
 
     /// Creates a handle for an acquired inode.
     pub fn add(&self, node: Arc<SharedInode<Put>>, flags: OpenFlags, drop_id: Option<DropId>) -> Handle {
-        let (seen, count) = {
-            let mut state = node.state.lock();
-            state.page_writers += u32::from(flags.writes_pages());
-            (state.failures.seen_by_new_handle(), state.failures.count)
-        };
+        node.state.lock().page_writers += u32::from(flags.writes_pages());
+        let failures = self.failures.for_handle(node.inode);
         let mut tables = self.tables.lock();
         tables.last_handle += 1;
         let handle = tables.last_handle;
@@ -490,8 +439,7 @@ impl<Put> OpenFiles<Put> {
             flags,
             readahead: Mutex::default(),
             drop_id: Mutex::new(drop_id),
-            failures_seen: Mutex::new(seen),
-            failures_seen_by_writes: Mutex::new(count),
+            failures,
         };
         tables.files.insert(handle, Arc::new(file));
         handle
@@ -557,23 +505,3 @@ impl<Put> OpenFiles<Put> {
             .collect()
     }
 }
-
-fn remove_entry_if_idle<Put>(tables: &mut Tables<Put>, inode: InodeNumber) {
-    let is_idle = |entry: &Entry<Put>| entry.use_count == 0 && entry.node.state.lock().is_clean();
-    if !tables.inodes.get(&inode).is_some_and(is_idle) {
-        return;
-    }
-    let failures = tables
-        .inodes
-        .remove(&inode)
-        .map(|entry| entry.node.state.lock().failures);
-    if let Some(failures) = failures.filter(|failures| !failures.reported) {
-        if tables.unreported.len() == UNREPORTED_FILES_MAX {
-            tables.unreported.pop_front();
-        }
-        tables.unreported.push_back((inode, failures));
-    }
-}
-
-#[cfg(test)]
-mod tests;

@@ -349,8 +349,9 @@ impl<C: Cluster> Sender<C> {
         tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit written data; it is lost, and the application gets an error");
         let mut state = node.state.lock();
         // ESTALE would be misleading: the handle is valid, but data that was acknowledged is lost.
-        let is_late = error == FsError::Stale && (state.queued.is_some() || state.is_lost);
-        state.failures.record(if is_late { FsError::Io } else { error });
+        let is_late = error == FsError::Stale && (state.queued.is_some() || state.lost_with.is_some());
+        let error = if is_late { FsError::Io } else { error };
+        self.open.failures.record(node.inode, error);
         self.dirty.remove_packs(node, &mut state, packs);
         drop(state);
         self.open.page_versions.forget(node.inode);

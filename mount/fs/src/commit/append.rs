@@ -142,7 +142,7 @@ impl<C: Cluster> Committer<C> {
         if let Err(error) = appended {
             tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit appended data; it is lost, and the application gets an error");
             let mut state = node.state.lock();
-            state.failures.record(error);
+            self.open.failures.record(node.inode, error);
             state.held_append = None;
             self.dirty.update(node, &mut state);
         }

@@ -33,15 +33,20 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn set_attributes(
         &self,
         inode: InodeNumber,
-        _handle: Option<Handle>,
+        handle: Option<Handle>,
         changes: AttributeChanges,
     ) -> Result<Attributes, FsError> {
+        if let Some(handle) = handle.filter(|_| changes.size.is_some()) {
+            // Like a write, a truncation must not go through a handle that has lost its lock.
+            self.locks.file_of_request(handle)?;
+        }
         if changes == AttributeChanges::default() {
             return self.attributes(inode, None).await;
         }
         if changes.atime.is_some() {
             self.access_times.forget(inode);
         }
+        let empties = changes.size == Some(0);
         let set = Operation::SetAttributes {
             inode: Target::Inode(inode),
             changes,
@@ -53,7 +58,11 @@ impl<C: Cluster> Filesystem<C> {
         {
             return Ok(self.pages.present(attributes).await);
         }
-        self.change(inode, set).await
+        let attributes = self.change(inode, set).await?;
+        if empties {
+            self.open.failures.forget(inode);
+        }
+        Ok(attributes)
     }
 
     /// Clears the setgid bit after a change by a user outside the inode's group. `is_in` tests the user's membership of a group.

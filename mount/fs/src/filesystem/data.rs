@@ -19,6 +19,7 @@ use quorumfs_proto::{FsError, Operation, OperationResult, Query};
 use super::Filesystem;
 use crate::caches::page_tail::{Order, PageWrite, Reader};
 use crate::handles::{Handle, OpenFile, Scope};
+use crate::interrupt::check_interrupted;
 use crate::open_flags::OpenFlags;
 use crate::readahead::ReadaheadLimits;
 use crate::seek::{Found, Sought, find};
@@ -127,7 +128,7 @@ impl<C: Cluster> Filesystem<C> {
         if length == 0 {
             return Ok(0);
         }
-        file.take_failure_for_write()?;
+        file.failures.report_to_write()?;
         if self.write_back.is_stalled() {
             return Err(FsError::NoSpace);
         }
@@ -153,7 +154,8 @@ impl<C: Cluster> Filesystem<C> {
                 if file.flags.direct {
                     // With O_DIRECT, other mounts see the data when the write returns.
                     let committed = Box::pin(self.committer.commit(&file.node, Scope::Everything)).await;
-                    file.take_failure().and(committed)?;
+                    check_interrupted().await?;
+                    file.failures.report_to_sync().and(committed)?;
                 }
             }
         }
@@ -203,9 +205,11 @@ impl<C: Cluster> Filesystem<C> {
             .map_or(0, |attributes| attributes.size);
         data.truncate(usize::try_from(size.saturating_sub(offset)).unwrap_or(usize::MAX));
         if !data.is_empty() {
+            // The kernel treats the pages as clean even after an error.
             self.committer
                 .buffer(&file.node, offset, data, Privileges::Keep, None)
-                .await?;
+                .await
+                .inspect_err(|error| self.open.failures.record(file.node.inode, *error))?;
         }
         Ok(length)
     }

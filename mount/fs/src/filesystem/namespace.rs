@@ -14,6 +14,7 @@ use quorumfs_proto::{
 
 use super::Filesystem;
 use crate::Cluster;
+use crate::failures::ReportedBy;
 use crate::queue::Deferral;
 use crate::recent_lookups::ThreadId;
 use crate::send::entry_of;
@@ -163,7 +164,9 @@ impl<C: Cluster> Filesystem<C> {
         if let Some(unnamed) = node.as_ref().filter(|node| node.state.lock().is_unlinked()) {
             // The first name publishes the file, so it must not appear if data was lost without the application knowing.
             self.committer.commit_before_change(unnamed).await?;
-            unnamed.state.lock().failures.unreported()?;
+            if let Some(loss) = self.open.failures.unsynced(inode) {
+                return Err(loss.error);
+            }
         }
         let outcome = match node.filter(|node| !self.write_back.defer_content(node)) {
             Some(node) => self.committer.commit_with(&node, link).await?,
@@ -208,6 +211,9 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Renames (renameat2(2)). Bytes written to the renamed files are committed first: a replaced name never refers to
     /// a file without its bytes.
+    ///
+    /// # Errors
+    /// The error with which a file has lost data, if it would replace another before an `fsync` has reported that.
     pub async fn rename(
         &self,
         from_parent: InodeNumber,
@@ -218,10 +224,15 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<MovedDirectories, FsError> {
         let from_name = Name::new(from_name.to_vec())?;
         let to_name = Name::new(to_name.to_vec())?;
-        self.commit_named(from_parent, &from_name).await?;
+        let mut loss = self.commit_named(from_parent, &from_name).await?;
         if mode == RenameMode::Exchange {
-            self.commit_named(to_parent, &to_name).await?;
+            loss = loss.or(self.commit_named(to_parent, &to_name).await?);
         }
+        let allowed_mode = match (loss, mode) {
+            (None, _) => mode,
+            (Some(_), RenameMode::Replace | RenameMode::NoReplace) => RenameMode::NoReplace,
+            (Some(error), _) => return Err(refuse_replacement(&to_name, error)),
+        };
         let _pending = self.unlinked.begin_call();
         let outcome = self
             .metadata
@@ -230,10 +241,16 @@ impl<C: Cluster> Filesystem<C> {
                 from_name,
                 to_parent: Target::Inode(to_parent),
                 to_name: to_name.clone(),
-                mode,
+                mode: allowed_mode,
                 held: Held::Open,
             })
-            .await?;
+            .await
+            .map_err(|error| match loss {
+                Some(lost) if error == FsError::Exists && allowed_mode != mode => {
+                    refuse_replacement(&to_name, lost)
+                }
+                _ => error,
+            })?;
         let Some(OperationResult::Renamed { inode, other }) = outcome.results.first() else {
             return Ok(MovedDirectories::default());
         };
@@ -261,25 +278,28 @@ impl<C: Cluster> Filesystem<C> {
         })
     }
 
-    /// Commits bytes written to the file of this name, or appends them to the queue.
-    async fn commit_named(&self, parent: InodeNumber, name: &Name) -> Result<(), FsError> {
-        if self.dirty.is_empty() {
-            return Ok(());
+    /// Commits bytes written to the file of this name, or appends them to the queue. Returns the error with which the file has lost
+    /// data, unless an `fsync` has reported it.
+    async fn commit_named(&self, parent: InodeNumber, name: &Name) -> Result<Option<FsError>, FsError> {
+        // In this order, because a loss is recorded before its file becomes clean.
+        if self.dirty.is_empty() && self.open.failures.is_empty() {
+            return Ok(None);
         }
-        let node = match self.metadata.ask(Query::lookup(parent, name.clone())).await {
-            Ok(attributes) => self.open.find(attributes.inode),
-            Err(FsError::TimedOut) => return Err(FsError::TimedOut),
+        let inode = match self.metadata.ask(Query::lookup(parent, name.clone())).await {
+            Ok(attributes) => attributes.inode,
+            Err(error) if error.is_undecided() => return Err(error),
             // The rename reports the error.
-            Err(_) => None,
+            Err(_) => return Ok(None),
         };
-        let Some(node) = node else {
-            return Ok(());
-        };
-        if !self.write_back.defer_content(&node) {
-            self.committer.commit_before_change(&node).await?;
+        let node = self.open.find(inode);
+        if let Some(node) = node.as_ref().filter(|node| !self.write_back.defer_content(node)) {
+            self.committer.commit_before_change(node).await?;
         }
-        // A file that has lost data must not replace an intact one before the application has seen the error.
-        node.state.lock().failures.unreported()
+        match self.open.failures.unsynced(inode) {
+            // The writer is about to publish the file, and has had no chance to see the error.
+            Some(loss) if node.is_some() && loss.reported_by == ReportedBy::Nothing => Err(loss.error),
+            loss => Ok(loss.map(|loss| loss.error)),
+        }
     }
 
     /// Records the inode whose last name was removed, if any.
@@ -294,9 +314,10 @@ impl<C: Cluster> Filesystem<C> {
     fn record_unlinked(&self, inode: InodeNumber) {
         // This must precede the reply, which may let the last user of the inode continue and release it.
         self.unlinked.add(inode, UnlinkedBy::ThisMount);
-        if let Some(node) = self.open.find(inode)
-            && let Some(committed) = &mut node.state.lock().committed
-        {
+        let Some(node) = self.open.find(inode) else {
+            return self.open.failures.forget(inode);
+        };
+        if let Some(committed) = &mut node.state.lock().committed {
             committed.links = 0;
         }
     }
@@ -365,4 +386,14 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn path_locks(&self, path: Vec<Name>) -> Result<Vec<LockedPath>, FsError> {
         self.metadata.ask(Query::path_locks(path)).await
     }
+}
+
+/// Logs why a rename fails, because `error` alone would suggest that the disk is still full.
+fn refuse_replacement(name: &Name, error: FsError) -> FsError {
+    tracing::warn!(
+        %name,
+        %error,
+        "refused to replace a file with one that has lost written data; write the new file again, or accept it with `sync FILE`"
+    );
+    error
 }

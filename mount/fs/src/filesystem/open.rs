@@ -12,6 +12,7 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation
 use super::Filesystem;
 use crate::caches::page_versions::DropId;
 use crate::handles::{Handle, OpenFile, Scope};
+use crate::interrupt::check_interrupted;
 use crate::open_flags::OpenFlags;
 use crate::queue::Deferral;
 use crate::recent_lookups::ThreadId;
@@ -271,14 +272,17 @@ impl<C: Cluster> Filesystem<C> {
     /// Handles the close of a descriptor: commits the written data, or defers it to the write-back queue.
     ///
     /// # Errors
-    /// The failure of this commit, or of an earlier one that has not been reported to this handle.
+    /// The failure of this commit, or of an earlier one that no `fsync` of this handle has reported ([`crate::failures`]).
     pub async fn flush(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
         let (node, is_strict) = (&file.node, self.options.durability == Durability::Close);
         if !file.flags.write {
             // Even a read-only open may have created the file.
             return if is_strict && self.write_back.follows_queue(node.inode) {
-                self.write_back.commit_queue().await.and(file.take_failure())
+                self.write_back
+                    .commit_queue()
+                    .await
+                    .and(file.failures.report_to_close())
             } else {
                 Ok(())
             };
@@ -289,7 +293,7 @@ impl<C: Cluster> Filesystem<C> {
             self.committer.commit(node, Scope::Everything).await
         };
         self.leases.lock().queue.closed(node.inode);
-        file.take_failure().and(committed)
+        file.failures.report_to_close().and(committed)
     }
 
     /// Commits all bytes that this mount has written to the file. On success they are on f + 1 disks, where f is the number of
@@ -300,7 +304,10 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn fsync(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
         let committed = self.committer.commit(&file.node, Scope::Everything).await;
-        file.take_failure()
+        // A caller that has been killed would consume the errors without seeing them.
+        check_interrupted().await?;
+        file.failures
+            .report_to_sync()
             .and(committed)
             .and(self.write_back.report_to_sync(file.node.inode))
     }
@@ -340,6 +347,7 @@ impl<C: Cluster> Filesystem<C> {
     /// The error of the commit; [`FsError::Io`] if a deferred change in this directory was rejected.
     pub async fn fsync_directory(&self, inode: InodeNumber) -> Result<(), FsError> {
         self.write_back.commit_before(inode).await?;
+        check_interrupted().await?;
         self.write_back.report_to_sync(inode)
     }
 }

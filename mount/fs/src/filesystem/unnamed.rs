@@ -213,7 +213,7 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<Attributes, FsError> {
         let file = self.locks.file_of_request(handle)?;
         // Checked before directories are created, because these would remain.
-        file.failure()?;
+        file.failures.pending()?;
         let node = &file.node;
         let destination = self.make_excess_directories(destination).await?;
         self.write_back.commit_queue().await?;
@@ -221,7 +221,7 @@ impl<C: Cluster> Filesystem<C> {
             let _lock = lock_after_append(node).await?;
             let last = self.dirty.seal(node, Scope::Everything);
             loop {
-                file.failure()?;
+                file.failures.pending()?;
                 let packs = node.state.lock().buffer.next_batch(last);
                 if packs.last().is_some_and(|youngest| youngest.sequence < last) {
                     self.sender.send_or_discard(node, &packs).await?;
@@ -323,7 +323,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns the error that the next fsync of this handle would return, without consuming it.
     pub fn failure(&self, handle: Handle) -> Result<(), FsError> {
-        self.open.get(handle)?.failure()
+        self.open.get(handle)?.failures.pending()
     }
 
     /// Closes a file and drops its uncommitted bytes.

@@ -1,14 +1,17 @@
 //! A failed commit is reported to some handle.
 
-use quorumfs_proto::FsError;
-use quorumfs_proto::command::{Privileges, RenameMode};
+use std::sync::Arc;
+
+use quorumfs_proto::command::{AttributeChanges, Privileges, RenameMode};
+use quorumfs_proto::{FsError, InodeNumber};
 
 use super::support::{
     ROOT, close, contents, create, create_with, mount, mount_with, pattern, read_write,
     without_commits_by_age, write,
 };
-use crate::{Durability, FsOptions, Order, WritePosition};
-use quorumfs_memory::MemoryCluster;
+use crate::interrupt::run_interrupted;
+use crate::{Durability, Filesystem, FsOptions, Handle, Order, WritePosition};
+use quorumfs_memory::{Connection, MemoryCluster};
 
 #[tokio::test]
 async fn a_failure_after_the_last_close_is_reported_to_the_next_handle() {
@@ -104,6 +107,71 @@ async fn a_file_that_has_lost_bytes_does_not_replace_another() {
     let renamed = fs.rename(ROOT, b"new", ROOT, b"target", RenameMode::Replace);
     assert_eq!(renamed.await, Err(FsError::NoSpace));
     assert_eq!(contents(&fs, "target").await, b"good");
+}
+
+/// Returns a mount with the intact file "target", and the open file "new", whose data was lost in the background.
+async fn with_lost_write() -> (Arc<Filesystem<Connection>>, InodeNumber, Handle) {
+    let cluster = MemoryCluster::new();
+    let fs = mount_with(&cluster, 1, without_commits_by_age());
+    create_with(&fs, "target", b"good").await;
+    let (inode, handle) = create(&fs, "new").await;
+    *cluster.put_fault.lock() = Some(FsError::NoSpace);
+    write(&fs, handle, 0, &pattern(100_000, 1)).await;
+    assert_eq!(fs.commit_all().await, Err(FsError::NoSpace));
+    *cluster.put_fault.lock() = None;
+    (fs, inode, handle)
+}
+
+async fn rename(fs: &Filesystem<Connection>, from: &str, to: &str) -> Result<(), FsError> {
+    let renaming = fs.rename(ROOT, from.as_bytes(), ROOT, to.as_bytes(), RenameMode::Replace);
+    renaming.await.map(drop)
+}
+
+#[tokio::test]
+async fn close_does_not_consume_lost_write() {
+    let (fs, _, handle) = with_lost_write().await;
+    for _ in 0..2 {
+        assert_eq!(fs.flush(handle).await, Err(FsError::NoSpace));
+    }
+    assert_eq!(fs.fsync(handle).await, Err(FsError::NoSpace));
+    close(&fs, handle).await;
+}
+
+#[tokio::test]
+async fn killed_fsync_does_not_consume_lost_write() {
+    let (fs, _, handle) = with_lost_write().await;
+    let _unseen = run_interrupted(std::pin::pin!(fs.fsync(handle))).await;
+    assert_eq!(fs.fsync(handle).await, Err(FsError::NoSpace));
+}
+
+#[tokio::test]
+async fn damaged_file_replaces_nothing_until_synced() {
+    let (fs, inode, handle) = with_lost_write().await;
+    assert_eq!(rename(&fs, "new", "target").await, Err(FsError::NoSpace));
+    assert_eq!(fs.flush(handle).await, Err(FsError::NoSpace));
+    fs.release(handle).await.unwrap();
+    rename(&fs, "new", "aside").await.unwrap();
+    assert_eq!(rename(&fs, "aside", "target").await, Err(FsError::NoSpace));
+    let exchange = fs.rename(ROOT, b"target", ROOT, b"aside", RenameMode::Exchange);
+    assert_eq!(exchange.await, Err(FsError::NoSpace));
+    assert_eq!(contents(&fs, "target").await, b"good");
+    let reader = fs.open(inode, libc::O_RDONLY.into()).await.unwrap().handle;
+    assert_eq!(fs.fsync(reader).await, Err(FsError::NoSpace));
+    rename(&fs, "aside", "target").await.unwrap();
+}
+
+#[tokio::test]
+async fn truncation_clears_lost_write() {
+    let (fs, inode, handle) = with_lost_write().await;
+    let empty = AttributeChanges {
+        size: Some(0),
+        ..AttributeChanges::default()
+    };
+    fs.set_attributes(inode, Some(handle), empty).await.unwrap();
+    write(&fs, handle, 0, b"again").await;
+    close(&fs, handle).await;
+    rename(&fs, "new", "target").await.unwrap();
+    assert_eq!(contents(&fs, "target").await, b"again");
 }
 
 #[tokio::test]

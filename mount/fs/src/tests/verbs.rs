@@ -124,6 +124,7 @@ async fn a_failed_flush_is_reported_once_to_each_handle() {
     assert_eq!(fs.fsync(first).await, Err(FsError::NoSpace));
     assert_eq!(fs.fsync(first).await, Ok(()));
     assert_eq!(fs.flush(second).await, Err(FsError::NoSpace));
+    assert_eq!(fs.fsync(second).await, Err(FsError::NoSpace));
     assert_eq!(fs.flush(second).await, Ok(()));
     let later = fs.open(inode, read_write()).await.unwrap().handle;
     assert_eq!(fs.fsync(later).await, Ok(()), "opened after the failure");

@@ -19,6 +19,7 @@ use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Query};
 use super::WriteBack;
 use super::recovery::{Recovery, unless_rejected};
 use crate::commit_lock::lock_after_append;
+use crate::failures::ReportedBy;
 use crate::queue::Change;
 use crate::write_buffer::Pack;
 use crate::{Cluster, Durability, OpenInode};
@@ -117,13 +118,11 @@ impl<C: Cluster> WriteBack<C> {
             explain(error)
         );
         if let Some(file) = change.created.and_then(|(inode, _)| self.open.find(inode)) {
-            let mut state = file.state.lock();
-            state.is_lost = stored_as.is_none();
-            state.failures.record(
-                error
-                    .filter(|error| *error == FsError::NoSpace)
-                    .unwrap_or(FsError::Io),
-            );
+            let error = error.filter(|error| *error == FsError::NoSpace);
+            let error = error.unwrap_or(FsError::Io);
+            file.state.lock().lost_with = stored_as.is_none().then_some(error);
+            // The file is either gone, or intact in the recovery directory, from which it may be moved back.
+            self.open.failures.record_as(file.inode, error, ReportedBy::Sync);
         }
         if error != Some(FsError::NoSpace) {
             self.report(
@@ -179,14 +178,10 @@ impl<C: Cluster> WriteBack<C> {
             explain(error)
         );
         // A handle that is opened later has lost nothing, and must be able to write.
-        let is_open = self.open.use_count(file.inode) > 0;
-        {
-            let mut state = file.state.lock();
-            if is_open {
-                state.failures.record(FsError::Io);
-            }
-            self.dirty.remove_packs_to(file, &mut state, last);
-        }
+        self.open
+            .failures
+            .record_as(file.inode, FsError::Io, ReportedBy::Close);
+        self.dirty.remove_packs_to(file, &mut file.state.lock(), last);
         self.open.page_versions.forget(file.inode);
         self.report(place.map(|(parent, _)| parent).into_iter().chain([file.inode]));
         Ok(())
