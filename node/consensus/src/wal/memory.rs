@@ -445,6 +445,6 @@ mod tests {
         let taken = in_use() - before - ENTRIES * 8;
         let encoded = quorumfs_proto::codec::encode(&small_entry(ENTRIES - 1)).len() as u32;
         let (taken, counted) = (taken / ENTRIES, resident_bytes(&entries[0], encoded));
-        assert!(taken <= counted as u64, "{taken} bytes are counted as {counted}");
+        assert!(taken <= counted, "{taken} bytes are counted as {counted}");
     }
 }
