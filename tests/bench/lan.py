@@ -302,6 +302,8 @@ bluestore block size = {8 << 30}
         tool("rados", "-p", name, "ls")
         if len(ceph("osd", "map", name, "probe")["acting"]) != min(REPLICAS, nodes):
             sys.exit(f"Ceph's pool {name} does not have {REPLICAS} replicas")
+    # ceph-fuse gives up at once if no metadata server is active.
+    lan.wait_for("the metadata server", lambda: "up:active" in json.dumps(ceph("fs", "get", "bench")))
     for _ in range(mounts):
         lan.mount("ceph-fuse", "-c", config, "-f")
 
