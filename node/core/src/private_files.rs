@@ -76,6 +76,8 @@ impl Failures {
     fn walk(&mut self, directory: &Path, depth: usize) {
         let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
+            // Root's `lost+found` cannot be listed, but other users cannot enter it either: the caller has checked its mode.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return,
             Err(error) => return self.note(directory, Err(error)),
         };
         for entry in entries {
