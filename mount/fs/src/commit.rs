@@ -15,8 +15,9 @@ use futures::FutureExt as _;
 use futures::future::{Shared, join_all};
 use quorumfs_client::without_time_limit;
 use quorumfs_proto::command::Privileges;
+use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::{FsError, Operation, Outcome};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 pub use self::append::may_be_first_part;
 use crate::caches::page_tail::PageWrite;
@@ -34,6 +35,10 @@ use crate::{Cluster, Durability, FsOptions, OpenInode, Put};
 /// after the last put, and the network would be idle until the application has written more.
 const AWAITED_PUTS_MAX: usize = 8;
 
+/// Maximum number of concurrent background commits. The other lanes stay free for calls that an application waits for, which would
+/// otherwise queue behind the commits of all dirty files.
+const BACKGROUND_COMMITS_MAX: usize = LANES_MAX as usize / 2;
+
 /// Decides when the data of a file is committed, and whether through the write-back queue.
 pub(crate) struct Committer<C: Cluster> {
     options: Arc<FsOptions>,
@@ -41,6 +46,7 @@ pub(crate) struct Committer<C: Cluster> {
     dirty: Arc<DirtyData<C>>,
     sender: Arc<Sender<C>>,
     write_back: Arc<WriteBack<C>>,
+    background: Semaphore,
 }
 
 impl<C: Cluster> Committer<C> {
@@ -57,6 +63,7 @@ impl<C: Cluster> Committer<C> {
             dirty: Arc::clone(dirty),
             sender: Arc::clone(sender),
             write_back: Arc::clone(write_back),
+            background: Semaphore::new(BACKGROUND_COMMITS_MAX),
         })
     }
 
@@ -165,6 +172,8 @@ impl<C: Cluster> Committer<C> {
         }
         let (committer, node) = (Arc::clone(self), Arc::clone(node));
         let committing = async move {
+            // Acquired before the commit is announced, so that the write-back queue never waits for a permit.
+            let _permit = committer.background.acquire().await;
             let Ok(mut direct) = committer.write_back.begin_direct_commit(&node, scope).await else {
                 node.state.lock().queued_commit = None;
                 return;
