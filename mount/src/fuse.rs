@@ -29,6 +29,7 @@ mod readers;
 mod replies;
 mod session;
 mod snapshot_inodes;
+mod status_calls;
 mod system_call;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -58,7 +59,7 @@ use convert::SetAttrFields;
 use lock_calls::LockArguments;
 
 use quorumfs_fs::{Cluster, Order, Reader, spawn_commit};
-use replies::{reply_attr, reply_entries, reply_names, reply_ok, reply_space, reply_statx, reply_xattr};
+use replies::{reply_attr, reply_entries, reply_names, reply_ok, reply_statx, reply_xattr};
 
 pub use adapter::FuseAdapter;
 pub use session::serve_kernel;
@@ -84,12 +85,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     }
 
     fn getattr(&self, request: &Request, inode: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
-        let inode = self.cluster_inode(inode);
-        self.serve(
-            (Verb::GetAttributes, request, reply),
-            move |fs| async move { fs.attributes(inode?, handle.map(u64::from)).await },
-            reply_attr(self.view.clone()),
-        );
+        self.get_attributes((request, reply), (inode, handle), reply_attr(self.view.clone()));
     }
 
     fn statx(
@@ -101,12 +97,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
-        let inode = self.cluster_inode(inode);
-        self.serve(
-            (Verb::GetAttributes, request, reply),
-            move |fs| async move { fs.attributes(inode?, handle.map(u64::from)).await },
-            reply_statx(self.view.clone()),
-        );
+        self.get_attributes((request, reply), (inode, handle), reply_statx(self.view.clone()));
     }
 
     fn setattr(
@@ -484,12 +475,7 @@ impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
     }
 
     fn statfs(&self, request: &Request, inode: INodeNo, reply: ReplyStatfs) {
-        let inode = self.cluster_inode(inode);
-        self.serve(
-            (Verb::Space, request, reply),
-            move |fs| async move { fs.free_space(inode?).await },
-            reply_space,
-        );
+        self.get_space(request, inode, reply);
     }
 
     fn setxattr(

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::Parser;
+use nix::NixPath as _;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags};
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
@@ -29,6 +30,10 @@ const PREFIX: &[u8] = b"umount.";
 /// Reading this attribute of a mount's root announces an unmount. The mount commits its deferred changes and briefly defers no
 /// new ones, so that applications that exit before the unmount leave nothing uncommitted.
 pub(crate) const LEAVING: &CStr = c"user.quorumfs.leaving";
+
+/// Like [`LEAVING`], in a namespace for which the kernel checks no permissions. That check needs the attributes of the root, which
+/// a deleted snapshot no longer has, and which cannot be fetched without a quorum.
+pub(crate) const LEAVING_UNCHECKED: &CStr = c"system.quorumfs.leaving";
 
 /// Reading this attribute of a mount's root commits everything, including the data of open files. It leaves pending error
 /// reports to their applications, and ignores `timeout=`, because a timeout must not discard the data of other applications.
@@ -49,6 +54,9 @@ pub struct UnmountRequest {
     /// Detach the mount now, and end it when it is no longer in use
     #[arg(short = 'l')]
     lazy: bool,
+    /// Remount read-only if the mount is in use
+    #[arg(short = 'r')]
+    read_only: bool,
     /// Ignored; /etc/mtab is never written
     #[arg(short = 'n')]
     no_mtab: bool,
@@ -78,7 +86,17 @@ impl UnmountRequest {
     pub fn run(&self) -> anyhow::Result<()> {
         let path = self.directory.display();
         if !self.force && !self.lazy {
-            commit(&self.directory, &[LEAVING]).with_context(|| format!("{path} is still mounted"))?;
+            match with_notice(|| announce_unmount(&self.directory)) {
+                // A process that dies during the commit gives ECONNABORTED instead, which is a failure.
+                Err(error) if error.kind() == io::ErrorKind::NotConnected => {
+                    eprintln!(
+                        "the mount process of {path} has died; changes that it had not committed are lost"
+                    );
+                }
+                committed => committed
+                    .map_err(explain)
+                    .with_context(|| format!("{path} is still mounted"))?,
+            }
         }
         let mut flags = MntFlags::UMOUNT_NOFOLLOW;
         flags.set(MntFlags::MNT_DETACH, self.lazy);
@@ -87,6 +105,15 @@ impl UnmountRequest {
             Err(Errno::EPERM) => crate::fusermount::unmount(&self.directory, flags),
             result => result.map_err(io::Error::from),
         };
+        if self.read_only
+            && unmounted
+                .as_ref()
+                .is_err_and(|error| error.raw_os_error() == Some(libc::EBUSY))
+        {
+            remount(&self.directory, MsFlags::MS_RDONLY, !MsFlags::MS_RDONLY)?;
+            eprintln!("{path} is in use, and was remounted read-only");
+            return Ok(());
+        }
         unmounted.map_err(|error| match error.raw_os_error() {
             Some(libc::EBUSY) => anyhow!("{path} is in use; `fuser -vm {path}` lists the processes"),
             _ => anyhow!("cannot unmount {path}: {error}"),
@@ -145,6 +172,11 @@ pub fn remount(directory: &Path, mut flags: MsFlags, kept: MsFlags) -> anyhow::R
 
 /// Makes the mount process commit, by reading `attributes`, and waits for the result.
 fn commit(directory: &Path, attributes: &[&CStr]) -> anyhow::Result<()> {
+    with_notice(|| read_attributes(directory, attributes)).map_err(explain)
+}
+
+/// Runs `committing`, and tells the user what it is waiting for if it takes long.
+fn with_notice(committing: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let (_committing, committed) = mpsc::channel::<()>();
     std::thread::spawn(move || {
         if committed.recv_timeout(NOTICE_AFTER) == Err(mpsc::RecvTimeoutError::Timeout) {
@@ -153,15 +185,41 @@ fn commit(directory: &Path, attributes: &[&CStr]) -> anyhow::Result<()> {
             );
         }
     });
-    let committed = match File::open(directory) {
+    committing()
+}
+
+/// Makes the mount process commit its deferred changes. If it has none, the cluster is not needed.
+fn announce_unmount(directory: &Path) -> io::Result<()> {
+    let read = directory.with_nix_path(|path| {
+        // SAFETY: both strings end with NUL, and with a size of 0 nothing is written.
+        unsafe { libc::getxattr(path.as_ptr(), LEAVING_UNCHECKED.as_ptr(), std::ptr::null_mut(), 0) }
+    })?;
+    match Errno::result(read) {
+        // The mount process is older, or serves only its owner.
+        Err(Errno::EOPNOTSUPP | Errno::ENODATA | Errno::EACCES) => {
+            match read_attributes(directory, &[LEAVING]) {
+                // The mounted directory or snapshot was deleted.
+                Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => Ok(()),
+                read => read,
+            }
+        }
+        read => Ok(read.map(drop)?),
+    }
+}
+
+fn read_attributes(directory: &Path, attributes: &[&CStr]) -> io::Result<()> {
+    match File::open(directory) {
         Ok(root) => attributes.iter().try_for_each(|attribute| {
             // SAFETY: the name ends with NUL, and with a size of 0 nothing is written.
             let read =
                 unsafe { libc::fgetxattr(root.as_raw_fd(), attribute.as_ptr(), std::ptr::null_mut(), 0) };
             match Errno::result(read) {
-                Err(errno @ (Errno::EIO | Errno::ENOSPC | Errno::EDQUOT)) => Err(errno.into()),
+                Ok(_) => Ok(()),
+                Err(errno @ (Errno::EIO | Errno::ENOSPC | Errno::EDQUOT | Errno::ECONNABORTED)) => {
+                    Err(errno.into())
+                }
                 // An older mount process does not know the attribute, and reports failures through fsync instead.
-                _ => root.sync_all(),
+                Err(_) => root.sync_all(),
             }
         }),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => sync_as_owner(directory)
@@ -170,20 +228,24 @@ fn commit(directory: &Path, attributes: &[&CStr]) -> anyhow::Result<()> {
                 Ok(())
             }),
         Err(error) => Err(error),
-    };
-    committed.map_err(|error| {
-        if matches!(
-            error.kind(),
-            io::ErrorKind::NotConnected | io::ErrorKind::ConnectionAborted
-        ) {
-            return anyhow!("its mount process has died; remove it with `umount -l`, then mount it again");
-        }
-        anyhow!(
-            "some writes could not be committed: {error}. The mount's log lists the files, and says \
-             which of them were saved in /{RECOVERY_DIRECTORY}. Run the command again; if the disks \
-             are full, free some space first"
-        )
-    })
+    }
+}
+
+/// Returns the cause of a failed commit, and the remedy.
+fn explain(error: io::Error) -> anyhow::Error {
+    if matches!(
+        error.kind(),
+        io::ErrorKind::NotConnected | io::ErrorKind::ConnectionAborted
+    ) {
+        return anyhow!(
+            "its mount process has died, and its uncommitted changes are lost; unmount it, then mount it again"
+        );
+    }
+    anyhow!(
+        "some writes could not be committed: {error}. The mount's log lists the files, and says \
+         which of them were saved in /{RECOVERY_DIRECTORY}. Run the command again; if the disks \
+         are full, free some space first"
+    )
 }
 
 /// Syncs a user's private mount, which even root cannot open, as that user. Returns `None` if that is not permitted either.

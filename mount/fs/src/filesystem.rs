@@ -46,6 +46,10 @@ use crate::{Cluster, FsOptions, Put, Synchronous};
 /// Minimum period of the background tasks.
 const TICK_MS_MIN: u64 = 10;
 
+/// Maximum time that an unmount spends on access times and unlinked inodes. Neither is data, so a mount that has committed everything
+/// ends even without a quorum.
+const TIDYING_TIME_MAX: Duration = Duration::from_secs(2);
+
 /// Maximum number of files that [`Filesystem::commit_all`] commits concurrently.
 const CONCURRENT_COMMITS_MAX: usize = 16;
 
@@ -218,9 +222,12 @@ impl<C: Cluster> Filesystem<C> {
     /// returns the first failure. Also fails, once, if a deferred change was rejected earlier.
     pub async fn flush_all(&self) -> Result<(), FsError> {
         let committed = self.commit_all().await;
-        self.access_times.commit(self.cluster(), true).await;
-        self.reclaimer.release_unlinked().await;
-        committed.and(self.write_back.report_to_unmount())
+        let tidying = async {
+            self.access_times.commit(self.cluster(), true).await;
+            self.reclaimer.release_unlinked().await;
+        };
+        let _ = tokio::time::timeout(TIDYING_TIME_MAX, tidying).await;
+        committed.and(self.write_back.report_to_unmount(true))
     }
 
     /// Commits all deferred changes and dirty data, and returns the first failure. Failures are still reported to the affected

@@ -273,9 +273,9 @@ impl<C: Cluster> WriteBack<C> {
         self.reports.lock().sync(inode, Instant::now())
     }
 
-    /// Returns [`FsError::Io`] if any deferred change was rejected since the last call.
-    pub(crate) fn report_to_unmount(&self) -> Result<(), FsError> {
-        self.reports.lock().unmount()
+    /// Returns [`FsError::Io`] if any deferred change was rejected since the last call by somebody who `may_unmount`.
+    pub(crate) fn report_to_unmount(&self, may_unmount: bool) -> Result<(), FsError> {
+        self.reports.lock().unmount(may_unmount)
     }
 
     async fn commit_through(&self, last: u64) -> Result<(), FsError> {

@@ -24,7 +24,8 @@ pub fn serve_kernel<C: Cluster>(
 ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
     let acl = match access {
         Access::Everyone | Access::Idmapped => SessionACL::All,
-        Access::Owner => SessionACL::Owner,
+        // The kernel keeps root out too, except for the attribute with which the unmount helper requests a commit.
+        Access::Owner => SessionACL::RootAndOwner,
     };
     let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
     let mut config = Config::default();

@@ -1,6 +1,6 @@
 //! Serves extended attributes, including the virtual ones for statistics, quotas, syncing and unmounting.
 
-use std::ffi::OsStr;
+use std::ffi::{CStr, OsStr};
 use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use super::owner_map::OwnerMap;
 use super::replies::{reply_ok, reply_xattr};
 use crate::quota_text;
 use crate::statistics::{ATTRIBUTE, Verb};
-use crate::unmount::{LEAVING, SYNC};
+use crate::unmount::{LEAVING, LEAVING_UNCHECKED, SYNC};
 
 /// Only root may change quotas.
 fn require_root(request: &Request) -> Result<(), FsError> {
@@ -79,15 +79,24 @@ impl<C: Cluster> FuseAdapter<C> {
             return self.reply_statistics(buffer_bytes, reply);
         }
         let (is_root, name) = (inode == INodeNo::ROOT, name.as_bytes());
+        if is_root && [LEAVING, LEAVING_UNCHECKED].map(CStr::to_bytes).contains(&name) {
+            let caller = Credentials::of(request, OwnerMap::default());
+            let may_unmount = caller.is_root() || caller.uid() == Some(nix::unistd::geteuid().as_raw());
+            return self.serve(
+                (Verb::GetXattr, request, reply),
+                move |fs| async move {
+                    fs.write_back().prepare_to_leave(may_unmount).await?;
+                    Ok(Bytes::new())
+                },
+                reply_xattr(buffer_bytes),
+            );
+        }
         let (inode, checked_name) = (self.cluster_inode(inode), convert::xattr_name(name));
         self.serve(
             (Verb::GetXattr, request, reply),
             move |fs| async move {
                 let (inode, name) = (inode?, checked_name?);
                 match name.as_bytes() {
-                    name if is_root && name == LEAVING.to_bytes() => {
-                        fs.write_back().prepare_to_leave().await?
-                    }
                     name if is_root && name == SYNC.to_bytes() => {
                         spawn_commit(async move { fs.commit_all().await }).await?
                     }

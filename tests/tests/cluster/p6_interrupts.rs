@@ -164,11 +164,11 @@ fn p6_programs_that_wait_for_a_quorum_can_be_killed() {
         }
         program.wait_blocked();
     }
-    unmounting.wait_blocked();
+    assert_eq!(unmounting.wait_ended().code(), Some(32), "the mount is busy");
     looping.wait_blocked();
     looping.signal(Signal::SIGINT);
     looping.wait_ended();
-    for program in opened.into_iter().chain([unmounting]) {
+    for program in opened {
         let what = program.what;
         if what != "exit" {
             program.signal(Signal::SIGKILL);

@@ -228,7 +228,7 @@ async fn nothing_is_held_back_before_an_unmount() {
     let (_cluster, one, _) = two_mounts();
     let file = leased_file(&one).await;
     assert!(overwrite(&one, file, b"before").await);
-    one.write_back().prepare_to_leave().await.unwrap();
+    one.write_back().prepare_to_leave(true).await.unwrap();
     assert_eq!(one.dirty_bytes(), 0);
     assert!(!overwrite(&one, file, b"after").await);
     one.unlink(ROOT, b"file").await.unwrap();

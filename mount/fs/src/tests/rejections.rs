@@ -99,8 +99,8 @@ async fn p1_a_late_removal_spares_what_another_mount_has_written() {
                 "saved"
             );
         }
-        assert_eq!(one.write_back().prepare_to_leave().await, Err(FsError::Io));
-        assert_eq!(one.write_back().prepare_to_leave().await, Ok(()));
+        assert_eq!(one.write_back().prepare_to_leave(true).await, Err(FsError::Io));
+        assert_eq!(one.write_back().prepare_to_leave(true).await, Ok(()));
     }
 }
 

@@ -19,14 +19,15 @@ use quorumfs_proto::{Command, FileKind, FsError, InodeNumber, Operation, Operati
 use super::WriteBack;
 use super::prediction::{Known, predict};
 use crate::call_time::Awaited;
-use crate::interrupt::interruptible;
+use crate::interrupt::{check_interrupted, interruptible};
 use crate::leased::Leased;
 use crate::queue::{Deferral, Quota, WriteBackQueue};
 use crate::{Cluster, Durability, OpenInode};
 
 /// About as many entries as fit into one command. A full batch is committed without waiting for more.
 pub(super) const BATCH_ENTRIES: u64 = 120;
-/// How long nothing is deferred after an unmount was announced. It is limited because the unmount may fail.
+/// How long nothing is deferred after an unmount or the stop of a node was announced. It is limited because the unmount may fail,
+/// and the quorum may outlast the node.
 const LEAVING_TIME: Duration = Duration::from_secs(5);
 
 impl<C: Cluster> WriteBack<C> {
@@ -208,21 +209,25 @@ impl<C: Cluster> WriteBack<C> {
     /// Prepares for an unmount: commits the queue, and defers nothing for a few seconds.
     ///
     /// # Errors
-    /// As [`WriteBack::commit_queue`]; [`FsError::Io`], once, if a deferred change was rejected since the mount began.
-    pub async fn prepare_to_leave(self: &Arc<Self>) -> Result<(), FsError> {
-        let close = || {
-            self.leases
-                .lock()
-                .queue
-                .close_until(Instant::now() + LEAVING_TIME)
-        };
+    /// As [`WriteBack::commit_queue`]; [`FsError::Io`] if a deferred change was rejected, until a caller who `may_unmount` has got
+    /// that error.
+    pub async fn prepare_to_leave(self: &Arc<Self>, may_unmount: bool) -> Result<(), FsError> {
         loop {
-            close();
+            self.stop_deferring();
             if self.expose(&mut self.leases.lock().queue).is_none() {
-                return self.report_to_unmount();
+                break;
             }
             self.commit_queue().await?;
         }
+        check_interrupted().await?;
+        self.report_to_unmount(may_unmount)
+    }
+
+    pub(super) fn stop_deferring(&self) {
+        self.leases
+            .lock()
+            .queue
+            .close_until(Instant::now() + LEAVING_TIME);
     }
 
     pub(crate) fn note_removal(&self) {

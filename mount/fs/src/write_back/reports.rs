@@ -49,14 +49,12 @@ impl Reports {
         }
     }
 
-    /// Returns the result of an unmount: an error if any change was rejected since the previous attempt. Clears all reports.
-    pub(super) fn unmount(&mut self) -> Result<(), FsError> {
-        self.affected.clear();
-        if std::mem::take(&mut self.is_due_at_unmount) {
-            Err(FsError::Io)
-        } else {
-            Ok(())
-        }
+    /// Returns the result of an unmount: an error if any change was rejected since the previous attempt. Only a caller who
+    /// `may_unmount` counts as an attempt. The reports to syncs stay, because the unmount may fail.
+    pub(super) fn unmount(&mut self, may_unmount: bool) -> Result<(), FsError> {
+        let is_due = self.is_due_at_unmount;
+        self.is_due_at_unmount &= !may_unmount;
+        if is_due { Err(FsError::Io) } else { Ok(()) }
     }
 }
 
@@ -77,7 +75,16 @@ mod tests {
             [0, 1].map(|_| reports.sync(unsynced, later)),
             [Err(FsError::Io), Ok(())]
         );
-        assert_eq!([0, 1].map(|_| reports.unmount()), [Err(FsError::Io), Ok(())]);
+        assert_eq!([0, 1].map(|_| reports.unmount(true)), [Err(FsError::Io), Ok(())]);
+    }
+
+    #[test]
+    fn announced_unmount_hides_nothing() {
+        let (mut reports, now, file) = (Reports::default(), Instant::now(), InodeNumber(1));
+        reports.add([file], now);
+        let results = [false, true].map(|may_unmount| reports.unmount(may_unmount));
+        assert_eq!(results, [Err(FsError::Io); 2]);
+        assert_eq!(reports.sync(file, now), Err(FsError::Io));
     }
 
     #[test]

@@ -1,0 +1,86 @@
+//! Serves stat(2) and statfs(2).
+//!
+//! umount(8) makes both calls on the mount point, and uses the mount table instead if they fail. They fail for that program alone:
+//! - statfs(2) always, because it reports the type `fuse` without the subtype, and umount(8) would then skip the unmount helper.
+//! - stat(2) if it is slow, so that a mount with nothing to commit can be unmounted without a quorum.
+
+use std::time::Duration;
+
+use fuser::{FileHandle, INodeNo, ReplyStatfs, Request};
+use quorumfs_fs::Cluster;
+use quorumfs_proto::{Attributes, FsError};
+
+use super::adapter::{FuseAdapter, Refuse};
+use super::replies::reply_space;
+use super::system_call;
+use crate::statistics::Verb;
+
+/// The time for which umount(8) waits for each of its calls.
+const UMOUNT_WAIT: Duration = Duration::from_secs(1);
+
+impl<C: Cluster> FuseAdapter<C> {
+    /// Serves stat(2) and statx(2).
+    pub(super) fn get_attributes<Reply: Refuse>(
+        &self,
+        (request, reply): (&Request, Reply),
+        (inode, handle): (INodeNo, Option<FileHandle>),
+        respond: impl FnOnce(Reply, Attributes) + Send + 'static,
+    ) {
+        let (is_root, thread) = (inode == INodeNo::ROOT, request.pid());
+        let (inode, handle) = (self.cluster_inode(inode), handle.map(u64::from));
+        self.serve(
+            (Verb::GetAttributes, request, reply),
+            move |fs| async move {
+                if is_root {
+                    unless_umount_waits(thread, Box::pin(fs.attributes(inode?, handle))).await
+                } else {
+                    fs.attributes(inode?, handle).await
+                }
+            },
+            respond,
+        );
+    }
+
+    /// Serves statfs(2).
+    pub(super) fn get_space(&self, request: &Request, inode: INodeNo, reply: ReplyStatfs) {
+        let (is_root, thread) = (inode == INodeNo::ROOT, request.pid());
+        let inode = self.cluster_inode(inode);
+        self.serve(
+            (Verb::Space, request, reply),
+            move |fs| async move {
+                // The query comes first because it commits the queue, which helps if the unmount helper is not installed.
+                let space = unless_umount_waits(thread, Box::pin(fs.free_space(inode?))).await;
+                if is_root && is_umount_probing(thread).await {
+                    return Err(FsError::NotSupported);
+                }
+                space
+            },
+            reply_space,
+        );
+    }
+}
+
+/// Runs `query`, which must be safe to drop. Fails with [`FsError::TimedOut`] if it is slow and `thread` belongs to umount(8).
+async fn unless_umount_waits<T>(
+    thread: u32,
+    mut query: impl Future<Output = Result<T, FsError>> + Unpin,
+) -> Result<T, FsError> {
+    if let Ok(done) = tokio::time::timeout(UMOUNT_WAIT, &mut query).await {
+        return done;
+    }
+    if is_umount_probing(thread).await {
+        return Err(FsError::TimedOut);
+    }
+    query.await
+}
+
+/// Whether `thread` belongs to umount(8), and is not already unmounting a filesystem further down the tree.
+async fn is_umount_probing(thread: u32) -> bool {
+    let looking = quorumfs_runtime::blocking(move || {
+        let is_unmounting =
+            || matches!(system_call::of_thread(thread), Ok(Some(call)) if call.number == libc::SYS_umount2);
+        std::fs::read(format!("/proc/{thread}/comm")).is_ok_and(|name| name == b"umount\n")
+            && !is_unmounting()
+    });
+    looking.await.unwrap_or(false)
+}
