@@ -11,7 +11,6 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -19,6 +18,8 @@ use nix::mount::{MntFlags, MsFlags};
 use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
+use parking_lot::Mutex;
+use quorumfs_fs::AccessTime;
 use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::fusermount;
@@ -249,8 +250,8 @@ pub enum Urgency {
 }
 
 impl Mounted {
-    /// Keeps `noatime` true while this mount is `ro` or `noatime`. FUSE does not report remounts, so this watches the mount table.
-    pub async fn follow_remounts(self, noatime: Arc<AtomicBool>) -> io::Result<()> {
+    /// Keeps `access_time` in line with the options of this mount. FUSE does not report remounts, so this watches the mount table.
+    pub async fn follow_remounts(self, access_time: Arc<Mutex<AccessTime>>) -> io::Result<()> {
         let file = File::open(mount_table::PATH)?;
         // SAFETY: `table` owns the file, so the descriptor stays open and unchanged while it is registered.
         let table = unsafe { AsyncFd::register_with_interest(file, Interest::PRIORITY) }?;
@@ -259,10 +260,11 @@ impl Mounted {
                 .await
                 .map_err(io::Error::other)??;
             if let Some(own) = mounts.iter().find(|mount| mount.device == self.device_number) {
-                noatime.store(
-                    own.option("ro").or(own.option("noatime")).is_some(),
-                    Ordering::Relaxed,
-                );
+                *access_time.lock() = match own.option("ro").or(own.option("noatime")) {
+                    Some(_) => AccessTime::Never,
+                    None if own.option("relatime").is_some() => AccessTime::Relative,
+                    None => AccessTime::Strict,
+                };
             }
             table.ready(Interest::PRIORITY).await?.clear_ready();
         }

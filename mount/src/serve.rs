@@ -12,7 +12,6 @@ use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::{FutureExt as _, TryFutureExt as _};
@@ -34,7 +33,7 @@ use crate::fuse::{FuseAdapter, serve_kernel};
 use crate::guard::Guard;
 use crate::mountpoint::{MountPoint, MountPointError, Mounted, Unmounting, Urgency};
 use crate::options::{Access, CACHE_BYTES_MAX, MountRequest};
-use quorumfs_fs::{Cluster, Durability, Filesystem, FsOptions, Synchronous, spawn_commit};
+use quorumfs_fs::{AccessTime, Cluster, Durability, Filesystem, FsOptions, Synchronous, spawn_commit};
 
 /// Maximum time that a stopping mount keeps serving. This leaves time to flush before a service manager kills it after 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -424,11 +423,12 @@ async fn start(
         } else {
             Access::Owner
         });
-    let noatime = Arc::clone(&adapter.noatime);
-    noatime.store(
-        flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME),
-        Ordering::Relaxed,
-    );
+    let access_time = Arc::clone(&adapter.access_time);
+    if flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME) {
+        *access_time.lock() = AccessTime::Never;
+    } else if flags.contains(MsFlags::MS_STRICTATIME) {
+        *access_time.lock() = AccessTime::Strict;
+    }
     let (mounted, device) = mount_point.mount(&request.source, flags, access)?;
     // From here on, accesses to the directory wait for this process. The root is claimed before the kernel can cache its owner.
     if request.options.claims_root
@@ -449,7 +449,7 @@ async fn start(
             return Err(ServeError::system("serve the mount")(error));
         }
     };
-    let following = mounted.clone().follow_remounts(noatime);
+    let following = mounted.clone().follow_remounts(access_time);
     quorumfs_runtime::spawn(following.inspect_err(|error| {
         tracing::warn!(%error, "cannot watch the mount table; a remount will not affect access times");
     }));

@@ -1,4 +1,4 @@
-//! Access times, by the `relatime` rule of mount(8).
+//! Access times, by the `relatime` rule of mount(8) unless the mount has `strictatime`.
 //!
 //! A read updates atime if the file has changed since the last update, or after a day. Applications can thus tell whether the latest
 //! data was read, while most reads change nothing. Updates are collected here and sent in batches, so reads never wait for them.
@@ -12,6 +12,7 @@ use quorumfs_proto::{Attributes, Command, InodeNumber, Operation, Timestamp};
 
 use crate::Cluster;
 use crate::handles::SharedInode;
+use crate::open_flags::AccessTime;
 
 /// The age of an atime at which any read updates it, as in Linux.
 const COUNTS_AFTER_S: i64 = 24 * 3600;
@@ -33,14 +34,14 @@ struct Times {
 }
 
 impl AccessTimes {
-    pub(crate) fn note_read<Put>(&self, node: &SharedInode<Put>, now: Timestamp) {
+    pub(crate) fn note_read<Put>(&self, node: &SharedInode<Put>, rule: AccessTime, now: Timestamp) {
         let mut state = node.state.lock();
         let Some(committed) = &mut state.committed else {
             return;
         };
         // The cluster does not know of the last read yet.
         self.complete(committed);
-        if counts(committed, now) {
+        if rule == AccessTime::Strict || counts(committed, now) {
             committed.atime = now;
             self.add(node.inode, now);
         }

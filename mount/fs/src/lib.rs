@@ -99,7 +99,7 @@ pub use self::handles::Handle;
 pub use self::leased::Leases;
 pub use self::locks::{FileLocks, WantedLock};
 pub use self::metadata::Metadata;
-pub use self::open_flags::OpenFlags;
+pub use self::open_flags::{AccessTime, OpenFlags};
 pub use self::pages::{KernelPages, PageCache};
 pub use self::quota::FreeSpace;
 pub use self::recent_lookups::ThreadId;

@@ -15,8 +15,20 @@ pub struct OpenFlags {
     pub direct: bool,
     /// O_SYNC or O_DSYNC: each write is durable when it returns.
     pub sync: bool,
-    /// O_NOATIME: reads do not update atime.
-    pub keeps_atime: bool,
+    /// The reads that update atime.
+    pub access_time: AccessTime,
+}
+
+/// The reads that update atime; see mount(8).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AccessTime {
+    /// None: `noatime` or O_NOATIME.
+    Never,
+    /// The first after a change or after a day: `relatime`.
+    #[default]
+    Relative,
+    /// All: `strictatime`.
+    Strict,
 }
 
 impl OpenFlags {
@@ -38,7 +50,10 @@ impl From<i32> for OpenFlags {
             exclusive: flags & libc::O_EXCL != 0,
             direct: flags & libc::O_DIRECT != 0,
             sync: flags & libc::O_DSYNC != 0,
-            keeps_atime: flags & libc::O_NOATIME != 0,
+            access_time: match flags & libc::O_NOATIME {
+                0 => AccessTime::Relative,
+                _ => AccessTime::Never,
+            },
         }
     }
 }

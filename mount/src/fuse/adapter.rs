@@ -3,7 +3,6 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -12,6 +11,7 @@ use bytes::Bytes;
 use fuser::{Errno, INodeNo, Owner, ReplyWrite, ReplyXattr, Request};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use quorumfs_client::LeaseHolder;
 use quorumfs_measure::Ending;
 use quorumfs_proto::lease::RecalledInode;
@@ -32,7 +32,7 @@ use crate::errno::errno;
 use crate::options::Access;
 use crate::statistics::{Statistics, Verb, attribute_value};
 use quorumfs_fs::interrupt::{Caller, Callers, InterruptedBy, run_interrupted};
-use quorumfs_fs::{Cluster, Filesystem, NewFile, Opened, Pending};
+use quorumfs_fs::{AccessTime, Cluster, Filesystem, NewFile, Opened, Pending};
 
 /// A reply that can carry an error. It sends EIO if it is dropped unused.
 pub trait Refuse: Send + 'static {
@@ -75,8 +75,8 @@ pub struct FuseAdapter<C: Cluster> {
     pub(super) callers: Arc<Callers>,
     pub(super) access: Access,
     pub(super) lock_owners: Arc<LockOwners>,
-    /// Whether the mount is currently `ro` or `noatime`.
-    pub(crate) noatime: Arc<AtomicBool>,
+    /// The access time option that the mount currently has; `ro` counts as `noatime`.
+    pub(crate) access_time: Arc<Mutex<AccessTime>>,
     pub(super) payloads: WaitingPayloads,
 }
 
@@ -156,7 +156,7 @@ impl<C: Cluster> FuseAdapter<C> {
             callers: Arc::default(),
             access: Access::Owner,
             lock_owners: Arc::default(),
-            noatime: Arc::default(),
+            access_time: Arc::default(),
             runtime,
             statistics: Arc::new(Statistics::new(tasks)),
             payloads: WaitingPayloads::new(),

@@ -1,14 +1,13 @@
 //! Serves the requests that open, create, write, resize or copy files.
 
 use std::ffi::OsStr;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fuser::{
     FileHandle, INodeNo, ReplyAttr, ReplyCreate, ReplyEmpty, ReplyLseek, ReplyOpen, ReplyWrite, Request,
     WriteFlags,
 };
-use quorumfs_fs::{Cluster, NewFile, OpenFlags, Opened, Order, Sought};
+use quorumfs_fs::{AccessTime, Cluster, NewFile, OpenFlags, Opened, Order, Sought};
 use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges};
 use quorumfs_proto::{Attributes, FsError, Name};
 
@@ -26,10 +25,13 @@ const COPY_BYTES_MAX: u64 = 1 << 30;
 const FMODE_EXEC: i32 = 0x20;
 
 impl<C: Cluster> FuseAdapter<C> {
-    /// Converts the flags of open(2), and adds O_NOATIME if the mount is `ro` or `noatime`.
+    /// Converts the flags of open(2), and applies the mount's access time option unless they include O_NOATIME.
     fn effective_flags(&self, flags: i32) -> OpenFlags {
-        let noatime = self.noatime.load(Ordering::Relaxed);
-        (flags | if noatime { libc::O_NOATIME } else { 0 }).into()
+        let mut flags = OpenFlags::from(flags);
+        if flags.access_time != AccessTime::Never {
+            flags.access_time = *self.access_time.lock();
+        }
+        flags
     }
 
     /// Serves open(2) of an existing file.

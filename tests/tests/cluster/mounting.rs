@@ -22,6 +22,7 @@ export PATH=/run/bin:/usr/sbin:/usr/bin:/sbin:/bin QUORUMFS_BIN_DIR=/run/bin QUO
 user() { setpriv --reuid 65534 --regid 65534 --clear-groups "$@"; }
 gone() { ! grep -q " $1 " /proc/mounts; }
 await() { for _ in $(seq 600); do if "$@"; then return; fi; sleep 0.1; done; echo "timed out: $*" >&2; exit 1; }
+await_failure() { attempt() { (fails "$@"); }; await attempt "$@"; }
 process() { pgrep -o -f "mount.* $m( |\$)"; }
 m=/run/home/m sample=/run/home/state/mnt nodes=127.0.0.1:3030,localhost:3030
 "#;
@@ -37,6 +38,50 @@ fn run_isolated(name: &str, script: &str) {
         workspace_directory().join("scripts").display(),
         sandbox.make_directory("home").display(),
     ));
+}
+
+#[test]
+fn umount_needs_no_cluster_if_nothing_is_pending() {
+    let script = r#"
+        scripts/cluster.sh up --nodes 1
+        mount -t quorumfs $nodes $m
+        exec 3<$m
+        umount -r $m
+        grep " $m fuse.quorumfs ro," /proc/mounts
+        exec 3<&-
+        kill -9 $(process)
+        await_failure 'not connected' ls $m
+        umount $m
+        gone $m
+        quorumfs --node 127.0.0.1:8081 snapshot create nightly
+        mount -t quorumfs -o snapshot=nightly $nodes $m
+        rmdir $sample/.snapshots/nightly
+        await_failure Stale ls $m
+        umount $m
+        gone $m
+        echo text >$sample/file
+        mount -t quorumfs $nodes $m
+        cat $m/file
+        scripts/cluster.sh kill 1
+        timeout 30 umount $m
+        gone $m
+    "#;
+    run_isolated("umount-idle", script);
+}
+
+#[test]
+fn strictatime_records_every_read() {
+    let script = r#"
+        scripts/cluster.sh up --nodes 1
+        mount -t quorumfs -o strictatime $nodes $m
+        echo text >$m/file
+        atime_after_read() { cat $m/file >/dev/null; stat -c %x $m/file; }
+        [ "$(atime_after_read)" != "$(atime_after_read)" ]
+        mount -o remount,relatime,nostrictatime $m
+        is_relative() { [ "$(atime_after_read)" = "$(atime_after_read)" ]; }
+        await is_relative
+    "#;
+    run_isolated("strictatime", script);
 }
 
 #[test]

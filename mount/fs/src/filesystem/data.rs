@@ -20,7 +20,7 @@ use super::Filesystem;
 use crate::caches::page_tail::{Order, PageWrite, Reader};
 use crate::handles::{Handle, OpenFile, Scope};
 use crate::interrupt::check_interrupted;
-use crate::open_flags::OpenFlags;
+use crate::open_flags::{AccessTime, OpenFlags};
 use crate::readahead::ReadaheadLimits;
 use crate::seek::{Found, Sought, find};
 use crate::{Cluster, Durability, OpenInode, Put, Synchronous};
@@ -67,8 +67,9 @@ impl<C: Cluster> Filesystem<C> {
         if !file.flags.read {
             return Err(FsError::NotPermitted);
         }
-        if self.options.access_times && !file.flags.keeps_atime && !file.node.inode.is_past() {
-            self.access_times.note_read(&file.node, self.cluster.now());
+        let rule = file.flags.access_time;
+        if self.options.access_times && rule != AccessTime::Never && !file.node.inode.is_past() {
+            self.access_times.note_read(&file.node, rule, self.cluster.now());
         }
         let bytes = self
             .reads

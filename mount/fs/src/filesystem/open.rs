@@ -12,8 +12,8 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation
 use super::Filesystem;
 use crate::caches::page_versions::DropId;
 use crate::handles::{Handle, OpenFile, Scope};
-use crate::interrupt::check_interrupted;
-use crate::open_flags::OpenFlags;
+use crate::interrupt::{check_interrupted, interruptible};
+use crate::open_flags::{AccessTime, OpenFlags};
 use crate::queue::Deferral;
 use crate::recent_lookups::ThreadId;
 use crate::send::entry_of;
@@ -185,7 +185,8 @@ impl<C: Cluster> Filesystem<C> {
         Opened {
             handle: self.open.add(node, flags, drop_id),
             direct_io: flags.append,
-            keep_cache: drop_id.is_none(),
+            // Reads from the page cache do not reach the mount, and would not update atime.
+            keep_cache: drop_id.is_none() && flags.access_time != AccessTime::Strict,
         }
     }
 
