@@ -1,10 +1,13 @@
 //! Routes metadata queries and changes to the cache, the write-back queue or the cluster.
 //!
 //! A query is served from the cache if a lease covers it. Otherwise it goes to the cluster, after the deferred changes that
-//! affect it are committed. Under a lease, listings are fetched in large pages with attributes, so that later calls for the
-//! individual files need no request. A change is deferred if possible, and otherwise sent after the entries that must precede it.
+//! affect it are committed; while they wait for disk space, they are applied to the reply instead ([`overlay`]). Under a lease, listings
+//! are fetched in large pages with attributes, so that later calls for the individual files need no request.
+//!
+//! A change is deferred if possible, and otherwise sent after the entries that must precede it.
 
 mod acl;
+mod overlay;
 
 use std::sync::Arc;
 
@@ -15,6 +18,7 @@ use quorumfs_proto::query::{DirectoryPage, EntryDetail, Reply, TypedQuery};
 use quorumfs_proto::{Command, FsError, Operation, Outcome, Query};
 
 pub(crate) use self::acl::inherit;
+use self::overlay::Overlay;
 use crate::handles::OpenFiles;
 use crate::interrupt::interruptible;
 use crate::leased::Leases;
@@ -67,19 +71,41 @@ impl<C: Cluster> Metadata<C> {
         }
     }
 
-    async fn query_cluster(&self, mut query: Query) -> Result<Reply, FsError> {
+    async fn query_cluster(&self, query: Query) -> Result<Reply, FsError> {
+        loop {
+            match self.query_after_queue(query.clone()).await {
+                Err(FsError::NoSpace) => {}
+                replied => return replied,
+            }
+            let (decided, changes) = {
+                let queue = &self.leases.lock().queue;
+                (queue.decided(), queue.queued_changes())
+            };
+            let cluster = &*self.cluster;
+            let replied = Box::pin(interruptible(Overlay { cluster, changes }.answer(&query))).await;
+            // If the queue has moved on, data may have been committed to a file that the reply shows as empty.
+            if self.leases.lock().queue.decided() == decided {
+                return replied;
+            }
+        }
+    }
+
+    /// Commits the queue for a query. Fails immediately if the queue is waiting for space, because it is retried anyway.
+    async fn commit_queue(&self) -> Result<(), FsError> {
+        if self.write_back.is_stalled() {
+            return Err(FsError::NoSpace);
+        }
+        self.write_back.commit_queue().await
+    }
+
+    /// Fails with [`FsError::NoSpace`] if the reply depends on entries that cannot be committed.
+    async fn query_after_queue(&self, mut query: Query) -> Result<Reply, FsError> {
         let is_concerned = {
             let leased = self.leases.lock();
             leased.queue.concerns(&leased.view, &query)
         };
         if is_concerned {
-            if let Err(error) = self.write_back.commit_queue().await {
-                let leased = self.leases.lock();
-                // While the queue waits for disk space, everything that it does not change stays readable.
-                if error != FsError::NoSpace || leased.queue.changes_reply(&leased.view, &query) {
-                    return Err(error);
-                }
-            }
+            self.commit_queue().await?;
             if let Some(known) = self.leases.cached_reply(&query) {
                 return known;
             }
@@ -97,7 +123,7 @@ impl<C: Cluster> Metadata<C> {
         let ask = || interruptible(self.cluster.query_covered(query.clone()).map(Ok));
         let mut replied = ask().await?;
         if self.leases.lock().is_ahead_of(&replied.value) {
-            self.write_back.commit_queue().await?;
+            self.commit_queue().await?;
             replied = ask().await?;
         }
         self.leases.keep_reply(&query, &replied, undecided);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use quorumfs_proto::lease::Allowance;
-use quorumfs_proto::{InodeNumber, Name, Operation, Outcome, Query, Timestamp};
+use quorumfs_proto::{Attributes, InodeNumber, Name, Operation, Outcome, Query, Timestamp};
 
 use crate::caches::lease_view::LeaseView;
 use crate::counted::Counted;
@@ -23,6 +23,9 @@ pub(crate) struct Change {
     pub(crate) operations: [Operation; 2],
     pub(crate) inodes: Vec<InodeNumber>,
     pub(crate) names: Vec<(InodeNumber, Name)>,
+    /// The attributes of `inodes`, and the entries of `names`, after the change.
+    pub(crate) predicted: Vec<Attributes>,
+    pub(crate) named: Vec<Option<quorumfs_rules::Entry>>,
     /// The inode that it creates, moves, links, removes or changes.
     pub(crate) subject: InodeNumber,
     /// The new inode.
@@ -93,7 +96,7 @@ pub(crate) struct WriteBackQueue<File> {
     last_at: Timestamp,
     /// [`LeaseView::clears`] when the last entry was added. If the cache was cleared since, the leases may have expired.
     clears: u64,
-    /// Nothing is deferred until this time, because an unmount is in progress.
+    /// Nothing is deferred until this time, because an unmount or the stop of a node is in progress.
     closed_until: Option<Instant>,
 }
 
@@ -127,6 +130,15 @@ impl<File> WriteBackQueue<File> {
 
     pub(crate) fn entries(&self) -> &VecDeque<(Instant, Entry<File>)> {
         &self.entries
+    }
+
+    /// Returns the changes of names and attributes, oldest first.
+    pub(crate) fn queued_changes(&self) -> Vec<Arc<Change>> {
+        let changes = self.entries.iter().filter_map(|(_, entry)| match entry {
+            Entry::Change(change) => Some(Arc::clone(change)),
+            Entry::Content { .. } => None,
+        });
+        changes.collect()
     }
 
     pub(crate) fn appending(&self) -> &HashMap<InodeNumber, (File, u64)> {
@@ -340,7 +352,7 @@ impl<File> WriteBackQueue<File> {
     }
 
     /// Whether an entry changes the name or inode that `query` refers to.
-    pub(crate) fn changes_reply(&self, view: &LeaseView, query: &Query) -> bool {
+    fn changes_reply(&self, view: &LeaseView, query: &Query) -> bool {
         match query {
             Query::Lookup { parent, name } => {
                 self.created.contains_key(parent)

@@ -259,3 +259,45 @@ async fn p1_a_late_rename_does_not_move_what_another_mount_has_written() {
     assert_eq!(text_at(&other, "d/config").await, "old");
     assert_eq!(text_at(&other, "d/temporary").await, "half");
 }
+
+#[tokio::test]
+async fn stalled_queue_stays_readable() {
+    let (cluster, one, _) = two_mounts();
+    let directory = directory_of(&one, "d").await;
+    save(&one, directory, "kept", b"kept").await;
+    save(&one, directory, "moved", b"moved").await;
+    one.fsync_directory(directory).await.unwrap();
+    let names_in = async |directory| {
+        let page = one.directories().list_directory(directory, 0).await.unwrap();
+        let names = page.entries.iter().map(|entry| entry.name.to_string());
+        let mut names = Vec::from_iter(names.filter(|name| !name.starts_with("first-")));
+        names.sort();
+        names
+    };
+    let new = make_directory(&one, directory, "new").await;
+    save(&one, new, "file", b"queued").await;
+    one.lookup(directory, b"renamed").await.unwrap_err();
+    one.rename(directory, b"moved", directory, b"renamed", RenameMode::Replace)
+        .await
+        .unwrap();
+    cluster.is_full.store(true, SeqCst);
+    assert_eq!(one.fsync_directory(directory).await, Err(FsError::NoSpace));
+    // The cache ends with the leases.
+    one.leases().lock().view.clear();
+    assert_eq!(names_in(ROOT).await, ["d"]);
+    assert_eq!(names_in(directory).await, ["kept", "new", "renamed"]);
+    assert_eq!(names_in(new).await, ["file"]);
+    for (parent, name, text) in [
+        (directory, "kept", "kept"),
+        (directory, "renamed", "moved"),
+        (new, "file", "queued"),
+    ] {
+        let file = one.lookup(parent, name.as_bytes()).await.unwrap();
+        assert_eq!(file.size, text.len() as u64);
+        assert_eq!(content(&one, file.inode).await, text);
+    }
+    for parent in [directory, new] {
+        assert_eq!(one.lookup(parent, b"moved").await, Err(FsError::NotFound));
+    }
+    assert!(has_entries(&one));
+}

@@ -101,6 +101,8 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
         ],
         inodes: Vec::new(),
         names: Vec::new(),
+        predicted: Vec::new(),
+        named: Vec::new(),
         subject: inode,
         created: None,
         removed,
@@ -125,7 +127,9 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
         });
         view.set_name(directory, &name, state);
         change.names.push((directory, name));
+        change.named.push(entry);
     }
+    change.predicted.clone_from(&touched);
     let outcome = Outcome {
         results: vec![result],
         touched,
