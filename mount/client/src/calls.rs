@@ -34,8 +34,8 @@ use crate::node_addresses::NodeAddresses;
 /// Maximum number of concurrent queries of one client; further ones wait. This many are enough to saturate a connection, even with
 /// small responses.
 pub(crate) const QUERIES_MAX: usize = 256;
-/// Maximum number of concurrent calls that open, keep alive and close sessions.
-const SESSION_CALLS_MAX: usize = 4;
+/// Maximum number of concurrent calls that open, keep alive and close sessions, plus the reserved query.
+const SESSION_CALLS_MAX: usize = 5;
 
 /// The protocol of metadata calls.
 pub(crate) struct Calls;

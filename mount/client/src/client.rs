@@ -33,6 +33,7 @@ use crate::leader_link::{LeaderLink, Protocol};
 use crate::mutation::{Abandoned, Mutator};
 use crate::options::{ClientOptions, ConnectError};
 use crate::renewal::renew_leases;
+use crate::reserve::has_reserve;
 use crate::session::Sessions;
 use crate::time_limit::has_time_limit;
 
@@ -381,8 +382,10 @@ impl crate::interface::Cluster for Client {
 
     async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
         let answered = Box::pin(self.bounded_by_silence(&self.inner.no_progress, async {
-            let permit = self.inner.queries.acquire().await;
-            let _permit = permit.expect("never closed");
+            let _permit = match has_reserve() {
+                true => None,
+                false => Some(self.inner.queries.acquire().await.expect("never closed")),
+            };
             let call = codec::encode(&ClientRequest::Query(query));
             let (reply, _) = self
                 .inner

@@ -5,14 +5,17 @@
 //! number) or [`TakenLane::unused`] (the number was never sent). A lane that is dropped without either call is never used again,
 //! because its mutation may still be applied.
 //!
-//! Lanes are taken last in, first out, so that a client with one call at a time uses one lane.
+//! Lanes are taken last in, first out, so that a client with one call at a time uses one lane. One lane is kept free for the
+//! answers to recalls ([`crate::reserve`]).
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::{Lane, RequestId, SessionId};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::reserve::has_reserve;
 
 /// The lanes of one session.
 #[derive(Debug)]
@@ -22,6 +25,8 @@ pub(crate) struct Lanes {
     free: Mutex<Vec<(Lane, u64)>>,
     /// One permit for each free lane.
     permits: Semaphore,
+    /// One permit for each lane that a caller without access to the reserve may still take.
+    unreserved: Semaphore,
 }
 
 /// A lane that carries a mutation.
@@ -30,6 +35,7 @@ pub(crate) struct TakenLane {
     lanes: Arc<Lanes>,
     lane: Lane,
     sequence: u64,
+    has_reserve: bool,
 }
 
 impl Lanes {
@@ -38,24 +44,36 @@ impl Lanes {
             session,
             free: Mutex::new((0..LANES_MAX).rev().map(|lane| (Lane(lane), 1)).collect()),
             permits: Semaphore::new(usize::from(LANES_MAX)),
+            unreserved: Semaphore::new(usize::from(LANES_MAX) - 1),
         })
     }
 
     /// Waits for a lane, in the order of the callers. `None` after the session was lost.
     pub(crate) async fn take(self: &Arc<Self>) -> Option<TakenLane> {
-        // The permit is added back when the lane is freed, which never happens if its mutation has no result.
-        self.permits.acquire().await.ok()?.forget();
+        let has_reserve = has_reserve();
+        let unreserved = match has_reserve {
+            true => None,
+            false => Some(self.unreserved.acquire().await.ok()?),
+        };
+        let permit = self.permits.acquire().await.ok()?;
+        // The permits are added back when the lane is freed, which never happens if its mutation has no result.
+        unreserved
+            .into_iter()
+            .chain([permit])
+            .for_each(SemaphorePermit::forget);
         let (lane, sequence) = self.free.lock().pop().expect("as many permits as free lanes");
         Some(TakenLane {
             lanes: self.clone(),
             lane,
             sequence,
+            has_reserve,
         })
     }
 
     /// Ends the lanes because the session is lost: [`Lanes::take`] returns `None`.
     pub(crate) fn close(&self) {
         self.permits.close();
+        self.unreserved.close();
     }
 }
 
@@ -81,6 +99,7 @@ impl TakenLane {
     fn free_from(&self, sequence: u64) {
         self.lanes.free.lock().push((self.lane, sequence));
         self.lanes.permits.add_permits(1);
+        self.lanes.unreserved.add_permits(usize::from(!self.has_reserve));
     }
 }
 
@@ -102,7 +121,9 @@ mod tests {
                 sequence: 1
             }
         );
-        let rest: Vec<TakenLane> = std::iter::from_fn(take).collect();
+        let mut rest: Vec<TakenLane> = std::iter::from_fn(take).collect();
+        let reserved = crate::with_reserve(lanes.take()).now_or_never().flatten();
+        rest.push(reserved.expect("one lane is reserved"));
         assert_eq!(rest.len(), usize::from(LANES_MAX) - 1);
         let mut seen: Vec<Lane> = rest.iter().map(|taken| taken.lane).collect();
         seen.push(first.lane);

@@ -19,7 +19,7 @@
 //! The main modules, from the top down:
 //!
 //! - `client`: implements the `Cluster` trait of `interface` for a real cluster, with timeouts.
-//! - `time_limit`: exempts work from the timeouts.
+//! - `time_limit`: exempts work from the timeouts. `reserve`: gives the answers to recalls a lane and a query of their own.
 //! - `keep_alive`: keep-alives, replacement of a lost session, release of unlinked inodes.
 //! - `mutation`: runs one mutation exactly once.
 //! - `session`, `lanes`, `chunk`: the state of one session.
@@ -59,6 +59,7 @@ mod mutation;
 mod node_addresses;
 mod options;
 mod renewal;
+mod reserve;
 mod retired;
 mod session;
 mod sources;
@@ -76,4 +77,5 @@ pub use interface::{
 pub use options::{ClientOptions, ConnectError};
 pub use quorumfs_flow::Activity;
 pub use quorumfs_wire::mount_token::MountToken;
+pub use reserve::with_reserve;
 pub use time_limit::{has_time_limit, without_time_limit};

@@ -9,7 +9,8 @@
 //! Invariants:
 //! - An entry changes only inodes that this mount *owns*: it has a write lease on them, or created them since the last recall. A
 //!   commit therefore never waits for another mount's queue, and other mounts must recall a lease to see these inodes.
-//! - Any recall of a write lease commits all earlier entries.
+//! - Any recall of a write lease commits all earlier entries. That commit has a reserved lane, and needs no memory or lock that a
+//!   call which waits for another mount could hold.
 //! - The queue holds no more than the leases allow, or than the mount can commit in about a second ([`crate::drain_limit`]).
 //! - The cached state of an inode, if there is any, is its state in the cluster with all entries applied.
 //! - After a crash, a prefix of the entries has taken effect.
@@ -33,7 +34,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture, join_all};
 use parking_lot::Mutex;
-use quorumfs_client::{WriteBackHolder, has_time_limit};
+use quorumfs_client::{WriteBackHolder, has_time_limit, with_reserve};
 use quorumfs_proto::limits::{COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, INLINE_BYTES_MAX};
 use quorumfs_proto::{FsError, InodeNumber};
 
@@ -67,6 +68,8 @@ struct Turn {
     incident: Incident,
     /// When the last attempt failed for lack of space.
     stalled_at: Option<Instant>,
+    /// The last entry of a batch with a conflict. Its entries are sent singly, because each rejection may take the leader seconds.
+    singly_through: u64,
 }
 
 /// Receives recalls of write leases. The reference is weak, because [`WriteBack`] owns the cluster client.
@@ -301,9 +304,8 @@ impl<C: Cluster> WriteBack<C> {
             }
             turn.incident.end_after(decided);
             let began = Instant::now();
-            let committed = self
-                .commit_entries(&entries, decided, was_sent, &mut turn.incident)
-                .await;
+            let committing = self.commit_entries(&entries, decided, was_sent, turn);
+            let committed = with_reserve(Box::pin(committing)).await;
             self.note_space(turn, committed == Err(FsError::NoSpace));
             let count = match committed {
                 // The session has ended meanwhile. The entries are now sent one by one, which shows whether they took effect.
@@ -352,15 +354,19 @@ impl<C: Cluster> WriteBack<C> {
         entries: &[Entry<OpenInode<C>>],
         decided: u64,
         was_sent: bool,
-        incident: &mut Incident,
+        turn: &mut Turn,
     ) -> Result<usize, FsError> {
+        let incident = &mut turn.incident;
         let _lock = match &entries[0] {
             Entry::Change(_) => None,
             Entry::Content { file, .. } => Some(lock_after_append(file).await?),
         };
-        if !was_sent && !incident.is_open() && !self.is_stalled() && entries.len() > 1 {
+        let goes_singly =
+            was_sent || decided < turn.singly_through || incident.is_open() || self.is_stalled();
+        if !goes_singly && entries.len() > 1 {
             match self.commit_together(entries, decided).await {
                 Err(error) if error.is_undecided() => return Err(error),
+                Err(FsError::Stale) => turn.singly_through = decided + entries.len() as u64,
                 // Send the first entry alone, to find out which entry was rejected.
                 Ok(0) | Err(_) => {}
                 committed => return committed,

@@ -8,10 +8,10 @@ use crate::calls::{
     assert_once_and_in_order, connect, created, first_mutation, make, received_requests, write,
 };
 use crate::fake::{Act, Fake};
+use crate::lanes::ORDINARY_LANES;
 use crate::waiting::wait_until;
 use bytes::Bytes;
 use quorumfs_client::Cluster as _;
-use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::{ClientRequest, ClientResponse, Command, FsError, Operation, Refusal};
 
 const MS: Duration = Duration::from_millis(1);
@@ -135,13 +135,13 @@ async fn a_call_that_waits_for_a_lane_is_sent_after_what_was_given_up_meanwhile(
         move |_, call| match call {
             call if is_of(call, &make("given up")) => Act::Lose,
             call if is_of(call, &void()) && undecided.load(Ordering::SeqCst) => unavailable(),
-            call if (1..LANES_MAX).any(|number| is_of(call, &busy(number))) => Act::After(2_000 * MS),
+            call if (1..ORDINARY_LANES).any(|number| is_of(call, &busy(number))) => Act::After(2_000 * MS),
             _ => Act::Normal,
         }
     });
     let given_up = call(make("given up"));
-    let others: Vec<_> = (1..LANES_MAX).map(|number| call(busy(number))).collect();
-    while received_requests(&fake).len() < usize::from(LANES_MAX) {
+    let others: Vec<_> = (1..ORDINARY_LANES).map(|number| call(busy(number))).collect();
+    while received_requests(&fake).len() < usize::from(ORDINARY_LANES) {
         tokio::time::sleep(MS).await;
     }
     let waiting = call(make("later"));
@@ -160,15 +160,18 @@ async fn a_call_that_waits_for_a_lane_is_sent_after_what_was_given_up_meanwhile(
     undecided.store(false, Ordering::SeqCst);
     created(waiting.await.unwrap());
     let decided = executed(&fake);
-    assert_eq!(decided[usize::from(LANES_MAX) - 1..], [void(), make("later")]);
+    assert_eq!(
+        decided[usize::from(ORDINARY_LANES) - 1..],
+        [void(), make("later")]
+    );
     // The unused lane is free for other calls.
     for round in 0..2 {
-        let all: Vec<_> = (0..LANES_MAX)
+        let all: Vec<_> = (0..ORDINARY_LANES)
             .map(|number| call(make(format!("{round} {number}"))))
             .collect();
         for each in all {
             created(each.await.unwrap());
         }
     }
-    assert_once_and_in_order(&fake, 3 * usize::from(LANES_MAX) + 1);
+    assert_once_and_in_order(&fake, 3 * usize::from(ORDINARY_LANES) + 1);
 }

@@ -327,59 +327,6 @@ async fn a_slow_leader_is_not_left() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn lanes_bound_what_is_under_way() {
-    let fake = Fake::start(1).await;
-    let client = connect(&fake, None).await;
-    fake.on_call(|_, call| match call {
-        ClientRequest::Mutate(_) => Act::After(20 * MS),
-        _ => Act::Normal,
-    });
-    let calls = (0..300).map(|call| {
-        let client = client.clone();
-        tokio::spawn(async move { client.mutate(make(format!("{call}")), &[]).await })
-    });
-    for call in calls.collect::<Vec<_>>() {
-        created(call.await.unwrap());
-    }
-    assert_once_and_in_order(&fake, 300);
-    let world = fake.world.lock();
-    assert_eq!(world.mutations_in_flight_max, usize::from(LANES_MAX));
-    assert_eq!(world.lanes.len(), usize::from(LANES_MAX));
-}
-
-#[tokio::test(crate = "quorumfs_machines")]
-async fn a_dropped_call_is_decided_and_frees_its_lane() {
-    let fake = Fake::start(1).await;
-    let client = connect(&fake, None).await;
-    fake.on_call(first_mutation(|| Act::DoAndBreak));
-    for dropped in 0..100 {
-        let call = client.mutate(make(format!("{dropped}")), &[]);
-        let _ = tokio::time::timeout(Duration::from_micros(dropped * 20), call).await;
-    }
-    created(client.mutate(make("last"), &[]).await);
-    tokio::time::sleep(500 * MS).await;
-    let started = fake.world.lock().executed.len();
-    assert_once_and_in_order(&fake, started);
-    // All lanes are free again.
-    fake.on_call(|_, call| match call {
-        ClientRequest::Mutate(_) => Act::After(300 * MS),
-        _ => Act::Normal,
-    });
-    let calls = (0..usize::from(LANES_MAX)).map(|call| {
-        let client = client.clone();
-        tokio::spawn(async move { client.mutate(make(format!("full-{call}")), &[]).await })
-    });
-    for call in calls.collect::<Vec<_>>() {
-        created(call.await.unwrap());
-    }
-    assert_eq!(
-        fake.world.lock().mutations_in_flight_max,
-        usize::from(LANES_MAX),
-        "no lane was lost"
-    );
-}
-
-#[tokio::test(crate = "quorumfs_machines")]
 async fn without_a_leader_calls_wait_or_end_at_the_time_out() {
     let fake = Fake::start(3).await;
     let patient = connect(&fake, None).await;

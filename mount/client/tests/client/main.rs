@@ -8,6 +8,7 @@ mod calls;
 mod content;
 mod ended;
 mod fake;
+mod lanes;
 mod proxy;
 mod sessions;
 mod waiting;

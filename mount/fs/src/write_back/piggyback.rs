@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use quorumfs_client::with_reserve;
 use quorumfs_proto::{FsError, Operation, Outcome};
 
 use super::WriteBack;
@@ -91,7 +92,8 @@ impl<C: Cluster> WriteBack<C> {
             node: &file,
             packs: &packs,
         };
-        let sent = self.sender.send_together(&[part], &first, &|_| {}).await;
+        // Recalls wait for this command, because it holds the turn.
+        let sent = with_reserve(self.sender.send_together(&[part], &first, &|_| {})).await;
         drop(lock);
         self.open.remove_if_idle(&file);
         match sent {
