@@ -107,7 +107,7 @@ pub use self::reclaim::KernelInodes;
 pub use self::seek::Sought;
 pub use self::snapshots::Snapshots;
 pub use self::unlinked::UnlinkedBy;
-pub use self::write_back::{RecoveryDirectory, WriteBack};
+pub use self::write_back::{DivertedDirectories, RecoveryDirectory, WriteBack};
 pub use quorumfs_client::{Cluster, FreshContent};
 pub use quorumfs_proto::Durability;
 

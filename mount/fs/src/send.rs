@@ -12,7 +12,8 @@ use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::command::{Privileges, Signature, Target};
 use quorumfs_proto::limits::INLINE_BYTES_MAX;
 use quorumfs_proto::{
-    Attributes, Command, FsError, NewChunk, Operation, OperationResult, Outcome, SessionId, Timestamp,
+    Attributes, Command, FsError, InodeNumber, NewChunk, Operation, OperationResult, Outcome, SessionId,
+    Timestamp,
 };
 
 use crate::dirty::DirtyData;
@@ -189,7 +190,7 @@ impl<C: Cluster> Sender<C> {
                         inode: part.node.inode,
                         tenure: queued.tenure,
                         content_version: queued.content_version,
-                        is_named: queued.is_named && !self.unlinked.holds(part.node.inode),
+                        is_named: queued.is_named && !self.has_unlinked(part.node.inode),
                     });
                 }
                 command.operations.push(Operation::Write {
@@ -222,6 +223,11 @@ impl<C: Cluster> Sender<C> {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Whether this mount has removed the last name of `inode`.
+    pub(crate) fn has_unlinked(&self, inode: InodeNumber) -> bool {
+        self.unlinked.holds(inode)
     }
 
     /// Checks that the packs were not written under a lock that has been lost. Data of a deferred close was never written under a

@@ -19,6 +19,7 @@
 
 mod content;
 mod deferral;
+mod diversions;
 mod numbers;
 mod piggyback;
 mod prediction;
@@ -39,6 +40,7 @@ use quorumfs_proto::limits::{COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, I
 use quorumfs_proto::{FsError, InodeNumber};
 
 pub(crate) use self::content::Waiting;
+pub use self::diversions::DivertedDirectories;
 use self::numbers::Numbers;
 pub use self::recovery::RecoveryDirectory;
 use self::rejection::Incident;
@@ -116,6 +118,7 @@ pub struct WriteBack<C: Cluster> {
     /// The number of rejected entries on which a later call may have relied.
     rejections: AtomicU64,
     reports: Mutex<Reports>,
+    diverted: DivertedDirectories,
     /// Locked after [`Leased`], if both are needed.
     numbers: Mutex<Numbers>,
     /// When an application last removed a name, deferred or not.
@@ -147,6 +150,7 @@ impl<C: Cluster> WriteBack<C> {
             is_stalled: AtomicBool::default(),
             rejections: AtomicU64::default(),
             reports: Mutex::default(),
+            diverted: DivertedDirectories::default(),
             numbers: Mutex::default(),
             removed_at: Mutex::default(),
             uploads: Uploads::default(),
@@ -155,6 +159,11 @@ impl<C: Cluster> WriteBack<C> {
 
     pub(crate) fn recovery(&self) -> &Arc<RecoveryDirectory<C>> {
         &self.recovery
+    }
+
+    /// Returns the directories that were created in the recovery directory instead of at their paths.
+    pub fn diverted(&self) -> &DivertedDirectories {
+        &self.diverted
     }
 
     /// Commits the entries up to `last` in a task, which continues if the caller stops waiting, because applications have already

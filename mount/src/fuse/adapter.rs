@@ -27,6 +27,7 @@ use super::lock_owners::LockOwners;
 use super::notifications::Notifications;
 use super::owner_map::OwnerMap;
 use super::payloads::WaitingPayloads;
+use super::places::Places;
 use super::replies::{View, reply_xattr};
 use crate::errno::errno;
 use crate::options::Access;
@@ -143,12 +144,13 @@ impl<C: Cluster> FuseAdapter<C> {
     ) -> FuseAdapter<C> {
         let inodes = InodeMap::new(root);
         let leases = Box::new(Leases(Arc::downgrade(&filesystem)));
+        let places = Arc::new(Places::new(filesystem.write_back().diverted().clone()));
         FuseAdapter {
             filesystem,
             view: View {
                 inodes,
                 owners: OwnerMap::default(),
-                places: Arc::default(),
+                places,
                 dentries: Arc::default(),
                 entrances: Arc::default(),
                 caches: Arc::new(KernelCaches::new(leases, inodes, cache)),
@@ -203,6 +205,9 @@ impl<C: Cluster> FuseAdapter<C> {
 
     /// Translates a kernel inode number to the cluster's.
     pub(super) fn cluster_inode(&self, inode: INodeNo) -> Result<InodeNumber, FsError> {
+        if self.view.places.is_displaced(inode) {
+            return Err(FsError::Stale);
+        }
         let in_snapshot = self.view.entrances.to_cluster(inode);
         in_snapshot.unwrap_or_else(|| self.view.inodes.to_cluster(inode))
     }

@@ -11,12 +11,17 @@
 //! Earlier numbers are remembered because a working directory can keep one in use indefinitely. Earlier names are remembered
 //! because the kernel may cache them, and thus pin the directory, for days.
 //!
+//! A directory that was diverted to the recovery directory always gets a tag. Its untagged number then belongs only to the processes
+//! that still believe it to be where they created it, and their calls fail.
+//!
 //! The table is bounded. An evicted directory gets its untagged number again, so one call may fail if it has moved meanwhile.
 
 use bytes::Bytes;
 use fuser::INodeNo;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
+use quorumfs_fs::DivertedDirectories;
+use quorumfs_proto::InodeNumber;
 use quorumfs_proto::snapshot::INODE_BITS;
 
 use super::inode_map::{MOVED_TAGS_FROM, untagged};
@@ -70,23 +75,13 @@ impl Known {
 /// The locations of the directories that the kernel knows.
 pub struct Places {
     state: Mutex<PlaceTable>,
+    diverted: DivertedDirectories,
 }
 
 struct PlaceTable {
     /// Keyed by the untagged inode number.
     directories: Cache<INodeNo, Known>,
     last_tag: u16,
-}
-
-impl Default for Places {
-    fn default() -> Places {
-        Places {
-            state: Mutex::new(PlaceTable {
-                directories: Cache::new(DIRECTORIES_MAX),
-                last_tag: 0,
-            }),
-        }
-    }
 }
 
 impl PlaceTable {
@@ -97,6 +92,21 @@ impl PlaceTable {
 }
 
 impl Places {
+    pub fn new(diverted: DivertedDirectories) -> Places {
+        Places {
+            state: Mutex::new(PlaceTable {
+                directories: Cache::new(DIRECTORIES_MAX),
+                last_tag: 0,
+            }),
+            diverted,
+        }
+    }
+
+    /// Whether `number` refers to a directory at a place from which it was diverted.
+    pub fn is_displaced(&self, number: INodeNo) -> bool {
+        self.diverted.contains(InodeNumber(number.0))
+    }
+
     /// Returns the kernel's inode number for the directory `plain` (a number without a tag) at `place`.
     pub fn number(&self, plain: INodeNo, place: EntryLocation) -> INodeNo {
         if plain == INodeNo::ROOT {
@@ -109,8 +119,11 @@ impl Places {
             EntryLocation::Above(_) => return known.map_or(plain, |known| known.number(plain)),
             EntryLocation::In(parent, name) => (parent, name),
         };
-        let known = match known {
-            Some(known) if known.parent == parent && known.name == name => return known.number(plain),
+        let needs_tag = self.is_displaced(plain) && known.is_none_or(|known| known.tags.is_empty());
+        let mut known = match known {
+            Some(known) if known.parent == parent && known.name == name && !needs_tag => {
+                return known.number(plain);
+            }
             Some(known) if known.parent == parent => Known {
                 name,
                 ..known.clone()
@@ -132,6 +145,9 @@ impl Places {
                 tags: Vec::new(),
             },
         };
+        if needs_tag && known.tags.is_empty() {
+            known.tags.push(state.next_tag());
+        }
         let number = known.number(plain);
         state.directories.insert(plain, known);
         number
@@ -205,7 +221,7 @@ mod tests {
 
     #[test]
     fn a_directory_keeps_its_number_until_another_mount_moves_it() {
-        let (places, directory) = (Places::default(), INodeNo(7));
+        let (places, directory) = (Places::new(Default::default()), INodeNo(7));
         assert_eq!(places.number(directory, OLD), directory);
         assert_eq!(places.number(directory, OLD), directory);
         let second = places.number(directory, NEW);
@@ -230,7 +246,7 @@ mod tests {
 
     #[test]
     fn a_directory_that_this_mount_moves_keeps_its_number() {
-        let (places, directory) = (Places::default(), INodeNo(7));
+        let (places, directory) = (Places::new(Default::default()), INodeNo(7));
         assert_eq!(places.number(directory, OLD), directory);
         places.moved(directory, INodeNo(11));
         assert_eq!(places.number(directory, NEW), directory);
@@ -243,7 +259,7 @@ mod tests {
 
     #[test]
     fn all_numbers_of_a_directory_are_remembered() {
-        let (places, directory) = (Places::default(), INodeNo(7));
+        let (places, directory) = (Places::new(Default::default()), INodeNo(7));
         assert_eq!(places.numbers(directory), [directory]);
         let mut given = vec![places.number(directory, OLD)];
         for place in [NEW, OLD, NEW] {
@@ -267,7 +283,7 @@ mod tests {
 
     #[test]
     fn tags_are_used_in_turn() {
-        let (places, directory) = (Places::default(), INodeNo(7));
+        let (places, directory) = (Places::new(Default::default()), INodeNo(7));
         let mut last = places.number(directory, OLD);
         for round in 0..2 * usize::from(u16::MAX) {
             let next = places.number(directory, [NEW, OLD][round % 2].clone());

@@ -121,6 +121,7 @@ impl<C: Cluster> Filesystem<C> {
         umask: u16,
         conditions: &[Operation],
     ) -> Result<Attributes, FsError> {
+        let stays_in_place = self.write_back.diverted().watch(parent);
         let mut then = self
             .metadata
             .inherit_permissions(parent, &mut inode, umask)
@@ -136,6 +137,7 @@ impl<C: Cluster> Filesystem<C> {
             .metadata
             .mutate_with(make, &then, Deferral::IfAllowed)
             .await?;
+        stays_in_place()?;
         let made = entry_of(&outcome)?;
         self.recent_lookups.add(made.inode);
         Ok(made)
@@ -160,6 +162,7 @@ impl<C: Cluster> Filesystem<C> {
             name: Name::new(name.to_vec())?,
             existing: IfExists::Refuse,
         };
+        let stays_in_place = self.write_back.diverted().watch(parent);
         let node = self.open.find(inode);
         if let Some(unnamed) = node.as_ref().filter(|node| node.state.lock().is_unlinked()) {
             // The first name publishes the file, so it must not appear if data was lost without the application knowing.
@@ -174,6 +177,7 @@ impl<C: Cluster> Filesystem<C> {
         };
         self.recent_lookups.add(inode);
         self.unlinked.linked(inode);
+        stays_in_place()?;
         match outcome.attributes_of(inode) {
             Some(attributes) => Ok(self.pages.present(attributes.clone()).await),
             None => self.attributes(inode, None).await,
@@ -224,10 +228,13 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<MovedDirectories, FsError> {
         let from_name = Name::new(from_name.to_vec())?;
         let to_name = Name::new(to_name.to_vec())?;
+        let stays_in_place = self.write_back.diverted().watch(to_parent);
         let mut loss = self.commit_named(from_parent, &from_name).await?;
         if mode == RenameMode::Exchange {
             loss = loss.or(self.commit_named(to_parent, &to_name).await?);
         }
+        // If the directory is diverted while the rename itself waits for the queue, it fails like any destructive change.
+        stays_in_place()?;
         let allowed_mode = match (loss, mode) {
             (None, _) => mode,
             (Some(_), RenameMode::Replace | RenameMode::NoReplace) => RenameMode::NoReplace,

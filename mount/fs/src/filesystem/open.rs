@@ -214,6 +214,7 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<(Attributes, Opened), FsError> {
         self.recent_lookups.forget_existing(caller);
         let entry_name = Name::new(name.to_vec())?;
+        let stays_in_place = self.write_back.diverted().watch(parent);
         let mut inode = new.inode(NewKind::File);
         let lists = self
             .metadata
@@ -246,6 +247,7 @@ impl<C: Cluster> Filesystem<C> {
                 Err(error) => return Err(error),
             }
         };
+        stays_in_place()?;
         let attributes = entry_of(&made?)?;
         // The kernel may cache the name and later open the file without a lookup.
         self.recent_lookups.add(attributes.inode);

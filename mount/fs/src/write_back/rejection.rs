@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use bytes::Bytes;
-use quorumfs_proto::command::NameUse;
+use quorumfs_proto::command::{NameUse, NewKind};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Query};
 
@@ -93,7 +93,9 @@ impl<C: Cluster> WriteBack<C> {
                     .recovery
                     .divert(change, place, &mut incident.recovery)
                     .await?;
-                incident.diverted.extend(path.as_ref().map(|_| change.subject));
+                if path.is_some() {
+                    self.note_diversion(change, incident);
+                }
                 path
             }
             (Some(place), _) if !incident.diverted.contains(&change.subject) => {
@@ -143,8 +145,21 @@ impl<C: Cluster> WriteBack<C> {
             .iter()
             .any(|(directory, _)| incident.diverted.contains(directory))
         {
-            incident.diverted.insert(change.subject);
+            self.note_diversion(change, incident);
             self.report(change.inodes.iter().copied());
+            if self.open.find(change.subject).is_some() {
+                self.open
+                    .failures
+                    .record_as(change.subject, FsError::Io, ReportedBy::Sync);
+            }
+        }
+    }
+
+    fn note_diversion(&self, change: &Change, incident: &mut Incident) {
+        incident.diverted.insert(change.subject);
+        if matches!(&change.operations[1], Operation::Create { inode, .. } if inode.kind == NewKind::Directory)
+        {
+            self.diverted.add(change.subject);
         }
     }
 
@@ -158,6 +173,16 @@ impl<C: Cluster> WriteBack<C> {
     ) -> Result<(), FsError> {
         // An append whose first outcome is unknown must not be made twice.
         if !was_sent && self.append_late(file).await? {
+            return Ok(());
+        }
+        if self.is_freed_temporary(file).await? {
+            let state = &mut *file.state.lock();
+            let last = self.dirty.seal_locked(file, state);
+            // Only handles that are still open can miss the data.
+            self.open
+                .failures
+                .record_as(file.inode, FsError::Io, ReportedBy::Sync);
+            self.dirty.remove_packs_to(file, state, last);
             return Ok(());
         }
         self.open_incident(incident);
@@ -185,6 +210,20 @@ impl<C: Cluster> WriteBack<C> {
         self.open.page_versions.forget(file.inode);
         self.report(place.map(|(parent, _)| parent).into_iter().chain([file.inode]));
         Ok(())
+    }
+
+    /// Whether `file` had no name when it was written, or was deleted through this mount, and has ended with the session. No other
+    /// mount is involved then, and later entries cannot depend on the data.
+    async fn is_freed_temporary(&self, file: &OpenInode<C>) -> Result<bool, FsError> {
+        let was_named = file.state.lock().queued.is_none_or(|queued| queued.is_named);
+        Ok((!was_named || self.sender.has_unlinked(file.inode)) && self.is_freed(file.inode).await?)
+    }
+
+    async fn is_freed(&self, inode: InodeNumber) -> Result<bool, FsError> {
+        match self.cluster.ask(Query::attributes(inode)).await {
+            Err(error) if error.is_undecided() => Err(error),
+            found => Ok(found.err() == Some(FsError::Stale)),
+        }
     }
 
     /// If all queued data of `file` was appended, appends it at the file's current end. Returns whether it did.
@@ -223,11 +262,12 @@ impl<C: Cluster> WriteBack<C> {
     }
 
     /// Whether the cluster already has the state that `change` would produce: another mount has removed the same name, or an
-    /// earlier attempt (`was_sent`) took effect.
+    /// earlier attempt (`was_sent`) took effect. The attributes of a file without a name no longer matter once it has been freed.
     async fn is_in_effect(&self, change: &Change, was_sent: bool) -> Result<bool, FsError> {
         let [_, operation] = &change.operations;
         let Some((parent, name, used)) = operation.signature().names().last() else {
-            return Ok(false);
+            let is_unnamed = change.predicted.iter().all(|after| after.links == 0);
+            return Ok(is_unnamed && self.is_freed(change.subject).await?);
         };
         let lookup = async {
             let parent = parent.number().ok_or(FsError::NotFound)?;
@@ -275,6 +315,8 @@ fn explain(error: Option<FsError>) -> &'static str {
         None => "an earlier change was rejected, so this one must not remove or overwrite anything",
         Some(FsError::NoSpace) => "the disks are full",
         Some(FsError::AccessDenied) => "this mount has lost its access",
-        Some(_) => "this mount was evicted, and another mount has changed the same files",
+        Some(_) => {
+            "this mount was evicted, and another client has changed the same files or may be using them"
+        }
     }
 }
