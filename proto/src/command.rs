@@ -447,6 +447,14 @@ pub enum Operation {
     /// Takes one step towards indexing a large directory by name. It has no effect on any other inode, or once the index is
     /// complete. It must be the only operation of its command. Returns `Done`.
     SortNames(InodeNumber),
+    /// Takes over the locks that an expired session has on all of these files. Fails with [`FsError::Stale`], and takes over none, if
+    /// another session has locked or written one of the files since. Returns `Done`.
+    ReclaimLocks {
+        /// The sender's previous session.
+        from: SessionId,
+        /// At most [`limits::RECLAIMED_FILES_MAX`] distinct files.
+        inodes: Vec<InodeNumber>,
+    },
 }
 
 impl Operation {
@@ -510,6 +518,9 @@ impl Operation {
             Operation::SetObject { change, .. } => change.validate(),
             Operation::Accessed { files } if files.len() > limits::COMMAND_ACCESSED_MAX => {
                 Err(FsError::InvalidArgument)
+            }
+            Operation::ReclaimLocks { inodes, .. } if inodes.len() > limits::RECLAIMED_FILES_MAX => {
+                Err(FsError::NoLocks)
             }
             Operation::ReserveInodes { count } if !(1..=limits::RESERVED_INODES_MAX).contains(count) => {
                 Err(FsError::InvalidArgument)

@@ -65,5 +65,8 @@ pub const MOUNT_TOKENS: u32 = 18;
 /// Adds `Operation::SortNames`, tables 38 to 40 and the `uploads` rows of `meta`. A change of the mode, owner or extended attributes
 /// of a directory prevents it from being implicit.
 pub const OBJECTS: u32 = 19;
+/// Dormant locks (`LogBody::ExpireSession`, `Operation::ReclaimLocks`), and the request with which a stopping node has the mounts
+/// commit. A queued lock request that would downgrade a lock of its owner is woken instead of granted.
+pub const ABSENCES: u32 = 20;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = OBJECTS;
+pub const NEWEST: u32 = ABSENCES;

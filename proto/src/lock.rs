@@ -199,6 +199,28 @@ impl Locks {
         self.0.retain(|held| held.session != session);
     }
 
+    /// Gives all locks of the session `from` to the session `to`, which must have none.
+    pub fn transfer(&mut self, from: SessionId, to: SessionId) {
+        for held in self.0.iter_mut().filter(|held| held.session == from) {
+            held.session = to;
+        }
+    }
+
+    /// Returns the parts of `wanted` in which it would turn an exclusive lock of its owner into a shared one.
+    pub fn downgrades(&self, wanted: &Lock) -> Vec<Lock> {
+        let is_downgraded = |held: &&Lock| {
+            held.has_owner_of(wanted) && held.mode > wanted.mode && held.range.overlaps(&wanted.range)
+        };
+        let part = |held: &Lock| Lock {
+            range: LockRange {
+                first: held.range.first.max(wanted.range.first),
+                last: held.range.last.min(wanted.range.last),
+            },
+            ..*wanted
+        };
+        self.0.iter().filter(is_downgraded).map(part).collect()
+    }
+
     /// Whether `owner` of `session` holds something in `range`.
     pub fn holds_in(&self, session: SessionId, owner: LockOwner, range: &LockRange) -> bool {
         let mut held = self.0.iter();
@@ -283,6 +305,15 @@ pub struct FileLocks {
     pub held: Locks,
     /// Pending requests, oldest first.
     pub queue: Vec<QueuedLock>,
+}
+
+impl FileLocks {
+    /// Removes the locks, requests and delegation of every session that `is_kept` rejects.
+    pub fn retain_sessions(&mut self, is_kept: impl Fn(SessionId) -> bool) {
+        self.decider = self.decider.filter(|decider| is_kept(*decider));
+        self.held.0.retain(|held| is_kept(held.session));
+        self.queue.retain(|queued| is_kept(queued.lock.session));
+    }
 }
 
 /// A pending lock request.

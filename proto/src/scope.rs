@@ -81,7 +81,7 @@ impl Scope {
     /// [`FsError::ReadOnly`] for a change in a read-only scope, and otherwise [`FsError::NotPermitted`].
     pub fn permits(&self, operation: &Operation) -> Result<(), FsError> {
         let is_permitted = match operation {
-            Operation::ReleaseUnlinked { .. } => return Ok(()),
+            Operation::ReleaseUnlinked { .. } | Operation::ReclaimLocks { .. } => return Ok(()),
             Operation::Locks { action, .. } if !is_exclusive(action) => return Ok(()),
             // The nodes trust their own gateway to keep trees without a name free of cycles. No system call needs such a tree.
             Operation::CreateDetached { inode, .. } if inode.kind != NewKind::File => {

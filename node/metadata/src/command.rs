@@ -36,6 +36,7 @@ impl LogCommand {
             LogBody::Rewrite { .. } => true,
             LogBody::OpenSession { .. }
             | LogBody::EndSession { .. }
+            | LogBody::ExpireSession { .. }
             | LogBody::WriteLeases { .. }
             | LogBody::ForgetSession { .. }
             | LogBody::ReclaimUnlinked { .. }
@@ -272,6 +273,12 @@ pub enum LogBody {
     },
     /// Stores a random key if the cluster has none yet, from [`level::OBJECTS`](crate::level::OBJECTS) on.
     SetClusterKey(ClusterKey),
+    /// Like `EndSession`, for a session whose mount may return: its locks stay dormant. From
+    /// [`level::ABSENCES`](crate::level::ABSENCES) on.
+    ExpireSession {
+        /// The session.
+        session: SessionId,
+    },
 }
 
 /// Bytes that move to a new chunk, and where the extents that refer to them are.
@@ -421,6 +428,7 @@ impl fmt::Display for LogCommand {
                 write!(f, "open session {session}")
             }
             LogBody::EndSession { session } => write!(f, "end session {session}"),
+            LogBody::ExpireSession { session } => write!(f, "expire session {session}"),
             LogBody::ForgetSession { session } => write!(f, "forget session {session}"),
             LogBody::ReclaimUnlinked { inode, .. } => write!(f, "reclaim inode {inode}"),
             LogBody::SetReplicas { replicas } => write!(f, "keep {replicas} replicas"),

@@ -286,9 +286,11 @@ impl View {
         })
     }
 
-    /// Returns the locks on a file; none if it does not exist.
+    /// Returns the locks on a file, except dormant ones; none if it does not exist.
     pub fn locks(&self, inode: InodeNumber) -> Result<FileLocks, Failure> {
-        Ok(self.layers.get::<Locks>(&inode)?.unwrap_or_default())
+        let mut file = self.layers.get::<Locks>(&inode)?.unwrap_or_default();
+        file.retain_sessions(|session| self.summary.living.contains_key(&session));
+        Ok(file)
     }
 
     /// Returns the locks on and below a path, and the recursive locks on its ancestors. Locks on paths that no longer exist are
@@ -348,8 +350,13 @@ impl View {
 
     /// Returns the number of files with recorded locks. Changes that a session manages locally are not reflected.
     pub fn locked_files(&self) -> Result<usize, Failure> {
-        let rows = self.layers.scan_all::<Locks>()?;
-        Ok(rows.count())
+        let mut count = 0;
+        for row in self.layers.scan_all::<Locks>()? {
+            let (_, mut file) = row?;
+            file.retain_sessions(|session| self.summary.living.contains_key(&session));
+            count += usize::from(file != FileLocks::default());
+        }
+        Ok(count)
     }
 
     /// Counts the files on which `session` holds or manages locks, looking at no more than `max` files.

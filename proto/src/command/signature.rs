@@ -83,6 +83,7 @@ impl Operation {
             // The remaining operations change nothing that leases cover.
             Operation::ReleaseUnlinked { .. } => it,
             Operation::Locks { .. } => it.since(level::LOCKS),
+            Operation::ReclaimLocks { .. } => it.since(level::ABSENCES),
             Operation::Accessed { .. } => it.since(level::RANGES),
             Operation::SetQuota { .. } => it.since(level::QUOTAS),
             Operation::Require(Condition::Unlocked { .. }) => it.since(level::CONDITIONS),

@@ -477,13 +477,15 @@ impl Clients {
 
     fn try_operations(&mut self) {
         let (a, b, client) = (self.a, self.b, &mut self.confined);
-        let [inside, outside] = [a, b].map(|tree| {
+        let [inside, mut outside] = [a, b].map(|tree| {
             calls::changes(
                 client.id,
                 tree,
                 lookup(&mut self.trusted, tree.root, "file").content_version,
             )
         });
+        let (from, inodes) = (self.trusted.id, vec![b.file]);
+        outside.push(Command::single(Operation::ReclaimLocks { from, inodes }));
         let (ignored, forbidden) = (calls::ignored(b), calls::forbidden(a, self.snapshot));
         let tried = outside
             .iter()

@@ -48,6 +48,9 @@ const HELD_PER_COMMAND_MAX: usize = 4096;
 /// Maximum rate of keep-alive requests, across all sessions.
 const ASKED_PER_S_MAX: u64 = 200;
 
+/// The reason for ending a session whose mount may only be asleep or offline.
+const SILENT: &str = "it sent no keep-alive in time";
+
 /// Rows freed by one command: keeps each apply short.
 pub(super) const RECLAIM_WORK_MAX: u32 = 1024;
 /// Number of directory entries that one command counts for quotas.
@@ -367,7 +370,12 @@ impl SessionTracker {
         for (session, reason) in over {
             let record = view.session(session)?;
             let description = record.map(|record| record.description).unwrap_or_default();
-            if self.propose_some(LogBody::EndSession { session }).await {
+            let ending = if reason == SILENT && view.feature_level() >= level::ABSENCES {
+                LogBody::ExpireSession { session }
+            } else {
+                LogBody::EndSession { session }
+            };
+            if self.propose_some(ending).await {
                 info!(%session, description, reason, "session ended");
                 self.contacts.lock().remove(&session);
                 self.freeable.notify_one();
@@ -559,7 +567,7 @@ fn silence_action(contact: Option<&mut Contact>, noted: RecordedSilence, leading
         None => noted.carried_ms.saturating_add(leading_ms),
     };
     if silent_ms > SESSION_TIMEOUT_MS && leading_ms >= NEW_LEADER_GRACE_MS {
-        return SilenceAction::End("it sent no keep-alive in time");
+        return SilenceAction::End(SILENT);
     }
     let has_grown = silent_ms >= noted.now_ms.saturating_add(SILENCE_RECORDED_MS);
     match has_grown {

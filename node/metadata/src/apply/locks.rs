@@ -6,7 +6,8 @@
 //! decider that does not report blocks every request, as an exclusive lock would.
 //!
 //! Queued requests are granted in order, and their sessions are notified ([`RowWriter::lock_news`]). A request that can neither be
-//! granted nor wait is dropped from the queue. Its session then retries and receives the error.
+//! granted nor wait is dropped from the queue. Its session then retries and receives the error. A request that would downgrade a lock
+//! is also dropped once it is free: if its caller were interrupted, it would go on believing that its lock is exclusive.
 //!
 //! Invariant: `LockSessions` and `LockWaits` are exact indexes of `Locks` by session.
 
@@ -15,7 +16,7 @@ use std::collections::BTreeSet;
 use quorumfs_proto::limits::FILE_LOCKS_MAX;
 use quorumfs_proto::lock::{FileLocks, Lock, LockAction, LockOwner, LockResult, QueuedLock};
 use quorumfs_proto::scope::Scope;
-use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId};
+use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId, level};
 
 use super::super::fault::{Failure, StorageFault};
 use super::super::overlay::KeyRange;
@@ -69,6 +70,7 @@ impl RowWriter {
         }
         let result = match action {
             LockAction::Take { lock, waits } => {
+                self.remove_dormant(&mut file);
                 let may_decide = scope.is_none_or(|scope| !scope.is_read_only);
                 self.take_lock(inode, &mut file, lock, *waits, may_decide)?
             }
@@ -144,7 +146,11 @@ impl RowWriter {
     }
 
     /// Grants the queued requests that have no conflict, and drops those that cannot wait.
-    fn grant_queued(&mut self, inode: InodeNumber, file: &mut FileLocks) -> Result<(), StorageFault> {
+    pub(super) fn grant_queued(
+        &mut self,
+        inode: InodeNumber,
+        file: &mut FileLocks,
+    ) -> Result<(), StorageFault> {
         if file.decider.is_some() {
             return Ok(());
         }
@@ -155,7 +161,9 @@ impl RowWriter {
                 at += 1;
                 continue;
             }
-            if is_free {
+            let is_only_woken =
+                self.summary.feature_level >= level::ABSENCES && !file.held.downgrades(&lock).is_empty();
+            if is_free && !is_only_woken {
                 file.held.take(lock);
             }
             file.queue.remove(at);
@@ -215,7 +223,7 @@ impl RowWriter {
     }
 
     /// Stores the locks on a file and updates the per-session indexes.
-    fn put_locks(&mut self, inode: InodeNumber, before: &FileLocks, after: &FileLocks) {
+    pub(super) fn put_locks(&mut self, inode: InodeNumber, before: &FileLocks, after: &FileLocks) {
         if before == after {
             return;
         }
@@ -256,12 +264,14 @@ impl RowWriter {
     }
 
     /// Releases the locks and requests of `session` on one file.
-    fn drop_session_locks(&mut self, session: SessionId, inode: InodeNumber) -> Result<(), StorageFault> {
+    pub(super) fn drop_session_locks(
+        &mut self,
+        session: SessionId,
+        inode: InodeNumber,
+    ) -> Result<(), StorageFault> {
         let before = self.get::<Locks>(&inode)?.unwrap_or_default();
         let mut file = before.clone();
-        file.decider = file.decider.filter(|decider| *decider != session);
-        file.held.release_all(session);
-        file.queue.retain(|queued| queued.lock.session != session);
+        file.retain_sessions(|other| other != session);
         self.grant_queued(inode, &mut file)?;
         self.put_locks(inode, &before, &file);
         Ok(())

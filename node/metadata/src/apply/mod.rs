@@ -14,8 +14,10 @@ mod conditions;
 mod confinement;
 mod content;
 mod deferred;
+mod dormant_locks;
 mod exclusions;
 mod layout;
+mod loaded;
 mod locks;
 mod mount_tokens;
 mod objects;
@@ -127,7 +129,8 @@ impl RowWriter {
             LogBody::OpenSession { session, description } => {
                 self.open_session(now, *session, description).map(without_effects)
             }
-            LogBody::EndSession { session } => self.end_session(now, *session).map(without_effects),
+            LogBody::EndSession { session } => self.end_session(now, *session, false).map(without_effects),
+            LogBody::ExpireSession { session } => self.end_session(now, *session, true).map(without_effects),
             LogBody::ForgetSession { session } => self.forget_session(*session).map(without_effects),
             LogBody::ReclaimUnlinked { inode, extents_max } => {
                 let effects = Transaction::reclaim_step(self, index, now, *inode, *extents_max)?;

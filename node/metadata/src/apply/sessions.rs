@@ -73,14 +73,17 @@ impl RowWriter {
         Ok(opened)
     }
 
+    /// Ends a session. If its mount `may_return`, its locks stay dormant.
     pub(super) fn end_session(
         &mut self,
         now: Timestamp,
         session: SessionId,
+        may_return: bool,
     ) -> Result<ApplyResult, StorageFault> {
         let Some(mut record) = self.get::<Sessions>(&session)? else {
             return Ok(ApplyResult::UnknownSession);
         };
+        let has_dormant_locks = self.summary.feature_level >= level::ABSENCES;
         if record.ended.is_none() {
             record.ended = Some(now);
             self.put::<Sessions>(&session, &record);
@@ -93,12 +96,19 @@ impl RowWriter {
             self.end_write_leases(session)?;
             let (pins, _) = self.drop_pins(session, COMMAND_FREED_EXTENTS_MAX)?;
             let (holds, _) = self.drop_holds(session, COMMAND_FREED_EXTENTS_MAX)?;
-            let (locks, _) = self.drop_locks(session, COMMAND_FREED_EXTENTS_MAX)?;
+            let locks = if may_return && has_dormant_locks {
+                self.make_locks_dormant(session)?
+            } else {
+                self.drop_locks(session, COMMAND_FREED_EXTENTS_MAX)?.0
+            };
             // Below level 3, `View::reclaimable` finds the pins that one step could not drop.
             if [pins, holds, locks].contains(&Left::Some) && self.summary.feature_level >= level::BOUNDED_WORK
             {
                 self.put::<Departed>(&session, &());
             }
+        } else if has_dormant_locks && !may_return {
+            // An administrator has evicted the mount just as its session expired. One step drops all dormant locks.
+            self.drop_locks(session, COMMAND_FREED_EXTENTS_MAX)?;
         }
         Ok(ApplyResult::Done)
     }

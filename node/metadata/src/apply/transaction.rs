@@ -10,7 +10,7 @@ use std::fmt::Display;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::chunk::{ChunkBody, NewChunk};
 use quorumfs_proto::command::{Operation, Target};
-use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames, Tenure};
+use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{
     Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, OperationResult, Outcome, SessionId, Timestamp,
 };
@@ -23,68 +23,11 @@ use super::super::scope_index::Confinement;
 use super::super::tables::{
     ChunkRecord, Chunks, DefaultDurability, ExtentRecord, InodeRecord, Inodes, ReservedBytes,
 };
+use super::loaded::{Loaded, LoadedState};
 use super::writer::RowWriter;
 
 /// Maximum number of directories that one command walks on the way to the root. A path of PATH_MAX bytes has far fewer components.
 const COMMAND_ANCESTORS_MAX: u64 = if cfg!(test) { 40 } else { 16_384 };
-
-/// An inode that the mutation has loaded.
-pub(super) struct Loaded {
-    pub(super) record: InodeRecord,
-    state: LoadedState,
-    /// Its ctime before the mutation.
-    ctime_before: Timestamp,
-    /// Its content version before the mutation.
-    pub(super) version_before: u64,
-    /// Its quota usage before the mutation.
-    pub(super) counted_before: Option<Counted>,
-}
-
-impl Loaded {
-    /// Whether the mutation has created the inode. Content versions begin at 1.
-    pub(super) fn is_new(&self) -> bool {
-        self.version_before == 0
-    }
-
-    pub(super) fn kind(&self) -> FileKind {
-        self.record.attributes.kind
-    }
-
-    /// Returns the inode's current quota usage.
-    pub(super) fn counted(&self) -> Option<Counted> {
-        match self.state {
-            LoadedState::Gone => None,
-            LoadedState::AsStored | LoadedState::Changed => Counted::of(&self.record),
-        }
-    }
-
-    /// Describes the inode's change for lease recalls. `names` are the directory entries that were written in it.
-    fn change(&self, names: Vec<Name>) -> Option<ChangedInode> {
-        let attributes = &self.record.attributes;
-        let has_new_content =
-            attributes.kind == FileKind::File && attributes.content_version != self.version_before;
-        (self.state != LoadedState::AsStored).then_some(ChangedInode {
-            inode: attributes.inode,
-            names,
-            other_names: match (attributes.kind, attributes.links, self.state) {
-                (FileKind::Directory, 1.., LoadedState::Changed) => OtherNames::Kept,
-                _ => OtherNames::Gone,
-            },
-            content: if has_new_content {
-                ContentChange::Changed
-            } else {
-                ContentChange::Same
-            },
-        })
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum LoadedState {
-    AsStored,
-    Changed,
-    Gone,
-}
 
 /// The arguments of [`Operation::Deferred`], which apply to the next operation.
 #[derive(Clone, Copy, Debug)]
@@ -242,6 +185,9 @@ impl<'w> Transaction<'w> {
                     if self.session.is_some() && loaded.record.attributes.links > 0 && !is_excluded {
                         self.writer.note_change();
                     }
+                    if self.session.is_some() && loaded.has_new_content() && !loaded.is_new() {
+                        self.writer.drop_dormant_locks(inode)?;
+                    }
                     self.writer.put::<Inodes>(&inode, &loaded.record);
                 }
                 LoadedState::Gone => {
@@ -339,6 +285,7 @@ impl<'w> Transaction<'w> {
             Operation::SetObject { inode, change } => self.set_object(*inode, change),
             Operation::ReleaseUnlinked { inodes } => self.release_unlinked(inodes),
             Operation::Locks { inode, action } => self.change_locks(*inode, action),
+            Operation::ReclaimLocks { from, inodes } => self.reclaim_locks(*from, inodes),
             Operation::Deferred { at, inode, other } => self.begin_deferred(*at, *inode, *other),
             Operation::DeferredWriteV1 {
                 inode,

@@ -209,3 +209,80 @@ fn locks_end_with_their_file_and_are_bounded() {
     assert_eq!(files.node.view().locks(inode).unwrap(), FileLocks::default());
     assert_eq!(files.take(inode, lock(1, 1, 0), false), Err(FsError::Stale));
 }
+
+impl Files {
+    /// Gives session 1 a lock on both files, and lets the session expire.
+    fn with_dormant_locks() -> Files {
+        let mut files = Files::new();
+        for inode in [files.one, files.other] {
+            files.take(inode, lock(1, 1, 0), false).unwrap();
+        }
+        files.node.apply(LogBody::ExpireSession {
+            session: SessionId(1),
+        });
+        files
+    }
+
+    /// Lets session 2 reclaim both files.
+    fn reclaim(&mut self, from: u64) -> Result<(), FsError> {
+        let (from, inodes) = (SessionId(from), vec![self.one, self.other]);
+        let reclaimed = self
+            .node
+            .call(2, Command::single(Operation::ReclaimLocks { from, inodes }));
+        self.check();
+        reclaimed.0.map(drop)
+    }
+}
+
+#[test]
+fn dormant_locks_are_hidden_until_reclaimed() {
+    let mut files = Files::with_dormant_locks();
+    assert_eq!(files.node.view().locks(files.one).unwrap(), FileLocks::default());
+    assert_eq!(files.node.view().locked_files().unwrap(), 0);
+    assert_eq!(
+        [1, 1].map(|from| files.reclaim(from)),
+        [Ok(()), Err(FsError::Stale)]
+    );
+    assert_eq!(
+        files.reclaim(2),
+        Err(FsError::Stale),
+        "a live session keeps its locks"
+    );
+    assert_eq!(
+        files.take(files.one, lock(3, 1, 0), false),
+        Ok(LockResult::Queued)
+    );
+}
+
+#[test]
+fn ended_dormant_locks_stay_ended() {
+    let session = SessionId(1);
+    for end in [
+        None,
+        Some(LogBody::EndSession { session }),
+        Some(LogBody::ForgetSession { session }),
+    ] {
+        let mut files = Files::with_dormant_locks();
+        match end {
+            Some(end) => drop(files.node.apply(end)),
+            None => {
+                let taken = files.take(files.other, lock(3, 1, 0), false);
+                assert!(matches!(taken, Ok(LockResult::Taken { .. })));
+            }
+        }
+        assert_eq!(files.reclaim(1), Err(FsError::Stale));
+        assert_eq!(files.node.view().locks(files.one).unwrap(), FileLocks::default());
+    }
+}
+
+#[test]
+fn expiry_grants_the_waiter() {
+    let mut files = Files::new();
+    files.take(files.one, lock(1, 1, 0), false).unwrap();
+    assert_eq!(files.take(files.one, lock(2, 1, 0), true), Ok(LockResult::Queued));
+    files.node.apply(LogBody::ExpireSession {
+        session: SessionId(1),
+    });
+    files.check();
+    assert!(files.holds(files.one, &lock(2, 1, 0)));
+}

@@ -168,7 +168,7 @@ impl OperationKind {
             Operation::SetXattr { .. } | Operation::SetObject { .. } => OperationKind::SetXattr,
             Operation::RemoveXattr { .. } => OperationKind::RemoveXattr,
             Operation::ReleaseUnlinked { .. } => OperationKind::Release,
-            Operation::Locks { .. } => OperationKind::Lock,
+            Operation::Locks { .. } | Operation::ReclaimLocks { .. } => OperationKind::Lock,
             Operation::Allocate { .. } => OperationKind::Allocate,
             Operation::CopyRange { .. } => OperationKind::CopyRange,
             Operation::Accessed { .. } => OperationKind::Accessed,

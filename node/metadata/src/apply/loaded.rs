@@ -1,0 +1,67 @@
+//! An inode in the memory of a transaction, with the parts of its earlier state that conditions, quotas and recalls compare it with.
+
+use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames};
+use quorumfs_proto::{FileKind, Name, Timestamp};
+
+use super::super::quotas::Counted;
+use super::super::tables::InodeRecord;
+
+/// An inode that the mutation has loaded.
+pub(super) struct Loaded {
+    pub(super) record: InodeRecord,
+    pub(super) state: LoadedState,
+    /// Its ctime before the mutation.
+    pub(super) ctime_before: Timestamp,
+    /// Its content version before the mutation.
+    pub(super) version_before: u64,
+    /// Its quota usage before the mutation.
+    pub(super) counted_before: Option<Counted>,
+}
+
+impl Loaded {
+    /// Whether the mutation has created the inode. Content versions begin at 1.
+    pub(super) fn is_new(&self) -> bool {
+        self.version_before == 0
+    }
+
+    pub(super) fn kind(&self) -> FileKind {
+        self.record.attributes.kind
+    }
+
+    pub(super) fn has_new_content(&self) -> bool {
+        self.kind() == FileKind::File && self.record.attributes.content_version != self.version_before
+    }
+
+    /// Returns the inode's current quota usage.
+    pub(super) fn counted(&self) -> Option<Counted> {
+        match self.state {
+            LoadedState::Gone => None,
+            LoadedState::AsStored | LoadedState::Changed => Counted::of(&self.record),
+        }
+    }
+
+    /// Describes the inode's change for lease recalls. `names` are the directory entries that were written in it.
+    pub(super) fn change(&self, names: Vec<Name>) -> Option<ChangedInode> {
+        let attributes = &self.record.attributes;
+        (self.state != LoadedState::AsStored).then_some(ChangedInode {
+            inode: attributes.inode,
+            names,
+            other_names: match (attributes.kind, attributes.links, self.state) {
+                (FileKind::Directory, 1.., LoadedState::Changed) => OtherNames::Kept,
+                _ => OtherNames::Gone,
+            },
+            content: if self.has_new_content() {
+                ContentChange::Changed
+            } else {
+                ContentChange::Same
+            },
+        })
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LoadedState {
+    AsStored,
+    Changed,
+    Gone,
+}
