@@ -29,7 +29,7 @@ pub use self::listeners::Listeners;
 use self::listeners::{serve_grpc, serve_http, service_ended};
 use self::log_only::LogOnly;
 use self::own_client::{close_session, start_client};
-use self::shutdown::shut_down;
+use self::shutdown::{let_mounts_commit, shut_down};
 use self::stores::{
     consensus_options, has_others, is_corrupt_metadata, lost_state, open_directory, open_disks, open_stores,
     start_mover,
@@ -184,6 +184,7 @@ async fn serve_with(
     let result = tokio::select! {
         () = &mut shutdown => {
             info!("stopping");
+            let_mounts_commit(&node).await;
             Ok(())
         }
         result = run => match result {

@@ -113,6 +113,12 @@ pub enum Query {
     },
     /// Requests S3 keys in order, from [`crate::level::OBJECTS`] on: [`Reply::Keys`].
     ListKeys(Box<KeyQuery>),
+    /// Like [`Query::Attributes`], for a caller that has a file handle and no name. A deferred removal needs no write lease on its
+    /// file, so the leader first has other mounts commit their deferred changes. No lease covers the reply.
+    Identify {
+        /// The inode number.
+        inode: InodeNumber,
+    },
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -334,6 +340,11 @@ impl Query {
     /// Requests the attributes of `inode`.
     pub fn attributes(inode: InodeNumber) -> TypedQuery<Attributes> {
         typed!(Attributes, Query::Attributes { inode })
+    }
+
+    /// Requests the attributes of `inode`, including a removal that another mount has deferred.
+    pub fn identify(inode: InodeNumber) -> TypedQuery<Attributes> {
+        typed!(Attributes, Query::Identify { inode })
     }
 
     /// Requests the attributes of the inode at `path`, starting at `from`. Symbolic links are not followed.

@@ -153,6 +153,7 @@ impl Scope {
             Query::Lookup { parent: inode, .. }
             | Query::Resolve { from: inode, .. }
             | Query::Attributes { inode }
+            | Query::Identify { inode }
             | Query::ReadDirectory { inode, .. }
             | Query::ReadLink { inode }
             | Query::GetXattr { inode, .. }

@@ -17,7 +17,7 @@ use quorumfs_proto::lease::Recall;
 use quorumfs_proto::{InodeNumber, Refusal, SessionId, SessionSecret, Sha256};
 use quorumfs_wire as wire;
 use subtle::ConstantTimeEq as _;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use crate::connection_info::Connection;
 use quorumfs_metadata::{Failure, MetadataStore, SessionKey, TokenId};
@@ -27,6 +27,12 @@ const CLAIMS_MAX: usize = 4;
 /// Maximum number of notices queued per stream, sized for the usual number of other clients' commands in flight. If a session does
 /// not read its notices, its leases expire.
 const NOTICES_QUEUED_MAX: usize = 1024;
+
+/// Maximum number of concurrent calls per stream.
+pub const CALLS_PER_STREAM_MAX: usize = 512;
+/// Maximum number of those calls that may wait for other mounts. A client keeps fewer in flight, but the calls that it has abandoned
+/// go on waiting here. The rest is reserved for answers to recalls, which those other mounts may be waiting for in turn.
+const WAITING_CALLS_MAX: usize = CALLS_PER_STREAM_MAX - 64;
 
 /// The state of one client's call stream.
 pub struct CallStream {
@@ -41,6 +47,7 @@ pub struct CallStream {
     is_direct: AtomicBool,
     nudges: mpsc::Sender<()>,
     notices: mpsc::Sender<Notice>,
+    waiting: Semaphore,
 }
 
 /// An unsolicited message from the leader to a client.
@@ -48,12 +55,25 @@ pub struct CallStream {
 pub enum Notice {
     /// Leases are recalled.
     Recall(Recall),
+    /// A request to commit, with an occasion that newer clients act on.
+    Request(Recall, Occasion),
     /// The locks on a file have changed.
     ChangedLocks(InodeNumber),
     /// The members or the placement have changed.
     Cluster(wire::ClusterView),
     /// Placement groups have changed.
     Groups(wire::GroupUpdate),
+}
+
+/// The reason for a [`Notice::Request`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Occasion {
+    /// A snapshot is taken, or a mount is about to lose its access.
+    Commit,
+    /// A node is stopping, and the quorum may end with it.
+    Stop,
+    /// A late change would remove these files.
+    LateRemoval(Vec<InodeNumber>),
 }
 
 /// The receivers for a stream's unsolicited messages.
@@ -87,12 +107,22 @@ impl CallStream {
             is_direct: AtomicBool::new(false),
             nudges,
             notices,
+            waiting: Semaphore::new(WAITING_CALLS_MAX),
         };
         let receivers = Notices {
             nudges: nudged,
             notices: noticed,
         };
         (stream, receivers)
+    }
+
+    /// Admits a call that may wait for other mounts, until the permit is dropped.
+    ///
+    /// # Errors
+    /// [`Refusal`] if too many are waiting. The client then repeats the call.
+    pub fn admit_waiting(&self) -> Result<SemaphorePermit<'_>, Refusal> {
+        let permit = self.waiting.try_acquire();
+        permit.map_err(|_| Refusal::unavailable("too many calls of this client are waiting"))
     }
 
     /// Records the session and secret that the client presents.

@@ -32,6 +32,7 @@ impl View {
             }
             Query::Lookup { .. }
             | Query::Attributes { .. }
+            | Query::Identify { .. }
             | Query::Resolve { .. }
             | Query::ReadLink { .. }
             | Query::GetXattr { .. }

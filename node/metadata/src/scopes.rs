@@ -161,7 +161,7 @@ impl View {
         };
         match query {
             _ if confinement.scope.root == InodeNumber::ROOT => self.answer(query),
-            Query::Attributes { inode } => resolve(*inode, &[]),
+            Query::Attributes { inode } | Query::Identify { inode } => resolve(*inode, &[]),
             Query::Lookup { parent, name } => resolve(*parent, std::slice::from_ref(name)),
             Query::Resolve { from, path } => resolve(*from, path),
             Query::ReadDirectory {

@@ -46,7 +46,9 @@ impl View {
     pub fn answer(&self, query: &Query) -> Result<Reply, Failure> {
         match query {
             Query::Lookup { parent, name } => self.lookup(*parent, name).map(Reply::Attributes),
-            Query::Attributes { inode } => self.attributes(*inode).map(Reply::Attributes),
+            Query::Attributes { inode } | Query::Identify { inode } => {
+                self.attributes(*inode).map(Reply::Attributes)
+            }
             Query::Resolve { from, path } => self.resolve(*from, path).map(Reply::Attributes),
             Query::ReadDirectory {
                 inode,

@@ -1,13 +1,67 @@
-//! Graceful shutdown: the node transfers leadership before it stops serving.
+//! Graceful shutdown: the node has the mounts commit and transfers leadership before it stops serving.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-use quorumfs_node_core::node::Node;
+use quorumfs_node_core::leader::living_mounts::living_mounts;
+use quorumfs_node_core::leader::mounts::STOP_GRACE;
+use quorumfs_node_core::node::{Components, Node};
+use quorumfs_proto::level;
+use quorumfs_transport::Purpose;
+use quorumfs_wire::AdministerMountsRequest;
+use quorumfs_wire::administer_mounts_request::Action;
 
 /// Maximum time to wait for Raft to shut down, after the services have been told to stop.
 const DRAIN_TIMEOUT_MS: u64 = 2_000;
+
+/// Maximum time to look for a leader. That covers a transfer of leadership, and delays the last node of a cluster only a little.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Asks the leader to have the mounts commit, because this node's stop may end the quorum. Waits for at most 8 s.
+pub(super) async fn let_mounts_commit(node: &Node) {
+    let Some(parts) = node.parts() else { return };
+    let is_needed = parts.metadata.view().is_ok_and(|view| {
+        view.feature_level() >= level::ABSENCES && living_mounts(&view).is_ok_and(|mounts| !mounts.is_empty())
+    });
+    if !is_needed {
+        return;
+    }
+    let asking = async {
+        let mut searched = Duration::ZERO;
+        while !request_commits(parts).await && searched < LEADER_TIMEOUT {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            searched += LEADER_POLL_INTERVAL;
+        }
+    };
+    let limit = STOP_GRACE.iter().sum::<Duration>() + Duration::from_secs(1);
+    if tokio::time::timeout(limit, asking).await.is_err() {
+        tracing::warn!("stopping without the leader's confirmation that the mounts have committed");
+    }
+}
+
+/// Returns whether the current leader has carried out the request. Gives up on a node that stops leading.
+async fn request_commits(parts: &Components) -> bool {
+    let Some(leader) = parts.consensus.leader() else {
+        return false;
+    };
+    let Ok(mut peer) = parts.membership_changes.peer_of(&leader, Purpose::Control) else {
+        return false;
+    };
+    let action = Some(Action::NodeStops(true));
+    let replaced = async {
+        while parts.consensus.leader().is_some_and(|now| now.id == leader.id) {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        response = peer.administer_mounts(AdministerMountsRequest { action }) => {
+            response.is_ok_and(|response| !response.get_ref().not_leader)
+        }
+        () = replaced => false,
+    }
+}
 
 /// Transfers leadership, stops the services through `stop`, and then stops Raft.
 pub(super) async fn shut_down(node: &Node, stop: &watch::Sender<bool>) {

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use futures::future::OptionFuture;
 use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
@@ -26,7 +27,7 @@ use quorumfs_proto::{
     SessionId,
 };
 use quorumfs_wire::{CallRequest, LeaseGrant};
-use tracing::{debug, instrument};
+use tracing::{debug, info, instrument};
 
 use super::footprint;
 use super::leases::{Admission, LeaseCall, Leases, WriteOffer};
@@ -38,6 +39,7 @@ use super::sessions::RECLAIM_WORK_MAX;
 use super::snapshots::SnapshotKeeper;
 use super::space_advice::space_advice;
 use super::write::WritePath;
+use crate::call_stream::Occasion;
 
 /// Maximum number of steps that free removed trees for one command. The largest multipart upload takes ten.
 const REGAINING_STEPS_MAX: usize = 16;
@@ -129,7 +131,7 @@ impl LeaderCalls {
             &command.operations[..]
             && matches!(action, SnapshotAction::Create(..))
         {
-            leases.have_all_commit().await;
+            leases.have_all_commit(Occasion::Commit).await;
         }
         if let Some(source) = command.restore_source() {
             self.snapshots.note_restore(source);
@@ -169,14 +171,22 @@ impl LeaderCalls {
             leases.wait_until_covered(&spaces).await;
         }
 
+        let late = leases.begin_late_removal(&self.view()?, session, command);
+        let mut late = late.map_err(Refusal::unavailable)?;
         let named = ShownInodes::by_refusal(command);
         let holding = self.holding(&self.view()?, request);
         let wanted = self.record_wanted_writes(session, &mut mutation.command, holding);
         debug!(target: "requests", "proposed: no other session has conflicting deferred changes");
         let mut work = leases.begin_work(session);
-        let reply = self.rewriter.mutate(mutation).await;
+        let is_safe = OptionFuture::from(late.as_mut().map(|late| Box::pin(late.is_safe())));
+        let reply = if is_safe.await == Some(false) {
+            info!(%session, "rejected a late removal, because another mount uses the file or does not respond");
+            Box::pin(self.write_path.reject(mutation.request, FsError::Stale)).await
+        } else {
+            self.rewriter.mutate(mutation).await
+        };
         work.has_succeeded = matches!(reply, ClientResponse::Outcome(Ok(_)));
-        drop((claim, all_needed));
+        drop((claim, all_needed, late));
         if !quotas.is_empty() {
             leases.recall_uncovered(&footprint::spaces(&self.view()?, &quotas));
         }
@@ -354,6 +364,11 @@ impl LeaderCalls {
         if token.is_none() {
             self.snapshots.note_read(query);
         }
+        match query {
+            Query::Attributes { inode } => self.leases.wait_for_late_removal(*inode).await,
+            Query::Identify { .. } => Box::pin(self.recall_reachable(session, token)).await?,
+            _ => {}
+        }
         let mut _needed = None;
         let mut is_leased = call.as_mut().is_some_and(|call| call.skip_confirmation(request));
         let (mut answer, as_of, shown) = loop {
@@ -420,6 +435,23 @@ impl LeaderCalls {
         }
         let grant = call.map(|call| self.leases.grant(&call, &shown, as_of, offer));
         Ok((ClientResponse::Reply(answer), grant))
+    }
+
+    /// Waits until other sessions have committed their deferred changes to everything that `token` gives access to.
+    async fn recall_reachable(&self, session: SessionId, token: Option<TokenId>) -> Result<(), Refusal> {
+        let reachable = match token {
+            None => ShownInodes::Any,
+            Some(token) => {
+                let (view, mut inodes) = (self.view()?, self.leases.written_inodes());
+                inodes.retain(|inode| view.is_in_scope(token, *inode).unwrap_or(false));
+                ShownInodes::These(inodes)
+            }
+        };
+        let recalling = self
+            .leases
+            .admit(session, Admission::InTurn, || reachable.clone());
+        drop(recalling.await);
+        Ok(())
     }
 
     /// Returns the directories that `session` will probably empty after listing `directory`. `removed` is the number of directories

@@ -11,6 +11,7 @@
 //!
 //! The module also notifies sessions when the locks on a file change. Its mutex is never held across an await.
 
+mod late_removals;
 mod writes;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -29,9 +30,10 @@ use quorumfs_wire::{CallRequest, LeaseGrant};
 use tokio::sync::{Notify, mpsc};
 use tracing::{debug, warn};
 
+use self::late_removals::Question;
 pub use self::writes::{Admission, WriteOffer};
 use super::footprint;
-use crate::call_stream::{CallStream, Notice};
+use crate::call_stream::{CallStream, Notice, Occasion};
 use quorumfs_consensus::Observer;
 
 /// Limits of the lease table.
@@ -71,6 +73,9 @@ struct State {
     recalls: u64,
     /// The sequence numbers of unacknowledged commit requests.
     committing: HashSet<u64>,
+    /// The files of the late removals that are being decided, and the questions about them by number.
+    removing: Vec<InodeNumber>,
+    questions: HashMap<u64, Question>,
 }
 
 /// A call of a session that takes leases.
@@ -103,6 +108,8 @@ impl Default for Leases {
                 streams: HashMap::new(),
                 recalls: 0,
                 committing: HashSet::new(),
+                removing: Vec::new(),
+                questions: HashMap::new(),
             }),
             returned: Notify::new(),
             began: Instant::now(),
@@ -188,9 +195,14 @@ impl Leases {
     /// Records that `session` has acknowledged a recall, and has also given up the `released` directories.
     pub fn returned(&self, session: SessionId, number: u64, released: &[InodeNumber]) {
         {
-            let mut state = self.state.lock();
+            let state = &mut *self.state.lock();
             state.committing.remove(&number);
-            state.table.returned(session, number, released);
+            match state.questions.get_mut(&number) {
+                Some(question) if question.session == session => {
+                    question.is_used = Some(!released.is_empty())
+                }
+                _ => state.table.returned(session, number, released),
+            }
         }
         self.returned.notify_waiters();
     }
@@ -199,7 +211,7 @@ impl Leases {
     ///
     /// A holder of write leases may have closed files in its queue, and any other call would see those files, so the holder is
     /// awaited until it responds or is evicted. Other mounts buffer only open files, and are awaited for at most 4 s.
-    pub async fn have_all_commit(&self) {
+    pub async fn have_all_commit(&self, occasion: Occasion) {
         // Repeat if the term changes, because that invalidates the requests.
         let mut asked_in = None;
         loop {
@@ -207,15 +219,15 @@ impl Leases {
             if std::mem::replace(&mut asked_in, term) == term {
                 return;
             }
-            self.request_commits().await;
+            self.request_commits(&occasion).await;
         }
     }
 
-    async fn request_commits(&self) {
+    async fn request_commits(&self, occasion: &Occasion) {
         // After this wait, a new leader knows all connected mounts.
         self.settle(SessionId(0), &ShownInodes::These(Vec::new()), 0)
             .await;
-        let asked = self.state.lock().request_commits(self.now());
+        let asked = self.state.lock().request_commits(occasion, self.now());
         let until = self.now() + COMMIT_TIME_MAX;
         self.wait(|state| {
             let now = self.now();
@@ -234,7 +246,7 @@ impl Leases {
         if mounts > 0 {
             warn!(
                 mounts,
-                "taking a snapshot without the latest writes of mounts that did not commit them in time"
+                "continuing without the latest writes of mounts that did not commit them in time"
             );
         }
     }
@@ -340,14 +352,16 @@ impl fmt::Debug for Leases {
 
 impl State {
     /// Asks the connected sessions and the holders of write leases to commit. Returns them, each with the number of its request.
-    fn request_commits(&mut self, now: Time) -> Vec<(SessionId, u64)> {
+    fn request_commits(&mut self, occasion: &Occasion, now: Time) -> Vec<(SessionId, u64)> {
         let holders = self.table.write_holders().map(|(session, _)| session);
         let sessions = BTreeSet::from_iter(self.streams.keys().copied().chain(holders));
         let mut asked = Vec::new();
         for session in sessions {
             let request = self.table.request_to_commit(session, now);
             let number = request.number;
-            if self.tell(session, Notice::Recall(request)) || self.table.owes_commit(session, number) {
+            if self.tell(session, Notice::Request(request, occasion.clone()))
+                || self.table.owes_commit(session, number)
+            {
                 self.committing.insert(number);
                 asked.push((session, number));
             }

@@ -9,6 +9,7 @@ pub mod eviction;
 mod footprint;
 pub mod leadership;
 pub mod leases;
+pub mod living_mounts;
 pub mod mounts;
 pub mod names;
 pub mod omissions;

@@ -1,9 +1,10 @@
-//! Executes an administrator's requests about mounts on the leader: creating and revoking mount tokens, and evicting a mount.
+//! Executes an administrator's requests about mounts on the leader: creating and revoking mount tokens, evicting a mount, and
+//! having the mounts commit before a node stops.
 //!
 //! Invariants:
 //! - Each request may be repeated, also on the next leader.
 //! - A token's directory becomes a boundary only while no mount has deferred changes, which might cross it.
-//! - A mount can delay its eviction and the revocation of its token only briefly.
+//! - A mount can delay its eviction, the revocation of its token and the stop of a node only briefly.
 //!
 //! The caller has checked the feature level, and has initialized the lease table for this term.
 
@@ -20,9 +21,14 @@ use super::leases::{Admission, Leases};
 use super::read::ReadPath;
 use super::sessions::SessionTracker;
 use super::write::WritePath;
+use crate::call_stream::Occasion;
 
 /// The time in which a mount may commit its buffered data before it is evicted or its token is revoked.
 const EVICTION_GRACE: Duration = Duration::from_secs(4);
+
+/// The time in which the mounts may commit before a node stops, and the time for repeating that request. Docker kills a
+/// process 10 s after SIGTERM.
+pub const STOP_GRACE: [Duration; 2] = [Duration::from_secs(6), Duration::from_secs(1)];
 
 /// The final result of a request, or the reason to send it again.
 pub type Decision = Result<Result<(), FsError>, Refusal>;
@@ -75,7 +81,7 @@ impl MountAdministration {
 
     /// Removes a token. The session tracker then ends its sessions.
     pub async fn revoke_token(&self, id: TokenId) -> Decision {
-        self.let_mounts_commit().await;
+        self.let_mounts_commit(Occasion::Commit, EVICTION_GRACE).await;
         let decision = self.commit(LogBody::RemoveMountToken { id }).await;
         // The terms of a write lease name the enclosing boundary, which may be gone now.
         self.leases.recall_all_writes();
@@ -85,18 +91,28 @@ impl MountAdministration {
     /// Ends the session of a mount, as if it had expired. Its read leases stay in the table, because it may still be running.
     pub async fn evict(&self, session: SessionId) -> Decision {
         // A mount discards the uncommitted data of files whose locks it has lost.
-        self.let_mounts_commit().await;
+        self.let_mounts_commit(Occasion::Commit, EVICTION_GRACE).await;
         let result = self.commit(LogBody::EndSession { session }).await?;
         self.sessions.request_keep_alive(session);
         warn!(%session, "an administrator evicted a mount");
         Ok(result)
     }
 
-    async fn let_mounts_commit(&self) {
+    /// Has the mounts commit, and defer nothing for a few seconds, because a node is about to stop.
+    ///
+    /// This happens for every node. When all get their signal at once, none can know that it will be the one that ends the quorum.
+    pub async fn prepare_for_stop(&self) {
+        // The request is repeated, because the other mounts may resume deferring while one is awaited.
+        for grace in STOP_GRACE {
+            self.let_mounts_commit(Occasion::Stop, grace).await;
+        }
+    }
+
+    async fn let_mounts_commit(&self, occasion: Occasion, grace: Duration) {
         let leases = self.leases.clone();
-        let committing = ToEnd::new(async move { leases.have_all_commit().await });
-        // The mount is often evicted because it does not respond.
-        let _ = tokio::time::timeout(EVICTION_GRACE, committing).await;
+        let committing = ToEnd::new(async move { leases.have_all_commit(occasion).await });
+        // A mount that does not respond must not prevent its own eviction, or a shutdown.
+        let _ = tokio::time::timeout(grace, committing).await;
     }
 
     async fn commit(&self, body: LogBody) -> Decision {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use quorumfs_metadata::{Failure, SessionKey, TokenId, UnlinkedReply, View, level};
 use quorumfs_proto::call::SessionState;
+use quorumfs_proto::command::Signature;
 use quorumfs_proto::{
     ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Refusal, Reply, SessionId, Timestamp,
     codec,
@@ -197,6 +198,9 @@ async fn execute(
     if !parts.consensus.is_leader() {
         return Err(Refusal::not_leader(parts.consensus.leader()));
     }
+    let _waiting = may_wait_for_others(&call)
+        .then(|| stream.admit_waiting())
+        .transpose()?;
     match call {
         ClientRequest::Mutate(mutation) => {
             let session = mutation.request.session;
@@ -315,6 +319,17 @@ async fn execute(
             // A partial page of inodes waits for the next keep-alive, so that not every unlink causes a log entry.
             keep_alive(parts, stream, session, request, response, UNLINKED_ASKED_MAX).await
         }
+    }
+}
+
+/// Whether `call` may have to wait for the write leases of other mounts. Deferred changes are covered by the sender's own leases.
+fn may_wait_for_others(call: &ClientRequest) -> bool {
+    match call {
+        ClientRequest::Mutate(mutation) => {
+            let mut inodes = mutation.command.signatures().flat_map(Signature::inodes);
+            inodes.next().is_some() && !mutation.command.is_deferred()
+        }
+        call => matches!(call, ClientRequest::Query(_)),
     }
 }
 

@@ -28,16 +28,13 @@ use super::chunk_access::{admit_put, admit_read};
 use super::chunk_parts::{get_parts, served_bytes};
 use super::cluster_view;
 use super::transfer_budget::{PutBudget, TransferBudget};
-use quorumfs_node_core::call_stream::{CallStream, Notice};
+use quorumfs_node_core::call_stream::{CALLS_PER_STREAM_MAX, CallStream, Notice, Occasion};
 use quorumfs_node_core::connection_info::{Role, connection_of, reports_for, role_of_client};
 use quorumfs_node_core::leader::write::PutError;
 use quorumfs_node_core::node::{Components, Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::kinds::OperationKind;
 use quorumfs_node_core::replication::messages::{get_error, place_response, put_status, requested_range};
 
-/// Maximum number of concurrent calls per stream. It exceeds the number that a client keeps in flight, so that the return of a lease,
-/// which other clients may be waiting for, never queues behind blocked calls.
-const CALLS_PER_STREAM_MAX: usize = 512;
 /// Maximum number of concurrent chunks of one stream, within the budget of all streams ([`TransferBudget`]).
 const CHUNKS_PER_STREAM_MAX: usize = 48;
 
@@ -133,6 +130,15 @@ impl FileSystem for FileSystemService {
                     ..wire::CallResponse::default()
                 }
             }
+            Notice::Request(request, occasion) => wire::CallResponse {
+                recall: codec::encode(&request),
+                node_stops: occasion == Occasion::Stop,
+                removed_late: match occasion {
+                    Occasion::LateRemoval(files) => files.iter().map(|file| file.0).collect(),
+                    Occasion::Commit | Occasion::Stop => Vec::new(),
+                },
+                ..wire::CallResponse::default()
+            },
             Notice::Cluster(view) => wire::CallResponse {
                 cluster: Some(view),
                 ..wire::CallResponse::default()

@@ -285,6 +285,16 @@ impl LeaseTable {
         }
     }
 
+    /// Like [`LeaseTable::request_to_commit`], but the table neither repeats the request nor waits for it.
+    pub fn unrecorded_request_to_commit(&mut self) -> Recall {
+        self.new_recall(RecallScope::Writes(Vec::new()))
+    }
+
+    /// Returns the inodes on which any session has a write lease.
+    pub fn written_inodes(&self) -> impl Iterator<Item = InodeNumber> {
+        self.writes.owners.keys().copied()
+    }
+
     /// Whether `session` still holds write leases and has not yet acknowledged the commit request with this number.
     pub fn owes_commit(&self, session: SessionId, number: u64) -> bool {
         let holder = self.writes.holders.get(&session);

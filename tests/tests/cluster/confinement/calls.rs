@@ -356,6 +356,7 @@ pub fn reads(tree: Tree) -> Vec<Query> {
 /// Like [`reads`], for the live filesystem only.
 pub fn live_reads(tree: Tree) -> Vec<Query> {
     vec![
+        Query::Identify { inode: tree.file },
         Query::Locks { inode: tree.file },
         Query::Quotas { inode: tree.root },
         Query::Lookup {

@@ -256,6 +256,11 @@ impl Leases {
         self.state.lock().table.writer(inode)
     }
 
+    /// Returns the inodes on which any session has a write lease.
+    pub fn written_inodes(&self) -> Vec<InodeNumber> {
+        self.state.lock().table.written_inodes().collect()
+    }
+
     /// Returns the sessions that have write leases.
     pub fn writers(&self) -> Vec<SessionId> {
         let table = &self.state.lock().table;

@@ -195,7 +195,7 @@ impl OperationKind {
     pub fn of_query(query: &Query) -> OperationKind {
         match query {
             Query::Lookup { .. } | Query::Resolve { .. } | Query::Object { .. } => OperationKind::Lookup,
-            Query::Attributes { .. } => OperationKind::GetAttributes,
+            Query::Attributes { .. } | Query::Identify { .. } => OperationKind::GetAttributes,
             Query::ReadDirectory { .. } | Query::ListKeys(_) => OperationKind::List,
             Query::ReadLink { .. } => OperationKind::ReadLink,
             Query::GetXattr { .. } => OperationKind::GetXattr,

@@ -62,6 +62,10 @@ async fn execute(
             node.metrics().mounts.closed(SessionId(session));
             result
         }
+        Some(Action::NodeStops(_)) => {
+            leader.prepare_for_stop().await;
+            Ok(())
+        }
         Some(Action::SetToken(set)) if set.token.is_empty() => leader.revoke_token(TokenId(set.id)).await?,
         Some(Action::SetToken(set)) => {
             let token =
