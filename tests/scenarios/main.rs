@@ -5,6 +5,7 @@
 //! their files. Computation takes no simulated time, so two operations overlap only if one of them blocks. `QUORUMFS_TEST_LOG=debug`
 //! prints more logs to standard error, and leaves the log files on the simulated disk as they are.
 
+mod absences;
 mod audit;
 mod chains;
 mod compaction;

@@ -1,6 +1,7 @@
 //! A mount on the test's machine, with a blocking interface. Paths are relative to its root.
 
 use std::fmt::Display;
+use std::sync::mpsc;
 
 use quorumfs_fs::Durability;
 use quorumfs_proto::Attributes;
@@ -14,7 +15,7 @@ use quorumfs_sim::files::{self, Outcome};
 use quorumfs_sim::risk::Risk;
 
 pub struct Mount {
-    files: files::Mount,
+    pub files: files::Mount,
     runtime: Runtime,
 }
 
@@ -25,6 +26,11 @@ impl Mount {
 
     pub fn at_addresses(addresses: Vec<String>) -> Mount {
         Mount::start(files::Mount::new(addresses, Durability::Close))
+    }
+
+    pub fn deferring(cluster: &Cluster) -> Mount {
+        let addresses = cluster.members().split(',').map(String::from).collect();
+        Mount::start(files::Mount::new(addresses, Durability::Fsync))
     }
 
     /// Mounts with `token`, and defers changes.
@@ -54,10 +60,30 @@ impl Mount {
     /// Runs the asynchronous `calls` on a path and waits for the result.
     pub fn at<T>(&self, path: impl Display, calls: impl AsyncFnOnce(&files::Mount, &str) -> T) -> T {
         let path = format!("/{path}");
-        let calls = Box::pin(calls(&self.files, path.trim_end_matches('/')));
+        self.run(calls(&self.files, path.trim_end_matches('/')))
+    }
+
+    /// Runs the asynchronous `calls` and waits for the result.
+    pub fn run<T>(&self, calls: impl Future<Output = T>) -> T {
+        let calls = Box::pin(calls);
         self.runtime
             .block_on(async { tokio::time::timeout(3 * HANG, calls).await })
             .expect("P6: calls return")
+    }
+
+    /// Blocks the only thread of the mount while `meanwhile` runs, as SIGSTOP would.
+    pub fn paused<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
+        let ((stop, stopped), (_resume, resumed)) = (mpsc::channel(), mpsc::channel::<()>());
+        self.runtime.spawn(async move {
+            let _ = stop.send(());
+            let _ = resumed.recv();
+        });
+        stopped.recv().expect("the mount runs");
+        meanwhile()
+    }
+
+    pub fn sync_directory(&self, path: impl Display) -> Outcome {
+        self.at(path, files::Mount::sync_directory)
     }
 
     /// Makes a new file.

@@ -111,7 +111,7 @@ impl Protocol for Calls {
             return false;
         }
         match codec::decode::<Recall>(&response.recall) {
-            Ok(recall) => link.take_recall(&recall),
+            Ok(recall) => link.take_recall(&recall, response),
             // The recall stays unacknowledged, so the leader waits for the leases to expire.
             Err(error) => tracing::error!(%error, "cannot decode a recall of leases"),
         }
@@ -225,8 +225,8 @@ impl LeaderLink<Calls> {
         Some((reply, sends))
     }
 
-    /// Invalidates or commits the recalled state, then acknowledges the recall.
-    fn take_recall(&self, recall: &Recall) {
+    /// Invalidates or commits the recalled state, then acknowledges the recall, which came in `notice`.
+    fn take_recall(&self, recall: &Recall, notice: &CallResponse) {
         let lease = self.cluster().lease();
         let Some(holder) = lease.holder() else {
             return;
@@ -245,7 +245,14 @@ impl LeaderLink<Calls> {
             ..CallRequest::default()
         };
         let commit = || OptionFuture::from(lease.queue().map(WriteBackHolder::commit));
+        if let Some(queue) = lease.queue().filter(|_| notice.node_stops) {
+            queue.stop_deferring();
+        }
         let mut forgotten = match &recall.scope {
+            _ if !notice.removed_late.is_empty() => {
+                let files = Vec::from_iter(notice.removed_late.iter().copied().map(InodeNumber));
+                std::future::ready(holder.in_use(&files)).boxed()
+            }
             RecallScope::Inodes(recalled) => holder.recall(recall.index, recalled),
             RecallScope::Writes(none) if none.is_empty() => holder.commit_all().map(|()| Vec::new()).boxed(),
             RecallScope::Writes(inodes) => {

@@ -26,7 +26,7 @@ use crate::chunk_writer::ChunkWriter;
 use crate::cluster::Cluster;
 use crate::connector::{Connector, Purpose};
 use crate::interface::{
-    ChunkPart, Cluster as _, Covered, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder,
+    ChunkPart, Cluster as _, Covered, LeaseHolder, LockHandler, LockHolder, UnlinkedHandler, WriteBackHolder,
 };
 use crate::keep_alive::KeepAlive;
 use crate::leader_link::{LeaderLink, Protocol};
@@ -484,8 +484,16 @@ impl crate::interface::Cluster for Client {
         self.inner.cluster.lease().on_changed_locks(handler);
     }
 
+    fn keep_locks(&self, holder: Box<dyn LockHolder>) {
+        self.inner.keep_alive.keep_locks(holder);
+    }
+
     fn session(&self) -> SessionId {
         Client::session(self)
+    }
+
+    fn is_between_sessions(&self) -> bool {
+        self.session_lost()
     }
 
     fn now(&self) -> Timestamp {

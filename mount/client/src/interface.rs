@@ -46,6 +46,12 @@ pub trait LeaseHolder: Send + Sync + 'static {
     fn commit_all(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
+
+    /// Returns those of `files` whose removal by another mount could lose data or a lock. Until that removal is decided, the others
+    /// must not be opened without a query of their attributes.
+    fn in_use(&self, _files: &[InodeNumber]) -> Vec<InodeNumber> {
+        Vec::new()
+    }
 }
 
 /// A write-back queue that defers changes under write leases. Its methods must not block.
@@ -58,11 +64,21 @@ pub trait WriteBackHolder: Send + Sync + 'static {
     /// Like [`WriteBackHolder::commit`], for the case that only the leases on `idle` were given up. Changes to new inodes elsewhere
     /// can still be deferred afterwards.
     fn commit_for_idle(&self, idle: &[InodeNumber]) -> BoxFuture<'static, ()>;
+    /// Defers nothing for a few seconds, because the quorum may be about to end.
+    fn stop_deferring(&self);
 }
 
 /// Receives the files whose locks have changed: another session wants a lock, or a lock that this client waits for was granted or
 /// refused. Must not block.
 pub type LockHandler = Box<dyn Fn(&[InodeNumber]) + Send + Sync>;
+
+/// The file locks of a client, which its next session reclaims if nobody else has touched their files. Its methods must not block.
+pub trait LockHolder: Send + Sync + 'static {
+    /// Returns the files on which applications rely on locks of `session`, without duplicates.
+    fn locked_files(&self, session: SessionId) -> Vec<InodeNumber>;
+    /// Records that the session `to` has taken over the locks of `from` on `files`. It is not the current session yet.
+    fn reclaimed(&self, files: &[InodeNumber], from: SessionId, to: SessionId);
+}
 
 /// A response, and the lease under which it may be cached.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -229,8 +245,16 @@ pub trait Cluster: Send + Sync + 'static {
     /// Sets the handler for lock changes. Notifications may be lost. Only the first call has an effect.
     fn on_changed_locks(&self, _handler: LockHandler) {}
 
+    /// Lets each new session reclaim the locks of `holder`, before it sends anything else. Only the first call has an effect.
+    fn keep_locks(&self, _holder: Box<dyn LockHolder>) {}
+
     /// Returns the id of the current session.
     fn session(&self) -> SessionId;
+
+    /// Whether the current session is known to be lost. [`Cluster::lease`] may already be that of the next one.
+    fn is_between_sessions(&self) -> bool {
+        false
+    }
 
     /// Returns the time of the cluster's clock. It never decreases, and is never before the timestamp of an acknowledged change,
     /// except after the cluster has corrected a date in the future.

@@ -1,12 +1,12 @@
-//! Keeps the session alive: sends keep-alives with statistics, opens a new session when it was lost, and releases
-//! unlinked inodes that this client does not have open.
+//! Keeps the session alive: sends keep-alives with statistics, opens a new session when it was lost and reclaims its locks,
+//! and releases unlinked inodes that this client does not have open.
 
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorumfs_proto::limits::{HELD_ASKED_MAX, KEEP_ALIVE_INTERVAL_MS};
+use quorumfs_proto::limits::{HELD_ASKED_MAX, KEEP_ALIVE_INTERVAL_MS, RECLAIMED_FILES_MAX};
 use quorumfs_proto::statistics::ClientStatistics;
 use quorumfs_proto::{ClientRequest, ClientResponse, Command, InodeNumber, Operation, Refusal};
 use quorumfs_wire::UnlinkedQuestion;
@@ -15,7 +15,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::calls::{describe_reply, is_unknown_call};
 use crate::connector::Backoff;
+use crate::interface::LockHolder;
 use crate::mutation::Mutator;
+use crate::session::Epoch;
 
 /// Returns those of the given inodes that this client does not have open.
 type UnlinkedHandler = dyn Fn(&[InodeNumber]) -> Vec<InodeNumber> + Send + Sync;
@@ -28,6 +30,7 @@ pub(crate) struct KeepAlive {
     mutator: Arc<Mutator>,
     unlinked: Mutex<Option<Arc<UnlinkedHandler>>>,
     statistics: Mutex<Option<Arc<StatisticsSource>>>,
+    locks: OnceLock<Box<dyn LockHolder>>,
 }
 
 impl KeepAlive {
@@ -36,7 +39,12 @@ impl KeepAlive {
             mutator,
             unlinked: Mutex::new(None),
             statistics: Mutex::new(None),
+            locks: OnceLock::new(),
         }
+    }
+
+    pub(crate) fn keep_locks(&self, holder: Box<dyn LockHolder>) {
+        let _ = self.locks.set(holder);
     }
 
     pub(crate) fn set_unlinked_handler(&self, handler: Arc<UnlinkedHandler>) {
@@ -163,8 +171,14 @@ impl KeepAlive {
     async fn replace(&self) -> bool {
         let mut backoff = Backoff::new();
         loop {
-            match self.mutator.sessions.replace(&self.mutator.calls).await {
-                Ok(()) => return true,
+            match self.mutator.sessions.open_next(&self.mutator.calls).await {
+                Ok(next) => {
+                    let reclaimed = self.reclaim_locks(&next).await;
+                    self.mutator.sessions.begin(next);
+                    // Lock commands that were in flight may or may not have taken effect, so the locks are reported again.
+                    self.mutator.calls.cluster().lease().locks_changed(&reclaimed);
+                    return true;
+                }
                 Err(None) => return false,
                 Err(Some(reason)) => {
                     tracing::error!(reason, "cannot open a new session; trying again");
@@ -172,6 +186,34 @@ impl KeepAlive {
                 }
             }
         }
+    }
+
+    /// Moves the dormant locks of the lost session to `next`: all of them, or none. Returns their files.
+    async fn reclaim_locks(&self, next: &Arc<Epoch>) -> Vec<InodeNumber> {
+        let Some(holder) = self.locks.get() else {
+            return Vec::new();
+        };
+        let from = self.mutator.sessions.current().session;
+        let inodes = holder.locked_files(from);
+        let files = inodes.len();
+        if files == 0 {
+            return inodes;
+        }
+        let reclaim = Command::single(Operation::ReclaimLocks {
+            from,
+            inodes: inodes.clone(),
+        });
+        if files > RECLAIMED_FILES_MAX || !self.mutator.mutate_first(next, reclaim).await {
+            tracing::warn!(
+                files,
+                "cannot reclaim the file locks of the lost session, usually because another client has used one of the files; \
+                 their handles return EIO until they are closed"
+            );
+            return Vec::new();
+        }
+        tracing::info!(files, "reclaimed the file locks of the lost session");
+        holder.reclaimed(&inodes, from, next.session);
+        inodes
     }
 
     fn release_unlinked(&self, inodes: Vec<InodeNumber>, has_more: bool) -> JoinHandle<()> {

@@ -71,8 +71,8 @@ pub use chunk::FreshChunk;
 pub use client::Client;
 pub use disk_cache::DiskCache;
 pub use interface::{
-    ChunkPart, Cluster, Covered, FreshContent, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder,
-    take_reply,
+    ChunkPart, Cluster, Covered, FreshContent, LeaseHolder, LockHandler, LockHolder, UnlinkedHandler,
+    WriteBackHolder, take_reply,
 };
 pub use options::{ClientOptions, ConnectError};
 pub use quorumfs_flow::Activity;

@@ -145,6 +145,17 @@ impl Mutator {
             }
         }
     }
+
+    /// Applies `command`, which has no chunks, in a session that is not the current one yet. Returns whether it is known to have
+    /// taken effect.
+    pub(crate) async fn mutate_first(self: &Arc<Self>, epoch: &Arc<Epoch>, command: Command) -> bool {
+        let Some(lane) = epoch.lanes.take().await else {
+            return false;
+        };
+        let pending = PendingMutation::new(self.clone(), epoch.clone(), lane, command, Vec::new());
+        let settled = Box::pin(pending.run(CancellationToken::new())).await;
+        matches!(settled, Settled::Decided(verdict) if verdict.value.is_ok())
+    }
 }
 
 /// A mutation in flight and what it holds.

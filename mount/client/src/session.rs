@@ -109,16 +109,20 @@ impl Sessions {
         }
     }
 
-    /// Opens the next session in place of the lost one.
+    /// Opens the session that will replace the lost one. Other calls go on waiting until [`Sessions::begin`].
     ///
     /// # Errors
     /// As [`Sessions::open`].
-    pub(crate) async fn replace(&self, calls: &LeaderLink<Calls>) -> Result<(), Option<String>> {
+    pub(crate) async fn open_next(&self, calls: &LeaderLink<Calls>) -> Result<Arc<Epoch>, Option<String>> {
         let session = open_new(calls, &self.description).await?;
         let generation = self.current.borrow().generation + 1;
         tracing::warn!(session = %session.0, generation, "opened a new session");
-        self.current.send_replace(Epoch::new(session, generation));
-        Ok(())
+        Ok(Epoch::new(session, generation))
+    }
+
+    /// Makes `epoch` the current one.
+    pub(crate) fn begin(&self, epoch: Arc<Epoch>) {
+        self.current.send_replace(epoch);
     }
 }
 

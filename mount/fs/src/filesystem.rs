@@ -8,16 +8,17 @@ mod namespace;
 mod open;
 mod unnamed;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture, join};
 use futures::stream::{self, StreamExt as _};
-use quorumfs_client::LeaseHolder;
+use quorumfs_client::{LeaseHolder, LockHolder};
 use quorumfs_proto::lease::RecalledInode;
 use quorumfs_proto::statistics::CacheStatistics;
-use quorumfs_proto::{FsError, InodeNumber};
+use quorumfs_proto::{FsError, InodeNumber, SessionId};
 use quorumfs_runtime::Tasks;
 use tokio::time::MissedTickBehavior;
 
@@ -31,6 +32,7 @@ use crate::directory::Directories;
 use crate::dirty::DirtyData;
 use crate::handles::{OpenFiles, Scope};
 use crate::leased::Leases;
+use crate::lock_table::LockTable;
 use crate::locks::FileLocks;
 use crate::metadata::Metadata;
 use crate::pages::KernelPages;
@@ -59,6 +61,7 @@ pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
     cluster: Arc<C>,
     options: Arc<FsOptions>,
     pub(crate) open: Arc<OpenFiles<Put<C>>>,
+    lock_table: Arc<LockTable>,
     unlinked: Arc<Unlinked>,
     recent_lookups: Arc<RecentLookups>,
     access_times: Arc<AccessTimes>,
@@ -88,6 +91,7 @@ impl<C: Cluster> Filesystem<C> {
         let filesystem = Filesystem::start(cluster, options, tasks, true);
         let cluster = &filesystem.cluster;
         cluster.take_leases(Box::new(Recalls(Arc::downgrade(&filesystem))));
+        cluster.keep_locks(Box::new(Recalls(Arc::downgrade(&filesystem))));
         if filesystem.options.synchronous == Synchronous::Nothing {
             let write_back = Arc::downgrade(&filesystem.write_back);
             cluster.take_writes(Box::new(Holder(write_back, filesystem.options.durability)));
@@ -115,6 +119,7 @@ impl<C: Cluster> Filesystem<C> {
             cluster,
             options,
             open,
+            lock_table,
             unlinked,
             recent_lookups,
             access_times,
@@ -292,7 +297,7 @@ pub(crate) fn tick_period(options: &FsOptions) -> Duration {
     Duration::from_millis((options.dirty_age_ms / 4).max(TICK_MS_MIN))
 }
 
-/// Receives lease recalls from the cluster. The reference is weak, because the filesystem owns the cluster client.
+/// Receives lease recalls and other requests from the cluster. The reference is weak, because the filesystem owns the cluster client.
 pub(crate) struct Recalls<C: Cluster>(pub(crate) Weak<Filesystem<C>>);
 
 impl<C: Cluster> LeaseHolder for Recalls<C> {
@@ -345,5 +350,45 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
             filesystem.commit_all().await.ok()
         });
         committing.map(drop).boxed()
+    }
+
+    fn in_use(&self, files: &[InodeNumber]) -> Vec<InodeNumber> {
+        let Some(filesystem) = self.0.upgrade() else {
+            return Vec::new();
+        };
+        // In this order, because an open acquires its inode first and checks for a doubt second.
+        filesystem.recent_lookups.doubt(files);
+        let mut used = files.to_vec();
+        used.retain(|file| filesystem.open.may_be_written(*file) || filesystem.lock_table.is_locked(*file));
+        filesystem.recent_lookups.trust(&used);
+        used
+    }
+}
+
+impl<C: Cluster> LockHolder for Recalls<C> {
+    fn locked_files(&self, session: SessionId) -> Vec<InodeNumber> {
+        let Some(filesystem) = self.0.upgrade() else {
+            return Vec::new();
+        };
+        let table = &filesystem.lock_table;
+        let mut files = BTreeSet::from_iter(table.locked_files(session));
+        for node in filesystem.dirty.nodes() {
+            let locked_in = node.state.lock().locked_in;
+            if locked_in.is_some_and(|locked_in| table.survives(node.inode, locked_in, session)) {
+                files.insert(node.inode);
+            }
+        }
+        // A file without a name is freed with the session, which must not cost the locks on all others.
+        let has_name = |inode: &InodeNumber| {
+            let node = filesystem.open.find(*inode);
+            node.is_some_and(|node| !node.state.lock().is_unlinked())
+        };
+        files.into_iter().filter(has_name).collect()
+    }
+
+    fn reclaimed(&self, files: &[InodeNumber], from: SessionId, to: SessionId) {
+        if let Some(filesystem) = self.0.upgrade() {
+            filesystem.lock_table.reclaimed(files, from, to);
+        }
     }
 }

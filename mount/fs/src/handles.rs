@@ -404,6 +404,26 @@ impl<Put> OpenFiles<Put> {
         tables.inodes.get(&inode).map_or(0, |entry| entry.use_count)
     }
 
+    /// Returns a loss of `inode` that an open write handle has not reported to an `fsync`.
+    pub fn loss_of_writer(&self, inode: InodeNumber) -> Option<FsError> {
+        let tables = self.tables.lock();
+        let mut writers = tables
+            .files
+            .values()
+            .filter(|file| file.node.inode == inode && file.flags.write);
+        writers.find_map(|file| file.failures.pending().err())
+    }
+
+    /// Whether `inode` is dirty, open for writing, or being opened.
+    pub fn may_be_written(&self, inode: InodeNumber) -> bool {
+        let tables = self.tables.lock();
+        tables.inodes.get(&inode).is_some_and(|entry| {
+            let is_reader = |file: &&Arc<OpenFile<Put>>| file.node.inode == inode && !file.flags.write;
+            let readers = tables.files.values().filter(is_reader).count();
+            readers < entry.use_count as usize || !entry.node.state.lock().is_clean()
+        })
+    }
+
     /// Undoes [`OpenFiles::acquire`].
     pub fn release(&self, node: &SharedInode<Put>) {
         let mut tables = self.tables.lock();

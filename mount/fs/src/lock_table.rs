@@ -29,7 +29,7 @@ pub struct LockState {
     /// The session that has the locks.
     pub session: SessionId,
     pub decider: Decider,
-    /// The locks of this mount's applications.
+    /// The locks that this mount's applications were told they hold. The cluster may have granted more to queued requests.
     pub held: Locks,
 }
 
@@ -53,13 +53,9 @@ impl LockedFile {
         }
     }
 
-    /// Locks and returns the state for `session`. The state of any other session is discarded, because its locks have ended.
-    pub async fn state_in(&self, session: SessionId) -> OwnedMutexGuard<LockState> {
-        let mut state = Arc::clone(&self.state).lock_owned().await;
-        if state.session != session {
-            *state = LockState::of(session);
-        }
-        state
+    /// Locks and returns the state, which the caller must bring up to date with [`LockTable::follow_session`].
+    pub async fn state(&self) -> OwnedMutexGuard<LockState> {
+        Arc::clone(&self.state).lock_owned().await
     }
 
     /// Returns the state if no task is using it and no application holds a lock on the file.
@@ -84,6 +80,8 @@ pub struct LockTable {
     files: Mutex<HashMap<InodeNumber, Arc<LockedFile>>>,
     /// The handles through which locks were taken, with the session that has them.
     handles: Mutex<HashMap<Handle, (InodeNumber, SessionId)>>,
+    /// For each file whose locks were reclaimed, the sessions that have held them in turn. Locked after `handles`.
+    successions: Mutex<HashMap<InodeNumber, Vec<SessionId>>>,
 }
 
 impl LockTable {
@@ -121,18 +119,62 @@ impl LockTable {
         (Arc::clone(file), unused)
     }
 
-    /// Records that a lock was taken through a handle.
+    /// Records that a lock was taken through a handle. A handle that has lost a lock stays that way.
     pub fn taken(&self, handle: Handle, inode: InodeNumber, session: SessionId) {
-        self.handles.lock().insert(handle, (inode, session));
+        self.handles.lock().entry(handle).or_insert((inode, session));
     }
 
     /// Records that no application of `session` has a lock on the file any more.
     pub fn released(&self, inode: InodeNumber, session: SessionId) {
-        self.handles.lock().retain(|_, held| *held != (inode, session));
+        let is_released = |(locked, taken_in)| locked == inode && self.survives(inode, taken_in, session);
+        self.handles.lock().retain(|_, held| !is_released(*held));
     }
 
     pub fn closed(&self, handle: Handle) {
         self.handles.lock().remove(&handle);
+    }
+
+    /// Whether the locks that were taken on a file in the session `taken_in` are still held in `session`.
+    pub fn survives(&self, inode: InodeNumber, taken_in: SessionId, session: SessionId) -> bool {
+        let has_both = |line: &Vec<SessionId>| line.contains(&taken_in) && line.contains(&session);
+        taken_in == session || self.successions.lock().get(&inode).is_some_and(has_both)
+    }
+
+    /// Returns the files on which handles hold locks in `session`. A file may be listed several times.
+    pub fn locked_files(&self, session: SessionId) -> Vec<InodeNumber> {
+        let handles = self.handles.lock();
+        let held = handles
+            .values()
+            .filter(|(inode, taken_in)| self.survives(*inode, *taken_in, session));
+        held.map(|(inode, _)| *inode).collect()
+    }
+
+    /// Records that the session `to` has taken over the locks of `from` on `files`, and on no others.
+    pub fn reclaimed(&self, files: &[InodeNumber], from: SessionId, to: SessionId) {
+        let mut successions = self.successions.lock();
+        let mut earlier = std::mem::take(&mut *successions);
+        for inode in files {
+            let line = earlier.remove(inode).filter(|line| line.last() == Some(&from));
+            let mut line = line.unwrap_or_else(|| vec![from]);
+            line.push(to);
+            successions.insert(*inode, line);
+        }
+    }
+
+    /// Moves the `state` of a file to the current `session`, and returns whether that is a new one. Locks that the session has not
+    /// reclaimed are discarded.
+    pub fn follow_session(&self, inode: InodeNumber, state: &mut LockState, session: SessionId) -> bool {
+        let before = state.session;
+        if before == session {
+            return false;
+        }
+        if self.survives(inode, before, session) {
+            state.held.transfer(before, session);
+            (state.session, state.decider) = (session, Decider::Unknown);
+        } else {
+            *state = LockState::of(session);
+        }
+        true
     }
 
     /// Whether a lock that was taken through the handle ended with its session: another mount may have taken it.
@@ -142,7 +184,7 @@ impl LockTable {
         !handles.is_empty()
             && handles
                 .get(&handle)
-                .is_some_and(|(_, taken_in)| *taken_in != session())
+                .is_some_and(|(inode, taken_in)| !self.survives(*inode, *taken_in, session()))
     }
 
     /// Whether an application on this mount may have a lock on the file.
@@ -157,22 +199,14 @@ impl LockTable {
         session: impl Fn() -> SessionId,
     ) -> Result<(), FsError> {
         let locked_in = node.state.lock().locked_in;
-        if locked_in.is_some_and(|locked_in| locked_in != session()) || self.has_lost_on(node.inode, session)
-        {
-            return Err(FsError::Io);
-        }
-        Ok(())
-    }
-
-    /// Like [`LockTable::has_lost`], for any handle of the file.
-    fn has_lost_on(&self, inode: InodeNumber, session: impl FnOnce() -> SessionId) -> bool {
         let handles = self.handles.lock();
-        if handles.is_empty() {
-            return false;
+        let of_file = handles.values().filter(|(inode, _)| *inode == node.inode);
+        let mut sessions = of_file.map(|(_, taken_in)| *taken_in).chain(locked_in);
+        if sessions.all(|taken_in| self.survives(node.inode, taken_in, session())) {
+            Ok(())
+        } else {
+            Err(FsError::Io)
         }
-        let session = session();
-        let mut locked = handles.values();
-        locked.any(|(locked, taken_in)| *locked == inode && *taken_in != session)
     }
 }
 
@@ -190,7 +224,8 @@ mod tests {
         for number in 0..FILES_MAX as u64 {
             let (file, unused) = table.file(InodeNumber(number));
             assert!(unused.is_empty());
-            let mut state = file.state_in(SESSION).await;
+            let mut state = file.state().await;
+            table.follow_session(InodeNumber(number), &mut state, SESSION);
             if number < 3 {
                 state.decider = Decider::Mount;
             }
@@ -216,12 +251,12 @@ mod tests {
         let table = LockTable::default();
         let (inode, next) = (InodeNumber(5), SessionId(2));
         table.taken(1, inode, SESSION);
-        assert!(!table.has_lost(1, || SESSION) && !table.has_lost_on(inode, || SESSION));
-        assert!(table.has_lost(1, || next) && table.has_lost_on(inode, || next));
+        assert!(!table.has_lost(1, || SESSION));
+        assert!(table.has_lost(1, || next));
         assert!(!table.has_lost(2, || next), "it took none");
         table.released(inode, next);
         assert!(table.has_lost(1, || next), "until it is closed");
         table.closed(1);
-        assert!(!table.has_lost_on(inode, || next));
+        assert!(!table.has_lost(1, || next));
     }
 }

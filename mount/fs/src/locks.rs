@@ -6,15 +6,20 @@
 //!
 //! Blocked requests are queued in the cluster. The cluster sends notifications, but they can be lost, so waiters also poll.
 //!
-//! Invariants: the data of a file is committed before another mount can lock it. Locks expire with the session. Their handles then
-//! return EIO, and uncommitted data is discarded even if its lock was released, because another mount may have locked the file since.
+//! Invariants:
+//! - The data of a file is committed before another mount can lock it.
+//! - This mount records a lock only when it tells the application so. A cancelled request is undone by reporting the recorded locks
+//!   ([`reporting`]), which cannot affect a lock that its owner has taken before or since.
+//! - After the session has expired, the next one reclaims its locks if nobody else has touched their files. Otherwise their handles
+//!   return EIO, and uncommitted data is discarded even if its lock was released, because another mount may have locked the file since.
+
+mod reporting;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorumfs_proto::lock::{Lock, LockAction, LockMode, LockOwner, LockRange, LockResult};
-use quorumfs_proto::{Command, FsError, InodeNumber, Operation, OperationResult, Query, SessionId, limits};
-use tokio::sync::OwnedMutexGuard;
+use quorumfs_proto::{FsError, InodeNumber, Query, SessionId, limits};
 use tokio::time::timeout;
 
 use crate::commit::Committer;
@@ -23,15 +28,13 @@ use crate::interrupt::{check_interrupted, interruptible, uninterruptible};
 use crate::lock_table::{Decider, LockState, LockTable, LockedFile};
 use crate::metadata::Metadata;
 use crate::pages::KernelPages;
-use crate::{Cluster, OpenInode, Put};
+use crate::{Cluster, Put};
 
 /// The interval at which a waiter polls for its lock, in case a notification was lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before the single retry of a conflicting flock(2) or OFD lock. An application on another mount may just have closed
 /// the file, and close(2) returns before such locks are released.
 const CLOSE_TIME: Duration = Duration::from_millis(10);
-/// The pause between attempts to report this mount's locks to the cluster.
-const REPORT_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The handle of a probe lock, which is taken only to make another mount report its locks.
 const NO_HANDLE: Handle = Handle::MAX;
@@ -51,19 +54,10 @@ pub struct WantedLock {
 
 /// The state of a lock request.
 enum Progress {
-    Taken(Before),
+    Taken,
     Queued,
     /// The lock is neither held nor queued, and must be requested again.
     Open,
-}
-
-/// The possible previous holders of a lock.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Before {
-    /// Applications on this mount, or nobody.
-    Here,
-    /// Applications on any mount, which may have changed the file.
-    Anywhere,
 }
 
 /// Takes and releases the file locks of applications.
@@ -106,9 +100,9 @@ impl<C: Cluster> FileLocks<C> {
         wanted: WantedLock,
         waits: bool,
     ) -> Result<(), FsError> {
-        let node = Arc::clone(&self.file_of_request(handle)?.node);
+        let inode = self.file_of_request(handle)?.node.inode;
         // Databases take locks even to read. A snapshot has no writers to exclude, so the lock always succeeds.
-        if node.inode.is_past() {
+        if inode.is_past() {
             return Ok(());
         }
         // Under a delegation, the nodes would reject the lock only when this mount reports it, and other mounts would wait for that report.
@@ -116,7 +110,7 @@ impl<C: Cluster> FileLocks<C> {
         {
             return Err(FsError::ReadOnly);
         }
-        let file = self.locked_file(node.inode);
+        let file = self.locked_file(inode);
         self.give_up_for_conversion(&file, wanted).await?;
         let mut may_be_closing = !matches!(wanted.owner, LockOwner::Process(_));
         loop {
@@ -127,7 +121,7 @@ impl<C: Cluster> FileLocks<C> {
             let taken = self.take_lock(&file, handle, wanted, waits).await;
             if let Err(FsError::WouldBlock) = taken
                 && may_be_closing
-                && file.state_in(self.cluster.session()).await.decider == Decider::Cluster
+                && self.state_of(&file).await.decider == Decider::Cluster
             {
                 may_be_closing = false;
                 tokio::time::sleep(CLOSE_TIME).await;
@@ -137,33 +131,16 @@ impl<C: Cluster> FileLocks<C> {
             while let Progress::Queued = progress {
                 let told = async { Ok(timeout(POLL_INTERVAL, heard.as_mut()).await) };
                 if let Err(interrupted) = interruptible(told).await {
-                    self.stop_waiting(&file, lock);
+                    self.withdraw(&file, lock);
                     return Err(interrupted);
                 }
                 heard.set(file.news.notified());
                 heard.as_mut().enable();
-                let polled = self.poll_lock(&file, handle, &lock).await;
-                progress = polled.inspect_err(|_| self.stop_waiting(&file, lock))?;
+                let polled = self.poll_lock(&file, handle, lock).await;
+                progress = polled.inspect_err(|_| self.withdraw(&file, lock))?;
             }
-            if let Progress::Taken(before) = progress {
-                let refreshed = match before {
-                    Before::Here => Ok(()),
-                    Before::Anywhere => {
-                        if self
-                            .lock_table
-                            .check_fence(&node, || self.cluster.session())
-                            .is_err()
-                        {
-                            // Discard the data written under the lost lock, which would hide later writes of other mounts.
-                            let _still_fenced = self.commit_for_others(node.inode).await;
-                        }
-                        self.refresh_content(&node).await
-                    }
-                };
-                if refreshed.is_err() {
-                    self.release_lock(&file, wanted.owner, wanted.range).await?;
-                }
-                return refreshed;
+            if let Progress::Taken = progress {
+                return Ok(());
             }
         }
     }
@@ -178,7 +155,7 @@ impl<C: Cluster> FileLocks<C> {
             return Ok(());
         };
         let converts = {
-            let state = file.state_in(self.cluster.session()).await;
+            let state = self.state_of(file).await;
             let mut held = state.held.iter();
             held.any(|held| held.owner == wanted.owner && held.mode != wanted.mode)
         };
@@ -251,22 +228,6 @@ impl<C: Cluster> FileLocks<C> {
         self.lock_table.closed(handle);
     }
 
-    /// Handles the cluster's notification that the locks on these files have changed.
-    pub(crate) fn locks_changed(self: &Arc<Self>, inodes: &[InodeNumber]) {
-        for inode in inodes {
-            let file = self.locked_file(*inode);
-            file.news.notify_waiters();
-            let locks = Arc::clone(self);
-            quorumfs_runtime::spawn(async move {
-                let mut state = file.state_in(locks.cluster.session()).await;
-                if state.decider != Decider::Cluster {
-                    // If this fails, the waiting mount makes the cluster repeat the notification.
-                    let _ = locks.report_locks(&file, &mut state).await;
-                }
-            });
-        }
-    }
-
     /// Records that the last lock on the file was released. Uncommitted data stays bound to `session`, which may have expired
     /// unnoticed.
     fn all_released(&self, inode: InodeNumber, session: SessionId) {
@@ -279,32 +240,6 @@ impl<C: Cluster> FileLocks<C> {
         self.lock_table.released(inode, session);
     }
 
-    /// Returns the lock state of a file. If the table is full, unused delegations are returned to the cluster.
-    fn locked_file(self: &Arc<Self>, inode: InodeNumber) -> Arc<LockedFile> {
-        let (file, mut unused) = self.lock_table.file(inode);
-        if !unused.is_empty() {
-            let locks = Arc::clone(self);
-            quorumfs_runtime::spawn(async move {
-                for unused in unused.chunks_mut(limits::COMMAND_OPERATIONS_MAX) {
-                    unused
-                        .iter_mut()
-                        .for_each(|(_, state)| state.decider = Decider::Unknown);
-                    let operations = unused.iter().map(|(inode, _)| Operation::Locks {
-                        inode: *inode,
-                        action: LockAction::State { locks: Vec::new() },
-                    });
-                    let command = Command::of(operations.collect());
-                    if locks.metadata.mutate_all(command, &[]).await.is_ok() {
-                        unused
-                            .iter_mut()
-                            .for_each(|(_, state)| state.decider = Decider::Cluster);
-                    }
-                }
-            });
-        }
-        file
-    }
-
     async fn take_lock(
         self: &Arc<Self>,
         file: &Arc<LockedFile>,
@@ -313,6 +248,7 @@ impl<C: Cluster> FileLocks<C> {
         waits: bool,
     ) -> Result<(Lock, Progress), FsError> {
         let mut state = self.certain_state(file).await?;
+        self.require_caller(handle).await?;
         let lock = lock_of(&state, wanted);
         if state.decider == Decider::Mount {
             self.drop_closed(file.inode, &mut state);
@@ -320,7 +256,7 @@ impl<C: Cluster> FileLocks<C> {
             if is_free && state.held.len() < limits::FILE_LOCKS_MAX {
                 state.held.take(lock);
                 self.lock_table.taken(handle, file.inode, state.session);
-                return Ok((lock, Progress::Taken(Before::Here)));
+                return Ok((lock, Progress::Taken));
             }
             if !is_free && !waits {
                 return Err(FsError::WouldBlock);
@@ -328,91 +264,85 @@ impl<C: Cluster> FileLocks<C> {
             // Wait in the cluster, which can detect deadlocks across mounts.
             self.report_locks(file, &mut state).await?;
         }
-        let before = state.held.clone();
-        let result = match self
+        if !state.held.downgrades(&lock).is_empty() {
+            // Other mounts can share the lock afterwards, and must then see what was written under it.
+            self.commit_for_others(file.inode).await?;
+        }
+        let progress = match self
             .send_locks(file.inode, LockAction::Take { lock, waits })
             .await
         {
-            Ok(result) => result,
-            Err(error) => {
-                if self.cluster.session() != state.session {
-                    // The session ended during the request, so the lock must be requested again.
-                    return Ok((lock, Progress::Open));
+            Ok(LockResult::Taken { decides }) => {
+                if decides.is_some() {
+                    // Other grants in the reply are not adopted: their waiters, if they are still there, repeat their requests.
+                    state.decider = Decider::Mount;
                 }
+                self.accept(file, &mut state, handle, lock).await?
+            }
+            Ok(_) => Progress::Queued,
+            // The session ended during the request, so the lock must be requested again.
+            Err(_) if self.cluster.session() != lock.session => Progress::Open,
+            Err(error) => {
                 if error.is_undecided() {
-                    self.report_locks_later(file, &mut state);
+                    keep_downgrades(&mut state, &lock);
+                    state.decider = Decider::Unknown;
+                    self.withdraw(file, lock);
                 }
                 return Err(for_locks(error));
             }
         };
-        let LockResult::Taken { decides } = result else {
-            return Ok((lock, Progress::Queued));
-        };
-        match decides {
-            Some(all) => {
-                state.decider = Decider::Mount;
-                state.held = all;
-            }
-            None => state.held.take(lock),
-        }
-        if let Err(interrupted) = check_interrupted().await {
-            // The caller was interrupted and will never learn that the lock was granted, so undo the grant.
-            state.held = before;
-            self.give_back(file, &mut state).await;
-            return Err(interrupted);
-        }
-        self.lock_table.taken(handle, file.inode, state.session);
-        Ok((lock, Progress::Taken(Before::Anywhere)))
+        Ok((lock, progress))
     }
 
-    async fn poll_lock(&self, file: &LockedFile, handle: Handle, lock: &Lock) -> Result<Progress, FsError> {
+    async fn poll_lock(
+        self: &Arc<Self>,
+        file: &Arc<LockedFile>,
+        handle: Handle,
+        lock: Lock,
+    ) -> Result<Progress, FsError> {
         let mut state = self.certain_state(file).await?;
-        if state.session != lock.session {
+        if state.session != lock.session || state.decider == Decider::Mount {
             return Ok(Progress::Open);
         }
-        if state.decider == Decider::Cluster {
-            let known = uninterruptible(self.metadata.ask(Query::locks(file.inode))).await?;
-            if known.queue.iter().any(|queued| queued.lock == *lock) {
-                return Ok(Progress::Queued);
-            }
-            if known.decider.is_some() || !known.held.covers(lock) {
-                return Ok(Progress::Open);
-            }
-            state.held.take(*lock);
+        let known = uninterruptible(self.metadata.ask(Query::locks(file.inode))).await?;
+        if known.queue.iter().any(|queued| queued.lock == lock) {
+            Ok(Progress::Queued)
+        } else if known.decider.is_none() && known.held.covers(&lock) {
+            self.accept(file, &mut state, handle, lock).await
+        } else {
+            Ok(Progress::Open)
         }
-        if !state.held.covers(lock) {
+    }
+
+    /// Hands a lock that the cluster has granted to its caller, or gives it back if the caller cannot have it.
+    ///
+    /// Nothing is awaited between the last check of the caller and the reply, so a recorded lock is one that its owner knows of.
+    async fn accept(
+        self: &Arc<Self>,
+        file: &Arc<LockedFile>,
+        state: &mut LockState,
+        handle: Handle,
+        lock: Lock,
+    ) -> Result<Progress, FsError> {
+        keep_downgrades(state, &lock);
+        let refreshed = self.refresh_content(handle).await;
+        if self.cluster.session() != lock.session {
             return Ok(Progress::Open);
         }
+        if let Err(error) = refreshed.and(self.require_caller(handle).await) {
+            // This also ends a delegation, under which the next lock would be granted without a refresh.
+            self.report_locks_eventually(file, state).await;
+            return Err(error);
+        }
+        state.held.take(lock);
         self.lock_table.taken(handle, file.inode, state.session);
-        Ok(Progress::Taken(Before::Anywhere))
+        Ok(Progress::Taken)
     }
 
-    /// Cancels a queued request whose caller has gone, retrying until the cluster is reachable.
-    fn stop_waiting(self: &Arc<Self>, file: &Arc<LockedFile>, lock: Lock) {
-        let (locks, file) = (Arc::clone(self), Arc::clone(file));
-        quorumfs_runtime::spawn(async move {
-            while let Err(FsError::TimedOut) = locks.try_stop_waiting(&file, lock).await {
-                tokio::time::sleep(REPORT_RETRY_PAUSE).await;
-            }
-        });
-    }
-
-    async fn try_stop_waiting(self: &Arc<Self>, file: &Arc<LockedFile>, lock: Lock) -> Result<(), FsError> {
-        let mut state = self.certain_state(file).await?;
-        if state.session != lock.session {
-            return Ok(());
-        }
-        if state.decider == Decider::Mount {
-            // The lock was granted, and the file was delegated to this mount afterwards.
-            state.held.release(lock.session, lock.owner, lock.range);
-            return Ok(());
-        }
-        let stop = LockAction::StopWaiting { lock };
-        if let LockResult::Taken { .. } = self.send_locks(file.inode, stop).await? {
-            // It was granted in the meantime.
-            self.give_back(file, &mut state).await;
-        }
-        Ok(())
+    /// Fails if the caller has been interrupted, or if its handle has lost a lock meanwhile. Never waits.
+    async fn require_caller(&self, handle: Handle) -> Result<(), FsError> {
+        check_interrupted().await?;
+        self.file_of_request(handle).map(drop)
     }
 
     async fn release_lock(
@@ -421,7 +351,7 @@ impl<C: Cluster> FileLocks<C> {
         owner: LockOwner,
         range: LockRange,
     ) -> Result<(), FsError> {
-        let mut state = file.state_in(self.cluster.session()).await;
+        let mut state = self.state_of(file).await;
         let session = state.session;
         if !state.held.holds_in(session, owner, &range) {
             return Ok(());
@@ -447,25 +377,6 @@ impl<C: Cluster> FileLocks<C> {
         told
     }
 
-    /// Commits the dirty data of a file before another mount can lock it.
-    async fn commit_for_others(&self, inode: InodeNumber) -> Result<(), FsError> {
-        match self.open.find(inode) {
-            Some(node) => uninterruptible(self.committer.commit_before_change(&node)).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Reports this mount's locks on a file to the cluster, which ends the delegation.
-    async fn report_locks(&self, file: &LockedFile, state: &mut LockState) -> Result<(), FsError> {
-        self.commit_for_others(file.inode).await?;
-        state.decider = Decider::Unknown;
-        self.drop_closed(file.inode, state);
-        let locks = state.held.iter().copied().collect();
-        self.send_locks(file.inode, LockAction::State { locks }).await?;
-        state.decider = Decider::Cluster;
-        Ok(())
-    }
-
     /// Drops the locks of closed handles whose release is pending. The caller holds the delegation, or is about to report its locks.
     fn drop_closed(&self, inode: InodeNumber, state: &mut LockState) {
         let is_closed = |owner: &LockOwner| match owner {
@@ -481,62 +392,6 @@ impl<C: Cluster> FileLocks<C> {
         }
         if !closed.is_empty() && state.held.is_empty() {
             self.all_released(inode, session);
-        }
-    }
-
-    /// Undoes, in the cluster, a lock that was granted after its caller had gone.
-    async fn give_back(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
-        if state.decider == Decider::Cluster && self.report_locks(file, state).await.is_err() {
-            self.report_locks_later(file, state);
-        }
-    }
-
-    /// Reports the locks on a file in the background, because the cluster's view of them may differ from this mount's.
-    fn report_locks_later(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
-        state.decider = Decider::Unknown;
-        let (locks, file) = (Arc::clone(self), Arc::clone(file));
-        let session = self.cluster.session();
-        quorumfs_runtime::spawn(async move {
-            while session == locks.cluster.session() {
-                let mut state = file.state_in(session).await;
-                if locks.report_locks(&file, &mut state).await.is_ok() {
-                    return;
-                }
-                drop(state);
-                tokio::time::sleep(REPORT_RETRY_PAUSE).await;
-            }
-        });
-    }
-
-    /// Returns the state of the locks on a file, after reconciling it with the cluster.
-    async fn certain_state(&self, file: &LockedFile) -> Result<OwnedMutexGuard<LockState>, FsError> {
-        let mut state = file.state_in(self.cluster.session()).await;
-        if state.decider == Decider::Unknown {
-            self.report_locks(file, &mut state).await?;
-        }
-        if state.decider == Decider::Mount && self.cluster.lease().is_none() {
-            // This mount was paused or partitioned. Its session may have expired, and another mount may hold the lock.
-            let known = self.metadata.ask(Query::locks(file.inode)).await?;
-            if known.decider != Some(state.session) {
-                state.decider = Decider::Cluster;
-            }
-        }
-        Ok(state)
-    }
-
-    async fn send_locks(&self, inode: InodeNumber, action: LockAction) -> Result<LockResult, FsError> {
-        // The mount must learn the outcome, so the command continues if its caller is interrupted.
-        let sending = uninterruptible(self.metadata.mutate(Operation::Locks { inode, action }));
-        let outcome = sending.await.map_err(|error| match self.open.find(inode) {
-            Some(file) => file.state.lock().explain(error),
-            None => error,
-        })?;
-        match outcome.results.into_iter().next() {
-            Some(OperationResult::Locks(result)) => Ok(result),
-            result => {
-                tracing::error!(%inode, ?result, "unexpected result of a lock");
-                Err(FsError::Io)
-            }
         }
     }
 
@@ -558,7 +413,16 @@ impl<C: Cluster> FileLocks<C> {
     }
 
     /// Makes applications that have the file open see what other mounts have written to it.
-    async fn refresh_content(&self, node: &OpenInode<C>) -> Result<(), FsError> {
+    async fn refresh_content(&self, handle: Handle) -> Result<(), FsError> {
+        let node = &self.file_of_request(handle)?.node;
+        if self
+            .lock_table
+            .check_fence(node, || self.cluster.session())
+            .is_err()
+        {
+            // Discard the data written under the lost lock, which would hide later writes of other mounts.
+            let _still_fenced = self.commit_for_others(node.inode).await;
+        }
         let attributes = self.metadata.ask(Query::attributes(node.inode)).await?;
         self.pages.present(attributes).await;
         Ok(())
@@ -580,5 +444,13 @@ fn lock_of(state: &LockState, wanted: WantedLock) -> Lock {
         range: wanted.range,
         mode: wanted.mode,
         process: wanted.process,
+    }
+}
+
+/// Records the part of a granted or possibly granted `lock` that cannot be undone: other mounts may already share what it has
+/// downgraded. Like an interrupted unlock, an interrupted downgrade may thus take effect.
+fn keep_downgrades(state: &mut LockState, lock: &Lock) {
+    for part in state.held.downgrades(lock) {
+        state.held.take(part);
     }
 }

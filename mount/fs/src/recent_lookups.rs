@@ -24,6 +24,9 @@ const INODES_MAX: usize = 64 << 10;
 /// Maximum time from a failed creation to the repeated lookup, which may wait for other changes of the directory.
 const EXISTING_MS_MAX: u64 = 5_000;
 
+/// Minimum time for which a file stays doubted: far longer than the leader takes to decide a removal and recall its leases.
+const DOUBTED_MS: u64 = 60_000;
+
 /// Maximum number of threads with a failed creation.
 const EXISTING_MAX: usize = 1024;
 
@@ -97,6 +100,8 @@ pub(crate) struct RecentLookups {
 struct State {
     looked_up: RecentSet,
     revoked: RecentSet,
+    /// Files that a late change of another mount may be about to remove, on this mount's word that it does not use them.
+    doubted: RecentSet,
     existing: HashMap<ThreadId, ExistingFile>,
     opens_need_lookup: bool,
 }
@@ -132,6 +137,7 @@ impl RecentLookups {
             state: Mutex::new(State {
                 looked_up: RecentSet::new(kept_ms),
                 revoked: RecentSet::new(kept_ms.max(EXISTING_MS_MAX)),
+                doubted: RecentSet::new(DOUBTED_MS),
                 existing: HashMap::new(),
                 opens_need_lookup: true,
             }),
@@ -196,6 +202,22 @@ impl RecentLookups {
         for inode in inodes {
             state.revoked.remove(*inode);
         }
+    }
+
+    /// Records that opens of `files` must first ask the leader whether they still exist.
+    pub(crate) fn doubt(&self, files: &[InodeNumber]) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        files.iter().for_each(|file| state.doubted.insert(*file, now));
+    }
+
+    /// Undoes [`RecentLookups::doubt`].
+    pub(crate) fn trust(&self, files: &[InodeNumber]) {
+        let mut state = self.state.lock();
+        files.iter().for_each(|file| state.doubted.remove(*file));
+    }
+
+    pub(crate) fn is_doubted(&self, file: InodeNumber) -> bool {
+        self.state.lock().doubted.contains(file, Instant::now())
     }
 
     /// Records that `caller` could not create `name` because it refers to the inode of `attributes`.

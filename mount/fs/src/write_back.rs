@@ -99,6 +99,12 @@ impl<C: Cluster> WriteBackHolder for Holder<C> {
         });
         OptionFuture::from(committing).map(drop).boxed()
     }
+
+    fn stop_deferring(&self) {
+        if let Some(write_back) = self.0.upgrade() {
+            write_back.stop_deferring();
+        }
+    }
 }
 
 /// Defers changes and commits them in order.

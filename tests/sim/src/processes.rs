@@ -77,7 +77,7 @@ pub async fn killable<T>(mut calls: LocalBoxFuture<'_, T>) -> Option<T> {
 /// Records that a process was granted the exclusive lock on `inode`. The previous holder must have released or lost it.
 pub fn note_locked(inode: InodeNumber, risk: &'static Risk, handle: Handle) {
     // The reply to a mount that has been away may be older than the end of its session.
-    if risk.may_have_lost_session() {
+    if !IS_ENABLED.load(Relaxed) || risk.may_have_lost_session() {
         return;
     }
     let previous = LOCK_HOLDERS.lock().insert(inode, (risk, handle));

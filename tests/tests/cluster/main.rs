@@ -21,6 +21,7 @@ mod deferred_pauses;
 mod deferred_space;
 mod disks;
 mod documents;
+mod false_successes;
 mod formats;
 mod full_relay;
 mod future;

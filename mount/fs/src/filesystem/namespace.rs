@@ -59,7 +59,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Looks up `name` in `parent`. Supports "." and ".." in every existing directory.
     pub async fn lookup(&self, parent: InodeNumber, name: &[u8]) -> Result<Attributes, FsError> {
         match name {
-            b"." => self.attributes(parent, None).await,
+            b"." => Box::pin(self.identify(parent)).await,
             b".." => {
                 let above = self.parent_of(parent).await?;
                 self.attributes(above, None).await
@@ -77,6 +77,24 @@ impl<C: Cluster> Filesystem<C> {
                 Ok(self.pages.present(attributes).await)
             }
         }
+    }
+
+    /// Finds an inode by its number alone, as the kernel does for a file handle whose inode it has not cached.
+    async fn identify(&self, inode: InodeNumber) -> Result<Attributes, FsError> {
+        let mut attributes = self.attributes(inode, None).await?;
+        // A deferred removal of a directory has a write lease on it, which the first query has recalled.
+        if attributes.kind != FileKind::Directory && !inode.is_past() {
+            attributes = match self.metadata.ask(Query::identify(inode)).await {
+                Ok(current) => self.pages.present(current).await,
+                // The nodes run an older version.
+                Err(FsError::NotSupported) => attributes,
+                Err(error) => return Err(error),
+            };
+        }
+        if attributes.links == 0 && self.open.find(inode).is_none() {
+            return Err(FsError::Stale);
+        }
+        Ok(attributes)
     }
 
     /// Looks up `path` below the mounted directory. Does not follow symbolic links.
@@ -305,7 +323,10 @@ impl<C: Cluster> Filesystem<C> {
         match self.open.failures.unsynced(inode) {
             // The writer is about to publish the file, and has had no chance to see the error.
             Some(loss) if node.is_some() && loss.reported_by == ReportedBy::Nothing => Err(loss.error),
-            loss => Ok(loss.map(|loss| loss.error)),
+            Some(loss) => Ok(Some(loss.error)),
+            None if self.open.failures.is_empty() => Ok(None),
+            // The `fsync` of another process has not told the writer.
+            None => Ok(self.open.loss_of_writer(inode)),
         }
     }
 

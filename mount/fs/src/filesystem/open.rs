@@ -146,6 +146,13 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns the id of the page drop that must happen first, if any.
     async fn open_acquired(&self, node: &OpenInode<C>, flags: OpenFlags) -> Result<Option<DropId>, FsError> {
+        if self.recent_lookups.is_doubted(node.inode) {
+            // The leader holds this query back until it has decided the removal. After ESTALE, the kernel repeats its lookup.
+            let current = interruptible(self.cluster.ask(Query::attributes(node.inode)));
+            if Box::pin(current).await?.links == 0 && !self.unlinked.holds(node.inode) {
+                return Err(FsError::Stale);
+            }
+        }
         if flags.read {
             self.reads.look_up_extents(node, 0, EXTENTS_AT_OPEN_MAX).await?;
         } else {

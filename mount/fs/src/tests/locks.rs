@@ -6,8 +6,11 @@ use std::time::Duration;
 use quorumfs_proto::FsError;
 use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
 
+use tokio::time::timeout;
+
 use super::held;
 use super::support::*;
+use crate::interrupt::run_interrupted;
 use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, WantedLock};
 use quorumfs_memory::{Connection, MemoryCluster};
 
@@ -249,4 +252,107 @@ async fn a_lock_on_a_new_file_that_found_no_space_fails_with_enospc() {
         .await;
     assert_eq!(locked, Err(FsError::NoSpace));
     assert_eq!(held::close(&mount, handle).await, Err(FsError::NoSpace));
+}
+
+fn of_bytes(process: u64, mode: LockMode, (first, last): (u64, u64)) -> WantedLock {
+    WantedLock {
+        range: LockRange::new(first, last).unwrap(),
+        mode,
+        ..exclusive(LockOwner::Process(process))
+    }
+}
+
+/// Lets all tasks run until they wait.
+async fn settle() {
+    tokio::time::sleep(Duration::from_millis(100)).await;
+}
+
+#[tokio::test(crate = "quorumfs_machines")]
+async fn interrupted_waiter_leaves_restarted_lock() {
+    let cluster = MemoryCluster::new();
+    let [(one, first), (other, second)] = open_on_two(&cluster).await;
+    let wanted = exclusive(LockOwner::Process(1));
+    other.locks().lock(second, wanted, false).await.unwrap();
+    let mut waiting = Box::pin(one.locks().lock(first, wanted, true));
+    assert!(timeout(Duration::from_millis(100), &mut waiting).await.is_err());
+    other
+        .locks()
+        .unlock(second, wanted.owner, wanted.range)
+        .await
+        .unwrap();
+    // The restarted call overtakes the end of the interrupted one.
+    one.locks().lock(first, wanted, true).await.unwrap();
+    assert_eq!(run_interrupted(waiting.as_mut()).await, Err(FsError::TimedOut));
+    settle().await;
+    assert_eq!(
+        other.locks().lock(second, wanted, false).await,
+        Err(FsError::WouldBlock)
+    );
+}
+
+#[tokio::test(crate = "quorumfs_machines")]
+async fn interrupted_upgrade_keeps_shared_lock() {
+    let cluster = MemoryCluster::new();
+    let [(one, first), (other, second)] = open_on_two(&cluster).await;
+    let [shared, wanted] = [LockMode::Shared, LockMode::Exclusive].map(|mode| of_bytes(1, mode, (0, 9)));
+    one.locks().lock(first, shared, false).await.unwrap();
+    other.locks().lock(second, shared, false).await.unwrap();
+    let mut waiting = Box::pin(one.locks().lock(first, wanted, true));
+    assert!(timeout(Duration::from_millis(100), &mut waiting).await.is_err());
+    other
+        .locks()
+        .unlock(second, shared.owner, shared.range)
+        .await
+        .unwrap();
+    assert_eq!(run_interrupted(waiting.as_mut()).await, Err(FsError::TimedOut));
+    settle().await;
+    assert_eq!(
+        other.locks().lock(second, wanted, false).await,
+        Err(FsError::WouldBlock)
+    );
+    other.locks().lock(second, shared, false).await.unwrap();
+}
+
+#[tokio::test(crate = "quorumfs_machines")]
+async fn downgrade_wakes_earlier_waiter() {
+    let cluster = MemoryCluster::new();
+    let [(fs, handle), _] = open_on_two(&cluster).await;
+    let lock = |wanted| {
+        let locks = fs.locks().clone();
+        tokio::spawn(async move { locks.lock(handle, wanted, true).await })
+    };
+    let blocker = of_bytes(2, LockMode::Exclusive, (1, 1));
+    for held in [of_bytes(1, LockMode::Exclusive, (0, 0)), blocker] {
+        lock(held).await.unwrap().unwrap();
+    }
+    let reader = lock(of_bytes(3, LockMode::Shared, (0, 0)));
+    settle().await;
+    let downgrade = lock(of_bytes(1, LockMode::Shared, (0, 1)));
+    settle().await;
+    fs.locks()
+        .unlock(handle, blocker.owner, blocker.range)
+        .await
+        .unwrap();
+    for waiter in [downgrade, reader] {
+        timeout(Duration::from_secs(5), waiter)
+            .await
+            .expect("granted")
+            .unwrap()
+            .unwrap();
+    }
+}
+
+#[tokio::test]
+async fn downgrade_commits_written_data() {
+    let cluster = MemoryCluster::new();
+    let [(one, first), (other, second)] = open_on_two(&cluster).await;
+    let [shared, wanted] = [LockMode::Shared, LockMode::Exclusive].map(|mode| of_bytes(1, mode, (0, 9)));
+    // A lock of the other mount prevents a delegation.
+    let elsewhere = of_bytes(1, LockMode::Shared, (10, 10));
+    other.locks().lock(second, elsewhere, false).await.unwrap();
+    one.locks().lock(first, wanted, true).await.unwrap();
+    write(&one, first, 0, b"new").await;
+    one.locks().lock(first, shared, false).await.unwrap();
+    other.locks().lock(second, shared, false).await.unwrap();
+    assert_eq!(read(&other, second, 0, 3).await, "new");
 }

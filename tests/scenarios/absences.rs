@@ -1,0 +1,186 @@
+//! What becomes of a mount's deferred changes and locks when the mount, or the whole cluster, is away.
+
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use quorumfs_proto::FsError;
+use quorumfs_tests::Cluster;
+use quorumfs_tests::environment::HANG;
+
+use super::mount::Mount;
+use super::stage::stage;
+
+/// Longer than the session timeout.
+const LONG_ABSENCE: Duration = Duration::from_secs(75);
+
+/// Creates the directory "d" with the file "notes". The mount then defers its changes there.
+fn prepare_notes(mount: &Mount) {
+    mount.mkdir("d").expect("the call succeeds");
+    for name in ["d/first", "d/second", "d/notes"] {
+        mount.write(name, "old").expect("the call succeeds");
+        mount.sync_directory("d").expect("the call succeeds");
+    }
+}
+
+fn save_notes(mount: &Mount) {
+    mount.write("d/new", "saved").expect("the call succeeds");
+    mount
+        .run(mount.files.rename("/d/new", "/d/notes"))
+        .expect("the call succeeds");
+}
+
+#[test]
+fn late_rename_spares_file_open_for_writing() {
+    let sandbox = stage("late-rename");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (absent, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    prepare_notes(&absent);
+    save_notes(&absent);
+    let file = absent.paused(|| other.run(other.files.open("/d/notes", libc::O_RDWR)).unwrap());
+    assert_eq!(absent.sync_directory("d"), Err(FsError::Io));
+    other.run(file.write_bytes(&"work", "work".into())).unwrap();
+    other.run(file.fsync()).unwrap();
+    assert_eq!(absent.read("d/notes").unwrap(), b"work");
+    assert_eq!(other.list("quorumfs-recovered").len(), 1);
+}
+
+#[test]
+fn late_rename_ignores_readers() {
+    let sandbox = stage("late-rename-reader");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (absent, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    prepare_notes(&absent);
+    save_notes(&absent);
+    let file = absent.paused(|| other.run(other.files.open("/d/notes", libc::O_RDONLY)).unwrap());
+    absent.sync_directory("d").unwrap();
+    assert_eq!(other.run(file.bytes()).unwrap(), b"old");
+    assert_eq!(other.read("d/notes").unwrap(), b"saved");
+}
+
+#[test]
+fn late_rename_needs_every_answer() {
+    let sandbox = stage("late-rename-silence");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (absent, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    prepare_notes(&absent);
+    for number in 0..10 {
+        absent.write(format!("d/{number}"), "new").unwrap();
+    }
+    save_notes(&absent);
+    other.paused(|| {
+        absent.paused(|| std::thread::sleep(Duration::from_secs(20)));
+        let began = Instant::now();
+        assert_eq!(absent.sync_directory("d"), Err(FsError::Io));
+        assert!(began.elapsed() < Duration::from_secs(15), "each file waited");
+    });
+    assert_eq!(other.read("d/notes").unwrap(), b"old");
+}
+
+#[test]
+fn only_mount_keeps_its_save_after_expiry() {
+    let sandbox = stage("alone");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = Mount::deferring(&cluster);
+    prepare_notes(&mount);
+    let scratch = mount.run(mount.files.open("/d/scratch", libc::O_RDWR | libc::O_EXCL));
+    let scratch = scratch.unwrap();
+    mount.run(mount.files.remove("/d/scratch")).unwrap();
+    for _ in 0..2 {
+        mount.run(scratch.fsync()).unwrap();
+        mount.run(scratch.write_bytes(&"data", "data".into())).unwrap();
+    }
+    mount.run(scratch.close()).unwrap();
+    save_notes(&mount);
+    mount.paused(|| std::thread::sleep(LONG_ABSENCE));
+    mount.sync_directory("d").unwrap();
+    assert_eq!(mount.read("d/notes").unwrap(), b"saved");
+    assert_eq!(mount.list(""), ["d"]);
+}
+
+#[test]
+fn untouched_locks_survive_expiry() {
+    let sandbox = stage("dormant-locks");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    mount.write("database", "old").unwrap();
+    let file = mount.run(mount.files.open("/database", libc::O_RDWR)).unwrap();
+    mount.run(file.lock()).unwrap();
+    for content in ["one", "two"] {
+        mount.run(file.write_bytes(&content, content.into())).unwrap();
+        mount.paused(|| std::thread::sleep(LONG_ABSENCE));
+        mount.run(file.fsync()).unwrap();
+        assert_eq!(other.read("database").unwrap(), content.as_bytes());
+    }
+    let rival = other.run(other.files.open("/database", libc::O_RDWR)).unwrap();
+    let waited = other.run(async { tokio::time::timeout(Duration::from_secs(5), rival.lock()).await });
+    assert!(waited.is_err(), "the lock still excludes other mounts");
+}
+
+#[test]
+fn touched_file_ends_all_dormant_locks() {
+    let sandbox = stage("lost-locks");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    for touch in ["lock", "write"] {
+        let files = ["database", "journal"].map(|name| {
+            mount.write(format!("{touch}-{name}"), "old").unwrap();
+            let path = format!("/{touch}-{name}");
+            let file = mount.run(mount.files.open(&path, libc::O_RDWR)).unwrap();
+            mount.run(file.lock()).unwrap();
+            file
+        });
+        mount.paused(|| {
+            std::thread::sleep(LONG_ABSENCE);
+            let path = format!("/{touch}-journal");
+            let touching = other
+                .files
+                .with_file(&path, libc::O_RDWR, async |file| match touch {
+                    "lock" => file.lock().await,
+                    _ => file.write_bytes(&"new", "new".into()).await,
+                });
+            other.run(touching).unwrap();
+            other.sync_directory("").unwrap();
+        });
+        // This command waits for the new session.
+        mount.mkdir(touch).unwrap();
+        for file in files {
+            assert_eq!(mount.run(file.fsync()), Err(FsError::Io), "{touch}");
+        }
+    }
+}
+
+#[test]
+fn orderly_shutdown_commits_closed_files() {
+    let sandbox = stage("shutdown");
+    let cluster = Cluster::start(&sandbox);
+    cluster.wait_feature_level();
+    let mount = Mount::deferring(&cluster);
+    prepare_notes(&mount);
+    save_notes(&mount);
+    cluster
+        .slots()
+        .for_each(|slot| cluster.signal(slot, Signal::SIGTERM));
+    for slot in cluster.slots() {
+        assert!(cluster.wait_ended(slot, HANG).success());
+    }
+    mount.paused(|| {
+        cluster.start_all();
+        assert_eq!(Mount::new(&cluster).read("d/notes").unwrap(), b"saved");
+    });
+}
+
+#[test]
+fn handle_of_removed_file_is_stale() {
+    let sandbox = stage("handle");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    prepare_notes(&mount);
+    let [kept, removed] = ["d/first", "d/notes"].map(|path| mount.stat(path).unwrap().inode);
+    mount.run(mount.files.remove("/d/notes")).unwrap();
+    let by_handle = |inode| {
+        other
+            .run(other.files.fs.lookup(inode, b"."))
+            .map(|found| found.inode)
+    };
+    assert_eq!([removed, kept].map(by_handle), [Err(FsError::Stale), Ok(kept)]);
+}
