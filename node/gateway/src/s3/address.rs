@@ -86,7 +86,8 @@ pub fn copy_source(value: &str) -> Result<(Name, Key), S3Error> {
     check_version(&parameters)?;
     // Anything else after a question mark is probably part of a key that was not encoded.
     let is_plain = !value.ends_with('?') && parameters.iter().all(|(name, _)| name == "versionId");
-    match Address::parse("", path, &[])? {
+    // Unlike in the path of a request, a plus sign stands for a space here.
+    match Address::parse("", &path.replace('+', "%20"), &[])? {
         Address::Object(bucket, key) if is_plain => Ok((bucket, key)),
         _ => Err(Code::InvalidArgument.because("x-amz-copy-source must be BUCKET/KEY, percent-encoded")),
     }

@@ -306,7 +306,7 @@ fn all_ways_to_address_an_object_agree() {
             "{host}"
         );
     }
-    for source in ["/my.b/a%2B%20b", "my.b%2Fa%2B%20b?versionId=null"] {
+    for source in ["/my.b/a%2B%20b", "my.b/a%2B+b", "my.b%2Fa%2B%20b?versionId=null"] {
         assert_eq!(copy_source(source), Ok((bucket.clone(), key.clone())));
     }
     for source in ["", "b", "b/../k", "b/k?versionId=1", "b/why?", "b/k?l"] {
