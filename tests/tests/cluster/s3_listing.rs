@@ -137,6 +137,8 @@ fn buckets_are_directories_and_are_deleted_only_without_objects() {
     let rejection = s3.delete("/bucket").expect_error(409, "BucketNotEmpty");
     assert!(rejection.element("Message").contains("7/empty/"));
     fs::remove_dir(mount.path("bucket/7/empty")).expect("rmdir");
+    s3.delete("/bucket").expect_error(403, "AccessDenied");
+    cluster.http(1).delete("/quota/bucket").expect(&[204]);
     s3.delete("/bucket").expect(&[204]);
     assert!(!mount.path("bucket").exists());
     s3.head("/bucket").expect(&[404]);

@@ -140,6 +140,12 @@ pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
             Ok(()) => return Ok(StatusCode::NO_CONTENT.into_response()),
             Err(Obstacle::Call(CallError::Rejected(error))) if is_outdated(error) => {}
             Err(Obstacle::Call(error)) => return Err(error.into()),
+            Err(Obstacle::BucketSettings) => {
+                return Err(Code::AccessDenied.because(
+                    "the bucket has a quota, a mount token or a snapshot exclusion, which deleting it would discard; ask an \
+                     administrator to remove that setting or the directory",
+                ));
+            }
             Err(Obstacle::Settings(key)) => {
                 return Err(Code::BucketNotEmpty.because(format!(
                     "the bucket contains the directory '{key}', which has a quota, a mount token or a snapshot exclusion; remove that \

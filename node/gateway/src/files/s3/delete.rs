@@ -119,7 +119,7 @@ async fn remove_prefix(access: &Access, at: &Object, resolved: &Resolved<'_>) ->
             Ok(())
         }
         Err(Obstacle::Call(error)) => unless_outdated::<()>(Err(error)).map(drop),
-        Err(Obstacle::Entry(..) | Obstacle::Settings(_)) => Ok(()),
+        Err(Obstacle::Entry(..) | Obstacle::Settings(_) | Obstacle::BucketSettings) => Ok(()),
     }
 }
 

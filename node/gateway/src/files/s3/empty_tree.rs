@@ -20,6 +20,8 @@ pub(super) enum Obstacle {
     Entry(FileKind, String),
     /// The key of a subdirectory that has a quota, a mount token or an exclusion from snapshots.
     Settings(String),
+    /// The bucket is empty, but has such a setting itself.
+    BucketSettings,
     Call(CallError),
 }
 
@@ -40,6 +42,7 @@ pub(super) async fn remove_empty_tree(
     // The operations for each directory, parents first.
     let mut removals: Vec<Vec<Operation>> = Vec::new();
     let mut pending: Vec<(InodeNumber, Name, String)> = vec![(top.parent, top.name(), key.to_string())];
+    let mut has_bucket_settings = false;
     while let Some((parent, name, key)) = pending.pop() {
         let lookup = access
             .query(Query::object(parent, vec![name.clone()], ObjectDetail::default()))
@@ -55,12 +58,13 @@ pub(super) async fn remove_empty_tree(
             found: Some(object.attributes),
         };
         let mut operations = vec![seen.unchanged(Version::Any)];
-        if object.is_implicit {
+        if lookup.has_settings && key.is_empty() {
+            has_bucket_settings = true;
+        } else if lookup.has_settings {
+            return Err(Obstacle::Settings(key));
+        } else if object.is_implicit {
             operations.push(Operation::Require(Condition::Implicit { directory }));
-        } else if !key.is_empty() {
-            if lookup.has_settings {
-                return Err(Obstacle::Settings(key));
-            }
+        } else if object.record.is_none() {
             operations.push(Operation::Require(Condition::Plain { directory }));
         }
         let reading = access.for_each_entry(directory, |entry| {
@@ -83,6 +87,9 @@ pub(super) async fn remove_empty_tree(
             name,
         });
         removals.push(operations);
+    }
+    if has_bucket_settings {
+        return Err(Obstacle::BucketSettings);
     }
     removals.reverse();
     for batch in removals.chunks(REMOVED_PER_COMMAND) {
