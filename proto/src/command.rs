@@ -343,7 +343,7 @@ pub enum Operation {
     },
     /// Creates an unnamed directory or file that inherits from `parent`. The session fills it and then names it with `Link`; it is
     /// removed if the session ends first. A directory counts towards the quota of `parent` immediately, and a file once it is
-    /// linked. Returns `Entry`.
+    /// linked. Until then, that quota limits the file together with its other unnamed files. Returns `Entry`.
     CreateDetached {
         /// The directory into which the inode will be linked.
         parent: Target,

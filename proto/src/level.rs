@@ -68,5 +68,7 @@ pub const OBJECTS: u32 = 19;
 /// Dormant locks (`LogBody::ExpireSession`, `Operation::ReclaimLocks`), and the request with which a stopping node has the mounts
 /// commit. A queued lock request that would downgrade a lock of its owner is woken instead of granted.
 pub const ABSENCES: u32 = 20;
+/// Quotas limit the growth of files without a name. Adds layout 2 of `unlinked` and the `unnamed` rows of `meta`.
+pub const UNNAMED_QUOTAS: u32 = 21;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = ABSENCES;
+pub const NEWEST: u32 = UNNAMED_QUOTAS;

@@ -13,7 +13,7 @@ pub struct QuotaLimits {
     pub inodes: Option<u64>,
 }
 
-/// The usage of a quota. Unlinked inodes are not counted.
+/// The usage of a quota. Files without a name are counted separately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaUse {
     /// The total size of the files.

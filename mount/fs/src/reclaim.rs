@@ -101,7 +101,9 @@ impl<C: Cluster> Reclaimer<C> {
             let released = Operation::ReleaseUnlinked {
                 inodes: inodes.to_vec(),
             };
-            if let Err(error) = self.metadata.mutate(released).await {
+            let outcome = self.metadata.mutate(released).await;
+            self.unlinked.remove_closed(inodes);
+            if let Err(error) = outcome {
                 tracing::debug!(%error, "cannot release unlinked inodes; the cluster will poll for them later");
                 return;
             }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt as _, OptionFuture};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorumfs_client::has_time_limit;
 use quorumfs_proto::chunk::{Extent, FilePlace};
@@ -169,6 +170,11 @@ impl<C: Cluster> Sender<C> {
         add: AddOperations<'_>,
     ) -> Result<Outcome, FsError> {
         let mut retries = ChunkRetries::default();
+        // A release waits for the queue, so the queue must not wait for a release.
+        let mut releases = parts
+            .first()
+            .filter(|_| before.through == 0)
+            .and_then(|part| self.releases_for(part.node));
         loop {
             parts.iter().try_for_each(|part| self.may_commit(part))?;
             let mut command = Command::of(before.operations.clone());
@@ -220,9 +226,17 @@ impl<C: Cluster> Sender<C> {
                     }
                     chunks = self.put_chunks(parts, Puts::New).await?;
                 }
+                Err(FsError::QuotaExceeded) if OptionFuture::from(releases.take()).await == Some(true) => {}
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// If `node` has no name, returns [`Unlinked::releases`]. Temporary files that were just closed still count towards its quota, so
+    /// a write that exceeds the quota is repeated once after their release.
+    fn releases_for(&self, node: &OpenInode<C>) -> Option<BoxFuture<'_, bool>> {
+        let is_unlinked = node.state.lock().is_unlinked();
+        is_unlinked.then(|| self.unlinked.releases().boxed())
     }
 
     /// Whether this mount has removed the last name of `inode`.
@@ -372,6 +386,7 @@ impl<C: Cluster> Sender<C> {
         privileges: Privileges,
     ) -> Result<(), FsError> {
         let mut retries = ChunkRetries::default();
+        let mut releases = self.releases_for(node);
         'attempts: loop {
             self.lock_table.check_fence(node, || self.cluster.session())?;
             let (mut chunks, mut stored, mut extents, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
@@ -410,6 +425,9 @@ impl<C: Cluster> Sender<C> {
             let outcome = match self.leases.send_command(command, &stored, 0).await {
                 Err(FsError::ChunkDead) => {
                     retries.record(extents.first().ok_or(FsError::Io)?.chunk.session)?;
+                    continue;
+                }
+                Err(FsError::QuotaExceeded) if OptionFuture::from(releases.take()).await == Some(true) => {
                     continue;
                 }
                 other => other?,

@@ -13,12 +13,17 @@
 //!   inode after that, an application is using it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_proto::InodeNumber;
+use tokio::sync::watch;
 
 /// Maximum size of each set in [`Inodes`]. Further inodes are held only while they are open, and the cluster polls for them again.
 const UNLINKED_MAX: usize = 65_536;
+
+/// Maximum wait for the release of closed files, which never comes while the kernel uses them, for example through O_PATH.
+const RELEASE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The mount that removed the last name of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +42,8 @@ pub(crate) struct Unlinked {
     pending: Mutex<PendingCalls>,
     /// Directories that are filled before they get their name.
     detached: Mutex<HashSet<InodeNumber>>,
+    /// Files that were closed without a name. They may count towards a quota until the cluster has confirmed their release.
+    closed: watch::Sender<HashSet<InodeNumber>>,
 }
 
 /// Invariant: an inode is in at most one of the two sets.
@@ -123,9 +130,40 @@ impl Unlinked {
         }
     }
 
+    /// Records the last close of a file without a name.
+    pub(crate) fn add_closed(&self, inode: InodeNumber) {
+        self.closed
+            .send_if_modified(|closed| closed.len() < UNLINKED_MAX && closed.insert(inode));
+        self.add(inode, UnlinkedBy::Another);
+    }
+
+    /// Records that no write needs to wait for the release of `inodes` any more.
+    pub(crate) fn remove_closed(&self, inodes: &[InodeNumber]) {
+        self.closed
+            .send_if_modified(|closed| inodes.iter().filter(|inode| closed.remove(inode)).count() > 0);
+    }
+
+    /// Returns a future that waits for the release of the files that are closed when it is first polled. It yields whether any file
+    /// may have been released since this call.
+    pub(crate) fn releases(&self) -> impl Future<Output = bool> {
+        let mut closed = self.closed.subscribe();
+        async move {
+            let awaited = Vec::from_iter(closed.borrow().iter().copied());
+            if awaited.is_empty() {
+                return closed.has_changed().unwrap_or(false);
+            }
+            let released = closed.wait_for(|closed| awaited.iter().all(|inode| !closed.contains(inode)));
+            if tokio::time::timeout(RELEASE_WAIT_MAX, released).await.is_err() {
+                self.remove_closed(&awaited);
+            }
+            true
+        }
+    }
+
     /// Cancels the release of a temporary file that was closed and then linked through an O_PATH descriptor.
     pub(crate) fn linked(&self, inode: InodeNumber) {
         self.inodes.lock().by_others.remove(&inode);
+        self.remove_closed(&[inode]);
     }
 
     pub(crate) fn is_empty(&self) -> bool {

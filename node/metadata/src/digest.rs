@@ -50,7 +50,7 @@ impl View {
     }
 }
 
-/// Returns `value` as it would be written at `level`, or `None` if its record has only one layout.
+/// Returns `value` as it would be written at `level`, or `None` if its record has only one encoding.
 fn reencode(table: Table, key: &[u8], value: &[u8], level: u32) -> Result<Option<Bytes>, StorageFault> {
     Ok(match table {
         Table::Inodes => Some(decode::<InodeRecord>(value)?.encode(level)),

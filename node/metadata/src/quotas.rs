@@ -1,11 +1,11 @@
-//! Looks up the quotas that apply to an inode. The accounting is in `apply::quotas`.
+//! Looks up the quotas that apply to an inode. The accounting is in `apply::quotas` and `apply::unnamed_quotas`.
 
 use quorumfs_proto::quota::Quota;
-use quorumfs_proto::{FileKind, InodeNumber};
+use quorumfs_proto::{FileKind, InodeNumber, level};
 
 use super::fault::{Failure, StorageFault};
 use super::summary::Summary;
-use super::tables::{InodeRecord, Inodes};
+use super::tables::{InodeRecord, Inodes, Unlinked, UnnamedBytes};
 use super::view::View;
 
 /// The quota directory of an inode that is outside all quotas.
@@ -99,26 +99,59 @@ impl Summary {
 
 impl View {
     /// Returns the quotas that apply to an inode, innermost first, including a directory's own quota. The directory of a mount
-    /// token counts as a quota without limits, so that no mount defers a rename or link across it.
+    /// token counts as a quota without limits, so that no mount defers a rename or link across it. For a file without a name, the
+    /// used bytes are those of all such files.
     pub fn quotas(&self, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
         let record = self.inode(inode)?;
-        let mut at = match record.attributes.kind {
+        let innermost = match record.attributes.kind {
             FileKind::Directory => self
                 .summary
                 .quota_within(inode, |inode| self.layers.get::<Inodes>(&inode))?,
             _ => record.quota_directory,
         };
+        let is_unnamed = record.attributes.kind == FileKind::File
+            && record.attributes.links == 0
+            && self.summary.feature_level >= level::UNNAMED_QUOTAS;
+        let mut boundaries = Vec::from_iter(self.summary.chain(innermost));
+        if is_unnamed
+            && let Some(unlinked) = self.layers.get::<Unlinked>(&inode)?
+            && !unlinked.quotas.is_empty()
+        {
+            boundaries = unlinked.quotas;
+        }
         let mut quotas = Vec::new();
-        while let Some(quota) = self.summary.quotas.get(&at) {
-            quotas.extend(self.summary.is_boundary(at).then_some(Quota {
-                directory: at,
-                limits: quota.limits.unwrap_or_default(),
-                used: quota.used,
-                is_counting: self.summary.counts_for_quotas,
-            }));
-            at = quota.around;
+        for directory in boundaries {
+            if let Some(quota) = self.summary.quotas.get(&directory)
+                && self.summary.is_boundary(directory)
+            {
+                let mut used = quota.used;
+                if is_unnamed {
+                    used.bytes = self.unnamed_bytes(directory)?;
+                }
+                quotas.push(Quota {
+                    directory,
+                    limits: quota.limits.unwrap_or_default(),
+                    used,
+                    is_counting: self.summary.counts_for_quotas,
+                });
+            }
         }
         Ok(quotas)
+    }
+
+    /// Like [`View::quotas`], with the bytes of the named or of the unnamed files, whichever are more. The allowance of a write lease
+    /// must fit both, because its holder may spend it on either.
+    pub fn quotas_for_leases(&self, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
+        let mut quotas = self.quotas(inode)?;
+        for quota in quotas.iter_mut().filter(|quota| quota.limits.bytes.is_some()) {
+            let named_bytes = self.summary.quotas[&quota.directory].used.bytes;
+            quota.used.bytes = named_bytes.max(self.unnamed_bytes(quota.directory)?);
+        }
+        Ok(quotas)
+    }
+
+    fn unnamed_bytes(&self, directory: InodeNumber) -> Result<u64, StorageFault> {
+        Ok(self.layers.get::<UnnamedBytes>(&directory)?.unwrap_or(0))
     }
 
     /// Whether there are any quotas.

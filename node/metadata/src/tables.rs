@@ -21,6 +21,7 @@ mod hidden;
 mod omissions;
 mod past;
 mod records;
+mod unnamed_bytes;
 mod upload_buckets;
 mod versions;
 
@@ -36,6 +37,7 @@ pub(super) use records::{
 };
 pub(super) use scopes::{ClusterKeyRow, MountTokens, RemovedTokens, Reservations, Scopes, SessionTokens};
 pub(super) use sorted_names::{SortedDirectories, SortedEntry, SortedNames, SummarizedFiles, key_segment};
+pub(super) use unnamed_bytes::UnnamedBytes;
 pub(super) use upload_buckets::UploadBuckets;
 pub(super) use versions::{Record, decode};
 

@@ -73,6 +73,7 @@ mod sync_options;
 mod tls;
 mod undo;
 mod unequal_disks;
+mod unnamed_quotas;
 mod upgrades;
 mod volumes;
 mod webdav;

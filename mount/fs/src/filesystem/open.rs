@@ -17,7 +17,6 @@ use crate::open_flags::{AccessTime, OpenFlags};
 use crate::queue::Deferral;
 use crate::recent_lookups::ThreadId;
 use crate::send::entry_of;
-use crate::unlinked::UnlinkedBy;
 use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum number of extents queried at open. That covers most files, and wastes little if only the end of a file is read.
@@ -346,7 +345,7 @@ impl<C: Cluster> Filesystem<C> {
         self.leases.lock().queue.closed(file.node.inode);
         self.open.release(&file.node);
         if is_unlinked && self.open.use_count(file.node.inode) == 0 {
-            self.unlinked.add(file.node.inode, UnlinkedBy::Another);
+            self.unlinked.add_closed(file.node.inode);
         }
         Ok(())
     }

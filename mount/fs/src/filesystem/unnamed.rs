@@ -1,6 +1,6 @@
 //! Files that are written first and linked last, so that their name never refers to partial data.
 //!
-//! [`Filesystem::tmpfile`] serves O_TMPFILE. Uploads use [`Filesystem::create_unnamed`] and [`Filesystem::link_into`], or
+//! [`Filesystem::tmpfile`] serves O_TMPFILE. Uploads use [`Filesystem::create_unnamed_in`] and [`Filesystem::link_into`], or
 //! [`Filesystem::store`] if all data is available. These create missing directories, and replace an existing file if
 //! [`Destination::existing`] allows it. The command that creates the name carries the last bytes, and is sent only after all earlier
 //! bytes are committed. It is not sent if the caller was interrupted meanwhile, because it could then replace a newer file.
@@ -139,7 +139,7 @@ impl Destination {
 
 impl<C: Cluster> Filesystem<C> {
     /// Creates a file without a name and opens it (O_TMPFILE). The file inherits the default ACL and the setgid group of `parent`.
-    /// Quotas do not limit it while it has no name; they are charged and enforced at the link. It is freed after its last close, or
+    /// The quotas of `parent` limit it together with their other files that have no name. It is freed after its last close, or
     /// when the session ends, unless [`Filesystem::link`] has given it a name.
     pub async fn tmpfile(
         &self,
@@ -187,13 +187,28 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Creates a file without a name and opens it for reading and writing. It is removed with its last handle unless it is linked
-    /// before.
+    /// before. No quota applies until then, which suits a copy that only shares existing data.
     pub async fn create_unnamed(&self, new: NewFile) -> Result<Handle, FsError> {
-        // Until the file is open, only this guard keeps it from being reported to the cluster as unused.
-        let _pending = self.unlinked.begin_call();
-        let create = Operation::CreateUnlinked {
+        let inode = new_inode(NewKind::File, new);
+        self.open_unnamed(Operation::CreateUnlinked { inode }).await
+    }
+
+    /// Like [`Filesystem::create_unnamed`], but the quotas of `directory` limit the file while it is written.
+    pub async fn create_unnamed_in(&self, directory: InodeNumber, new: NewFile) -> Result<Handle, FsError> {
+        let create = Operation::CreateDetached {
+            parent: Target::Inode(directory),
             inode: new_inode(NewKind::File, new),
         };
+        match self.open_unnamed(create).await {
+            // The cluster is below feature level 15.
+            Err(FsError::InvalidArgument | FsError::NotSupported) => self.create_unnamed(new).await,
+            created => created,
+        }
+    }
+
+    async fn open_unnamed(&self, create: Operation) -> Result<Handle, FsError> {
+        // Until the file is open, only this guard keeps it from being reported to the cluster as unused.
+        let _pending = self.unlinked.begin_call();
         let attributes = entry_of(&self.metadata.mutate(create).await?)?;
         let opened = self.open_created(&attributes, OpenFlags::from(libc::O_RDWR));
         Ok(opened.handle)

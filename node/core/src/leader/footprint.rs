@@ -100,7 +100,7 @@ pub fn quota_spaces_of(view: &View, inode: InodeNumber) -> Vec<QuotaSpace> {
         return Vec::new();
     }
     // Errors can be ignored: a missing inode has no quotas, and corruption stops the node.
-    let quotas = view.quotas(inode).unwrap_or_default();
+    let quotas = view.quotas_for_leases(inode).unwrap_or_default();
     Vec::from_iter(quotas.iter().map(QuotaSpace::from))
 }
 

@@ -43,6 +43,7 @@ mod guard;
 mod idempotency;
 pub mod json_body;
 mod limiter;
+mod linger;
 pub mod list;
 mod locate;
 mod omitted;

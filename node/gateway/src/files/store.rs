@@ -23,7 +23,7 @@ use quorumfs_proto::{
     Acl, AclKind, FileKind, FsError, InodeNumber, Name, Operation, Query, Sha256, Timestamp, XattrName,
 };
 
-use super::access::{ATTEMPTS_MAX, Access, OpenFile, fs_result, if_exists, is_outdated};
+use super::access::{ATTEMPTS_MAX, Access, OpenFile, changed_each_time, fs_result, if_exists, is_outdated};
 use super::error::ApiError;
 use super::guard::{Entry, Guard};
 use super::limiter::RequestPermit;
@@ -187,14 +187,17 @@ impl Upload {
         let permit = self.service.permit(limiter, &self.progress).await?;
         let mut chunk = body.next_chunk().await?;
         let data = if body.has_more().await? {
-            let file = self.create_unnamed(target).await?;
+            let file = self.create_within_quota(target).await?;
             let mut offset = 0;
             while !chunk.is_empty() {
                 inspector.inspect(&chunk).await?;
                 let length = chunk.len() as u64;
-                self.write_in_turn(file.handle, offset, chunk).await?;
+                let written = self.write_in_turn(file.handle, offset, chunk).await;
+                if let Err(error) = written.and_then(|()| check_written(&file)) {
+                    body.discard();
+                    return Err(error);
+                }
                 offset += length;
-                check_written(&file)?;
                 chunk = body.next_chunk().await?;
             }
             Data::Unnamed(file)
@@ -208,8 +211,8 @@ impl Upload {
         })
     }
 
-    /// Rejects a file that is larger than an entire quota. Quotas are enforced at the link, when the file could already have filled
-    /// the disks. The current usage decides nothing here, because it includes deleted files that the leader frees on demand.
+    /// Rejects a file that is larger than an entire quota, before its body is sent. The current usage decides nothing here,
+    /// because it includes deleted files that the leader frees on demand.
     ///
     /// REST does not call this, because its clients would get a broken pipe instead of the error.
     pub(super) async fn check_announced_size(&self, target: &Target) -> Result<(), ApiError> {
@@ -242,6 +245,27 @@ impl Upload {
         Ok(written.await?)
     }
 
+    /// Creates the file that receives the body, limited by the quotas of its destination.
+    async fn create_within_quota(&self, target: &Target) -> Result<OpenFile, ApiError> {
+        let (new, mut directory) = (target.new_file, target.directory);
+        for _ in 0..ATTEMPTS_MAX {
+            let created = self.access.change(|filesystem| async move {
+                let handle = filesystem.create_unnamed_in(directory, new).await?;
+                Ok(OpenFile::new(filesystem, handle))
+            });
+            if let Some(file) = if_exists(created.await)? {
+                return Ok(file);
+            }
+            // The directory was removed meanwhile, as S3 does when its last object is deleted.
+            directory = match locate::locate_directory(&self.access, self.path.split().0).await? {
+                Directory::Found(nearest) | Directory::Missing { nearest, .. } => nearest.inode,
+                Directory::Blocked { .. } => self.resolve_target().await?.directory,
+            };
+        }
+        Err(changed_each_time())
+    }
+
+    /// Creates a file for a copy, which shares its data and therefore needs no quota until it is linked.
     pub(super) async fn create_unnamed(&self, target: &Target) -> Result<OpenFile, ApiError> {
         let new = target.new_file;
         let created = self.access.change(|filesystem| async move {

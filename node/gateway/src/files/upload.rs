@@ -75,7 +75,7 @@ pub(super) struct StoredFile {
         (status = 423, description = "The path is locked by a WebDAV client", body = ErrorBody),
         (status = 501, description = "Not all nodes support preconditions yet", body = ErrorBody),
         (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
-        (status = 507, description = "The disks are full", body = ErrorBody),
+        (status = 507, description = "The disks are full, or a quota is exceeded", body = ErrorBody),
     )
 )]
 pub(super) async fn upload(

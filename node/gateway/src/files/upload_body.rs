@@ -9,6 +9,7 @@ use futures::StreamExt as _;
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, FILE_BYTES_MAX};
 
 use super::error::ApiError;
+use super::linger::lingering;
 use crate::connections::{BodyTimeout, ClientProgress};
 use crate::s3::error::S3Error;
 
@@ -92,6 +93,11 @@ impl UploadBody {
             }
         }
         Ok(!self.buffered.is_empty())
+    }
+
+    /// Discards the rest in the background, so that a client that is still sending gets the response.
+    pub(super) fn discard(self) {
+        drop(lingering(Body::from_stream(self.stream), false));
     }
 
     fn receive(&mut self, bytes: Bytes) -> Result<(), ApiError> {

@@ -104,7 +104,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Makes a new file unnamed. It is inside the session's scope, but counts towards a quota only once it is linked.
+    /// Makes a new file unnamed. It stays inside the session's scope, whatever happens to its destination directory.
     pub(super) fn make_unnamed(&mut self, inode: InodeNumber) -> Result<(), Failure> {
         let root = self.confinement.map(|confinement| confinement.scope.root);
         let record = self.inode_mut(inode)?;

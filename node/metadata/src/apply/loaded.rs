@@ -14,6 +14,8 @@ pub(super) struct Loaded {
     pub(super) ctime_before: Timestamp,
     /// Its content version before the mutation.
     pub(super) version_before: u64,
+    /// Its allocated bytes before the mutation.
+    pub(super) bytes_before: u64,
     /// Its quota usage before the mutation.
     pub(super) counted_before: Option<Counted>,
 }

@@ -38,6 +38,7 @@ mod tokens;
 mod transaction;
 mod trees;
 mod unlinked;
+mod unnamed_quotas;
 mod walks;
 mod write_leases;
 mod writer;

@@ -44,7 +44,7 @@ impl Transaction<'_> {
         let inode = self.make_inode(new, None)?;
         self.make_unnamed(inode)?;
         if self.writer.summary.feature_level >= level::BOUNDED_WORK {
-            self.hold_unnamed(inode, maker);
+            self.hold_unnamed(inode, maker, Vec::new());
             return Ok(OperationResult::Entry { inode, created: true });
         }
         self.put_orphan(
@@ -180,6 +180,7 @@ impl Transaction<'_> {
 
     /// Frees the rows of an unlinked inode within this command's budget, and the inode itself once no other rows are left.
     fn free_inode(&mut self, inode: InodeNumber) -> Result<(), Failure> {
+        self.writer.refund_unnamed(inode)?;
         if !self.free_all_extents(inode)? {
             return Ok(());
         }

@@ -169,6 +169,7 @@ impl<'w> Transaction<'w> {
     /// Writes the rows that are still in memory. Returns the outcome and the effects.
     pub(super) fn finish(mut self, index: u64) -> Result<(Outcome, Effects), Failure> {
         self.count_changes()?;
+        self.count_unnamed()?;
         let mut touched = Vec::with_capacity(self.inodes.len());
         let mut effects = Effects {
             changed_by: self.session,
@@ -429,6 +430,7 @@ impl<'w> Transaction<'w> {
             state: LoadedState::Changed,
             ctime_before: Timestamp::default(),
             version_before: 0,
+            bytes_before: 0,
             counted_before: None,
         };
         self.inodes.insert(inode, loaded);
@@ -470,6 +472,7 @@ impl<'w> Transaction<'w> {
                 entry.insert(Loaded {
                     ctime_before: record.attributes.ctime,
                     version_before: record.attributes.content_version,
+                    bytes_before: record.attributes.allocated_bytes,
                     counted_before: Counted::of(&record),
                     record,
                     state: LoadedState::AsStored,

@@ -50,10 +50,11 @@ impl Transaction<'_> {
         let maker = self.session()?;
         let parent = directory(self, parent)?;
         let inode = self.make_inode(new, Some(parent))?;
+        let quotas = self.quotas_for_unnamed(inode)?;
         if is_file {
             self.make_unnamed(inode)?;
         }
-        self.hold_unnamed(inode, maker);
+        self.hold_unnamed(inode, maker, quotas);
         Ok(OperationResult::Entry { inode, created: true })
     }
 

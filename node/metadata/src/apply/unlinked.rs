@@ -30,6 +30,7 @@ impl Transaction<'_> {
     /// Records that the inode has lost its last name. Every session with a mark is queried about it, including the sender,
     /// regardless of `held`.
     pub(super) fn make_unlinked(&mut self, inode: InodeNumber, held: Held) -> Result<(), Failure> {
+        let quotas = self.quotas_for_unnamed(inode)?;
         self.keep_in_scope(inode)?;
         // `None` if the cluster itself frees a tree.
         let sender = self.session;
@@ -38,6 +39,8 @@ impl Transaction<'_> {
             since,
             maker: None,
             holds: 0,
+            quotas,
+            charged_bytes: 0,
         };
         for session in self.writer.summary.marks.unmarked() {
             if held == Held::Open || Some(session) != sender {
@@ -51,11 +54,13 @@ impl Transaction<'_> {
     }
 
     /// Records an inode that `maker` created without a name: no other session can have it open.
-    pub(super) fn hold_unnamed(&mut self, inode: InodeNumber, maker: SessionId) {
+    pub(super) fn hold_unnamed(&mut self, inode: InodeNumber, maker: SessionId, quotas: Vec<InodeNumber>) {
         let record = UnlinkedRecord {
             since: self.writer.index,
             maker: Some(maker),
             holds: 1,
+            quotas,
+            charged_bytes: 0,
         };
         self.writer.put::<Unlinked>(&inode, &record);
         self.writer.put::<Holds>(&(maker, inode), &());
@@ -74,6 +79,7 @@ impl Transaction<'_> {
         if self.writer.layers.contains::<Holds>(&(maker, inode))? {
             self.writer.remove::<Holds>(&(maker, inode));
         }
+        self.writer.refund_unnamed(inode)?;
         self.writer.remove::<Unlinked>(&inode);
         if self.inode(inode)?.cuts.is_empty() {
             self.writer.remove::<Reclaimable>(&inode);
@@ -84,6 +90,9 @@ impl Transaction<'_> {
     /// Drops the hold of this mutation's session on the inode, if there is one.
     pub(super) fn release_hold(&mut self, inode: InodeNumber) -> Result<(), Failure> {
         let session = self.session()?;
+        if !self.is_outside(inode)? {
+            self.writer.refund_unnamed(inode)?;
+        }
         if self.writer.layers.contains::<Holds>(&(session, inode))?
             && self.writer.drop_hold(session, inode)? == Holding::Nobody
             // Freeing may touch inodes that have left the scope, so it is left to the leader.

@@ -180,7 +180,7 @@ pub(crate) struct OrphanRecord {
 
 /// An inode without a name, from feature level 3 on. A directory with this record and a nonzero link count is detached: its session
 /// is filling it before linking it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UnlinkedRecord {
     /// The log index at which the last name was removed, or at which the inode was created without one.
     pub(crate) since: u64,
@@ -188,6 +188,10 @@ pub(crate) struct UnlinkedRecord {
     pub(crate) maker: Option<SessionId>,
     /// Number of sessions that hold it.
     pub(crate) holds: u32,
+    /// The boundaries around a file's last or destination directory, innermost first; empty if none of them had a quota.
+    pub(crate) quotas: Vec<InodeNumber>,
+    /// The bytes that are charged to each of `quotas`: either none or all of the file.
+    pub(crate) charged_bytes: u64,
 }
 
 /// The end of an exclusion that is still in force.

@@ -67,7 +67,7 @@ single_layout! {
     OmissionRecord, WalkRecord, ClusterKey, MountToken, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>,
     (), u32, u64, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
     MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget, Token,
-    UnlinkedRecord, quorumfs_proto::Durability, quorumfs_proto::durability::WriteBackSettings, SnapshotLock, SnapshotSettings,
+    quorumfs_proto::Durability, quorumfs_proto::durability::WriteBackSettings, SnapshotLock, SnapshotSettings,
 }
 
 /// Attributes in their on-disk layout, which is independent of their encoding on the wire.
@@ -153,6 +153,34 @@ impl Record for InodeRecord {
             }
             found => Err(DecodeError::UnknownVersion { found }),
         }
+    }
+}
+
+/// Layout 2 has the fields of [`UnlinkedRecord`] in order. Layout 1 has the first three, and is written for inodes without quotas.
+/// Each record thus has only one encoding, which the digest can hash as it is stored.
+impl Record for UnlinkedRecord {
+    fn encode(&self, _: u32) -> Bytes {
+        let fields = (self.since, self.maker, self.holds);
+        if self.quotas.is_empty() {
+            encode_checked_as(1, &fields)
+        } else {
+            encode_checked_as(2, &(fields, &self.quotas, self.charged_bytes))
+        }
+    }
+
+    fn from_layout(version: u8, fields: &[u8]) -> Result<UnlinkedRecord, DecodeError> {
+        let ((since, maker, holds), quotas, charged_bytes) = match version {
+            1 => (decode_fields(fields)?, Vec::new(), 0),
+            2 => decode_fields(fields)?,
+            found => return Err(DecodeError::UnknownVersion { found }),
+        };
+        Ok(UnlinkedRecord {
+            since,
+            maker,
+            holds,
+            quotas,
+            charged_bytes,
+        })
     }
 }
 

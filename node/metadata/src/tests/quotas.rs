@@ -261,6 +261,38 @@ fn a_quota_counts_what_was_there_before_and_what_has_a_name() {
 }
 
 #[test]
+fn deleted_file_is_limited_after_an_upgrade() {
+    let mut node = Node::with_sessions(1);
+    node.apply(LogBody::RaiseFeatureLevel {
+        level: level::UNNAMED_QUOTAS - 1,
+    });
+    let home = directory(&mut node, ROOT, "home");
+    node.operate(set_quota(home, limits(Some(100), None))).unwrap();
+    let file = node.entry(create(home, "log", NewKind::File));
+    node.operate(unlink(home, "log", Held::Open)).unwrap();
+    let write = |node: &mut Node, counter, offset| {
+        let write = write_chunks(Target::Inode(file), 1, counter, &[offset], 60);
+        node.call(1, write).0.err()
+    };
+    assert_eq!([write(&mut node, 1, 0), write(&mut node, 2, 60)], [None, None]);
+    node.apply(LogBody::RaiseFeatureLevel {
+        level: level::UNNAMED_QUOTAS,
+    });
+    assert_eq!(write(&mut node, 3, 120), Some(FsError::QuotaExceeded));
+    assert_eq!(write(&mut node, 4, 0), None, "an overwrite");
+    node.operate(truncate(file, 10)).unwrap();
+    assert_eq!(write(&mut node, 5, 10), None);
+    assert_eq!(node.view().quotas(file).unwrap()[0].used.bytes, 70);
+    check_invariants(&node.view());
+    node.apply(LogBody::EndSession {
+        session: SessionId(1),
+    });
+    node.apply(LogBody::Reclaim { work_max: 100 });
+    assert_eq!(node.view().quotas_for_leases(home).unwrap()[0].used.bytes, 0);
+    check_invariants(&node.view());
+}
+
+#[test]
 fn only_what_can_be_counted_at_once_moves_between_quotas() {
     let mut node = Node::at_newest_level(1);
     let [one, two] = ["one", "two"].map(|text| directory(&mut node, ROOT, text));

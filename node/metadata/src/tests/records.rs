@@ -105,6 +105,20 @@ fn inode_rows_keep_their_released_bytes() {
 }
 
 #[test]
+fn unlinked_rows_keep_their_released_bytes() {
+    let mut record = UnlinkedRecord {
+        since: 5,
+        maker: None,
+        holds: 6,
+        quotas: Vec::new(),
+        charged_bytes: 0,
+    };
+    assert_layout(&record, level::UNNAMED_QUOTAS, &[&[1, 5, 0, 6]]);
+    (record.quotas, record.charged_bytes) = (vec![InodeNumber(7)], 8);
+    assert_layout(&record, level::UNNAMED_QUOTAS, &[&[2, 5, 0, 6, 1, 7, 8]]);
+}
+
+#[test]
 fn stored_results_and_replies_keep_their_released_bytes() {
     let (attributes, bytes) = sample(FileKind::File, 33);
     let outcome = Outcome {

@@ -394,6 +394,21 @@ pub fn check_invariants(view: &View) {
         let ((_, inode), ()) = row.unwrap();
         *held.entry(inode).or_default() += 1;
     }
+    let mut charged: BTreeMap<InodeNumber, u64> = BTreeMap::new();
+    for row in view.layers.scan::<Unlinked>(all(), Direction::Up).unwrap() {
+        let (inode, record) = row.unwrap();
+        for directory in record.quotas.iter().filter(|_| record.charged_bytes > 0) {
+            *charged.entry(*directory).or_default() += allocated[&inode];
+        }
+    }
+    let totals = view
+        .layers
+        .scan::<crate::tables::UnnamedBytes>(KeyRange::prefix(b"unnamed"), Direction::Up);
+    assert_eq!(
+        BTreeMap::from_iter(totals.unwrap().map(Result::unwrap)),
+        charged,
+        "bytes without a name"
+    );
     let mut inodes = 0;
     for row in view.layers.scan::<Inodes>(all(), Direction::Up).unwrap() {
         let (inode, record) = row.unwrap();

@@ -155,9 +155,12 @@ impl OperationKind {
                     OperationKind::Mknod
                 }
             },
-            Operation::CreateUnlinked { .. } | Operation::ReserveInodes { .. } => {
-                OperationKind::CreateUnlinked
+            Operation::CreateDetached { inode, .. } if inode.kind == NewKind::Directory => {
+                OperationKind::Mkdir
             }
+            Operation::CreateDetached { .. }
+            | Operation::CreateUnlinked { .. }
+            | Operation::ReserveInodes { .. } => OperationKind::CreateUnlinked,
             Operation::Link { .. } => OperationKind::Link,
             Operation::Unlink { .. } => OperationKind::Delete,
             Operation::RemoveDirectory { .. } => OperationKind::Rmdir,
@@ -175,7 +178,6 @@ impl OperationKind {
             Operation::SortNames(_) => OperationKind::List,
             Operation::SetQuota { .. } => OperationKind::SetQuota,
             Operation::Remove { .. } => OperationKind::Delete,
-            Operation::CreateDetached { .. } => OperationKind::Mkdir,
             Operation::SetDurability(_) | Operation::SetWriteBack { .. } => OperationKind::Setting,
             Operation::Snapshot(_) | Operation::AdministerSnapshots(_) => OperationKind::Snapshot,
             Operation::LockPath { .. } => OperationKind::Lock,

@@ -16,7 +16,6 @@ mod get;
 mod hashing;
 mod keep_alive;
 mod keys;
-mod linger;
 mod list;
 mod lookup;
 mod multipart;

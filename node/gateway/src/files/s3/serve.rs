@@ -22,11 +22,11 @@ use parking_lot::Mutex;
 use quorumfs_proto::{Name, Timestamp, level};
 
 use super::credentials::{Credentials, Intent};
-use super::linger::lingering;
 use super::payload::Payload;
 use super::request::{Object, S3Request};
 use super::{attributes, buckets, copy, delete, get, list, multipart, put, settings};
 use crate::connections::ClientProgress;
+use crate::files::linger::lingering;
 use crate::files::{Service, origin};
 use crate::s3::address::{self, Address};
 use crate::s3::error::{Code, S3Error};
