@@ -50,7 +50,7 @@
 //! - `history`†: records rates and events.
 //! - `leadership`: estimates the round trip to a majority, and transfers leadership to a better node.
 //! - `members`: detects a foreign cluster, changed addresses, and this node's removal.
-//! - `membership-promotions`, `membership-removals`: choose the voters, and remove members.
+//! - `membership-promotions`: chooses the voters, and removes members. Also listed as `membership-removals`.
 //! - `metadata-check`: verifies all metadata blocks.
 //! - `metrics-samples`, `metrics-summary`: compute current rates, and log a periodic summary.
 //! - `own-session`†: opens the session of the HTTP gateway.

@@ -89,11 +89,6 @@ impl Layout {
         self.is_spread
     }
 
-    /// Returns how many voters of a layout without a table may be missing data while every chunk is still on a majority of them.
-    pub fn incomplete_max(&self) -> usize {
-        self.copies.saturating_sub(self.nodes.len() / 2 + 1)
-    }
-
     /// Returns all nodes: the current holders of `chunk` and then the others, each by decreasing score.
     pub fn ranked(&self, chunk: ChunkId) -> Vec<NodeId> {
         let group = self

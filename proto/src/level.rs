@@ -70,5 +70,7 @@ pub const OBJECTS: u32 = 19;
 pub const ABSENCES: u32 = 20;
 /// Quotas limit the growth of files without a name. Adds layout 2 of `unlinked` and the `unnamed` rows of `meta`.
 pub const UNNAMED_QUOTAS: u32 = 21;
+/// A layout table whose planner is paused (`LayoutChange::BeginPaused`, `LayoutChange::Resume`). Every cluster gets a table.
+pub const PAUSED_LAYOUT: u32 = 22;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = UNNAMED_QUOTAS;
+pub const NEWEST: u32 = PAUSED_LAYOUT;

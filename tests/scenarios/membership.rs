@@ -214,17 +214,17 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
     );
     let says = |view: &Value, what: &str| view["removal"].as_str().is_some_and(|text| text.contains(what));
     assert!(
-        says(&view, "are needed") && says(&view, "repeat the request"),
+        says(&view, "no majority") && says(&view, "repeat the request"),
         "{view}"
     );
-    assert!(says(&ask(&cluster, leader, "/membership"), "are needed"));
+    assert!(says(&ask(&cluster, leader, "/membership"), "no majority"));
     // An invalid request does not replace the pending removal.
     let refused = cluster
         .http(leader)
         .post("/membership/remove", format!(r#"{{"slots": [{}]}}"#, leaving[0]))
         .expect(&[409]);
     assert!(refused.text().contains("4 voters"), "{}", refused.text());
-    assert!(says(&ask(&cluster, leader, "/membership"), "are needed"));
+    assert!(says(&ask(&cluster, leader, "/membership"), "no majority"));
 
     away.iter().for_each(|slot| cluster.start_node(*slot));
     let start = Instant::now();

@@ -115,9 +115,12 @@ fn show(response: &Value, json: bool) -> anyhow::Result<()> {
 impl Layout {
     fn text(&self) -> String {
         if !self.enabled {
+            let moving = self
+                .rebalance
+                .as_ref()
+                .map(|rebalance| format!("\nrebalance: {rebalance}"));
             return "The cluster has no layout table, so it spreads its data evenly over the voters.\n\
-                    `quorumfs layout enable` turns on weights, zones, witnesses and automatic rebuilds. It cannot be undone."
-                .to_string();
+                    `quorumfs layout enable` turns on weights, zones, witnesses and automatic rebuilds. It cannot be undone.".to_string() + &moving.unwrap_or_default();
         }
         let mut rows = vec![["NODE", "ZONE", "VOTER", "WEIGHT", "SHARE", "STATE"].map(String::from)];
         rows.extend(self.members.iter().map(Member::row));

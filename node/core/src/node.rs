@@ -25,7 +25,7 @@ use crate::leader::snapshots::SnapshotKeeper;
 use crate::leader::space_advice::space_advice;
 use crate::leader::write::WritePath;
 use crate::membership::bootstrap::{Invitation, WaitReason};
-use crate::membership::changes::MembershipChanges;
+use crate::membership::changes::{CHANGES_TASK, MembershipChanges};
 use crate::membership::first_layout::OwnProfile;
 use crate::membership::identity::{DataDirectory, Membership};
 use crate::membership::relocation::Relocations;
@@ -185,7 +185,7 @@ impl Node {
 
     /// Describes how the node's settings differ from the cluster, and how to fix them; empty if they do not.
     pub fn outdated_settings(&self, parts: &Components) -> String {
-        let table = parts.metadata.layout();
+        let table = parts.placement.enabled_table();
         let ignored = self.profile.ignored_settings(self.own.id.slot, table.as_deref());
         Vec::from_iter(parts.relocations.outdated_settings().into_iter().chain(ignored)).join("; ")
     }
@@ -405,14 +405,13 @@ impl Node {
         &self.tasks
     }
 
-    /// Reports on the background tasks. The polling task is also listed as `survey`, a released name that monitoring may rely on.
+    /// Reports on the background tasks. Two are also listed under a released name that monitoring may rely on.
     pub fn task_reports(&self) -> Vec<TaskReport> {
         let mut reports = self.tasks.report();
-        let polling = reports.iter().find(|task| task.name == POLLING_TASK).cloned();
-        reports.extend(polling.map(|task| TaskReport {
-            name: "survey",
-            ..task
-        }));
+        for (current, name) in [(POLLING_TASK, "survey"), (CHANGES_TASK, "membership-removals")] {
+            let task = reports.iter().find(|task| task.name == current).cloned();
+            reports.extend(task.map(|task| TaskReport { name, ..task }));
+        }
         reports
     }
 

@@ -90,7 +90,7 @@ impl Absences {
     ) -> Option<(Slot, MemberRecord)> {
         let limit = table
             .settings
-            .rebuild_after_s
+            .rebuild_after_s()
             .map_or(Duration::MAX, |seconds| Duration::from_secs(seconds.into()));
         table.members.iter().find_map(|(&slot, old)| {
             let counters = self
@@ -131,6 +131,8 @@ fn exceeds(larger: u64, smaller: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use quorumfs_proto::layout::LayoutSettings;
+
     use super::*;
 
     #[derive(Default)]
@@ -219,9 +221,9 @@ mod tests {
         assert_eq!(cluster.pass(4999, 4, None), 0);
         cluster.is_rebuilding = true;
         assert_eq!(cluster.pass(9, 4, None), 1, "the maintenance expires");
-        (cluster.is_rebuilding, cluster.table.settings.rebuild_after_s) = (false, None);
+        (cluster.is_rebuilding, cluster.table.settings) = (false, LayoutSettings::NeverRebuild);
         assert_eq!(cluster.pass(9, 4, None), 0);
-        cluster.table.settings.rebuild_after_s = Some(3600);
+        cluster.table.settings = LayoutSettings::RebuildAfter(3600);
         assert_eq!(cluster.pass(9, 4, None), 1);
     }
 

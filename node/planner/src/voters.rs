@@ -1,4 +1,4 @@
-//! Chooses the voters of a cluster that has a layout table.
+//! Chooses the voters of a cluster.
 //!
 //! Invariants:
 //! - The number of voters is odd. It depends on which members exist, and never falls because a member is silent or out.
@@ -17,15 +17,22 @@ use crate::quorum::{ContentQuorum, has_dominant_zone};
 
 /// The voters do not grow beyond this number, because seven would need a fourth replica of each chunk.
 pub const VOTERS_MAX: usize = 5;
+/// Maximum number of members while the planner is paused. All are meant to vote then.
+pub const PAUSED_MEMBERS_MAX: usize = 9;
 
 /// Returns how many voters the cluster should have, if it has `current` voters now.
 pub fn wanted_count(table: &LayoutTable, current: usize) -> usize {
     let staying = slots_where(table, |participation| participation != Participation::Leaving);
     let present = slots_where(table, |participation| participation == Participation::In);
-    let justified = best_count(table, &staying, current.max(VOTERS_MAX));
+    let limit = if table.is_paused() {
+        PAUSED_MEMBERS_MAX
+    } else {
+        current.max(VOTERS_MAX)
+    };
+    let justified = best_count(table, &staying, limit);
     // The members that are out may prevent a change, but never cause one.
     let kept = current.saturating_sub(1) | 1;
-    let without_them = best_count(table, &present, current.max(VOTERS_MAX));
+    let without_them = best_count(table, &present, limit);
     without_them.clamp(justified.min(kept), justified.max(kept))
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::groups::{GROUP_COUNT, Group, GroupId, Slot, group_of};
-use crate::ChunkId;
+use crate::{ChunkId, level};
 
 /// Whether a member is meant to hold groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,18 +63,30 @@ pub enum Zone<'a> {
     Alone(Slot),
 }
 
-/// The cluster's settings for rebalancing.
+/// The cluster's settings for rebalancing. The first two variants encode like the optional time that earlier releases stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LayoutSettings {
-    /// How long a member or a disk may be absent before its data is re-replicated on other members. `None` means never.
-    pub rebuild_after_s: Option<u32>,
+pub enum LayoutSettings {
+    /// The data of an absent member or disk is never re-replicated automatically.
+    NeverRebuild,
+    /// That data is re-replicated on other members after this many seconds.
+    RebuildAfter(u32),
+    /// The planner is paused: data is hashed evenly over the voters, without weights, zones or automatic rebuilds.
+    Paused,
+}
+
+impl LayoutSettings {
+    /// Returns how long a member or a disk may be absent before its data is re-replicated. `None` means never.
+    pub fn rebuild_after_s(self) -> Option<u32> {
+        match self {
+            LayoutSettings::RebuildAfter(seconds) => Some(seconds),
+            LayoutSettings::NeverRebuild | LayoutSettings::Paused => None,
+        }
+    }
 }
 
 impl Default for LayoutSettings {
     fn default() -> LayoutSettings {
-        LayoutSettings {
-            rebuild_after_s: Some(3600),
-        }
+        LayoutSettings::RebuildAfter(3600)
     }
 }
 
@@ -111,16 +123,57 @@ pub enum LayoutChange {
     Commit(Vec<GroupId>),
     /// Replaces the settings.
     SetSettings(LayoutSettings),
+    /// Creates the table as [`LayoutTable::paused`] does.
+    BeginPaused(Group),
+    /// Replaces all records, and starts the paused planner with the default settings.
+    Resume(BTreeMap<Slot, MemberRecord>),
+}
+
+impl LayoutChange {
+    /// Returns the feature level that the change needs.
+    pub fn level(&self) -> u32 {
+        match self {
+            LayoutChange::BeginPaused(_) | LayoutChange::Resume(_) => level::PAUSED_LAYOUT,
+            _ => level::LAYOUT,
+        }
+    }
 }
 
 impl LayoutTable {
+    /// Returns a paused table in which all groups have the holders of `group`. The members have yet to report their sizes.
+    pub fn paused(group: Group) -> LayoutTable {
+        let record = MemberRecord {
+            capacity_bytes: 1,
+            ..MemberRecord::default()
+        };
+        LayoutTable {
+            members: group.slots.iter().map(|slot| (*slot, record.clone())).collect(),
+            groups: vec![group; GROUP_COUNT],
+            settings: LayoutSettings::Paused,
+            ..LayoutTable::default()
+        }
+    }
+
+    /// Whether the planner is paused, as it is until `quorumfs layout enable` in an upgraded or hashed cluster.
+    pub fn is_paused(&self) -> bool {
+        self.settings == LayoutSettings::Paused
+    }
+
+    /// Returns a cheap copy without groups, for decisions that depend only on the members.
+    pub fn without_groups(&self) -> LayoutTable {
+        LayoutTable {
+            members: self.members.clone(),
+            settings: self.settings,
+            ..LayoutTable::default()
+        }
+    }
+
     /// Returns the table that the log entry at `index` makes of `table`, or `None` if the change would break an invariant.
     pub fn changed(table: Option<&LayoutTable>, change: &LayoutChange, index: u64) -> Option<LayoutTable> {
-        if table.is_some() == matches!(change, LayoutChange::Begin { .. }) {
+        if table.is_some() == matches!(change, LayoutChange::Begin { .. } | LayoutChange::BeginPaused(_)) {
             return None;
         }
         let mut next = table.cloned().unwrap_or_default();
-        next.epoch = index;
         match change {
             LayoutChange::Begin { members, group } => {
                 next.members = members.clone();
@@ -135,7 +188,12 @@ impl LayoutTable {
                 }
             }
             LayoutChange::SetSettings(settings) => next.settings = *settings,
+            LayoutChange::BeginPaused(group) => next = LayoutTable::paused(group.clone()),
+            LayoutChange::Resume(members) => {
+                (next.members, next.settings) = (members.clone(), LayoutSettings::default())
+            }
         }
+        next.epoch = index;
         next.is_valid().then_some(next)
     }
 
@@ -166,5 +224,18 @@ impl LayoutTable {
     pub fn zone_of(&self, slot: Slot) -> Zone<'_> {
         let name = self.members.get(&slot).and_then(|member| member.zone.as_deref());
         name.map_or(Zone::Alone(slot), Zone::Named)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::encode;
+
+    #[test]
+    fn settings_keep_their_released_encoding() {
+        for settings in [LayoutSettings::NeverRebuild, LayoutSettings::RebuildAfter(3600)] {
+            assert_eq!(encode(&settings), encode(&settings.rebuild_after_s()));
+        }
     }
 }

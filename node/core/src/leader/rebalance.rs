@@ -47,6 +47,7 @@ const HEADROOM_PARTS: u64 = 10;
 pub struct Rebalancer {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
+    placement: Arc<Placement>,
     recovery: Arc<Recovery>,
     health: Arc<HealthMonitor>,
     changes: Arc<MembershipChanges>,
@@ -144,6 +145,7 @@ impl Rebalancer {
         Arc::new(Rebalancer {
             consensus: consensus.clone(),
             metadata: metadata.clone(),
+            placement: placement.clone(),
             recovery: recovery.clone(),
             health: health.clone(),
             changes: changes.clone(),
@@ -210,11 +212,11 @@ impl Rebalancer {
 
     /// Makes at most one change to the table.
     async fn advance(&self, steps: &mut Steps) -> Result<Next, ChangeError> {
+        if self.changes.awaits_table() && self.enable().await.is_ok() {
+            return Ok(Next::Continue);
+        }
         let Some(outlook) = self.outlook().await else {
-            if !self.changes.awaits_table() {
-                return Ok(Next::Wait);
-            }
-            return self.enable().await.map(|()| Next::Continue);
+            return self.begin_paused().await.map(|()| Next::Wait);
         };
         if let Some((slot, record)) = self.next_record(&outlook, steps.is_rebuilding(&outlook)) {
             self.write_record(&outlook.table, slot, record).await?;
@@ -267,7 +269,7 @@ impl Rebalancer {
             // Two voters are a step on the way to one. If the other is a witness, no groups may be enough for both.
             voters.retain(|slot| table.members.get(slot).is_none_or(|record| !record.is_witness()));
         }
-        Some((table, self.metadata.position_and_replicas().1.count, voters))
+        Some((table, self.placement.replicas(), voters))
     }
 
     fn reports(&self) -> Reports {

@@ -1,11 +1,8 @@
 //! Online membership changes.
 //!
-//! A node joins as a learner: it receives the log and new chunks, and fetches the existing ones. With a layout table, a learner is a
-//! full member; [`voting`] decides who votes, and [`departure`] removes members.
-//!
-//! Without a table only voters hold data. Once a learner has caught up, a joint-consensus change makes it a voter, replacing any
-//! earlier incarnation in its slot. Nodes in new slots are promoted together so that the number of voters stays odd, because an even
-//! number tolerates no additional failure.
+//! A node joins as a learner: it receives the log and new chunks, and fetches the existing ones. A learner is a full member;
+//! [`voting`] decides who votes, and [`departure`] removes members. Both work from the layout table. Until all members support one,
+//! the only change of voters is that a new incarnation takes over its slot.
 //!
 //! Invariants:
 //! - A change of voters is proposed only if enough members for the new voters hold each chunk that was referenced a moment earlier, or if the
@@ -20,22 +17,22 @@ mod rejoin;
 mod removal;
 mod voting;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorumfs_planner::voters::PAUSED_MEMBERS_MAX;
 use quorumfs_proto::layout::LayoutTable;
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_wire as wire;
-use tracing::{debug, info};
+use tracing::info;
 
 use self::departure::Departures;
-use self::removal::PendingRemoval;
 use crate::config::MEMBERS_MAX;
 use crate::observe::clock::CommandClock;
 use crate::observe::health::HealthMonitor;
-use crate::replication::placement::{Layout, Placement};
+use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::rpc;
 use crate::replication::survey::Surveyor;
@@ -44,19 +41,16 @@ use quorumfs_metadata::MetadataStore;
 use quorumfs_runtime::Tasks;
 use quorumfs_transport::{Peer, Purpose, Transport};
 
-pub use self::departure::TheirData;
-pub use self::removal::{Gone, Removal};
+pub use self::removal::{Gone, TheirData};
 
+/// The name of the task that changes the voters and removes members.
+pub const CHANGES_TASK: &str = "membership-promotions";
 /// Interval at which the leader checks whether learners can become voters.
 const POLL_INTERVAL_MS: u64 = 500;
 /// A learner that lags by more log entries than this is not considered for promotion.
 const LAG_ENTRIES_MAX: u64 = 1_024;
 /// Timeout of `Hello` and `Invite` requests.
 const HELLO_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Timeout of a completeness check, which may examine all of a node's chunks.
-const COMPLETE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of members without a layout table, where all are meant to vote.
-const HASHED_MEMBERS_MAX: usize = 9;
 /// An unreachable member keeps its slot for this long, which is enough for a reboot.
 const SLOT_KEPT: Duration = Duration::from_mins(15);
 
@@ -110,8 +104,7 @@ pub struct MembershipChanges {
     changing: tokio::sync::Mutex<()>,
     /// The last node that was allowed to discard its state, and when. The lock is held while a request is checked.
     rejoining: tokio::sync::Mutex<Option<(NodeId, Instant)>>,
-    // These locks are never held across an await.
-    removal: Mutex<Option<PendingRemoval>>,
+    // This lock is never held across an await.
     departures: Mutex<Departures>,
 }
 
@@ -137,7 +130,6 @@ impl MembershipChanges {
             stamps,
             changing: tokio::sync::Mutex::new(()),
             rejoining: tokio::sync::Mutex::default(),
-            removal: Mutex::default(),
             departures: Mutex::default(),
         })
     }
@@ -189,10 +181,10 @@ impl MembershipChanges {
         }
         let slots = BTreeSet::from_iter(members.iter().map(|known| known.id.slot));
         let is_new_slot = !slots.contains(&member.id.slot);
-        let (limit, remedy) = if self.metadata.layout().is_some() || self.awaits_table() {
+        let (limit, remedy) = if self.placement.enabled_table().is_some() || self.awaits_table() {
             (MEMBERS_MAX, "")
         } else {
-            (HASHED_MEMBERS_MAX, ", or run `quorumfs layout enable`")
+            (PAUSED_MEMBERS_MAX, ", or run `quorumfs layout enable`")
         };
         if is_new_slot && slots.len() >= limit {
             return Err(ChangeError::Refused(format!(
@@ -259,10 +251,9 @@ impl MembershipChanges {
         Ok(found)
     }
 
-    /// Starts the tasks that promote learners and carry out removals while this node leads.
+    /// Starts the task that promotes learners and carries out removals while this node leads.
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
-        tasks.supervise("membership-removals", self.clone(), Self::run_removals);
-        tasks.supervise("membership-promotions", self.clone(), Self::run_promotions);
+        tasks.supervise(CHANGES_TASK, self.clone(), Self::run_promotions);
     }
 
     async fn run_promotions(self: Arc<Self>) {
@@ -305,83 +296,8 @@ impl MembershipChanges {
         if let Some(table) = self.metadata.layout() {
             return self.follow_table(&table).await;
         }
-        // Until this leader has the first reports, it cannot tell whether a table is about to begin.
-        let has_reports = self
-            .health
-            .members()
-            .iter()
-            .any(|view| view.leader && view.report.is_some());
-        let may_grow = has_reports && !self.awaits_table();
-        let voters = self.consensus.voters();
-        let members = self.consensus.members();
-        let learners: Vec<&Member> = members
-            .iter()
-            .filter(|member| !voters.contains(&member.id) && !self.is_leaving(member.id.slot))
-            .filter(|member| may_grow || slots_of(&voters).contains(&member.id.slot))
-            .collect();
-        if learners.is_empty() {
-            return Ok(());
-        }
-        let _turn = self.changing.lock().await;
-        if self.consensus.voters() != voters {
-            // A removal finished during the wait for the lock. The next round plans with the new voters.
-            return Ok(());
-        }
-        let mut near = Vec::new();
-        for learner in learners {
-            let lag = self.consensus.lag_of(learner.id);
-            if lag.is_none_or(|entries| entries > LAG_ENTRIES_MAX) {
-                debug!(node = %learner.id, ?lag, "a learner is behind");
-            } else {
-                near.push(learner);
-            }
-        }
-        // Plan to promote all learners that have caught up with the log, as long as the number of voters stays odd. The learners
-        // fetch the chunks that this voter set assigns to them.
-        let near_ids: Vec<NodeId> = near.iter().map(|learner| learner.id).collect();
-        let Some(aim) = next_voters(&voters, &near_ids) else {
-            return Ok(());
-        };
-        let mut whole = Vec::new();
-        for learner in near.into_iter().filter(|learner| aim.contains(&learner.id)) {
-            match self.missing_on(learner, &aim).await {
-                Ok(0) => whole.push(learner.id),
-                Ok(missing) => debug!(node = %learner.id, missing, "a learner is missing chunks"),
-                Err(reason) => debug!(node = %learner.id, reason, "cannot ask a learner what it holds"),
-            }
-        }
-        let Some(next) = next_voters(&voters, &whole) else {
-            return Ok(());
-        };
-        if next != aim {
-            // The learners were checked against a different voter set, so check them again.
-            let holders = self.holders(&members, &next).await;
-            whole.retain(|learner| holders.contains(learner) || !next.contains(learner));
-            if next_voters(&voters, &whole).as_ref() != Some(&next) {
-                return Ok(());
-            }
-        }
-        // Replacing an earlier incarnation with a complete node only adds replicas, so the other voters need no check. One of them
-        // may be permanently lost, which must not block the replacement.
-        let only_replaces = slots_of(&voters) == slots_of(&next);
-        let holders = if only_replaces {
-            next.clone()
-        } else {
-            self.holders(&members, &next).await
-        };
-        if holders.len() < self.holders_needed(&next) {
-            return Err(ChangeError::Unavailable(format!(
-                "only {} of the new voters have all their data, but {} are needed",
-                holders.len(),
-                self.holders_needed(&next)
-            )));
-        }
-        self.require_no_table().await?;
-        self.consensus
-            .change_voters(next.clone(), FormerVoters::Leave)
-            .await?;
-        info!(voters = ?slots_of(&next), "the cluster has new voters");
-        Ok(())
+        let present = LayoutTable::paused(self.placement.hashed_group());
+        self.adjust_voters(&present, &BTreeSet::new()).await
     }
 
     /// Returns the layout table, including all changes that earlier leaders have committed.
@@ -392,15 +308,7 @@ impl MembershipChanges {
         Ok(self.metadata.layout())
     }
 
-    /// Stops a change that was checked without a table, if the cluster has one now. The caller must hold the turn.
-    async fn require_no_table(&self) -> Result<(), ChangeError> {
-        match self.latest_table().await? {
-            Some(_) => Err(table_is_beginning()),
-            None => Ok(()),
-        }
-    }
-
-    /// Whether the cluster was bootstrapped to have a layout table, and has none yet.
+    /// Whether the cluster was bootstrapped with weights and zones, and they are not in effect yet.
     pub fn awaits_table(&self) -> bool {
         let profiles = || {
             self.health
@@ -408,7 +316,7 @@ impl MembershipChanges {
                 .into_iter()
                 .filter_map(|view| view.report?.profile)
         };
-        self.metadata.layout().is_none() && profiles().any(|profile| profile.begins_table)
+        self.placement.enabled_table().is_none() && profiles().any(|profile| profile.begins_table)
     }
 
     /// Whether the member in `slot` is a witness.
@@ -423,57 +331,6 @@ impl MembershipChanges {
         } else {
             Err(ChangeError::NotLeader(self.consensus.leader()))
         }
-    }
-
-    /// Returns how many of `voters` must hold all their assigned chunks for every chunk to be on f + 1 of them.
-    fn holders_needed(&self, voters: &BTreeSet<NodeId>) -> usize {
-        let layout = Layout::new(voters.clone(), self.placement.replicas());
-        voters.len() - layout.incomplete_max()
-    }
-
-    /// Returns the `voters` that hold every chunk that this voter set assigns to them.
-    async fn holders(&self, members: &[Member], voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let lacking = self.lacking(members, voters).await;
-        let whole = voters.iter().filter(|voter| !lacking.contains_key(voter));
-        whole.copied().collect()
-    }
-
-    /// Returns the incomplete `voters`, each with its number of missing chunks or the error of its check.
-    async fn lacking(
-        &self,
-        members: &[Member],
-        voters: &BTreeSet<NodeId>,
-    ) -> BTreeMap<NodeId, Result<u64, String>> {
-        let asked = voters.iter().map(|voter| async {
-            let missing = match members.iter().find(|member| member.id == *voter) {
-                Some(member) => self.missing_on(member, voters).await,
-                None => Err("it is not a member".to_string()),
-            };
-            (*voter, missing)
-        });
-        let answers = futures::future::join_all(asked).await;
-        answers
-            .into_iter()
-            .filter(|(_, missing)| *missing != Ok(0))
-            .collect()
-    }
-
-    /// Returns how many chunks `member` lacks under the placement for `voters`. The request also makes the member start fetching
-    /// them. `member` may be this node.
-    async fn missing_on(&self, member: &Member, voters: &BTreeSet<NodeId>) -> Result<u64, String> {
-        let voter = |id: &NodeId| wire::NodeRef::from(*id);
-        let request = wire::ContentCompleteRequest {
-            voters: voters.iter().map(voter).collect(),
-            // A node can tell which chunks it lacks only after it has applied the entries that reference them.
-            through_index: self.consensus.status().committed.unwrap_or(0),
-            table_epoch: 0,
-        };
-        let peer = self.transport.member(member, Purpose::Control);
-        let answer = rpc::call(peer, COMPLETE_TIMEOUT, |mut peer| async move {
-            peer.content_complete(request).await
-        })
-        .await?;
-        Ok(if answer.complete { 0 } else { answer.missing.max(1) })
     }
 
     /// Returns the identity and the supported feature level of the node at `address`.
@@ -496,77 +353,6 @@ impl MembershipChanges {
     }
 }
 
-fn table_is_beginning() -> ChangeError {
-    ChangeError::Unavailable("the cluster is creating its layout table".to_string())
-}
-
 fn slots_of(ids: &BTreeSet<NodeId>) -> Vec<u16> {
     ids.iter().map(|id| id.slot).collect()
-}
-
-/// Returns the voter set after promoting the caught-up learners listed in `whole`, or `None` if the set is unchanged. A learner
-/// replaces the earlier incarnation in its slot. Learners in new slots are added as long as the number of voters stays odd.
-fn next_voters(voters: &BTreeSet<NodeId>, whole: &[NodeId]) -> Option<BTreeSet<NodeId>> {
-    let mut next = voters.clone();
-    let mut added = Vec::new();
-    for learner in whole {
-        match voters.iter().find(|voter| voter.slot == learner.slot) {
-            Some(earlier) => {
-                next.remove(earlier);
-                next.insert(*learner);
-            }
-            None => added.push(*learner),
-        }
-    }
-    added.sort_unstable();
-    if (next.len() + added.len()).is_multiple_of(2) {
-        added.pop();
-    }
-    next.extend(added);
-    (next != *voters).then_some(next)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn id(slot: u16, incarnation: u64) -> NodeId {
-        NodeId { slot, incarnation }
-    }
-
-    fn next(voters: &[NodeId], whole: &[NodeId]) -> Option<Vec<NodeId>> {
-        next_voters(&voters.iter().copied().collect(), whole).map(|next| next.into_iter().collect())
-    }
-
-    #[test]
-    fn a_new_incarnation_takes_the_old_ones_place() {
-        let voters = [id(1, 1), id(2, 2), id(3, 3)];
-        assert_eq!(next(&voters, &[]), None);
-        assert_eq!(
-            next(&voters, &[id(2, 9)]),
-            Some(vec![id(1, 1), id(2, 9), id(3, 3)])
-        );
-        // An empty slot is filled even if the number of voters is even (after a manual change, or the permanent loss of a voter).
-        assert_eq!(next(&voters[..2], &[id(2, 9)]), Some(vec![id(1, 1), id(2, 9)]));
-    }
-
-    #[test]
-    fn new_slots_come_in_by_twos() {
-        let one = [id(1, 1)];
-        assert_eq!(next(&one, &[id(2, 2)]), None);
-        assert_eq!(
-            next(&one, &[id(3, 3), id(2, 2)]),
-            Some(vec![id(1, 1), id(2, 2), id(3, 3)])
-        );
-        let three = [id(1, 1), id(2, 2), id(3, 3)];
-        assert_eq!(next(&three, &[id(4, 4)]), None);
-        assert_eq!(
-            next(&three, &[id(4, 4), id(3, 9)]),
-            Some(vec![id(1, 1), id(2, 2), id(3, 9)])
-        );
-        assert_eq!(
-            next(&three, &[id(5, 5), id(4, 4)]).map(|next| next.len()),
-            Some(5)
-        );
-    }
 }

@@ -16,8 +16,8 @@ use super::identity::{DataDirectory, IdentityError};
 use crate::config::Profile;
 use crate::private_files::create_private;
 
-/// An empty file in the data directory. It tells a new cluster that has no table yet from an upgraded one, which must not get a
-/// table unasked.
+/// An empty file in the data directory. It tells a new cluster that has no table yet from an upgraded one, whose planner
+/// must not start unasked.
 const MARKER_FILE: &str = "begins-table";
 
 /// The profile that this node reports to others.

@@ -146,15 +146,13 @@ impl Facts {
         self.members.iter().find(|member| member.id == *id)
     }
 
-    fn has_table(&self) -> bool {
-        self.hardware
-            .as_ref()
-            .is_some_and(|hardware| hardware.quorum.table.is_some())
+    fn is_layout_enabled(&self) -> bool {
+        self.hardware.as_ref().is_some_and(Hardware::is_layout_enabled)
     }
 
     /// Whether the cluster has two members, of which a layout table lets only one vote.
     fn is_pair(&self) -> bool {
-        self.has_table() && self.members.len() == 2
+        self.is_layout_enabled() && self.members.len() == 2
     }
 
     /// Whether there is no leader because too few voters are reachable.
@@ -242,7 +240,7 @@ impl Facts {
                     .map(|problem| format!("node {slot} is unreachable: {problem}")),
             );
             let Some(report) = report else { continue };
-            let is_full_member = *voter || self.has_table();
+            let is_full_member = *voter || self.is_layout_enabled();
             if let Some(why) = report
                 .not_participating
                 .as_ref()
@@ -284,7 +282,7 @@ impl Facts {
         }
         for NodeView { slot, report, .. } in &self.members {
             let Some(report) = report else { continue };
-            if !self.has_table() && self.voters.iter().all(|voter| voter.slot != *slot) {
+            if !self.is_layout_enabled() && self.voters.iter().all(|voter| voter.slot != *slot) {
                 notices.push(format!(
                     "node {slot} is new; it becomes a voter once it has fetched its data, provided that the number of voters stays odd"
                 ));

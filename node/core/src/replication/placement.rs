@@ -1,8 +1,8 @@
 //! The assignment of chunks to nodes, as far as this node has applied the log.
 //!
-//! A [`Layout`] computes the holders of a chunk. With a layout table there is one, which includes the table's plan. Without a table,
-//! [`Placement`] knows the layouts of the applied voters and of planned voters ([`Placement::prepare_for`]). The node fetches and keeps
-//! what it should hold under any of them. Whether a chunk is durable is a separate question, which [`Placement::quorum`] answers.
+//! A [`Layout`] computes the holders of a chunk. With a layout table there is one, which includes the table's plan. Until all members
+//! support a table, there is one for each set of voters, and the node keeps what it should hold under any of them. Whether a chunk is
+//! durable is a separate question, which [`Placement::quorum`] answers.
 //!
 //! A replica that no layout assigns to this node is deleted ([`Placement::drop_replicas_at`]) when all holders have the chunk.
 //! Invariant: at any moment there is a layout all of whose holders have the chunk on disk. Three rules maintain it. A node's report
@@ -24,11 +24,6 @@ use tracing::error;
 use quorumfs_consensus::{Consensus, members_at, voters_at};
 use quorumfs_metadata::{MetadataStore, Position, Replicas};
 
-/// Lifetime of a planned voter set after the last request. The leader repeats the request every few seconds until the change is
-/// applied or it loses leadership.
-const PREPARATION_MS: u64 = 600_000;
-/// Maximum number of planned voter sets: three each (two for learners, one for a removal) for the current and previous leader.
-const PLANS_MAX: usize = 6;
 /// Interval at which the placement is checked for changes.
 const CHECK_INTERVAL_MS: u64 = 250;
 
@@ -41,26 +36,26 @@ pub struct PlacementSnapshot {
     pub share_version: u64,
     /// The layout of the table, or those of the voters: one, or two during a change of voters; none before the cluster exists.
     active: Vec<Layout>,
-    /// Layouts that this node prepares for, sorted, so that equal placements compare as equal.
-    planned: Vec<Layout>,
 }
 
 impl PlacementSnapshot {
-    /// Whether `node`, which must be this node, should hold `chunk` under an active or planned layout. Always true if none is
-    /// active.
+    /// Whether `node`, which must be this node, should hold `chunk` under an active layout. Always true if none is active.
     pub fn should_hold(&self, chunk: ChunkId, node: NodeId) -> bool {
-        self.active.is_empty() || self.layouts().any(|layout| layout.is_holder(chunk, node))
+        self.active.is_empty() || self.active.iter().any(|layout| layout.is_holder(chunk, node))
     }
 
-    /// Returns all nodes that should hold `chunk` under an active or planned layout.
+    /// Returns all nodes that should hold `chunk` under an active layout.
     pub fn holders(&self, chunk: ChunkId) -> BTreeSet<NodeId> {
-        self.layouts().flat_map(|layout| layout.holders(chunk)).collect()
+        self.active
+            .iter()
+            .flat_map(|layout| layout.holders(chunk))
+            .collect()
     }
 
     /// Returns the active layout if it is the only one, as it always is with a table.
     pub fn stable(&self) -> Option<&Layout> {
         match self.active.as_slice() {
-            [layout] if self.planned.is_empty() => Some(layout),
+            [layout] => Some(layout),
             _ => None,
         }
     }
@@ -70,14 +65,9 @@ impl PlacementSnapshot {
         self.active.last()
     }
 
-    /// Whether every node holds every chunk under all active and planned layouts.
+    /// Whether every node holds every chunk under all active layouts.
     pub fn is_everywhere(&self) -> bool {
-        self.layouts().all(Layout::is_everywhere)
-    }
-
-    /// Whether `layout` is active or planned.
-    pub fn includes(&self, layout: &Layout) -> bool {
-        self.layouts().any(|known| known == layout)
+        self.active.iter().all(Layout::is_everywhere)
     }
 
     /// Returns the layout table, if the cluster has one.
@@ -99,13 +89,9 @@ impl PlacementSnapshot {
             return false;
         };
         let has_node = |layout: &Layout| layout.nodes().contains(&node);
-        self.layouts().any(has_node) == other.layouts().any(has_node)
+        self.active.iter().any(has_node) == other.active.iter().any(has_node)
             && (0..GROUP_COUNT as GroupId)
                 .all(|id| share_of(ours, id, node.slot) == share_of(theirs, id, node.slot))
-    }
-
-    fn layouts(&self) -> impl Iterator<Item = &Layout> {
-        self.active.iter().chain(&self.planned)
     }
 }
 
@@ -132,52 +118,9 @@ fn share_of(table: &LayoutTable, id: GroupId, slot: Slot) -> Share<'_> {
 
 /// The cached placement, and the metadata from which it was decoded.
 struct State {
-    own: NodeId,
     membership: Option<bytes::Bytes>,
     replicas: Replicas,
-    /// The placement of the applied state, without plans.
-    applied: PlacementSnapshot,
-    /// Planned voters, with the time until which this node prepares for them.
-    planned_voters: Vec<(BTreeSet<NodeId>, Instant)>,
     snapshot: Arc<PlacementSnapshot>,
-}
-
-impl State {
-    /// Adds or renews a plan.
-    fn prepare_for(&mut self, voters: BTreeSet<NodeId>, expires: Instant) {
-        match self.planned_voters.iter_mut().find(|(known, _)| *known == voters) {
-            Some((_, until)) => *until = expires,
-            None => {
-                if self.planned_voters.len() == PLANS_MAX {
-                    // The plan that expires first is dropped.
-                    self.planned_voters.sort_by_key(|(_, until)| *until);
-                    self.planned_voters.remove(0);
-                }
-                self.planned_voters.push((voters, expires));
-            }
-        }
-        self.compose();
-    }
-
-    /// Combines the applied placement and the plans.
-    fn compose(&mut self) {
-        if self.applied.table().is_some() {
-            self.planned_voters.clear();
-        }
-        let mut snapshot = self.applied.clone();
-        snapshot.share_version = self.snapshot.share_version;
-        let replicas = self.replicas.count;
-        let layout = |(voters, _): &(BTreeSet<NodeId>, Instant)| Layout::new(voters.clone(), replicas);
-        let PlacementSnapshot { active, planned, .. } = &mut snapshot;
-        planned.extend(self.planned_voters.iter().map(layout));
-        planned.retain(|layout| !active.contains(layout));
-        planned.sort_by(|a, b| a.nodes().cmp(b.nodes()));
-        planned.dedup();
-        if *self.snapshot != snapshot {
-            snapshot.share_version += u64::from(!snapshot.has_same_share(&self.snapshot, self.own));
-            self.snapshot = Arc::new(snapshot);
-        }
-    }
 }
 
 /// The placement as known to this node; the module documentation has its invariants.
@@ -202,18 +145,15 @@ impl Placement {
     pub fn new(consensus: Consensus, metadata: Arc<MetadataStore>) -> Arc<Placement> {
         let (position, replicas, table) = metadata.position_and_replicas();
         let own = consensus.id();
-        let applied = applied(own, &position, replicas, table);
-        let snapshot = Arc::new(applied.clone());
+        let snapshot = Arc::new(applied(&position, replicas, table));
         Arc::new(Placement {
             own,
             metadata,
             consensus,
             state: Mutex::new(State {
-                own,
                 membership: position.membership,
                 replicas,
-                applied,
-                planned_voters: Vec::new(),
+
                 snapshot: Arc::clone(&snapshot),
             }),
             changes: watch::Sender::new(snapshot),
@@ -230,15 +170,16 @@ impl Placement {
         let epoch_of = |table: Option<&Arc<LayoutTable>>| table.map(|table| table.epoch);
         if state.membership != position.membership
             || state.replicas != replicas
-            || epoch_of(state.applied.table()) != epoch_of(table.as_ref())
+            || epoch_of(state.snapshot.table()) != epoch_of(table.as_ref())
         {
-            let now = applied(self.own, &position, replicas, table);
+            let mut now = applied(&position, replicas, table);
             // Concurrent callers may arrive here in any order.
-            if now.epoch >= state.applied.epoch {
+            if now.epoch >= state.snapshot.epoch {
                 state.membership = position.membership;
                 state.replicas = replicas;
-                state.applied = now;
-                state.compose();
+                now.share_version =
+                    state.snapshot.share_version + u64::from(!now.has_same_share(&state.snapshot, self.own));
+                state.snapshot = Arc::new(now);
             }
         }
         Arc::clone(&state.snapshot)
@@ -247,6 +188,17 @@ impl Placement {
     /// Returns the layout table, if the cluster has one.
     pub fn table(&self) -> Option<Arc<LayoutTable>> {
         self.metadata.layout()
+    }
+
+    /// Returns the layout table, if weights and zones are in effect.
+    pub fn enabled_table(&self) -> Option<Arc<LayoutTable>> {
+        self.table().filter(|table| !table.is_paused())
+    }
+
+    /// Returns the holders of all chunks in a cluster that has no table yet.
+    pub fn hashed_group(&self) -> Group {
+        let layout = Layout::new(self.consensus.voters(), self.replicas());
+        Group::hashed(layout.nodes().iter().map(|node| node.slot), layout.copies() as u8)
     }
 
     /// Returns the index of the last applied log entry.
@@ -293,15 +245,6 @@ impl Placement {
     /// Whether this node should hold `chunk`.
     pub fn should_hold(&self, chunk: ChunkId) -> bool {
         self.snapshot().should_hold(chunk, self.own)
-    }
-
-    /// Plans for the voter set `voters`: for the next [`PREPARATION_MS`], this node fetches and keeps the chunks that it would hold
-    /// under that set. Returns the set's layout. Has no effect with a table.
-    pub fn prepare_for(&self, voters: BTreeSet<NodeId>) -> Layout {
-        let expires = Instant::now() + Duration::from_millis(PREPARATION_MS);
-        self.state.lock().prepare_for(voters.clone(), expires);
-        self.publish();
-        Layout::new(voters, self.replicas())
     }
 
     /// Records whether `node` has responded to a health probe.
@@ -368,67 +311,44 @@ impl Placement {
         self.changes.subscribe()
     }
 
-    /// Publishes changes and drops expired plans; never returns.
+    /// Publishes changes; never returns.
     pub async fn run(self: Arc<Self>) {
         loop {
             tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
-            {
-                let mut state = self.state.lock();
-                let newest = state.applied.newest().map(|layout| layout.nodes().clone());
-                // A plan ends when its voters are the newest applied ones.
-                state
-                    .planned_voters
-                    .retain(|(voters, expires)| *expires > Instant::now() && Some(voters) != newest.as_ref());
-                state.compose();
-            }
-            self.publish();
+            let snapshot = self.snapshot();
+            self.changes.send_if_modified(|published| {
+                !Arc::ptr_eq(&std::mem::replace(published, snapshot), published)
+            });
         }
-    }
-
-    fn publish(&self) {
-        let snapshot = self.snapshot();
-        self.changes.send_if_modified(|published| {
-            let differs = *published != snapshot;
-            *published = snapshot;
-            differs
-        });
     }
 }
 
-/// Returns the placement of the applied state. Without a table, a node that is not a voter prepares to become one.
-fn applied(
-    own: NodeId,
-    position: &Position,
-    replicas: Replicas,
-    table: Option<Arc<LayoutTable>>,
-) -> PlacementSnapshot {
-    let (since, sets) = voters_at(position).unwrap_or_else(|error| {
-        // A node without a layout holds everything and deletes nothing.
-        error!(%error, "cannot decode the membership; this node keeps all chunks");
-        (0, Vec::new())
-    });
-    let epoch = since.max(replicas.since_index);
-    if let (Some(table), Some(oldest), Ok(members)) = (table, sets.first(), members_at(position)) {
-        return PlacementSnapshot {
-            epoch: epoch.max(table.epoch),
-            share_version: 0,
-            active: vec![Layout::of_table(table, newest_incarnations(members, oldest))],
-            planned: Vec::new(),
-        };
-    }
-    let layout = |voters: BTreeSet<NodeId>| Layout::new(voters, replicas.count);
-    let mut planned = Vec::new();
-    if let Some(newest) = sets.last().filter(|voters| !voters.contains(&own)) {
-        let mut with_own = newest.clone();
-        with_own.retain(|voter| voter.slot != own.slot);
-        with_own.insert(own);
-        planned.push(layout(with_own));
-    }
+/// Returns the placement of the applied state.
+fn applied(position: &Position, replicas: Replicas, table: Option<Arc<LayoutTable>>) -> PlacementSnapshot {
+    let decoded = voters_at(position).and_then(|voters| Ok((voters, members_at(position)?)));
+    // A node without a layout holds everything and deletes nothing.
+    let ((since, sets), members) = decoded
+        .inspect_err(|error| error!(%error, "cannot decode the membership; this node keeps all chunks"))
+        .unwrap_or_default();
+    let nodes = sets.first().map(|oldest| newest_incarnations(members, oldest));
+    let epoch = since
+        .max(replicas.since_index)
+        .max(table.as_ref().map_or(0, |table| table.epoch));
+    let hashed = |voters: &BTreeSet<NodeId>| {
+        let in_their_slots = nodes
+            .iter()
+            .flatten()
+            .filter(|node| voters.iter().any(|voter| voter.slot == node.slot));
+        Layout::new(in_their_slots.copied().collect(), replicas.count)
+    };
+    let active = match table {
+        Some(table) => Vec::from_iter(nodes.map(|nodes| Layout::of_table(table, nodes))),
+        None => sets.iter().map(hashed).collect(),
+    };
     PlacementSnapshot {
         epoch,
         share_version: 0,
-        active: sets.into_iter().map(layout).collect(),
-        planned,
+        active,
     }
 }
 

@@ -44,11 +44,6 @@ impl Survey {
         matches!(self.answers.get(&slot), Some(Ok(lack)) if !lack.groups.contains(&id))
     }
 
-    /// Returns the number of replicas that are known to be missing.
-    pub fn missing_chunks(&self) -> u64 {
-        self.answers.values().flatten().map(|lack| lack.chunks).sum()
-    }
-
     /// Returns the bytes of the replicas that are known to be missing.
     pub fn missing_bytes(&self) -> u64 {
         self.answers.values().flatten().map(|lack| lack.bytes).sum()
@@ -172,11 +167,9 @@ impl Surveyor {
     }
 
     async fn ask(&self, slot: Slot, table_epoch: u64) -> Result<Lack, String> {
-        let node = self
-            .placement
-            .snapshot()
-            .newest()
-            .and_then(|layout| layout.node_in(slot));
+        let snapshot = self.placement.snapshot();
+        let layout = snapshot.newest().ok_or("the cluster has no members yet")?;
+        let node = layout.node_in(slot);
         let member = self
             .consensus
             .members()
@@ -186,7 +179,12 @@ impl Surveyor {
             .transport
             .member(&member.ok_or("it is not a member")?, Purpose::Control);
         let request = ContentCompleteRequest {
-            voters: Vec::new(),
+            voters: layout
+                .nodes()
+                .iter()
+                .filter(|_| table_epoch == 0)
+                .map(|node| (*node).into())
+                .collect(),
             through_index: self.placement.applied_index(),
             table_epoch,
         };

@@ -1,4 +1,4 @@
-//! Changes the layout table. Nothing is written below [`level::LAYOUT`].
+//! Changes the layout table. Nothing is written below [`LayoutChange::level`].
 
 use std::sync::Arc;
 
@@ -7,14 +7,13 @@ use quorumfs_proto::layout::{LayoutChange, LayoutTable};
 
 use super::writer::RowWriter;
 use crate::command::ApplyResult;
-use crate::limits::level;
 use crate::tables::LayoutRow;
 
 impl RowWriter {
     /// Applies [`crate::LogBody::ChangeLayout`].
     pub(super) fn change_layout(&mut self, index: u64, based_on: u64, change: &LayoutChange) -> ApplyResult {
         let table = self.summary.layout.as_deref();
-        if self.summary.feature_level < level::LAYOUT {
+        if self.summary.feature_level < change.level() {
             return ApplyResult::Outcome(Err(FsError::NotSupported));
         }
         if table.map_or(0, |table| table.epoch) != based_on {

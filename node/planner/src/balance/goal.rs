@@ -22,7 +22,24 @@ impl Goal {
     /// Whether `new` may replace `old`: it gives up no replica that is needed, and no ability to make chunks durable.
     pub fn allows(&self, table: &LayoutTable, old: &Group, new: &Group) -> bool {
         let is_enough = |group: &Group| are_enough(table, &self.voters, &group.slots);
-        usize::from(new.copies) >= self.copies.min(old.copies.into()) && (is_enough(new) || !is_enough(old))
+        new.is_valid()
+            && usize::from(new.copies) >= self.copies.min(old.copies.into())
+            && (is_enough(new) || !is_enough(old))
+    }
+
+    /// Returns the holders of all groups while the planner is paused: the voters, and other members only if those are too few.
+    pub(super) fn hashed_group(&self, table: &LayoutTable) -> Group {
+        let voters = voters::wanted(table, &self.voters.iter().copied().collect());
+        let mut staying = Vec::from_iter(
+            table
+                .members
+                .iter()
+                .filter(|(_, record)| record.participation != Participation::Leaving),
+        );
+        staying.sort_by_key(|(slot, record)| (!record.takes_groups(), !voters.contains(slot)));
+        let present = staying.iter().filter(|(_, record)| record.takes_groups()).count();
+        staying.truncate(self.copies.max(present.min(voters.len())));
+        Group::hashed(staying.into_iter().map(|(slot, _)| *slot), self.copies as u8)
     }
 
     /// Whether the other members could keep all replicas without the member in `slot`.
@@ -34,10 +51,7 @@ impl Goal {
         }
         // If the others are all in one zone, they become enough once that zone has taken over the member's vote.
         let later_voters = || {
-            let mut later = LayoutTable {
-                members: table.members.clone(),
-                ..LayoutTable::default()
-            };
+            let mut later = table.without_groups();
             later.members.entry(slot).or_default().participation = Participation::Out;
             Vec::from_iter(voters::wanted(&later, &self.voters.iter().copied().collect()))
         };

@@ -78,6 +78,19 @@ impl<'a> Search<'a> {
     }
 
     fn run(mut self, table: &LayoutTable, goal: &Goal) -> Vec<Group> {
+        let checked = |(new, old): (Group, &Group)| {
+            if new == *old || goal.allows(table, old, &new) {
+                new
+            } else {
+                old.clone()
+            }
+        };
+        if table.is_paused() {
+            return std::iter::repeat(goal.hashed_group(table))
+                .zip(&table.groups)
+                .map(checked)
+                .collect();
+        }
         // Members outside the pools are served from listed groups first, and then from the pools that lose least by it.
         let mut order = Vec::from_iter(0..GROUP_COUNT);
         order.sort_by_key(|id| {
@@ -99,15 +112,12 @@ impl<'a> Search<'a> {
                 break;
             }
         }
-        let checked = |(draft, old): (&Draft, &Group)| {
-            let new = draft.to_group(self.members);
-            if new == *old || goal.allows(table, old, &new) {
-                new
-            } else {
-                old.clone()
-            }
-        };
-        self.drafts.iter().zip(&table.groups).map(checked).collect()
+        self.drafts
+            .iter()
+            .map(|draft| draft.to_group(self.members))
+            .zip(&table.groups)
+            .map(checked)
+            .collect()
     }
 
     /// Makes a group satisfy the goal, as far as the members that can receive it allow.

@@ -11,7 +11,7 @@ mod mounts;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorumfs_proto::{ClientResponse, ClusterId, FsError, Member, NodeId, Refusal, codec};
+use quorumfs_proto::{ClientResponse, ClusterId, FsError, Member, Refusal, codec};
 use quorumfs_wire as wire;
 use quorumfs_wire::calls::ReplyStream;
 use quorumfs_wire::peer_server::Peer;
@@ -20,9 +20,8 @@ use tonic::{Request, Response, Status, Streaming};
 use super::Rpc;
 use quorumfs_consensus::{BarrierError, Consensus, ProposeError};
 use quorumfs_metadata::{Token, TokenId, level};
-use quorumfs_node_core::integrity::completeness::{CompletenessQuery, LACKING_CHUNKS_MAX, completeness};
 use quorumfs_node_core::leader::leadership::Transfer;
-use quorumfs_node_core::membership::changes::{ChangeError, Gone, IfSilent, Removal, TheirData};
+use quorumfs_node_core::membership::changes::{ChangeError, Gone, IfSilent, TheirData};
 use quorumfs_node_core::membership::identity::Membership;
 use quorumfs_node_core::node::{Components, Node, NodeHandle};
 use quorumfs_node_core::observe::metrics::links::slow_links;
@@ -279,7 +278,7 @@ impl Peer for PeerService {
         let changes = &parts.membership_changes;
         answer.cancelled = !cancel_slots.is_empty();
         let removal = if answer.cancelled {
-            changes.cancel_removal(&slots).await.map(|()| Removal::Done)
+            changes.cancel_removal(&slots).await.map(|()| None)
         } else {
             answer.warning = changes.removal_warning(&slots).unwrap_or_default();
             let data = if request.get_ref().accept_loss {
@@ -290,9 +289,7 @@ impl Peer for PeerService {
             changes.remove(&slots, gone, data).await
         };
         match removal {
-            Ok(Removal::Done) => {}
-            Ok(Removal::Out(reason)) => (answer.pending, answer.out) = (reason, true),
-            Ok(Removal::Pending(reason)) => answer.pending = reason,
+            Ok(pending) => answer.pending = pending.unwrap_or_default(),
             Err(error) => (answer.leader, answer.not_leader) = (leader_or_status(error)?, true),
         }
         Ok(Response::new(answer))
@@ -374,42 +371,15 @@ impl Peer for PeerService {
             through_index,
             table_epoch,
         } = request.into_inner();
-        if table_epoch != 0 {
-            let lack = parts.recovery.lack_under_table(table_epoch, through_index).await;
-            let lack = lack.map_err(Status::unavailable)?;
-            return Ok(Response::new(wire::ContentCompleteResponse {
-                complete: lack.groups.is_empty(),
-                through_index,
-                missing: lack.chunks,
-                missing_bytes: lack.bytes,
-                incomplete_groups: lack.groups.into_iter().map(u32::from).collect(),
-            }));
-        }
-        let voters = voters.into_iter().map(|voter| {
-            let slot =
-                u16::try_from(voter.slot).map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
-            Ok(NodeId {
-                slot,
-                incarnation: voter.incarnation,
-            })
-        });
-        let layout = parts
-            .placement
-            .prepare_for(voters.collect::<Result<_, Status>>()?);
-        let asked = CompletenessQuery {
-            layout,
-            own: parts.consensus.id(),
-            through_index,
-        };
-        let ledger =
-            |layout: &_, through_index| parts.recovery.lacking(layout, through_index, LACKING_CHUNKS_MAX);
-        let result = completeness(parts.metadata.clone(), parts.content.clone(), ledger, asked).await;
-        let found = result.map_err(|fault| Status::unavailable(fault.to_string()))?;
+        let voters = wire::node_ids(&voters);
+        let lack = parts.recovery.lack(table_epoch, &voters, through_index).await;
+        let lack = lack.map_err(Status::unavailable)?;
         Ok(Response::new(wire::ContentCompleteResponse {
-            complete: found.missing == 0,
-            through_index: found.through_index,
-            missing: found.missing,
-            ..Default::default()
+            complete: lack.groups.is_empty(),
+            through_index,
+            missing: lack.chunks,
+            missing_bytes: lack.bytes,
+            incomplete_groups: lack.groups.into_iter().map(u32::from).collect(),
         }))
     }
 

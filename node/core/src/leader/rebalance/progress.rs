@@ -151,7 +151,7 @@ impl Rebalancer {
 
     /// Returns a sentence for each member that is silent, out or in maintenance, about what happens to its data.
     pub fn notices(&self) -> Vec<String> {
-        let Some(outlook) = self.latest_outlook() else {
+        let Some(outlook) = self.latest_outlook().filter(|outlook| !outlook.table.is_paused()) else {
             let is_delayed =
                 self.changes.awaits_table() && self.health.members().iter().any(NodeView::is_unreachable);
             return Vec::from_iter(is_delayed.then(|| {
@@ -169,7 +169,7 @@ impl Rebalancer {
                     in_words(seconds)
                 ));
             }
-            Some(match (record.participation, table.settings.rebuild_after_s) {
+            Some(match (record.participation, table.settings.rebuild_after_s()) {
                 (Participation::Out, _) if has_groups(table, slot) => format!("node {slot} is out, and its data is being \
                      rebuilt on the other members"),
                 (Participation::Out, _) => format!("node {slot} is out, and no data is assigned to it: \

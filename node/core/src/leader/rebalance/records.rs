@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorumfs_proto::layout::{
-    Group, Layout, LayoutChange, LayoutSettings, LayoutTable, MemberRecord, Participation, Slot,
-};
+use quorumfs_planner::departure::has_groups;
+use quorumfs_proto::layout::{LayoutChange, LayoutSettings, LayoutTable, MemberRecord, Participation, Slot};
 use quorumfs_proto::level;
 use tracing::{info, warn};
 
@@ -28,41 +27,89 @@ pub struct MemberChange {
 }
 
 impl Rebalancer {
-    /// Gives the cluster a layout table.
+    /// Gives the cluster a table of its present placement, once all members support that.
+    pub(super) async fn begin_paused(&self) -> Result<(), ChangeError> {
+        // Without its own report, this node cannot tell whether it has bootstrapped the cluster with weights and zones.
+        if self.placement.feature_level() >= level::PAUSED_LAYOUT
+            && self.reports().values().any(Option::is_some)
+        {
+            let _turn = self.settled_turn().await?;
+            self.propose(0, LayoutChange::BeginPaused(self.placement.hashed_group()))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Puts the weights and zones of the members' settings into effect.
     pub async fn enable(&self) -> Result<(), ChangeError> {
         self.changes.must_lead()?;
-        if self.metadata.layout().is_some() {
-            return Ok(());
-        }
-        let view = self.metadata.view().map(|view| view.feature_level());
-        if view.map_err(|fault| ChangeError::Unavailable(fault.to_string()))? < level::LAYOUT {
+        if self.placement.feature_level() < level::LAYOUT {
             return Err(ChangeError::Refused(
                 "not all members are known to support a layout table: upgrade and start all of them, then try again".to_string(),
             ));
         }
-        self.health.refresh().await;
-        let _turn = self.changes.turn().await;
+        while self.placement.enabled_table().is_none() {
+            self.health.refresh().await;
+            let _turn = self.settled_turn().await?;
+            let (based_on, change) = match self.metadata.layout() {
+                Some(table) if !table.is_paused() => break,
+                Some(table) => (
+                    table.epoch,
+                    LayoutChange::Resume(self.configured_records(&table)?),
+                ),
+                None => {
+                    let group = self.placement.hashed_group();
+                    let members = self.configured_records(&LayoutTable::paused(group.clone()))?;
+                    (0, LayoutChange::Begin { members, group })
+                }
+            };
+            if self.propose(based_on, change).await? {
+                info!("the cluster now places its data by a layout table");
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the voters from changing while the result lives.
+    async fn settled_turn(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, ChangeError> {
+        let turn = self.changes.turn().await;
         if self.consensus.voter_sets().are_changing() {
             return Err(ChangeError::Unavailable(
                 "the voters are changing; try again".to_string(),
             ));
         }
+        Ok(turn)
+    }
+
+    /// Returns the records that the members' settings call for in place of those of the `paused` table.
+    fn configured_records(&self, paused: &LayoutTable) -> Result<BTreeMap<Slot, MemberRecord>, ChangeError> {
         let reports = self.reports().into_iter();
-        let members =
+        let mut members =
             BTreeMap::from_iter(reports.filter_map(|(slot, report)| Some((slot, first_record(&report?)?))));
         let voters = self.consensus.voters();
-        let slots = Vec::from_iter(voters.iter().map(|voter| voter.slot));
-        if let Some(slot) = slots.iter().find(|slot| !members.contains_key(slot)) {
-            return Err(ChangeError::Unavailable(format!(
-                "node {slot} does not respond, so its size and zone are unknown: start it or replace it first"
-            )));
+        for (slot, old) in &paused.members {
+            if old.participation != Participation::In {
+                members.insert(*slot, old.clone());
+            } else if !members.contains_key(slot)
+                && (has_groups(paused, *slot) || voters.iter().any(|voter| voter.slot == *slot))
+            {
+                return Err(ChangeError::Unavailable(format!(
+                    "node {slot} does not respond, so its size and zone are unknown: start it or replace it first"
+                )));
+            }
         }
-        let copies = Layout::new(voters, self.metadata.position_and_replicas().1.count).copies();
-        let group = Group::hashed(slots, u8::try_from(copies).unwrap_or(u8::MAX));
-        if self.propose(0, LayoutChange::Begin { members, group }).await? {
-            info!("the cluster now places its data by a layout table");
+        // A new cluster has no replicas to lose.
+        if !self.changes.awaits_table() {
+            for slot in members
+                .keys()
+                .filter(|slot| members[slot].is_witness() && has_groups(paused, **slot))
+            {
+                check_witness(&members, *slot).map_err(|reason| {
+                    ChangeError::Refused(format!("{reason}, or take `witness` out of its settings"))
+                })?;
+            }
         }
-        Ok(())
+        Ok(members)
     }
 
     /// Sets how long a member or a disk may be absent before its data is rebuilt. `None` means never.
@@ -72,7 +119,7 @@ impl Rebalancer {
                 "every restart would cause a rebuild: choose a time of at least one second".to_string(),
             ));
         }
-        let settings = LayoutSettings { rebuild_after_s };
+        let settings = rebuild_after_s.map_or(LayoutSettings::NeverRebuild, LayoutSettings::RebuildAfter);
         loop {
             let table = self.confirmed_table().await?;
             if table.settings == settings
@@ -106,9 +153,8 @@ impl Rebalancer {
                 zone.as_deref().map(check_zone).transpose()?;
                 record.zone.clone_from(zone);
             }
-            let others = table.members.iter().filter(|(other, record)| **other != slot && record.takes_groups());
-            if change.fixed_weight_bytes == Some(Some(0)) && !record.is_witness() && others.count() < 2 {
-                return Err(format!("node {slot} can become a witness only if two other members store the data: add a node first"));
+            if change.fixed_weight_bytes == Some(Some(0)) && !record.is_witness() {
+                check_witness(&table.members, slot)?;
             }
             record.fixed_weight_bytes = change.fixed_weight_bytes.unwrap_or(record.fixed_weight_bytes);
             Ok(())
@@ -122,9 +168,12 @@ impl Rebalancer {
         let mut joined = reports
             .iter()
             .filter(|(slot, _)| !table.members.contains_key(slot));
-        if let Some((slot, record)) =
+        if let Some((slot, mut record)) =
             joined.find_map(|(slot, report)| Some((*slot, first_record(report.as_ref()?)?)))
         {
+            if table.is_paused() {
+                (record.zone, record.fixed_weight_bytes) = (None, None);
+            }
             return Some((slot, record));
         }
         let now_s = self.stamps.now().seconds;
@@ -202,7 +251,7 @@ impl Rebalancer {
         self.changes.must_lead()?;
         let confirmed = self.consensus.barrier().await;
         confirmed.map_err(|error| ChangeError::Unavailable(error.to_string()))?;
-        self.metadata.layout().ok_or_else(|| {
+        self.placement.enabled_table().ok_or_else(|| {
             if self.changes.awaits_table() {
                 ChangeError::Unavailable("the cluster is creating its layout table; try again".to_string())
             } else {
@@ -212,6 +261,19 @@ impl Rebalancer {
             }
         })
     }
+}
+
+/// Checks that the data keeps two replicas if the member in `slot` becomes a witness.
+fn check_witness(members: &BTreeMap<Slot, MemberRecord>, slot: Slot) -> Result<(), String> {
+    let others = members
+        .iter()
+        .filter(|(other, record)| **other != slot && record.takes_groups());
+    if others.count() < 2 {
+        return Err(format!(
+            "node {slot} can become a witness only if two other members store the data: add a node first"
+        ));
+    }
+    Ok(())
 }
 
 fn first_record(report: &NodeSummary) -> Option<MemberRecord> {

@@ -1,4 +1,4 @@
-//! Removes members from a cluster that has a layout table.
+//! Carries out the [requested](super::removal) removals of members.
 //!
 //! 1. The member loses its vote ([`voting`](super::voting)). So far, only the leader knows of the request.
 //! 2. The table marks the member as leaving. From now on the removal survives elections and restarts, the member's replicas do not
@@ -9,12 +9,9 @@
 //! everything, including the chunks of commands that still counted on it. Only an administrator can waive that.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use bytesize::ByteSize;
 use quorumfs_planner::balance::{Goal, replica_count};
-use quorumfs_planner::departure::{has_groups, shortfall_bytes, with_leaving};
-use quorumfs_planner::quorum::has_dominant_zone;
+use quorumfs_planner::departure::has_groups;
 use quorumfs_planner::voters;
 use quorumfs_proto::FsError;
 use quorumfs_proto::layout::{LayoutChange, LayoutTable, MemberRecord, Participation, Slot};
@@ -23,31 +20,19 @@ use tracing::info;
 use super::{ChangeError, MembershipChanges, slots_of};
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand};
 
-/// Interval at which a waiting request checks whether its members have left.
-const WATCH_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Whether a removal waits for the data of the removed members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TheirData {
-    /// The members stay until the others hold everything.
-    Needed,
-    /// The administrator has declared the members permanently lost.
-    Lost,
-}
-
 /// What the leader knows about removals beyond the table.
 #[derive(Default)]
 pub(super) struct Departures {
     /// The members that are to be removed, but are not marked as leaving yet.
     pub requested: BTreeSet<Slot>,
     /// The members that are removed without waiting for their data.
-    lost: BTreeSet<Slot>,
+    pub lost: BTreeSet<Slot>,
     /// Why the last round could not proceed.
-    obstacle: Option<String>,
+    pub obstacle: Option<String>,
 }
 
 impl MembershipChanges {
-    /// Makes one round of changes under a table.
+    /// Makes one round of changes.
     pub(super) async fn follow_table(&self, table: &LayoutTable) -> Result<(), ChangeError> {
         let requested = self.departures.lock().requested.clone();
         let adjusted = self.adjust_voters(table, &requested).await;
@@ -61,96 +46,7 @@ impl MembershipChanges {
         result
     }
 
-    /// Starts the removal of `slots` unless it is impossible, and waits until `deadline`. Returns what it still waits for.
-    pub(super) async fn depart(
-        &self,
-        slots: &BTreeSet<Slot>,
-        data: TheirData,
-        deadline: tokio::time::Instant,
-    ) -> Result<Option<String>, ChangeError> {
-        if data == TheirData::Lost {
-            self.health.refresh().await;
-            let members = self.health.members();
-            if let Some(alive) = members
-                .iter()
-                .find(|view| slots.contains(&view.slot) && view.report.is_some())
-            {
-                return Err(ChangeError::Refused(format!(
-                    "node {} is running, so it is not lost: remove it without --accept-loss",
-                    alive.slot
-                )));
-            }
-            let mut departures = self.departures.lock();
-            departures.requested.extend(slots);
-            departures.lost.extend(slots);
-        } else {
-            let _turn = self.changing.lock().await;
-            if let Some(table) = self.latest_table().await?
-                && !slots.is_subset(&self.departing())
-            {
-                let departing = slots | &self.departing();
-                // A replacement that has just joined would be overlooked, and the cluster would give up votes and replicas.
-                let staying = &self.member_slots() - &departing;
-                if let Some(slot) = staying.iter().find(|slot| !table.members.contains_key(slot)) {
-                    return Err(ChangeError::Unavailable(format!(
-                        "node {slot} has not reported its size yet: check that it runs, or remove it too"
-                    )));
-                }
-                self.require_capacity(&with_leaving(&table, &departing))?;
-                info!(?slots, "the removal of nodes has begun");
-                let mut departures = self.departures.lock();
-                departures.requested.extend(slots);
-                departures.obstacle = None;
-            }
-        }
-        loop {
-            tokio::time::sleep(WATCH_INTERVAL).await;
-            let departing = self.departing();
-            let remaining = slots & &self.member_slots();
-            if !self.consensus.claims_to_lead() {
-                return Err(ChangeError::NotLeader(self.consensus.leader()));
-            }
-            if remaining.is_empty() {
-                // The membership shows a change before it is committed.
-                let _turn = self.changing.lock().await;
-                return self.latest_table().await.map(|_| None);
-            }
-            if !remaining.is_subset(&departing) {
-                return Err(ChangeError::Refused("the removal was cancelled".to_string()));
-            }
-            if tokio::time::Instant::now() >= deadline
-                && let Some(progress) = self.departure_progress()
-            {
-                return Ok(Some(progress));
-            }
-        }
-    }
-
-    /// Checks that the members that stay in `after` can hold the data.
-    fn require_capacity(&self, after: &LayoutTable) -> Result<(), ChangeError> {
-        let members = self.member_slots();
-        if !after
-            .members
-            .iter()
-            .any(|(slot, record)| record.takes_groups() && members.contains(slot))
-        {
-            return Err(ChangeError::Refused(
-                "that would leave no node that stores data: start a replacement with --join first"
-                    .to_string(),
-            ));
-        }
-        let copies = self.copies_in(after);
-        match shortfall_bytes(after, copies, self.recovery.status().referenced_bytes) {
-            0 => Ok(()),
-            bytes => Err(ChangeError::Refused(format!(
-                "the remaining nodes lack {} of space for {copies} replicas of the data: first add a node or a disk, delete \
-                 files, or lower the count with `quorumfs members replicas`",
-                ByteSize(bytes)
-            ))),
-        }
-    }
-
-    fn copies_in(&self, table: &LayoutTable) -> usize {
+    pub(super) fn copies_in(&self, table: &LayoutTable) -> usize {
         let voter_count = voters::wanted_count(table, self.consensus.voters().len());
         replica_count(table, self.placement.replicas(), voter_count)
     }
@@ -164,7 +60,7 @@ impl MembershipChanges {
     /// Returns the slots that are meant to vote, or for which that is not decided yet.
     pub fn wanted_voters(&self) -> BTreeSet<Slot> {
         let mut slots = self.member_slots();
-        if let Some(table) = self.metadata.layout()
+        if let Some(table) = self.placement.enabled_table()
             && slots.iter().all(|slot| table.members.contains_key(slot))
         {
             slots = voters::wanted(&table, &BTreeSet::from_iter(slots_of(&self.consensus.voters())));
@@ -172,67 +68,12 @@ impl MembershipChanges {
         slots
     }
 
-    /// Describes how the removal of `slots` would lower the replica count or the fault tolerance of a cluster with a table.
-    pub fn removal_warning(&self, slots: &BTreeSet<Slot>) -> Option<String> {
-        let table = self.metadata.layout()?;
-        let after = with_leaving(&table, &(slots | &self.departing()));
-        let current = slots_of(&self.consensus.voters());
-        let next = Vec::from_iter(voters::wanted(&after, &current.iter().copied().collect()));
-        let tolerated = |voters: &[Slot]| voters.len().saturating_sub(1) / 2;
-        let mut losses = Vec::new();
-        for (what, from, to) in [
-            ("replicas", self.copies_in(&table), self.copies_in(&after)),
-            ("nodes that may fail", tolerated(&current), tolerated(&next)),
-        ] {
-            if to < from {
-                losses.push(format!("the number of {what} falls from {from} to {to}"));
-            }
-        }
-        if next.len() > 1 && !has_dominant_zone(&table, &current) && has_dominant_zone(&after, &next) {
-            losses.push("the cluster depends on a single zone".to_string());
-        }
-        (!losses.is_empty()).then(|| {
-            format!(
-                "with this removal, {}; add a node to undo that",
-                losses.join(", and ")
-            )
-        })
-    }
-
-    /// Returns what the removals under a table are waiting for, if there are any.
-    pub(super) fn departure_progress(&self) -> Option<String> {
-        let (table, slots) = (self.metadata.layout()?, self.departing());
-        if slots.is_empty() {
-            return None;
-        }
-        let groups = table
-            .groups
+    /// Whether the member in `slot` has responded to the latest request for its status.
+    pub(super) fn responds(&self, slot: Slot) -> bool {
+        self.health
+            .members()
             .iter()
-            .filter(|group| !group.slots.is_disjoint(&slots))
-            .count();
-        let members = self.health.members();
-        let remedy = if members
-            .iter()
-            .any(|view| slots.contains(&view.slot) && view.is_unreachable())
-        {
-            ". A node that does not respond is kept for as long as it may have the only replica of some data, unless you pass --accept-loss"
-        } else {
-            ""
-        };
-        let departures = self.departures.lock();
-        let obstacle = departures.obstacle.as_deref();
-        let reason = if !departures.requested.is_empty() {
-            let obstacle = obstacle.unwrap_or("the voters are being changed");
-            format!("{obstacle}; if the leader changes now, repeat the request")
-        } else if groups > 0 {
-            format!("{groups} groups must still move to other nodes; `quorumfs layout` shows the progress")
-        } else {
-            obstacle
-                .unwrap_or("the remaining nodes are checking their data")
-                .to_string()
-        };
-        let slots = Vec::from_iter(slots.iter().map(Slot::to_string));
-        Some(format!("slots {}: {reason}{remedy}", slots.join(", ")))
+            .any(|view| view.slot == slot && view.report.is_some())
     }
 
     pub(super) fn member_slots(&self) -> BTreeSet<Slot> {
@@ -244,7 +85,7 @@ impl MembershipChanges {
     }
 
     /// Returns the members that are being removed, at any stage.
-    fn departing(&self) -> BTreeSet<Slot> {
+    pub(super) fn departing(&self) -> BTreeSet<Slot> {
         // A slot enters the table before it leaves the requests, so this order cannot miss it.
         let mut slots = self.departures.lock().requested.clone();
         slots.extend(self.metadata.layout().iter().flat_map(|table| leaving_in(table)));
@@ -363,13 +204,7 @@ impl MembershipChanges {
         let _turn = self.changing.lock().await;
         let mut lost = &self.departures.lock().lost & &leaving_in(table);
         // A member that has come back after all leaves in the usual way.
-        lost.retain(|slot| {
-            !self
-                .health
-                .members()
-                .iter()
-                .any(|view| view.slot == *slot && view.report.is_some())
-        });
+        lost.retain(|slot| !self.responds(*slot));
         if !lost.is_empty() {
             self.remove_slots(&lost).await?;
         }
@@ -384,7 +219,7 @@ impl MembershipChanges {
         Ok(())
     }
 
-    async fn remove_slots(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
+    pub(super) async fn remove_slots(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
         let mut learners = BTreeSet::from_iter(self.consensus.members().iter().map(|member| member.id));
         learners.retain(|learner| slots.contains(&learner.slot));
         self.consensus.remove_learners(learners).await?;
@@ -393,7 +228,7 @@ impl MembershipChanges {
         Ok(())
     }
 
-    /// Ends any removal of `slot` under a table. The caller must hold the turn.
+    /// Ends any removal of `slot`. The caller must hold the turn.
     pub(super) async fn keep(&self, slot: Slot) -> Result<(), ChangeError> {
         self.departures.lock().requested.remove(&slot);
         self.departures.lock().lost.remove(&slot);

@@ -1,35 +1,21 @@
-//! Removes members. With a layout table, [`departure`](super::departure) does the work. Without one, the leader carries
-//! out a removal in the background:
-//!
-//! 1. [`MembershipChanges::remove`] records the request and waits a limited time.
-//! 2. [`MembershipChanges::run_removals`] polls the remaining nodes for completeness under the new placement, which also makes them
-//!    fetch what they lack. Once enough of them are complete, it changes the voters.
-//! 3. The remaining nodes may still lack chunks written between the check and the change, and fetch those from each other. A caller
-//!    that is still waiting is told when that has finished.
-//!
-//! Invariants: only one removal is pending at a time, and a newer request replaces it. A pending removal exists only in memory and
-//! ends with the leadership, so that a node is not removed long after the request. A repeated request reuses the chunks already
-//! fetched ([`Placement::prepare_for`](crate::replication::placement::Placement::prepare_for)).
+//! Handles requests to remove members: refuses impossible ones, and reports the progress. [`departure`](super::departure) does the work.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use quorumfs_proto::{Member, NodeId};
-use tokio::sync::watch;
-use tracing::{debug, info, warn};
+use bytesize::ByteSize;
+use quorumfs_planner::departure::{shortfall_bytes, with_leaving};
+use quorumfs_planner::quorum::has_dominant_zone;
+use quorumfs_planner::voters;
+use quorumfs_proto::layout::{LayoutTable, Slot};
+use tracing::info;
 
-use super::{
-    ChangeError, MembershipChanges, POLL_INTERVAL_MS, SLOT_KEPT, TheirData, slots_of, table_is_beginning,
-};
-use crate::observe::health::NodeView;
-use quorumfs_consensus::FormerVoters;
+use super::{ChangeError, MembershipChanges, slots_of};
 
-/// Maximum time that a removal request waits for completion.
-const REMOVAL_WAIT_MS: u64 = 30_000;
-/// Polling interval while no request is waiting. It is long because the checks are expensive, but much shorter than the time after
-/// which the nodes drop the planned placement.
-const UNWATCHED_POLL_INTERVAL_MS: u64 = 10_000;
+/// Maximum time that a request waits for completion.
+const REMOVAL_WAIT: Duration = Duration::from_secs(30);
+/// Interval at which a waiting request checks whether its members have left.
+const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How slots without a member are treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,97 +26,62 @@ pub enum Gone {
     PassOver,
 }
 
-/// The state of a removal.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Removal {
-    /// The nodes are removed. If the voters changed, enough of the remaining voters hold all their assigned chunks.
-    Done,
-    /// The nodes are removed; too few of the remaining voters are known to hold all their assigned chunks, for this reason.
-    Out(String),
-    /// The nodes are not removed yet, for this reason. The leader continues the removal in the background.
-    Pending(String),
-}
-
-/// A pending removal.
-#[derive(Clone)]
-pub(super) struct PendingRemoval {
-    leaving: BTreeSet<NodeId>,
-    /// Whether the removal has already changed the voters.
-    voters_changed: bool,
-    looked: Option<Instant>,
-    stage: watch::Sender<Stage>,
-}
-
-#[derive(Clone, Debug)]
-enum Stage {
-    Pending(String),
-    Out { voters_changed: bool },
-    Ended(ChangeError),
+/// Whether a removal waits for the data of the removed members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TheirData {
+    /// The members stay until the others hold everything.
+    Needed,
+    /// The administrator has declared the members permanently lost.
+    Lost,
 }
 
 impl MembershipChanges {
-    /// Removes the members in `slots`. After [`Removal::Done`] or [`Removal::Out`] they may be stopped.
+    /// Removes the members in `slots`. If that takes long, it continues in the background, and the result is what it waits for.
     pub async fn remove(
         &self,
-        slots: &BTreeSet<u16>,
+        slots: &BTreeSet<Slot>,
         gone: Gone,
         data: TheirData,
-    ) -> Result<Removal, ChangeError> {
+    ) -> Result<Option<String>, ChangeError> {
         self.must_lead()?;
-        let deadline = tokio::time::Instant::now() + Duration::from_millis(REMOVAL_WAIT_MS);
-        let members = self.consensus.members();
-        let known = |slot: &u16| members.iter().any(|member| member.id.slot == *slot);
-        if let Some(unknown) = slots.iter().find(|slot| !known(slot))
+        let deadline = tokio::time::Instant::now() + REMOVAL_WAIT;
+        let table = self.latest_table().await?;
+        let known = self.member_slots();
+        if let Some(unknown) = slots.difference(&known).next()
             && gone == Gone::Refuse
         {
             return Err(ChangeError::Refused(format!(
                 "there is no member in slot {unknown}: it was removed or never joined"
             )));
         }
-        let ids = members.iter().map(|member| member.id);
-        let leaving: BTreeSet<NodeId> = ids.filter(|id| slots.contains(&id.slot)).collect();
-        if self.latest_table().await?.is_some() {
-            let slots = BTreeSet::from_iter(slots_of(&leaving));
-            let pending = self.depart(&slots, data, deadline).await?;
-            return Ok(pending.map_or(Removal::Done, Removal::Pending));
-        }
-        // A member that is down may be what keeps a new cluster from getting its table, so it must be removable.
-        if self.awaits_table() && !self.health.members().iter().any(NodeView::is_unreachable) {
-            return Err(table_is_beginning());
-        }
+        let slots = slots & &self.member_slots();
         if data == TheirData::Lost {
-            return Err(ChangeError::Refused(
-                "--accept-loss needs a layout table; remove the nodes without it".to_string(),
-            ));
+            self.require_silent(&slots).await?;
         }
-        if leaving.is_empty() {
-            return Ok(self.settled(deadline).await);
+        if table.as_ref().is_none_or(|table| table.is_paused()) {
+            self.require_odd_voters(&slots)?;
         }
-        // Validate first, so that an impossible removal does not replace the pending one.
-        self.remaining_without(&leaving)?;
-        let mut stage = self.begin_removal(leaving);
-        let ended = tokio::time::timeout_at(
-            deadline,
-            stage.wait_for(|stage| !matches!(stage, Stage::Pending(_))),
-        );
-        if ended.await.is_ok_and(|told| told.is_err()) {
-            return Err(ChangeError::Refused(
-                "another removal was requested and replaces this one".to_string(),
-            ));
+        if table.is_some() {
+            return self.depart(&slots, data, deadline).await;
         }
-        let stage = stage.borrow().clone();
-        match stage {
-            Stage::Out {
-                voters_changed: false,
-            } => Ok(Removal::Done),
-            Stage::Out { voters_changed: true } => Ok(self.settled(deadline).await),
-            Stage::Pending(reason) => Ok(Removal::Pending(reason)),
-            Stage::Ended(error) => Err(error),
+        // A dead member keeps the feature level from rising, so there must be a way to get rid of it without a table.
+        let _turn = self.changing.lock().await;
+        if data == TheirData::Lost
+            && self
+                .consensus
+                .voter_sets()
+                .iter()
+                .all(|voter| !slots.contains(&voter.slot))
+        {
+            return self.remove_slots(&slots).await.map(|()| None);
         }
+        Err(ChangeError::Unavailable(
+"nodes can be removed once all members run this release: upgrade or start them, replace a dead voter in its \
+             slot with --replace, or remove a dead learner with --accept-loss".to_string()))
     }
 
     /// Cancels any removal of the members in `slots`.
-    pub async fn cancel_removal(&self, slots: &BTreeSet<u16>) -> Result<(), ChangeError> {
+    pub async fn cancel_removal(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
         self.must_lead()?;
         let _turn = self.changing.lock().await;
         if let Some(slot) = slots.difference(&self.member_slots()).next() {
@@ -139,11 +90,6 @@ impl MembershipChanges {
             )));
         }
         for slot in slots {
-            if self.is_leaving(*slot) {
-                self.end_removal(&ChangeError::Refused(format!(
-                    "the removal of node {slot} was cancelled"
-                )));
-            }
             self.keep(*slot).await?;
         }
         Ok(())
@@ -151,302 +97,171 @@ impl MembershipChanges {
 
     /// Whether a removal is known only to this leader, and would end with its leadership.
     pub fn has_unrecorded_removal(&self) -> bool {
-        self.removal.lock().is_some() || !self.departures.lock().requested.is_empty()
+        !self.departures.lock().requested.is_empty()
     }
 
-    /// Returns what the pending removal is waiting for, if there is one.
-    pub fn pending_removal(&self) -> Option<String> {
-        if let Some(progress) = self.departure_progress() {
-            return Some(progress);
-        }
-        let aim = self.removal.lock();
-        let stage = aim.as_ref()?.stage.borrow().clone();
-        match stage {
-            Stage::Pending(reason) => Some(reason),
-            Stage::Out { .. } | Stage::Ended(_) => None,
+    async fn require_silent(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
+        self.health.refresh().await;
+        match slots.iter().find(|slot| self.responds(**slot)) {
+            Some(slot) => Err(ChangeError::Refused(format!(
+                "node {slot} is running, so it is not lost: remove it without --accept-loss"
+            ))),
+            None => Ok(()),
         }
     }
 
-    /// Removes members as requested, while this node leads; never returns.
-    pub(super) async fn run_removals(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
-            if !self.consensus.is_leader() {
-                // Keep the removal if this leader has only lost contact with its quorum, which may be brief.
-                if !self.consensus.claims_to_lead() {
-                    self.end_removal(&ChangeError::NotLeader(self.consensus.leader()));
-                }
-                continue;
-            }
-            let aim = self.removal.lock().clone();
-            let Some(aim) = aim.filter(PendingRemoval::is_due) else {
-                continue;
-            };
-            if self.metadata.layout().is_some() {
-                self.departures.lock().requested.extend(slots_of(&aim.leaving));
-                self.end_removal(&table_is_beginning());
-                continue;
-            }
-            let stage = match self.try_remove(&aim).await {
-                Ok(voters_changed) => {
-                    info!(slots = ?slots_of(&aim.leaving), "nodes have left the cluster");
-                    Stage::Out { voters_changed }
-                }
-                Err(ChangeError::Unavailable(reason) | ChangeError::NobodyThere(reason)) => {
-                    debug!(reason, "nodes cannot leave the cluster yet");
-                    let slots: Vec<String> = slots_of(&aim.leaving).iter().map(u16::to_string).collect();
-                    Stage::Pending(format!("slots {}: {reason}", slots.join(", ")))
-                }
-                // The leader lost its quorum midway, perhaps only briefly.
-                Err(ChangeError::NotLeader(_)) if self.consensus.claims_to_lead() => continue,
-                Err(error) => {
-                    if let ChangeError::Refused(reason) = &error {
-                        warn!(reason, "the removal of nodes was cancelled");
-                    }
-                    Stage::Ended(error)
-                }
-            };
-            self.reached(&aim, stage);
-        }
-    }
-
-    /// Cancels the pending removal with this error.
-    fn end_removal(&self, reason: &ChangeError) {
-        if let Some(aim) = self.removal.lock().take() {
-            aim.stage.send_replace(Stage::Ended(reason.clone()));
-        }
-    }
-
-    /// Whether the member in `slot` is being removed.
-    pub(super) fn is_leaving(&self, slot: u16) -> bool {
-        let aim = self.removal.lock();
-        aim.as_ref()
-            .is_some_and(|aim| aim.leaving.iter().any(|id| id.slot == slot))
-    }
-
-    /// Starts the removal of `leaving` unless it is already pending, and subscribes to its progress.
-    fn begin_removal(&self, leaving: BTreeSet<NodeId>) -> watch::Receiver<Stage> {
-        let mut removal = self.removal.lock();
-        if let Some(aim) = removal.as_mut().filter(|aim| aim.leaving == leaving) {
-            // A repeated request does not wait for the interval.
-            aim.looked = None;
-            return aim.stage.subscribe();
-        }
-        info!(slots = ?slots_of(&leaving), "the removal of nodes has begun");
-        let (stage, told) = watch::channel(Stage::Pending("it has just been requested".to_string()));
-        *removal = Some(PendingRemoval {
-            leaving,
-            voters_changed: false,
-            looked: None,
-            stage,
-        });
-        told
-    }
-
-    /// Records the stage of `aim`, if that removal is still the pending one.
-    fn reached(&self, aim: &PendingRemoval, stage: Stage) {
-        let mut removal = self.removal.lock();
-        let Some(pursued) = removal.as_mut().filter(|pursued| pursued.leaving == aim.leaving) else {
-            return;
-        };
-        pursued.looked = Some(Instant::now());
-        let goes_on = matches!(stage, Stage::Pending(_));
-        pursued.stage.send_replace(stage);
-        if !goes_on {
-            *removal = None;
-        }
-    }
-
-    /// Returns the voters without `leaving`, or `None` if no leaving node is a voter. If an even number would remain, adds a
-    /// learner to the result, or fails if no learner is available.
-    fn remaining_without(&self, leaving: &BTreeSet<NodeId>) -> Result<Option<BTreeSet<NodeId>>, ChangeError> {
-        // Check both halves of a joint configuration, because a previous leader's unfinished change must be completed.
-        let sets = self.consensus.voter_sets();
-        if !leaving.iter().any(|node| sets.contains(node)) {
-            return Ok(None);
-        }
-        let mut remaining = self.consensus.voters();
-        remaining.retain(|voter| !leaving.contains(voter));
-        if remaining.len().is_multiple_of(2) {
-            let members = self.consensus.members().into_iter().map(|member| member.id);
-            let successor = members
-                .filter(|id| !leaving.contains(id) && !sets.contains(id))
-                .min();
-            let Some(successor) = successor else {
-                return Err(ChangeError::Refused(format!(
-                    "that would leave {} voters: choose the slots so that 1, 3, 5 or 7 voters remain, or start a \
-                     replacement node with --join first",
-                    remaining.len()
-                )));
-            };
-            remaining.insert(successor);
-        }
-        Ok(Some(remaining))
-    }
-
-    /// Removes the nodes if enough remaining voters have all their data under the new placement. Returns whether the voters changed.
-    async fn try_remove(&self, aim: &PendingRemoval) -> Result<bool, ChangeError> {
-        let leaving = &aim.leaving;
-        let members = self.consensus.members();
-        let voters = self.consensus.voters();
-        let mut voters_changed = aim.voters_changed;
-        if let Some(remaining) = self.remaining_without(leaving)? {
-            if leaving.contains(&self.consensus.id()) {
-                return Err(self.transfer_leadership(&remaining).await);
-            }
-            self.require_complete(&members, &remaining).await?;
-            let lacking = self.lacking(&members, &remaining).await;
-            if let Some(id) = remaining.difference(&voters).find(|id| lacking.contains_key(id)) {
-                let reason = format!(
-                    "node {} becomes the replacement once it has all its data",
-                    id.slot
-                );
-                return Err(ChangeError::Unavailable(reason));
-            }
-            // Nodes delete no replicas while they prepare for a change, so the check is still valid after waiting for the lock.
-            let _turn = self.changing.lock().await;
-            if self.consensus.voters() != voters {
-                return Err(ChangeError::Unavailable("the voters have changed".to_string()));
-            }
-            self.require_still_wanted(leaving).await?;
-            self.consensus
-                .change_voters(remaining, FormerVoters::Leave)
-                .await?;
-            voters_changed = true;
-            if let Some(pursued) = self.removal.lock().as_mut() {
-                pursued.voters_changed |= pursued.leaving == *leaving;
-            }
-        }
-        if !voters_changed {
-            self.must_be_dispensable(&members, &voters, leaving).await?;
-        }
-        let _turn = self.changing.lock().await;
-        let voters = self.consensus.voters();
-        let ids = self.consensus.members().into_iter().map(|member| member.id);
-        let learners: BTreeSet<NodeId> = ids
-            .filter(|id| leaving.contains(id) && !voters.contains(id))
-            .collect();
-        if !learners.is_empty() {
-            self.require_still_wanted(leaving).await?;
-            self.consensus.remove_learners(learners).await?;
-        }
-        Ok(voters_changed)
-    }
-
-    /// Checks that neither a cancellation nor a layout table has overtaken the removal. The caller must hold the turn.
-    async fn require_still_wanted(&self, leaving: &BTreeSet<NodeId>) -> Result<(), ChangeError> {
-        if !leaving.iter().all(|node| self.is_leaving(node.slot)) {
-            return Err(ChangeError::Refused("it is no longer requested".to_string()));
-        }
-        self.require_no_table().await
-    }
-
-    /// Checks that the learners among `leaving` have nothing that the voters still need. After a manual recovery, a learner may have
-    /// the only replica of a chunk. An unreachable learner may only be paused, so it is waited for while a voter lacks chunks, up to
-    /// [`SLOT_KEPT`].
-    async fn must_be_dispensable(
-        &self,
-        members: &[Member],
-        voters: &BTreeSet<NodeId>,
-        leaving: &BTreeSet<NodeId>,
-    ) -> Result<(), ChangeError> {
-        let mut may_return = None;
-        for learner in members.iter().filter(|member| leaving.contains(&member.id)) {
-            if self
-                .identify(&learner.addresses.grpc)
-                .await
-                .is_ok_and(|(found, _)| found.id == learner.id)
-            {
-                return self.require_complete(members, voters).await;
-            }
-            if self.health.silence_of(learner.id) < SLOT_KEPT {
-                may_return = Some(learner.id.slot);
-            }
-        }
-        if let Some(slot) = may_return
-            && self.lacking(members, voters).await.values().any(Result::is_ok)
-            && let Err(error) = self.require_complete(members, voters).await
-        {
-            return Err(ChangeError::Unavailable(format!(
-                "node {slot} does not respond and may have the only replica of some data; start it, or wait until it has been \
-                 silent for {} minutes ({error})",
-                SLOT_KEPT.as_secs() / 60
+    /// While the planner is paused, only voters store data, so no removal may cost a remaining member its vote.
+    fn require_odd_voters(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
+        let voters = BTreeSet::from_iter(slots_of(&self.consensus.voters()));
+        let staying = &(&self.member_slots() - slots) - &self.departing();
+        let left = voters.difference(slots).count();
+        if left.is_multiple_of(2) && staying.is_subset(&voters) {
+            return Err(ChangeError::Refused(format!(
+                "that would leave {left} voters: choose the slots so that 1, 3, 5 or 7 voters remain, or start a \
+                 replacement node with --join first"
             )));
         }
         Ok(())
     }
 
-    /// Transfers leadership to a remaining voter, because this leader is being removed.
-    async fn transfer_leadership(&self, remaining: &BTreeSet<NodeId>) -> ChangeError {
-        if remaining.is_empty() {
-            return ChangeError::Refused("the last voter cannot be removed".to_string());
-        }
-        let mut nearest: Vec<NodeId> = remaining.iter().copied().collect();
-        nearest.sort_by_key(|id| self.consensus.lag_of(*id).unwrap_or(u64::MAX));
-        match self.consensus.transfer_to_any(nearest).await {
-            Ok(_) => ChangeError::Unavailable(
-                "the leader is being removed and is transferring leadership first".to_string(),
-            ),
-            Err(error) => ChangeError::Unavailable(error.to_string()),
-        }
-    }
-
-    /// Checks that enough `voters` are complete for every chunk to be on f + 1 of them. Incomplete voters start fetching.
-    async fn require_complete(
+    /// Starts the removal of `slots` unless it is impossible, and waits until `deadline`. Returns what it still waits for.
+    async fn depart(
         &self,
-        members: &[Member],
-        voters: &BTreeSet<NodeId>,
-    ) -> Result<(), ChangeError> {
-        let lacking = self.lacking(members, voters).await;
-        let needed = self.holders_needed(voters);
-        let whole = voters.len() - lacking.len();
-        if whole >= needed {
-            return Ok(());
-        }
-        let lacking: Vec<String> = lacking
-            .into_iter()
-            .map(|(id, lacks)| match lacks {
-                Ok(missing) => format!("node {} lacks at least {missing} chunks", id.slot),
-                Err(reason) => format!("node {} could not be checked: {reason}", id.slot),
-            })
-            .collect();
-        Err(ChangeError::Unavailable(format!(
-            "{whole} of the remaining nodes have all their data, but {needed} are needed; {}",
-            lacking.join("; ")
-        )))
-    }
-
-    /// After a removal, waits until enough voters have all their data, or until `deadline`.
-    async fn settled(&self, deadline: tokio::time::Instant) -> Removal {
-        let mut reason = "it is not known yet what the remaining nodes hold".to_string();
-        let settle = async {
-            loop {
-                match self
-                    .require_complete(&self.consensus.members(), &self.consensus.voters())
-                    .await
-                {
-                    Ok(()) => return,
-                    Err(error) => reason = error.to_string(),
-                }
-                tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
-            }
-        };
-        match tokio::time::timeout_at(deadline, settle).await {
-            Ok(()) => Removal::Done,
-            Err(_) => Removal::Out(reason),
-        }
-    }
-}
-
-impl PendingRemoval {
-    fn is_due(&self) -> bool {
-        let watched = self.stage.receiver_count() > 0;
-        let pause_ms = if watched {
-            POLL_INTERVAL_MS
+        slots: &BTreeSet<Slot>,
+        data: TheirData,
+        deadline: tokio::time::Instant,
+    ) -> Result<Option<String>, ChangeError> {
+        if data == TheirData::Lost {
+            let mut departures = self.departures.lock();
+            departures.requested.extend(slots);
+            departures.lost.extend(slots);
         } else {
-            UNWATCHED_POLL_INTERVAL_MS
+            let _turn = self.changing.lock().await;
+            if let Some(table) = self.latest_table().await?
+                && !slots.is_subset(&self.departing())
+            {
+                let departing = slots | &self.departing();
+                // A replacement that has just joined would be overlooked, and the cluster would give up votes and replicas.
+                let staying = &self.member_slots() - &departing;
+                if let Some(slot) = staying.iter().find(|slot| !table.members.contains_key(slot)) {
+                    return Err(ChangeError::Unavailable(format!(
+                        "node {slot} has not reported its size yet: check that it runs, or remove it too"
+                    )));
+                }
+                self.require_capacity(&with_leaving(&table, &departing))?;
+                info!(?slots, "the removal of nodes has begun");
+                let mut departures = self.departures.lock();
+                departures.requested.extend(slots);
+                departures.obstacle = None;
+            }
+        }
+        loop {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            let departing = self.departing();
+            let remaining = slots & &self.member_slots();
+            if !self.consensus.claims_to_lead() {
+                return Err(ChangeError::NotLeader(self.consensus.leader()));
+            }
+            if remaining.is_empty() {
+                // The membership shows a change before it is committed.
+                let _turn = self.changing.lock().await;
+                return self.latest_table().await.map(|_| None);
+            }
+            if !remaining.is_subset(&departing) {
+                return Err(ChangeError::Refused("the removal was cancelled".to_string()));
+            }
+            if tokio::time::Instant::now() >= deadline
+                && let Some(progress) = self.pending_removal()
+            {
+                return Ok(Some(progress));
+            }
+        }
+    }
+
+    /// Checks that the members that stay in `after` can hold the data.
+    fn require_capacity(&self, after: &LayoutTable) -> Result<(), ChangeError> {
+        let members = self.member_slots();
+        if !after
+            .members
+            .iter()
+            .any(|(slot, record)| record.takes_groups() && members.contains(slot))
+        {
+            return Err(ChangeError::Refused(
+                "that would leave no node that stores data: start a replacement with --join first"
+                    .to_string(),
+            ));
+        }
+        let copies = self.copies_in(after);
+        match shortfall_bytes(after, copies, self.recovery.status().referenced_bytes) {
+            0 => Ok(()),
+            bytes => Err(ChangeError::Refused(format!(
+                "the remaining nodes lack {} of space for {copies} replicas of the data: first add a node or a disk, delete \
+                 files, or lower the count with `quorumfs members replicas`",
+                ByteSize(bytes)
+            ))),
+        }
+    }
+
+    /// Describes how the removal of `slots` would lower the replica count or the fault tolerance.
+    pub fn removal_warning(&self, slots: &BTreeSet<Slot>) -> Option<String> {
+        let table = self.metadata.layout()?;
+        let after = with_leaving(&table, &(slots | &self.departing()));
+        let current = slots_of(&self.consensus.voters());
+        let next = Vec::from_iter(voters::wanted(&after, &current.iter().copied().collect()));
+        let tolerated = |voters: &[Slot]| voters.len().saturating_sub(1) / 2;
+        let mut losses = Vec::new();
+        for (what, from, to) in [
+            ("replicas", self.copies_in(&table), self.copies_in(&after)),
+            ("nodes that may fail", tolerated(&current), tolerated(&next)),
+        ] {
+            if to < from {
+                losses.push(format!("the number of {what} falls from {from} to {to}"));
+            }
+        }
+        if next.len() > 1 && !has_dominant_zone(&table, &current) && has_dominant_zone(&after, &next) {
+            losses.push("the cluster depends on a single zone".to_string());
+        }
+        (!losses.is_empty()).then(|| {
+            format!(
+                "with this removal, {}; add a node to undo that",
+                losses.join(", and ")
+            )
+        })
+    }
+
+    /// Returns what the removals are waiting for, if there are any.
+    pub fn pending_removal(&self) -> Option<String> {
+        let (table, slots) = (self.metadata.layout()?, self.departing());
+        if slots.is_empty() {
+            return None;
+        }
+        let groups = table
+            .groups
+            .iter()
+            .filter(|group| !group.slots.is_disjoint(&slots))
+            .count();
+        let members = self.health.members();
+        let remedy = if members
+            .iter()
+            .any(|view| slots.contains(&view.slot) && view.is_unreachable())
+        {
+            ". A node that does not respond is kept for as long as it may have the only replica of some data, unless you pass --accept-loss"
+        } else {
+            ""
         };
-        self.looked
-            .is_none_or(|looked| looked.elapsed() >= Duration::from_millis(pause_ms))
+        let departures = self.departures.lock();
+        let obstacle = departures.obstacle.as_deref();
+        let reason = if !departures.requested.is_empty() {
+            let obstacle = obstacle.unwrap_or("the voters are being changed");
+            format!("{obstacle}; if the leader changes now, repeat the request")
+        } else if groups > 0 {
+            format!("{groups} groups must still move to other nodes; `quorumfs layout` shows the progress")
+        } else {
+            obstacle
+                .unwrap_or("the remaining nodes are checking their data")
+                .to_string()
+        };
+        let slots = Vec::from_iter(slots.iter().map(Slot::to_string));
+        Some(format!("slots {}: {reason}{remedy}", slots.join(", ")))
     }
 }

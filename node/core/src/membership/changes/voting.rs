@@ -1,4 +1,4 @@
-//! Moves the votes of a cluster with a layout table to the members that [`voters`] chooses.
+//! Moves the votes to the members that [`voters`] chooses.
 //!
 //! Invariants:
 //! - Voters that need more or other replicas than the current ones are proposed only after the data has those replicas.
@@ -36,10 +36,7 @@ impl MembershipChanges {
         {
             return Ok(());
         }
-        let mut records = LayoutTable {
-            members: table.members.clone(),
-            ..LayoutTable::default()
-        };
+        let mut records = table.without_groups();
         // After a manual recovery, the table still has the members of the old cluster.
         records
             .members
@@ -163,7 +160,7 @@ impl MembershipChanges {
         let _turn = self.changing.lock().await;
         require_majority(&next, &self.able_to_vote())?;
         let latest = self.latest_table().await?;
-        if self.consensus.voters() != *current || latest.is_none_or(|latest| latest.members != table.members)
+        if self.consensus.voters() != *current || latest.is_some_and(|latest| latest.members != table.members)
         {
             return Err(ChangeError::Unavailable("the members have changed".to_string()));
         }

@@ -41,6 +41,11 @@ pub struct Hardware {
 }
 
 impl Hardware {
+    /// Whether weights and zones are in effect.
+    pub(super) fn is_layout_enabled(&self) -> bool {
+        self.quorum.table.as_ref().is_some_and(|table| !table.is_paused())
+    }
+
     /// Returns what the cluster survives if at most `members` work.
     pub(super) fn survival(&self, members: &[NodeView]) -> Survival {
         let participating = || members.iter().filter(|member| member.participates());
@@ -100,7 +105,7 @@ impl Hardware {
 
     /// Recommends a layout table if the cluster has none and would gain space from one.
     pub(super) fn recommendation(&self, members: &[NodeView]) -> Option<String> {
-        if !self.supports_table || self.quorum.table.is_some() {
+        if !self.supports_table || self.is_layout_enabled() {
             return None;
         }
         let sizes = || {

@@ -29,9 +29,6 @@ fn few_nodes_hold_everything_and_more_hold_a_majority() {
     assert_eq!([1, 2, 3].map(|voters| copies(voters, 3)), [1, 2, 3]);
     assert_eq!([copies(5, 3), copies(7, 3), copies(9, 3)], [3, 4, 5]);
     assert_eq!([copies(3, 1), copies(5, 4), copies(5, 9)], [2, 4, 5]);
-    assert_eq!(Layout::new(nodes(1..=3), 3).incomplete_max(), 1);
-    assert_eq!(Layout::new(nodes(1..=5), 3).incomplete_max(), 0);
-    assert_eq!(Layout::new(nodes(1..=5), 5).incomplete_max(), 2);
 }
 
 #[test]
@@ -93,69 +90,23 @@ fn a_change_moves_no_more_copies_than_necessary() {
 }
 
 #[test]
-fn repeated_plans_in_any_order_are_no_change() {
-    let now = Instant::now();
-    let at = |seconds| now + Duration::from_secs(seconds);
-    let applied = PlacementSnapshot {
-        epoch: 1,
-        share_version: 0,
-        active: vec![Layout::new(nodes(1..=3), 3)],
-        planned: Vec::new(),
-    };
-    let mut state = State {
-        own: node(1),
-        membership: None,
-        replicas: Replicas {
-            count: 3,
-            since_index: 0,
-        },
-        snapshot: Arc::new(applied.clone()),
-        applied,
-        planned_voters: Vec::new(),
-    };
-    let [five, four] = [nodes(1..=5), nodes(1..=4)];
-    state.prepare_for(five.clone(), at(1));
-    state.prepare_for(four.clone(), at(2));
-    let first = Arc::clone(&state.snapshot);
-    assert_eq!(first.planned.len(), 2);
-    for second in 3..9 {
-        state.prepare_for(five.clone(), at(second));
-        state.prepare_for(four.clone(), at(second));
-        assert!(Arc::ptr_eq(&state.snapshot, &first), "nothing has changed");
-    }
-    assert!(state.planned_voters.iter().all(|(_, until)| *until == at(8)));
-    // Voters that are already active add nothing.
-    state.prepare_for(nodes(1..=3), at(9));
-    assert!(Arc::ptr_eq(&state.snapshot, &first), "nothing has changed");
-    // With too many plans, the one that expires first is dropped.
-    state.prepare_for(five.clone(), at(10));
-    (1..)
-        .take(PLANS_MAX)
-        .for_each(|slot| state.prepare_for(nodes([slot, slot + 1]), at(11)));
-    assert_eq!(state.planned_voters.len(), PLANS_MAX);
-    assert!(!state.planned_voters.iter().any(|(voters, _)| *voters == four));
-}
-
-#[test]
 fn nothing_is_settled_while_voters_change() {
     let [three, five] = [nodes(1..=3), nodes(1..=5)].map(|voters| Layout::new(voters, 3));
     let own = nodes([4]).pop_first().expect("one");
-    let snapshot = |active: &[&Layout], planned: &[&Layout]| PlacementSnapshot {
+    let snapshot = |active: &[&Layout]| PlacementSnapshot {
         epoch: 1,
         share_version: 0,
         active: active.iter().map(|layout| (*layout).clone()).collect(),
-        planned: planned.iter().map(|layout| (*layout).clone()).collect(),
     };
-    assert!(snapshot(&[&three], &[]).stable().is_some());
-    assert!(snapshot(&[&three, &five], &[]).stable().is_none());
-    let preparing = snapshot(&[&three], &[&five]);
-    assert!(preparing.stable().is_none());
+    assert!(snapshot(&[&three]).stable().is_some());
+    assert!(snapshot(&[&three, &five]).stable().is_none());
+    let joint = snapshot(&[&three, &five]);
     let held: Vec<ChunkId> = chunks(100)
-        .filter(|chunk| preparing.should_hold(*chunk, own))
+        .filter(|chunk| joint.should_hold(*chunk, own))
         .collect();
     assert!(held.iter().all(|chunk| five.is_holder(*chunk, own)));
     assert!(!held.is_empty() && held.len() < 100);
-    assert!(snapshot(&[], &[]).should_hold(chunks(1).next().expect("one"), own));
+    assert!(snapshot(&[]).should_hold(chunks(1).next().expect("one"), own));
 }
 
 /// Returns the placement of six members after `change`.
@@ -167,7 +118,6 @@ fn changed(before: Option<&PlacementSnapshot>, change: &LayoutChange) -> Placeme
         epoch,
         share_version: 0,
         active: vec![Layout::of_table(Arc::new(table), nodes(1..=6))],
-        planned: Vec::new(),
     }
 }
 

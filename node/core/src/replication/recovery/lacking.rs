@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::MutexGuard;
-use quorumfs_proto::ChunkId;
 use quorumfs_proto::layout::{GROUP_COUNT, GroupId, group_of};
+use quorumfs_proto::{ChunkId, NodeId};
 
 use super::Recovery;
 use super::ledger::{Ledger, Totals};
-use crate::replication::placement::{Layout, PlacementSnapshot};
+use crate::replication::placement::PlacementSnapshot;
 
 /// Maximum wait for the ledger to be up to date, and then for chunks in transit.
 const PATIENCE: Duration = Duration::from_secs(4);
@@ -34,29 +34,12 @@ pub struct Lack {
 }
 
 impl Recovery {
-    /// Returns at most `max` chunks that were referenced up to log index `through_index`, that `layout` assigns to this node, and
-    /// that it does not have. Unflushed chunks count as present. So do lost chunks, because waiting for them is futile and would
-    /// leave all other data under-replicated.
-    ///
-    /// Returns `None` unless a full pass has run since this node began preparing for `layout`, and all entries applied since then
-    /// have been processed.
-    pub fn lacking(&self, layout: &Layout, through_index: u64, max: usize) -> Option<BTreeSet<ChunkId>> {
-        let snapshot = self.placement.snapshot();
-        if !snapshot.includes(layout) {
-            return None;
-        }
-        self.remove_arrived(max);
-        let own = self.consensus.id();
-        let ledger = self.current_ledger(&snapshot, through_index)?;
-        Some(ledger.obtainable_where(|id| layout.is_holder(id, own), max))
-    }
-
-    /// Returns what this node lacks of the chunks referenced up to `through_index`, under the table with `epoch`. Only chunks that
-    /// every member denies having are excused.
+    /// Returns what this node lacks of the chunks referenced up to `through_index`, under the table with `epoch`, or without a table
+    /// under `voters`. Only chunks that every member denies having are excused, because waiting for them is futile.
     ///
     /// # Errors
     /// The reason why this node cannot tell.
-    pub async fn lack_under_table(&self, epoch: u64, through_index: u64) -> Result<Lack, String> {
+    pub async fn lack(&self, epoch: u64, voters: &[NodeId], through_index: u64) -> Result<Lack, String> {
         let (own, through_index) = (self.consensus.id(), through_index.max(epoch));
         let deadline = Instant::now() + PATIENCE;
         let (snapshot, (missing, totals)) = loop {
@@ -73,10 +56,16 @@ impl Recovery {
             }
         };
         let layout = snapshot.newest().filter(|layout| layout.nodes().contains(&own));
-        let table = layout.ok_or("it has been replaced or removed")?.table();
-        let table = table
-            .filter(|table| table.epoch == epoch)
-            .ok_or("the layout has just changed")?;
+        let layout = layout.ok_or("it has been replaced or removed")?;
+        let table = layout.table();
+        if table.map_or(0, |table| table.epoch) != epoch {
+            return Err("the layout has just changed".into());
+        }
+        // A leader of an earlier release asks about other voters before it adds or removes some.
+        let slot = |node: &NodeId| node.slot;
+        if table.is_none() && !layout.nodes().iter().map(slot).eq(voters.iter().map(slot)) {
+            return Err("the cluster can grow or shrink once all nodes are upgraded".into());
+        }
         let Some(mut missing) = missing else {
             let Totals { chunks, bytes } = totals;
             let groups = (0..GROUP_COUNT as GroupId).collect();
@@ -88,7 +77,7 @@ impl Recovery {
         };
         // A long move must not hide that the other groups lack only chunks in transit.
         let is_long = missing.len() > AWAITED_CHUNKS_MAX;
-        let is_awaited = |id| !(is_long && table.plan.contains_key(&group_of(id)));
+        let is_awaited = |id| !(is_long && table.is_some_and(|table| table.plan.contains_key(&group_of(id))));
         let mut awaited = Vec::from_iter(missing.extract_if(.., |(id, _)| is_awaited(*id)));
         awaited.retain(|(id, _)| snapshot.should_hold(*id, own));
         missing.extend(self.wait_for_arrival(awaited).await?);

@@ -338,19 +338,6 @@ impl Ledger {
         self.missing.keys().take(max).copied().collect()
     }
 
-    /// Returns the first `max` missing chunks that another node may have, and for which `predicate` holds. If not all missing chunks
-    /// are tracked, returns the first `max` tracked chunks unfiltered, because an untracked chunk may match.
-    pub fn obtainable_where(&self, predicate: impl Fn(ChunkId) -> bool, max: usize) -> BTreeSet<ChunkId> {
-        let matching = self
-            .missing
-            .iter()
-            .filter(|(id, missing)| !missing.is_nowhere && predicate(**id));
-        match self.overflow {
-            None => matching.map(|(id, _)| *id).take(max).collect(),
-            Some(_) => self.missing_ids(max),
-        }
-    }
-
     /// Returns the missing chunks that another node may have, with their lengths; `None` if not all of them are tracked.
     pub fn obtainable(&self) -> Option<Vec<(ChunkId, u32)>> {
         let obtainable = self.missing.iter().filter(|(_, missing)| !missing.is_nowhere);
@@ -410,9 +397,9 @@ mod tests {
             ledger.add(id(counter), 10, FetchTime::Normal);
             ledger.postpone(id(counter), now, all_answered);
         }
-        assert_eq!(ledger.obtainable_where(|_| true, 10), [id(2)].into());
+        assert_eq!(ledger.obtainable(), Some(vec![(id(2), 10)]));
         ledger.retry_now();
-        assert_eq!(ledger.obtainable_where(|_| true, 10), [id(1), id(2)].into());
+        assert_eq!(ledger.obtainable(), Some(vec![(id(1), 10), (id(2), 10)]));
     }
 
     #[test]

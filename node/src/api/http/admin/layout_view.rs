@@ -10,9 +10,9 @@ use quorumfs_node_core::observe::metrics::hardware::{HardwareReport, RebalanceFi
 /// How the cluster places its data.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(super) struct LayoutView {
-    /// Whether the cluster has a layout table. Without one, data is spread evenly over the voters, and `members` is empty.
+    /// Whether weights and zones are in effect. If not, data is spread evenly over the voters, and `members` is empty.
     enabled: bool,
-    /// The log index of the table's last change; 0 without a table.
+    /// The log index of the table's last change; 0 unless `enabled`.
     epoch: u64,
     /// The number of replicas that every chunk is assigned now.
     replica_count: usize,
@@ -54,13 +54,13 @@ pub(super) struct LayoutMember {
 
 impl LayoutView {
     pub(super) fn of(parts: &Components) -> LayoutView {
-        let table = parts.metadata.layout();
+        let table = parts.placement.enabled_table();
         let table = table.as_deref();
         LayoutView {
             enabled: table.is_some(),
             epoch: table.map_or(0, |table| table.epoch),
             replica_count: parts.placement.copies(),
-            rebuild_after_s: table.and_then(|table| table.settings.rebuild_after_s),
+            rebuild_after_s: table.and_then(|table| table.settings.rebuild_after_s()),
             members: table.map(|table| members(parts, table)).unwrap_or_default(),
             rebalance: parts
                 .rebalancer
