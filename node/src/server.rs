@@ -386,7 +386,6 @@ async fn run_parts(
         placement.clone(),
         transport.clone(),
         health.clone(),
-        recovery.clone(),
         stamps.clone(),
     );
     let priority = config.leader_priority;
@@ -463,7 +462,6 @@ async fn run_parts(
         config.usual_schedule,
     );
     let compactor = Arc::new(Compactor {
-        health: health.clone(),
         rewriter: rewriter.clone(),
         read_path: read_path.clone(),
         write_path: write_path.clone(),

@@ -4,13 +4,16 @@
 //! go to the other data members, and to witnesses only if there are too few of those. Writes end when the members with free space
 //! are no longer [enough](ContentQuorum::is_enough). The cost depends on the number of members, not on the number of groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorumfs_proto::NodeId;
 use quorumfs_proto::layout::{Participation, Slot};
 
 use crate::quorum::ContentQuorum;
 use crate::spread::Spread;
+
+/// Stands for free space that must not limit a forecast. Unlike infinity, it survives sums and differences.
+pub const UNLIMITED_BYTES: u64 = 1 << 56;
 
 /// What a member reports about its space for file data.
 #[derive(Clone, Copy, Debug, Default)]
@@ -100,7 +103,7 @@ pub fn forecast(
     });
     let limiting_slot = first_full(&data, &rates(&data, copies)).map(|(id, _)| id.slot);
     if needs_witness {
-        let free = f64::INFINITY;
+        let free = UNLIMITED_BYTES as f64;
         data.extend(
             witnesses
                 .iter()
@@ -152,6 +155,9 @@ fn stores(quorum: &ContentQuorum, spread: &Spread, reports: &BTreeMap<NodeId, Me
         let silent = quorum.members.iter().filter(|id| !reports.contains_key(id));
         stores.extend(silent.filter_map(|id| store(id, fits * spread.share(id.slot))));
     }
+    // Two incarnations of a slot have the same disks and the same share.
+    let mut slots = BTreeSet::new();
+    stores.retain(|id, _| slots.insert(id.slot));
     stores
 }
 

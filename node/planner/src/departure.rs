@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorumfs_proto::layout::{GROUP_COUNT, LayoutTable, Participation, Slot};
+use quorumfs_proto::layout::{LayoutTable, Participation, Slot};
+
+use crate::spread::Spread;
 
 /// Whether a group or the plan names `slot`.
 pub fn has_groups(table: &LayoutTable, slot: Slot) -> bool {
@@ -22,35 +24,45 @@ pub fn with_leaving(table: &LayoutTable, slots: &BTreeSet<Slot>) -> LayoutTable 
     table
 }
 
-/// Returns how many bytes the members that stay would lack for `copies` replicas of `data_bytes`. Rebalancing fills a member to
-/// 90 %, but a fuller member keeps what it has.
-pub fn shortfall_bytes(table: &LayoutTable, copies: usize, data_bytes: u64) -> u64 {
-    let (data, copies) = (u128::from(data_bytes), copies as u128);
+/// Returns how many bytes the members that stay would lack for `copies` replicas of `data_bytes`, if they keep `free_percent` of
+/// their capacity free. A fuller member keeps what it has.
+pub fn shortfall_bytes(table: &LayoutTable, copies: usize, data_bytes: u64, free_percent: u64) -> u64 {
+    let spread = Spread::of_groups(&table.groups);
+    let staying = table
+        .members
+        .iter()
+        .filter(|(_, member)| member.participation != Participation::Leaving && !member.is_witness());
+    let limits = staying.map(|(slot, member)| {
+        let assigned = (data_bytes as f64 * spread.share(*slot)).ceil() as u64;
+        (
+            *slot,
+            assigned.max(member.capacity_bytes / 100 * (100 - free_percent)),
+        )
+    });
+    shortfall_within(table, &Vec::from_iter(limits), copies, data_bytes)
+}
+
+/// Returns how many bytes of `copies` replicas of `data_bytes` do not fit on members that may hold up to their `limits`.
+pub(crate) fn shortfall_within(
+    table: &LayoutTable,
+    limits: &[(Slot, u64)],
+    copies: usize,
+    data_bytes: u64,
+) -> u64 {
     let mut zones = BTreeMap::new();
-    for (slot, member) in &table.members {
-        if member.participation == Participation::Leaving || member.is_witness() {
-            continue;
-        }
-        let groups: f64 = table.groups.iter().map(|group| group.share(*slot)).sum();
-        let assigned = (data_bytes as f64 * groups / GROUP_COUNT as f64).ceil() as u128;
-        let limit = assigned.max(u128::from(member.capacity_bytes) * 9 / 10);
-        *zones.entry(table.zone_of(*slot)).or_insert(0) += limit.min(data);
+    for (slot, limit) in limits {
+        *zones.entry(table.zone_of(*slot)).or_insert(0) += data_bytes.min(*limit);
     }
-    let copies_per_zone = if zones.len() > 1 && copies > 1 {
-        copies - 1
-    } else {
-        copies
-    };
-    let fits: u128 = zones
+    let copies_per_zone = copies - usize::from(zones.len() > 1 && copies > 1);
+    let fits = zones
         .into_values()
-        .map(|bytes: u128| bytes.min(copies_per_zone * data))
-        .sum();
-    u64::try_from((copies * data).saturating_sub(fits)).unwrap_or(u64::MAX)
+        .map(|bytes: u64| bytes.min(copies_per_zone as u64 * data_bytes));
+    (copies as u64 * data_bytes).saturating_sub(fits.sum())
 }
 
 #[cfg(test)]
 mod tests {
-    use quorumfs_proto::layout::{Group, MemberRecord};
+    use quorumfs_proto::layout::{GROUP_COUNT, Group, MemberRecord};
 
     use super::*;
 
@@ -66,7 +78,7 @@ mod tests {
             groups: vec![Group::listed([1, 2, 3]); GROUP_COUNT],
             ..LayoutTable::default()
         };
-        shortfall_bytes(&with_leaving(&table, &[1].into()), copies, 1000)
+        shortfall_bytes(&with_leaving(&table, &[1].into()), copies, 1000, 10)
     }
 
     #[test]

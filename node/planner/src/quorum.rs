@@ -25,6 +25,18 @@ pub struct ContentQuorum {
 }
 
 impl ContentQuorum {
+    /// Returns the members from before a disaster recovery that have neither returned nor been given up. Nothing else leaves a
+    /// record without a member, because a removal marks the record as leaving first.
+    pub fn awaited(&self) -> BTreeSet<Slot> {
+        let slots = self
+            .table
+            .iter()
+            .flat_map(|table| table.members.keys().copied().filter(|slot| counts(table, *slot)));
+        slots
+            .filter(|slot| self.members.iter().all(|member| member.slot != *slot))
+            .collect()
+    }
+
     /// Whether the members for which `holds` is true make a chunk durable.
     pub fn is_enough(&self, holds: impl Fn(&NodeId) -> bool) -> bool {
         let Some(table) = &self.table else {

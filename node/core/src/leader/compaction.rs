@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorumfs_metadata::{Failure, LogBody, Move, Plan, Prepared, Survey, SurveyCursor, View, level};
+use quorumfs_planner::thresholds::BACKGROUND_PERCENT;
 use quorumfs_proto::{ChunkId, InodeNumber};
 use tokio::time::sleep;
 use tracing::debug;
@@ -23,7 +24,6 @@ use tracing::debug;
 use super::read::ReadPath;
 use super::rewrite::{Purpose, Rewriter, Rewritten};
 use super::write::WritePath;
-use crate::observe::health::HealthMonitor;
 use crate::observe::metrics::Metrics;
 
 /// Interval between checks for work.
@@ -65,8 +65,6 @@ pub struct Compactor {
     pub read_path: Arc<ReadPath>,
     /// Commits commands.
     pub write_path: Arc<WritePath>,
-    /// Tells which nodes are down.
-    pub health: Arc<HealthMonitor>,
     /// Receives the progress.
     pub metrics: Arc<Metrics>,
 }
@@ -369,7 +367,7 @@ impl Compactor {
         let slowest = peers
             .links()
             .iter()
-            .filter(|(node, _)| self.health.silence_of(*node) < DOWN_AFTER)
+            .filter(|(node, _)| self.read_path.placement.view.silence_of(*node) < Some(DOWN_AFTER))
             .filter_map(|(_, link)| link.bytes_per_s)
             .min();
         let slow_rate = slowest.filter(|rate| *rate < SLOW_LINK_BYTES_PER_S);
@@ -390,7 +388,7 @@ impl Compactor {
         let space = self.read_path.space.figures();
         (space
             .fully_replicated_bytes
-            .saturating_sub(space.capacity_bytes / 10)
+            .saturating_sub(space.capacity_bytes / 100 * BACKGROUND_PERCENT)
             / 2)
         .min(SPARE_BYTES_MAX)
     }

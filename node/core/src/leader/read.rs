@@ -252,7 +252,8 @@ impl ReadPath {
     /// Whether `member` has been silent for as long as a fetch would wait. Without a table, a quorum always includes a holder, so
     /// a read never has to give up on one.
     fn is_down(&self, member: &Member) -> bool {
-        self.placement.silence_of(member.id) >= PROGRESS_TIMEOUT && self.placement.table().is_some()
+        self.placement.view.silence_of(member.id) >= Some(PROGRESS_TIMEOUT)
+            && self.placement.table().is_some()
     }
 
     async fn fetch_from_peers(

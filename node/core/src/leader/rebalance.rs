@@ -19,6 +19,8 @@ use quorumfs_consensus::{Consensus, ProposeError};
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore};
 use quorumfs_planner::absence::{Absences, Presence};
 use quorumfs_planner::balance::{self, Conditions, Goal};
+use quorumfs_planner::space::SpaceView;
+use quorumfs_planner::thresholds::BACKGROUND_PERCENT;
 use quorumfs_planner::voters;
 use quorumfs_proto::FsError;
 use quorumfs_proto::layout::{GROUP_COUNT, Group, LayoutChange, LayoutTable, Slot};
@@ -40,8 +42,6 @@ pub use self::records::MemberChange;
 
 /// Interval at which the members' reports are examined. Steps follow each other without this pause.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A step leaves one part in this many of each receiver's space free.
-const HEADROOM_PARTS: u64 = 10;
 
 /// Maintains the layout table.
 pub struct Rebalancer {
@@ -290,21 +290,22 @@ impl Rebalancer {
     /// Returns which members are silent, and how many groups the others have room for.
     fn conditions(&self, table: &LayoutTable, reports: &Reports) -> Conditions {
         let group_bytes = self.group_bytes().max(1.0);
+        let groups_in = |bytes: u64| ((bytes as f64 / group_bytes) as usize).min(GROUP_COUNT);
+        // A rebuild that cannot finish would only take the last space from the writers.
+        let repair_fits = self.health.space.judge(SpaceView::rebuild_lacks_bytes).is_some();
         let mut conditions = Conditions::default();
         for slot in table.members.keys() {
             match reports.get(slot).and_then(Option::as_ref) {
                 None => _ = conditions.silent.insert(*slot),
                 Some(report) if report.has_space && report.not_participating.is_none() => {
                     // Other files on the same filesystem are not part of the member's space.
-                    let headroom =
-                        report.available_bytes.saturating_add(report.chunk_bytes_held) / HEADROOM_PARTS;
-                    let free = report
-                        .available_bytes
-                        .saturating_sub(headroom)
-                        .saturating_sub(report.bytes_missing);
-                    conditions
-                        .room
-                        .insert(*slot, ((free as f64 / group_bytes) as usize).min(GROUP_COUNT));
+                    let headroom = report.available_bytes.saturating_add(report.chunk_bytes_held) / 100
+                        * BACKGROUND_PERCENT;
+                    let free = report.available_bytes.saturating_sub(report.bytes_missing);
+                    let for_balance = groups_in(free.saturating_sub(headroom));
+                    let room = if repair_fits { groups_in(free) } else { for_balance };
+                    conditions.room.insert(*slot, room);
+                    conditions.repair_room.insert(*slot, room - for_balance);
                 }
                 Some(_) => {}
             }

@@ -20,6 +20,8 @@ use jiff::tz::TimeZone;
 use parking_lot::Mutex;
 use quorumfs_consensus::Consensus;
 use quorumfs_metadata::{ApplyResult, ClockReading, LogBody, MetadataStore, SnapshotSpace, View};
+use quorumfs_planner::gate::{self, SnapshotDeletion};
+use quorumfs_planner::space::SpaceView;
 use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::{Name, Query};
 use quorumfs_runtime::{Tasks, blocking};
@@ -46,8 +48,6 @@ const LEARNING_TIME: Duration = Duration::from_secs(6);
 const DATE_STEADY_AFTER: Duration = Duration::from_secs(6);
 /// The corresponding time for a date that no NTP server has confirmed, while the schedule is on.
 const UNCHECKED_DATE_STEADY_AFTER: Duration = Duration::from_mins(1);
-/// Space is low when less than one twentieth (5 %) of the capacity is free, or when no quorum has unreserved space.
-const FREE_PART_MIN: u64 = 20;
 /// Pause after a scan of the whole history, as a multiple of the scan's duration. Pruning counts only the time spent on rows that
 /// are still needed, and skips the pause while space is low.
 const PAUSE_PER_SCAN: u32 = 30;
@@ -195,7 +195,8 @@ impl SnapshotKeeper {
     /// Returns a notice if automatic snapshots retain more than their cap allows.
     pub fn why_over_cap(&self) -> Option<String> {
         let excess = ByteSize(
-            self.excess_bytes(&self.figures())
+            self.over_cap(&self.figures())
+                .map(|permit| permit.wanted_bytes)
                 .filter(|bytes| *bytes >= WORTH_FREEING_BYTES)?,
         );
         Some(format!(
@@ -203,19 +204,17 @@ impl SnapshotKeeper {
         ))
     }
 
-    /// Returns by how much automatic snapshots exceed their cap, if they do.
-    fn excess_bytes(&self, figures: &SnapshotSpace) -> Option<u64> {
+    /// Returns the permit to delete automatic snapshots, if they exceed their cap.
+    fn over_cap(&self, figures: &SnapshotSpace) -> Option<SnapshotDeletion> {
         let view = self.metadata.view().ok()?;
-        let cap_bytes =
-            u64::from(view.snapshot_settings().cap_percent?) * (self.space.quorum_bytes().0 / 100);
+        let cap_percent = view.snapshot_settings().cap_percent?.into();
         let automatic = view
             .snapshots()
             .filter(|snapshot| snapshot.kind == SnapshotKind::Automatic);
         let automatic = BTreeSet::from_iter(automatic.map(|snapshot| snapshot.id));
-        figures
-            .freed_by(|id| automatic.contains(&id))
-            .data_bytes()
-            .checked_sub(cap_bytes)
+        let retained_bytes = figures.freed_by(|id| automatic.contains(&id)).data_bytes();
+        self.space
+            .judge(|view, claims| gate::over_cap(view, claims, cap_percent, retained_bytes))
     }
 
     /// Returns the reason if scheduled snapshots are paused.
@@ -232,12 +231,9 @@ impl SnapshotKeeper {
         ))
     }
 
-    /// Whether space is low. Considers only the majority with the most space, so that a runaway log file on one node cannot cause
-    /// snapshots to be deleted.
+    /// Whether space is low.
     pub fn is_short_of_space(&self) -> bool {
-        let (capacity_bytes, free_bytes) = self.space.quorum_bytes();
-        free_bytes < capacity_bytes / FREE_PART_MIN
-            || !(self.space.quorum_has_space() || self.space.is_bound_elsewhere())
+        self.space.judge(SpaceView::is_short)
     }
 
     /// Returns for how long this node has led, if it does.
@@ -328,7 +324,12 @@ impl SnapshotKeeper {
 
     /// Deletes a snapshot and returns its name, unless it is gone, protected or being restored. Any amount of time may have passed
     /// since it was selected according to `ages`.
-    async fn delete(&self, id: SnapshotId, ages: Ages) -> anyhow::Result<Option<Name>> {
+    async fn delete(
+        &self,
+        id: SnapshotId,
+        ages: Ages,
+        permit: SnapshotDeletion,
+    ) -> anyhow::Result<Option<Name>> {
         let _deleting = self.deleting.lock().await;
         let retention = self.retention()?;
         if (ages == Ages::ByDate && !self.is_date_steady()) || retention.protections(ages).contains_key(&id) {
@@ -339,6 +340,7 @@ impl SnapshotKeeper {
             return Ok(None);
         };
         self.change(SnapshotAction::Delete(snapshot.name.clone())).await?;
+        tracing::debug!(snapshot = %snapshot.name, ?permit, "a snapshot was deleted");
         Ok(Some(snapshot.name))
     }
 

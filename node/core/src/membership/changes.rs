@@ -33,7 +33,6 @@ use crate::config::MEMBERS_MAX;
 use crate::observe::clock::CommandClock;
 use crate::observe::health::HealthMonitor;
 use crate::replication::placement::Placement;
-use crate::replication::recovery::Recovery;
 use crate::replication::rpc;
 use crate::replication::survey::Surveyor;
 use quorumfs_consensus::{Consensus, FormerVoters, MembershipError};
@@ -97,7 +96,6 @@ pub struct MembershipChanges {
     placement: Arc<Placement>,
     transport: Arc<Transport>,
     health: Arc<HealthMonitor>,
-    recovery: Arc<Recovery>,
     stamps: Arc<CommandClock>,
     surveyor: Surveyor,
     /// Serializes changes, so that one change cannot rely on nodes that another removes.
@@ -116,7 +114,6 @@ impl MembershipChanges {
         placement: Arc<Placement>,
         transport: Arc<Transport>,
         health: Arc<HealthMonitor>,
-        recovery: Arc<Recovery>,
         stamps: Arc<CommandClock>,
     ) -> Arc<MembershipChanges> {
         Arc::new(MembershipChanges {
@@ -126,7 +123,6 @@ impl MembershipChanges {
             placement,
             transport,
             health,
-            recovery,
             stamps,
             changing: tokio::sync::Mutex::new(()),
             rejoining: tokio::sync::Mutex::default(),
@@ -218,7 +214,7 @@ impl MembershipChanges {
         // A new node at the member's own address is the same machine, with a new disk or with its old state quarantined.
         if found == Ok(new.id)
             || if_silent == IfSilent::Replace
-            || self.health.silence_of(known.id) >= SLOT_KEPT
+            || self.placement.view.silence_of(known.id) >= Some(SLOT_KEPT)
         {
             return Ok(());
         }

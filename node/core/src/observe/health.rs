@@ -67,7 +67,7 @@ pub struct HealthMonitor {
     transport: Arc<Transport>,
     clock: Arc<ClockMonitor>,
     stamps: Arc<CommandClock>,
-    space: Arc<SpaceMonitor>,
+    pub(crate) space: Arc<SpaceMonitor>,
     placement: Arc<Placement>,
     // One entry per member, including this node. The lock is never held across an await.
     peers: Mutex<BTreeMap<NodeId, Peer>>,
@@ -224,8 +224,10 @@ impl HealthMonitor {
 
     async fn probe_and_record(&self, member: Member) {
         let outcome = self.ask_for_clock(&member).await;
-        self.placement.note_probe(member.id, outcome.is_ok());
         let now = Instant::now();
+        self.placement.view.update(member.id, |known| {
+            known.silent_since = outcome.is_err().then(|| known.silent_since.unwrap_or(now))
+        });
         let change = {
             let mut peers = self.peers.lock();
             let peer = peers.entry(member.id).or_default();
@@ -316,15 +318,6 @@ impl HealthMonitor {
             Ok(Err(error)) => Err(error.to_string()),
             Ok(Ok(())) => Ok(()),
         }
-    }
-
-    /// Returns a lower bound on the time since `member` last responded to a probe.
-    pub fn silence_of(&self, member: NodeId) -> Duration {
-        let peers = self.peers.lock();
-        let health = peers.get(&member).and_then(|peer| peer.health.as_ref());
-        health.map_or(Duration::ZERO, |health| {
-            health.last_success().unwrap_or(health.since()).elapsed()
-        })
     }
 
     /// Returns the shortest recent round trip to each healthy peer. It is zero for a peer at a loopback address, where probes

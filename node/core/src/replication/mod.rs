@@ -3,7 +3,7 @@
 //!
 //! [`placement`] assigns chunks to nodes. [`space`] tracks free disk space. [`peers`] accesses the chunk stores of other nodes.
 //! [`messages`] converts chunks to and from messages. [`recovery`] fetches the chunks that this node lacks. [`survey`] asks
-//! the members whether they have their groups.
+//! the members whether they have their groups. [`view`] records what is known of each member.
 
 pub mod lost;
 pub mod messages;
@@ -18,5 +18,6 @@ pub mod survey;
 pub(crate) mod suspects;
 #[cfg(test)]
 mod tests;
+pub mod view;
 
 pub use peers::{FetchError, HeldError, PeerChunks, PushError, Receipt, ReplicaCheck};

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_planner::quorum::ContentQuorum;
@@ -21,6 +21,7 @@ use quorumfs_proto::{ChunkId, Member, NodeId};
 use tokio::sync::watch;
 use tracing::error;
 
+use super::view::MemberView;
 use quorumfs_consensus::{Consensus, members_at, voters_at};
 use quorumfs_metadata::{MetadataStore, Position, Replicas};
 
@@ -73,6 +74,13 @@ impl PlacementSnapshot {
     /// Returns the layout table, if the cluster has one.
     pub fn table(&self) -> Option<&Arc<LayoutTable>> {
         self.newest()?.table()
+    }
+
+    /// Whether a new incarnation has taken the slot of `node`, which is a member only until that one gets its vote.
+    pub fn is_replaced(&self, node: NodeId) -> bool {
+        self.newest()
+            .and_then(|layout| layout.node_in(node.slot))
+            .is_some_and(|current| current != node)
     }
 
     /// Whether only the table's plan assigns `chunk` to `node`.
@@ -136,8 +144,8 @@ pub struct Placement {
     held_lock: Mutex<()>,
     /// The voter sets of [`Placement::require_also`].
     next_voters: Mutex<Vec<Weak<BTreeSet<NodeId>>>>,
-    /// The members whose last health probe failed, and since when their probes have been failing.
-    silent: Mutex<BTreeMap<NodeId, Instant>>,
+    /// What is known of the other members.
+    pub view: MemberView,
 }
 
 impl Placement {
@@ -159,7 +167,7 @@ impl Placement {
             changes: watch::Sender::new(snapshot),
             held_lock: Mutex::new(()),
             next_voters: Mutex::default(),
-            silent: Mutex::default(),
+            view: MemberView::default(),
         })
     }
 
@@ -247,28 +255,6 @@ impl Placement {
         self.snapshot().should_hold(chunk, self.own)
     }
 
-    /// Records whether `node` has responded to a health probe.
-    pub fn note_probe(&self, node: NodeId, has_responded: bool) {
-        if has_responded {
-            self.silent.lock().remove(&node);
-        } else {
-            self.silent.lock().entry(node).or_insert_with(Instant::now);
-        }
-    }
-
-    /// Returns the members whose last health probe failed. They may be back, so this is only a reason to try others first.
-    pub fn silent(&self) -> BTreeSet<NodeId> {
-        self.silent.lock().keys().copied().collect()
-    }
-
-    /// Returns for how long all health probes of `node` have failed.
-    pub fn silence_of(&self, node: NodeId) -> Duration {
-        self.silent
-            .lock()
-            .get(&node)
-            .map_or(Duration::ZERO, Instant::elapsed)
-    }
-
     /// Returns the other members in the order in which to fetch `chunk` from them: its holders first, and silent members last.
     pub fn fetch_order(&self, chunk: ChunkId) -> Vec<Member> {
         let snapshot = self.snapshot();
@@ -287,8 +273,7 @@ impl Placement {
             others.sort_by_key(|member| (rank(member.id), !places.contains(&member.id)));
         }
         // A machine without power remains a holder until its groups are rebuilt, and each fetch from it would wait for a timeout.
-        let silent = self.silent();
-        others.sort_by_key(|member| silent.contains(&member.id));
+        others.sort_by_cached_key(|member| self.view.silence_of(member.id).is_some());
         others
     }
 

@@ -12,9 +12,8 @@
 
 mod demand;
 mod figures;
-mod reports;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,7 +25,6 @@ use quorumfs_proto::{Command, InodeNumber, Member, NodeId, Operation, SessionId}
 use quorumfs_wire as wire;
 use tracing::{info, warn};
 
-use self::reports::{QuorumSpace, Reports, omits_disk};
 use super::placement::{Placement, PlacementSnapshot};
 use super::recovery::Recovery;
 use crate::disks::{DiskState, Disks};
@@ -35,18 +33,19 @@ use quorumfs_blocks::disk::reserve::Reserve;
 use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentOptions;
 use quorumfs_metadata::MetadataStore;
+use quorumfs_planner::reports::{NodeSpace, QuorumSpace, Reports};
+use quorumfs_planner::space::SpaceView;
 use quorumfs_planner::spread::Spread;
+use quorumfs_planner::thresholds::{AMPLE_BYTES, FULL_BYTES, RESUME_BYTES};
 use quorumfs_transport::{Peer, Purpose, Transport};
 
 pub use self::demand::{Demand, Outlook, Waiter};
 pub use self::figures::ClusterSpace;
-pub use self::reports::NodeSpace;
 
 /// Interval at which the local disk is checked and peers are polled.
 const CHECK_INTERVAL_MS: u64 = 500;
-/// While the cluster is idle and every holder has this much free space, a node is polled only when its report reaches this age. The
-/// health monitor usually fetches a new report before then.
-const IDLE_AVAILABLE_BYTES_MIN: u64 = 1 << 30;
+/// While the cluster is idle and every holder has ample space, a node is polled only when its report reaches this age. The health
+/// monitor usually fetches a new report before then.
 const IDLE_REPORT_AGE_MAX: Duration = Duration::from_secs(3);
 /// Time for which a report is valid, and for which a new leader waits for reports.
 const REPLY_AGE_MS_MAX: u64 = 5_000;
@@ -54,12 +53,8 @@ const REPLY_AGE_MS_MAX: u64 = 5_000;
 const FOLLOWER_REPORT_AGE_MAX: Duration = Duration::from_secs(30);
 /// Time after which unchanged reports are evaluated again, because they expire and the layout changes.
 const EVALUATION_AGE_MAX: Duration = Duration::from_millis(100);
-/// Free space for data, above the reserve for deletes, below which a node is full.
-const SPACE_BYTES_MIN: u64 = 4 << 20;
 /// The bytes that one client can send to stand-ins before the leader hears of them: its window of puts.
 const UNADMITTED_BYTES_MAX: u64 = 32 << 20;
-/// Free space above which a full node accepts data again. It exceeds [`SPACE_BYTES_MIN`], so that the state does not flap.
-const RESUME_BYTES: u64 = 16 << 20;
 
 /// A report of a leader.
 #[derive(Debug)]
@@ -85,9 +80,8 @@ pub struct SpaceMonitor {
     own: Mutex<NodeSpace>,
     /// Bytes of data that this node has accepted as leader since its start.
     accepted_bytes: AtomicU64,
-    peers: Mutex<HashMap<NodeId, (Instant, NodeSpace)>>,
-    /// The last evaluation of `own` and `peers`. It is locked before them, and cleared after they change.
-    evaluation: Mutex<Option<(Instant, Arc<Reports>)>>,
+    /// The last evaluation of `own` and the peers' reports. It is locked before them, and cleared after they change.
+    evaluation: Mutex<Option<(Instant, Arc<SpaceView>)>>,
     /// The summary of the layout, and the placement from which it was made.
     spread: Mutex<Option<(Arc<PlacementSnapshot>, Arc<Spread>)>>,
     /// When this node began to poll its peers as leader.
@@ -125,7 +119,6 @@ impl SpaceMonitor {
             recovery,
             accepted_bytes: AtomicU64::new(0),
             own,
-            peers: Mutex::new(HashMap::new()),
             evaluation: Mutex::new(None),
             spread: Mutex::new(None),
             leading_since: Mutex::new(None),
@@ -144,8 +137,9 @@ impl SpaceMonitor {
             let now = (self.metadata.position().index, self.own());
             let is_idle = before.replace(now) == Some(now)
                 && self
-                    .reports()
-                    .holders_keep_free(IDLE_AVAILABLE_BYTES_MIN, self.reserved_bytes(), 0);
+                    .view()
+                    .present
+                    .holders_keep_free(AMPLE_BYTES, self.reserved_bytes(), 0);
             let age_max = if is_idle {
                 IDLE_REPORT_AGE_MAX
             } else {
@@ -159,9 +153,6 @@ impl SpaceMonitor {
                 *self.leading_since.lock() = None;
                 self.ask_leader(age_max).await;
             }
-            self.peers
-                .lock()
-                .retain(|_, (at, _)| at.elapsed() < FOLLOWER_REPORT_AGE_MAX);
             tokio::select! {
                 biased;
                 () = self.asked.notified(), if is_idle => before = None,
@@ -195,24 +186,28 @@ impl SpaceMonitor {
         self.own()
             .capacity_bytes
             .saturating_sub(kept_bytes)
-            .max(SPACE_BYTES_MIN)
+            .max(FULL_BYTES)
     }
 
     /// Records that a status request to `node`, sent at `asked`, has failed. A leader lets reports expire instead, so that a brief
     /// interruption fails no write.
     pub fn note_silent(&self, node: NodeId, asked: Instant) {
-        if !self.consensus.is_leader() {
-            self.peers.lock().retain(|id, (at, _)| *id != node || *at > asked);
-            *self.evaluation.lock() = None;
-        }
+        self.placement
+            .view
+            .update(node, |known| known.unanswered_at = Some(asked));
+        *self.evaluation.lock() = None;
     }
 
     /// Records that the disk of `node` refused a write: it counts as full until the next report.
     pub fn note_disk_full(&self, node: NodeId) {
         if node == self.consensus.id() {
             self.own.lock().has_content_space = false;
-        } else if let Some((_, space)) = self.peers.lock().get_mut(&node) {
-            space.has_content_space = false;
+        } else {
+            self.placement.view.update(node, |known| {
+                if let Some((_, space)) = &mut known.space {
+                    space.has_content_space = false;
+                }
+            });
         }
         *self.evaluation.lock() = None;
     }
@@ -236,7 +231,7 @@ impl SpaceMonitor {
     ///
     /// Every reporting holder and witness must have the space, not just a quorum, so that the queues still fit if a node fails.
     pub fn has_space_for_write_back(&self, reserved_bytes: u64) -> bool {
-        let (reports, queue_bytes) = (self.reports(), self.sessions() * QUEUE_BYTES_MAX);
+        let (reports, queue_bytes) = (&self.view().present, self.sessions() * QUEUE_BYTES_MAX);
         let reserved_bytes = self.reserved_bytes().saturating_add(reserved_bytes);
         reports.holders_keep_free(queue_bytes, reserved_bytes, self.accepted_bytes())
             && reports.witnesses_keep_free(queue_bytes, self.accepted_bytes())
@@ -246,7 +241,7 @@ impl SpaceMonitor {
     /// Whether every node that receives chunks has enough space to store them before the leader has admitted them.
     pub fn is_plentiful(&self) -> bool {
         let (reports, bytes) = (
-            self.reports(),
+            &self.view().present,
             self.sessions() * (QUEUE_BYTES_MAX + UNADMITTED_BYTES_MAX),
         );
         reports.holders_keep_free(bytes, self.reserved_bytes(), self.accepted_bytes())
@@ -258,25 +253,20 @@ impl SpaceMonitor {
         self.decide(|reports| reports.keeping_free(bytes, self.accepted_bytes())) != QuorumSpace::Full
     }
 
-    /// Whether writes are limited by disks that are lost or hold no old file data, so that deleting snapshots would not help.
-    pub fn is_bound_elsewhere(&self) -> bool {
-        let reports = self.reports();
-        reports.is_bound_by_witness()
-            || reports.is_bound_by_log()
-            || reports.is_bound_by_lost_disk(|| self.recovery.referenced_bytes())
-    }
-
     /// Returns why writes fail with ENOSPC, if they do.
     pub fn why_full(&self) -> Option<&'static str> {
         (!self.quorum_has_space()).then(|| {
-            let reports = self.reports();
-            if reports.is_bound_by_witness() {
+            let present = &self.view().present;
+            if self.judge(SpaceView::is_short) {
+                "the disks of too many nodes are full: no quorum has free space"
+            } else if present.forecast.needs_witness {
                 "a data node is unreachable, and the witness that stores new data in its place is full: \
                  start that node, or give the witness more space"
-            } else if reports.is_bound_by_log() {
+            } else if present.lacks_log_space() && present.forecast.data_bytes >= AMPLE_BYTES {
                 "the disks with the log and the metadata of too many voters are full: free space beside their data directories"
             } else {
-                "the disks of too many nodes are full: no quorum has free space"
+                "the disks of too many nodes are full while other nodes or disks are absent: bring those back, or give them up with \
+                 `quorumfs members remove` or `quorumfs disk forget`"
             }
         })
     }
@@ -366,7 +356,7 @@ impl SpaceMonitor {
 
     fn decide(&self, as_leader: impl FnOnce(&Reports) -> QuorumSpace) -> QuorumSpace {
         if self.consensus.is_leader() {
-            return as_leader(&self.reports());
+            return as_leader(&self.view().present);
         }
         let leader = self.consensus.leader().map(|member| member.id);
         match &*self.leader_report.lock() {
@@ -377,26 +367,38 @@ impl SpaceMonitor {
         }
     }
 
-    /// Returns the reports that have not expired, including this node's.
-    fn reports(&self) -> Arc<Reports> {
+    /// Evaluates the reports, including this node's.
+    fn view(&self) -> Arc<SpaceView> {
         let is_leader = self.consensus.is_leader();
         let is_new_leader = is_leader && self.leading_since.lock().is_none_or(is_fresh);
         let mut evaluation = self.evaluation.lock();
         // A new leader must not decide on what it concluded as a follower.
         if let Some((at, reports)) = &*evaluation
             && at.elapsed() < EVALUATION_AGE_MAX
-            && reports.is_new_leader == is_new_leader
+            && reports.present.is_new_leader == is_new_leader
         {
             return Arc::clone(reports);
         }
         let quorum = self.placement.quorum();
         let mut nodes = BTreeMap::from([(self.consensus.id(), self.own())]);
-        for (id, (at, space)) in self.peers.lock().iter() {
-            if quorum.members.contains(id) && (!is_leader || is_fresh(*at)) {
-                nodes.insert(*id, *space);
-            }
+        let mut last_known = BTreeMap::from([(self.consensus.id().slot, self.own())]);
+        let placement = self.placement.snapshot();
+        for (id, known) in self.placement.view.of(&quorum.members) {
+            let Some((at, space)) = known.space.filter(|_| !placement.is_replaced(id)) else {
+                continue;
+            };
+            last_known.insert(id.slot, space);
+            let is_current = if is_leader {
+                is_fresh(at)
+            } else {
+                at.elapsed() < FOLLOWER_REPORT_AGE_MAX && known.unanswered_at < Some(at)
+            };
+            nodes.extend(is_current.then_some((id, space)));
         }
-        let reports = Arc::new(Reports::new(quorum, self.spread(), nodes, is_new_leader));
+        let reports = Arc::new(SpaceView::new(
+            Reports::new(quorum, self.spread(), nodes, is_new_leader),
+            &last_known,
+        ));
         *evaluation = Some((Instant::now(), Arc::clone(&reports)));
         reports
     }
@@ -421,7 +423,13 @@ impl SpaceMonitor {
         if self.placement.feature_level() >= quorumfs_proto::level::LAYOUT {
             return Vec::new();
         }
-        let mut all = Vec::from_iter(self.reports().nodes.values().map(|space| space.available_bytes));
+        let mut all = Vec::from_iter(
+            self.view()
+                .present
+                .nodes
+                .values()
+                .map(|space| space.available_bytes),
+        );
         all.sort_unstable();
         all
     }
@@ -436,7 +444,7 @@ impl SpaceMonitor {
             }
         };
         let (before, available_bytes) = (self.own(), space.space_bytes);
-        let needed = |had_space| if had_space { SPACE_BYTES_MIN } else { RESUME_BYTES };
+        let needed = |had_space| if had_space { FULL_BYTES } else { RESUME_BYTES };
         let has_content_space = available_bytes >= needed(before.has_content_space);
         let disks = self.content.list();
         let home = disks.iter().find(|disk| disk.is_home);
@@ -476,7 +484,7 @@ impl SpaceMonitor {
         if own.has_space() || self.quorum_space_now(0) != QuorumSpace::Available {
             return;
         }
-        let better = self.reports().better_leaders(&own);
+        let better = self.view().present.better_leaders(&own);
         if better.is_empty() {
             return;
         }
@@ -494,9 +502,9 @@ impl SpaceMonitor {
     /// Polls the peers that are full or whose reports are at least `age_max` old.
     async fn ask_peers(&self, age_max: Duration) {
         let has_report = |id| {
-            self.peers
-                .lock()
-                .get(&id)
+            self.placement
+                .view
+                .update(id, |known| known.space)
                 .is_some_and(|(at, space)| space.has_space() && at.elapsed() < age_max)
         };
         let mut members = self.consensus.members();
@@ -517,7 +525,7 @@ impl SpaceMonitor {
     }
 
     async fn ask(&self, member: Member) {
-        if let Ok(peer) = self.transport.peer(&member, Purpose::Control) {
+        if let Ok(peer) = self.transport.member(&member, Purpose::Control) {
             let status = self.poll(member.id, peer, wire::NodeStatusRequest { brief: true });
             // The health monitor reports peers that are down.
             let _ = tokio::time::timeout(Duration::from_millis(CHECK_INTERVAL_MS), status).await;
@@ -553,12 +561,9 @@ impl SpaceMonitor {
             has_metadata_reserve: status.has_metadata_reserve,
             has_lost_disk: omits_disk(status.capacity_bytes, disks),
         };
-        {
-            let mut peers = self.peers.lock();
-            if peers.get(&node).is_none_or(|(known, _)| *known <= at) {
-                peers.insert(node, (at, space));
-            }
-        }
+        self.placement.view.update(node, |known| {
+            known.space = known.space.filter(|(newer, _)| *newer > at).or(Some((at, space)))
+        });
         *self.evaluation.lock() = None;
         if self.consensus.leader().is_some_and(|leader| leader.id == node) {
             let mut report = self.leader_report.lock();
@@ -571,6 +576,19 @@ impl SpaceMonitor {
         }
         Ok(status)
     }
+}
+
+/// Whether one of a node's `disks`, given by state and size, is lost or has returned after `capacity_bytes` was measured.
+fn omits_disk<'a>(capacity_bytes: u64, disks: impl Iterator<Item = (&'a str, u64)>) -> bool {
+    let mut active_bytes = 0_u64;
+    for (state, bytes) in disks {
+        if state == DiskState::Missing.name() || state == DiskState::Failed.name() {
+            return true;
+        } else if state == DiskState::Active.name() {
+            active_bytes = active_bytes.saturating_add(bytes);
+        }
+    }
+    active_bytes > capacity_bytes
 }
 
 /// Returns the bytes that new data leaves free on a disk of `capacity_bytes`.

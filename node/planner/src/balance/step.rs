@@ -22,6 +22,8 @@ const GOLDEN_RATIO: u16 = 40_503;
 pub struct Conditions {
     /// The number of groups that each member has room for. A member without an entry receives nothing.
     pub room: BTreeMap<Slot, usize>,
+    /// The part of that room which only groups that have lost a replica may use.
+    pub repair_room: BTreeMap<Slot, usize>,
     /// The members that do not respond.
     pub silent: BTreeSet<Slot>,
     /// How often the move of each group has stalled. Such groups go last, so that they cannot hold up the others.
@@ -99,9 +101,17 @@ pub fn next_step(
     }
     let mut room = BTreeMap::from_iter(conditions.room.iter().map(|(slot, room)| (*slot, *room as f64)));
     let mut plan = BTreeMap::new();
-    for (_, id, old, new) in moves {
+    for ((_, Reverse(danger), _), id, old, new) in moves {
+        let kept = |slot| {
+            conditions
+                .repair_room
+                .get(&slot)
+                .filter(|_| danger == 0)
+                .map_or(0.0, |room| *room as f64)
+        };
         if plan.len() < STEP_GROUPS_MAX
-            && transfers(old, new).all(|(slot, gain)| room.get(&slot).is_some_and(|room| *room >= gain))
+            && transfers(old, new)
+                .all(|(slot, gain)| room.get(&slot).is_some_and(|room| *room >= gain + kept(slot)))
         {
             transfers(old, new).for_each(|(slot, gain)| *room.entry(slot).or_default() -= gain);
             plan.insert(id, new.clone());

@@ -11,19 +11,18 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorumfs_metadata::{Freeing, LogBody, SnapshotSpace};
+use quorumfs_planner::gate::{self, SnapshotDeletion};
 use quorumfs_proto::limits::{KEEP_ALIVE_INTERVAL_MS, SESSION_TIMEOUT_MS};
 use quorumfs_proto::snapshot::{SnapshotId, SnapshotKind};
 use quorumfs_runtime::blocking;
 use tracing::{debug, warn};
 
-use super::{FREE_PART_MIN, PAUSE_PER_SCAN, POLL_INTERVAL, SnapshotKeeper, uptime};
+use super::{PAUSE_PER_SCAN, POLL_INTERVAL, SnapshotKeeper, uptime};
 use crate::leader::retention::{Ages, select_useful};
 use crate::replication::space::Outlook;
 
 /// The interval between rounds while writes wait.
 const URGENT_INTERVAL: Duration = Duration::from_millis(100);
-/// The least that is freed for a waiting write. A full node needs this much to accept data again.
-const STEP_BYTES_MIN: u64 = 16 << 20;
 /// Maximum time by which readers delay a deletion.
 const READER_GRACE: Duration = Duration::from_secs(3);
 /// Maximum time to wait for the space of deleted files before deleting snapshots. In a busy cluster, some file is always being
@@ -43,6 +42,9 @@ const OVERDUE: Range<Duration> = Duration::from_secs(2)..Duration::from_millis(S
 const COMPACTION_DELAY: Duration = Duration::from_secs(7);
 /// While writes wait, the history is scanned again after this multiple of the last scan's duration.
 const URGENT_PAUSE_PER_SCAN: u32 = 4;
+
+/// At least one snapshot whose deletion frees space, and the permit for that.
+type Selection = Option<(BTreeSet<SnapshotId>, SnapshotDeletion)>;
 
 /// The state that a leader keeps from round to round.
 #[derive(Default)]
@@ -88,7 +90,8 @@ impl SnapshotKeeper {
             };
             let _ = tokio::time::timeout(interval, demand.arrival()).await;
             let began = Instant::now();
-            let is_pressed = demand.has_waiters() || self.is_short_of_space();
+            let is_pressed =
+                demand.has_waiters() || self.is_short_of_space() || self.shortage(None).is_some();
             if is_pressed {
                 let _ = tokio::time::timeout(URGENT_INTERVAL, self.sweeper.hurry()).await;
             } else {
@@ -122,36 +125,33 @@ impl SnapshotKeeper {
         }
         let is_returning = is_pressed && self.is_space_returning(rounds)?;
         let is_overdue = is_pressed && self.is_release_overdue(rounds)?;
-        let (mut selected, mut cause, mut ages) = (BTreeSet::new(), "space is low", Ages::Observed);
+        let (mut selected, mut ages) = (None, Ages::Observed);
         if is_pressed {
             selected = self.select_for_space(Ages::Observed).await?;
         }
         self.is_exhausted
-            .store(is_pressed && selected.is_empty(), Ordering::Relaxed);
-        if selected.is_empty() && is_overdue {
+            .store(is_pressed && selected.is_none(), Ordering::Relaxed);
+        if selected.is_none() && is_overdue {
             return Ok(Outlook::Freeing);
         }
-        if selected.is_empty() && self.space.demand.has_waiters() && self.is_date_confirmed() {
+        if selected.is_none() && self.space.demand.has_waiters() && self.is_date_confirmed() {
             // As a last resort before a write fails, measure the ages of snapshots by the date instead of the observed time.
             selected = self.select_for_space(Ages::ByDate).await?;
-            if !selected.is_empty() {
+            if selected.is_some() {
                 ages = Ages::ByDate;
             }
         }
-        if selected.is_empty() {
-            (selected, cause) = (
-                self.select_for_cap().await?,
-                "automatic snapshots exceed their cap",
-            );
+        if selected.is_none() {
+            selected = self.select_for_cap().await?;
         }
-        if selected.is_empty() {
+        let Some((selected, permit)) = selected else {
             rounds.delayed_since = None;
             return Ok(if is_returning || !is_pressed {
                 Outlook::Uncertain
             } else {
                 Outlook::Exhausted
             });
-        }
+        };
         if ages == Ages::ByDate && !self.is_date_steady() {
             // The write waits until the date has either lasted or been corrected.
             return Ok(Outlook::Freeing);
@@ -173,10 +173,10 @@ impl SnapshotKeeper {
         let seen_bytes = self.space.supplied_bytes();
         for id in selected {
             // Without this snapshot, the others may free nothing. The next round selects again.
-            let Some(name) = self.delete(id, ages).await? else {
+            let Some(name) = self.delete(id, ages, permit).await? else {
                 break;
             };
-            warn!(snapshot = %name, "a snapshot was deleted early because {cause}");
+            warn!(snapshot = %name, permit.capacity_bytes, permit.free_bytes, permit.wanted_bytes, "a snapshot was deleted early because {}", permit.cause);
             deleted.insert(id);
         }
         let freed_bytes = figures.freed_by(|id| deleted.contains(&id)).data_bytes();
@@ -222,10 +222,12 @@ impl SnapshotKeeper {
             || self.sweeper.is_freeing())
     }
 
-    async fn select_for_space(&self, ages: Ages) -> anyhow::Result<BTreeSet<SnapshotId>> {
-        let is_in_vain = self.space.is_bound_elsewhere() && !self.is_short_of_space();
+    async fn select_for_space(&self, ages: Ages) -> anyhow::Result<Selection> {
+        let is_in_vain = self
+            .shortage(self.space.demand.largest_within(u64::MAX))
+            .is_none();
         if is_in_vain || self.deletable(&self.retention()?, ages).is_empty() {
-            return Ok(BTreeSet::new());
+            return Ok(None);
         }
         let demand = &self.space.demand;
         let figures = self
@@ -237,28 +239,24 @@ impl SnapshotKeeper {
             .await?;
         // A scan can be long, so list the candidates again.
         let candidates = self.deletable(&self.retention()?, ages);
-        let (capacity_bytes, free_bytes) = self.space.quorum_bytes();
         let all = BTreeSet::from_iter(&candidates);
         let attainable_bytes =
             self.space.cluster_bytes().1 + figures.freed_by(|id| all.contains(&id)).data_bytes();
-        let margin_bytes = capacity_bytes / FREE_PART_MIN;
-        let goal_bytes = match demand.largest_within(attainable_bytes) {
-            // A second margin lets the writer continue while the next snapshots go.
-            Some(reserved_bytes) => reserved_bytes + 2 * margin_bytes,
-            None if ages == Ages::Observed && self.is_short_of_space() => margin_bytes,
-            None => return Ok(BTreeSet::new()),
-        };
-        select(
-            figures,
-            candidates,
-            goal_bytes.saturating_sub(free_bytes).max(STEP_BYTES_MIN),
-        )
-        .await
+        let waiting = demand.largest_within(attainable_bytes);
+        let permit = self
+            .shortage(waiting)
+            .filter(|_| ages == Ages::Observed || waiting.is_some());
+        select(figures, candidates, permit).await
     }
 
-    async fn select_for_cap(&self) -> anyhow::Result<BTreeSet<SnapshotId>> {
-        if self.excess_bytes(&self.figures()).is_none() {
-            return Ok(BTreeSet::new());
+    fn shortage(&self, waiting: Option<u64>) -> Option<SnapshotDeletion> {
+        self.space
+            .judge(|view, claims| gate::shortage(view, claims, waiting))
+    }
+
+    async fn select_for_cap(&self) -> anyhow::Result<Selection> {
+        if self.over_cap(&self.figures()).is_none() {
+            return Ok(None);
         }
         let figures = self.count(PAUSE_PER_SCAN).await?;
         let retention = self.retention()?;
@@ -269,8 +267,8 @@ impl SnapshotKeeper {
                 .map(|snapshot| snapshot.id),
         );
         candidates.retain(|id| automatic.contains(id));
-        let excess_bytes = self.excess_bytes(&figures).unwrap_or(0);
-        select(figures, candidates, excess_bytes).await
+        let permit = self.over_cap(&figures);
+        select(figures, candidates, permit).await
     }
 
     /// Prunes the history if snapshots were deleted. Returns whether it did.
@@ -306,8 +304,10 @@ impl SnapshotKeeper {
 async fn select(
     figures: Arc<SnapshotSpace>,
     candidates: Vec<SnapshotId>,
-    wanted_bytes: u64,
-) -> anyhow::Result<BTreeSet<SnapshotId>> {
+    permit: Option<SnapshotDeletion>,
+) -> anyhow::Result<Selection> {
+    let Some(permit) = permit else { return Ok(None) };
     let freed_by = move |set: &BTreeSet<SnapshotId>| figures.freed_by(|id| set.contains(&id)).total_bytes();
-    Ok(blocking(move || select_useful(&candidates, wanted_bytes, freed_by)).await?)
+    let selected = blocking(move || select_useful(&candidates, permit.wanted_bytes, freed_by)).await?;
+    Ok((!selected.is_empty()).then_some((selected, permit)))
 }

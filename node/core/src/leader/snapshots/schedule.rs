@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorumfs_metadata::{ClockReading, LogBody, ObservedClock, ScheduleState, View, level};
+use quorumfs_planner::gate;
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::snapshot::{Schedule, SnapshotAction, SnapshotKind};
 use tracing::{debug, info, warn};
@@ -179,6 +180,9 @@ impl SnapshotKeeper {
     }
 
     async fn expire(&self, retention: &Retention, ages: Ages, done: &mut Done) -> anyhow::Result<()> {
+        let Some(permit) = self.space.judge(gate::expiry) else {
+            return Ok(());
+        };
         let mut expired = retention.expired(ages);
         let protections = retention.protections(Ages::Observed);
         let mut by_date = retention.expired(Ages::ByDate).into_iter();
@@ -194,7 +198,7 @@ impl SnapshotKeeper {
         self.read_at.lock().retain(|_, at| uptime() < *at + IN_USE_FOR);
         for id in expired {
             if !self.read_at.lock().contains_key(&id) {
-                self.delete(id, ages).await?;
+                self.delete(id, ages, permit).await?;
             }
         }
         Ok(())

@@ -73,7 +73,14 @@ impl WritePath {
         reserved_bytes: u64,
         has_reserved: impl Fn() -> bool,
     ) -> bool {
-        let free_bytes = || self.space.quorum_bytes().1;
+        let free_bytes = || {
+            self.space.judge(|view, claims| {
+                view.present
+                    .forecast
+                    .data_bytes
+                    .saturating_sub(claims.reserved_bytes)
+            })
+        };
         let fits = || {
             if reserved_bytes == 0 {
                 self.has_space(session, &has_reserved)

@@ -166,7 +166,10 @@ impl Replicator {
         let member = |node: &NodeId| members.iter().find(|member| member.id == *node).cloned();
         let (snapshot, suspects) = (self.placement.snapshot(), self.suspects.present());
         // Otherwise a write would wait for a machine without power each time that the suspicion expires.
-        for node in suspects.intersection(&self.placement.silent()) {
+        for node in suspects
+            .iter()
+            .filter(|node| self.placement.view.silence_of(**node).is_some())
+        {
             self.suspects.add(*node);
         }
         let layout = snapshot.newest().filter(|_| !snapshot.is_everywhere());

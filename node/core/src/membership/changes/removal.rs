@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use quorumfs_planner::departure::{shortfall_bytes, with_leaving};
 use quorumfs_planner::quorum::has_dominant_zone;
+use quorumfs_planner::thresholds::BACKGROUND_PERCENT;
 use quorumfs_planner::voters;
 use quorumfs_proto::layout::{LayoutTable, Slot};
 use tracing::info;
@@ -148,7 +149,7 @@ impl MembershipChanges {
                         "node {slot} has not reported its size yet: check that it runs, or remove it too"
                     )));
                 }
-                self.require_capacity(&with_leaving(&table, &departing))?;
+                self.require_capacity(&table, &departing)?;
                 info!(?slots, "the removal of nodes has begun");
                 let mut departures = self.departures.lock();
                 departures.requested.extend(slots);
@@ -178,8 +179,9 @@ impl MembershipChanges {
         }
     }
 
-    /// Checks that the members that stay in `after` can hold the data.
-    fn require_capacity(&self, after: &LayoutTable) -> Result<(), ChangeError> {
+    /// Checks that the members that are not `departing` can hold the data.
+    fn require_capacity(&self, table: &LayoutTable, departing: &BTreeSet<Slot>) -> Result<(), ChangeError> {
+        let after = &with_leaving(table, departing);
         let members = self.member_slots();
         if !after
             .members
@@ -192,7 +194,17 @@ impl MembershipChanges {
             ));
         }
         let copies = self.copies_in(after);
-        match shortfall_bytes(after, copies, self.recovery.status().referenced_bytes) {
+        let claims = self.health.space.claims();
+        // Removing dead members is a repair, which may use more space than a planned move.
+        let (data_bytes, free_percent) = if departing.iter().any(|slot| self.responds(*slot)) {
+            (claims.referenced_bytes, BACKGROUND_PERCENT)
+        } else {
+            (
+                claims.referenced_bytes.saturating_sub(claims.reclaimable_bytes),
+                0,
+            )
+        };
+        match shortfall_bytes(after, copies, data_bytes, free_percent) {
             0 => Ok(()),
             bytes => Err(ChangeError::Refused(format!(
                 "the remaining nodes lack {} of space for {copies} replicas of the data: first add a node or a disk, delete \

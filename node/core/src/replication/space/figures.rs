@@ -5,12 +5,11 @@
 
 use std::sync::atomic::Ordering;
 
+use quorumfs_planner::space::{Claims, SpaceView};
+use quorumfs_proto::limits::QUEUE_BYTES_MAX;
 use serde::Serialize;
 
 use super::SpaceMonitor;
-
-/// The free space that is assumed on a lost disk. Its size is unknown, and too low a guess would delete snapshots.
-const LOST_DISK_BYTES: u64 = 1 << 56;
 
 /// The space of the whole cluster, in bytes of file data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -35,9 +34,9 @@ pub struct ClusterSpace {
 impl SpaceMonitor {
     /// Returns the space of the cluster.
     pub fn figures(&self) -> ClusterSpace {
-        let (forecast, reserved_bytes) = (self.reports().forecast, self.reserved_bytes());
+        let (forecast, reserved_bytes) = (self.view().present.forecast, self.reserved_bytes());
         let available_bytes = forecast.available_bytes(reserved_bytes);
-        let used_bytes = self.stored_bytes(forecast.stored_bytes) + reserved_bytes.min(forecast.data_bytes);
+        let used_bytes = self.judge(SpaceView::stored_bytes) + reserved_bytes.min(forecast.data_bytes);
         ClusterSpace {
             capacity_bytes: used_bytes.saturating_add(available_bytes),
             available_bytes,
@@ -55,25 +54,26 @@ impl SpaceMonitor {
         (figures.capacity_bytes, figures.available_bytes)
     }
 
-    /// Like [`SpaceMonitor::cluster_bytes`], but counts all that fits until too many data members are full. One full node, a small
-    /// witness or a lost disk does not make this low.
-    pub fn quorum_bytes(&self) -> (u64, u64) {
-        let reports = self.reports();
-        let mut forecast = reports.forecast;
-        if reports.is_bound_by_lost_disk(|| self.recovery.referenced_bytes()) {
-            forecast.data_bytes = forecast.data_bytes.saturating_add(LOST_DISK_BYTES);
+    /// Returns what uses or claims the space.
+    pub fn claims(&self) -> Claims {
+        Claims {
+            referenced_bytes: self.recovery.referenced_bytes(),
+            reclaimable_bytes: self.reclaimable_bytes.load(Ordering::Relaxed),
+            reserved_bytes: self.reserved_bytes(),
+            queue_bytes: self.sessions() * QUEUE_BYTES_MAX,
+            accepted_bytes: self.accepted_bytes(),
         }
-        (
-            self.stored_bytes(forecast.stored_bytes)
-                .saturating_add(forecast.data_bytes),
-            forecast.data_bytes.saturating_sub(self.reserved_bytes()),
-        )
+    }
+
+    /// Applies one of the planner's rules to what is known now.
+    pub fn judge<T>(&self, rule: impl FnOnce(&SpaceView, &Claims) -> T) -> T {
+        rule(&self.view(), &self.claims())
     }
 
     /// Like [`SpaceMonitor::cluster_bytes`], but counts the space of unprotected snapshots as free if writes can have it.
     pub fn usable_bytes(&self) -> (u64, u64) {
         let (capacity_bytes, free_bytes) = self.cluster_bytes();
-        if self.is_bound_elsewhere() {
+        if !self.judge(SpaceView::can_reclaim) {
             return (capacity_bytes, free_bytes);
         }
         let reclaimable_bytes = self.reclaimable_bytes.load(Ordering::Relaxed);
@@ -90,15 +90,10 @@ impl SpaceMonitor {
 
     /// Returns a number that grows by the space that is freed, even if writes take that space immediately.
     pub fn supplied_bytes(&self) -> u64 {
-        self.reports()
+        self.view()
+            .present
             .forecast
             .data_bytes
             .saturating_add(self.own().accepted_before)
-    }
-
-    /// Returns the file data in the cluster. The `reported_bytes` omit what silent and incomplete members should hold, and the
-    /// metadata omits chunks that are not committed or not swept yet.
-    fn stored_bytes(&self, reported_bytes: u64) -> u64 {
-        reported_bytes.max(self.recovery.referenced_bytes())
     }
 }

@@ -1,4 +1,4 @@
-//! Decides from the reports of the nodes whether writes fit. Does no I/O.
+//! Decides from the reports of the nodes whether writes fit.
 //!
 //! A write needs space for the log on a majority of the voters, and space for file data on enough members for P2. These can be
 //! different nodes. No decision here visits the groups of the layout.
@@ -6,23 +6,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorumfs_planner::capacity::{Forecast, MemberSpace, forecast};
-use quorumfs_planner::quorum::ContentQuorum;
-use quorumfs_planner::spread::Spread;
 use quorumfs_proto::NodeId;
 
-use crate::disks::DiskState;
-
-/// Headroom beyond the reserved space, for growth of the log and the metadata.
-const OTHER_GROWTH_BYTES: u64 = 80 << 20;
-/// Free space for file data that the log would not lack if it were on the same disks.
-const AMPLE_BYTES: u64 = 1 << 30;
+use crate::capacity::{Forecast, MemberSpace, forecast};
+use crate::quorum::ContentQuorum;
+use crate::spread::Spread;
+use crate::thresholds::GROWTH_BYTES;
 
 /// Disk space of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeSpace {
     /// The value of this node's `accepted_bytes` counter when it requested the report.
-    pub(super) accepted_before: u64,
+    pub accepted_before: u64,
     /// Total size of the disks that accept file data.
     pub capacity_bytes: u64,
     /// Bytes available for file data.
@@ -54,32 +49,19 @@ impl NodeSpace {
     }
 }
 
-/// Whether one of a node's `disks`, given by state and size, is lost or has returned after `capacity_bytes` was measured.
-pub(super) fn omits_disk<'a>(capacity_bytes: u64, disks: impl Iterator<Item = (&'a str, u64)>) -> bool {
-    let mut active_bytes = 0_u64;
-    for (state, bytes) in disks {
-        if state == DiskState::Missing.name() || state == DiskState::Failed.name() {
-            return true;
-        } else if state == DiskState::Active.name() {
-            active_bytes = active_bytes.saturating_add(bytes);
-        }
-    }
-    active_bytes > capacity_bytes
-}
-
 /// Returns the free space that guarantees `bytes` of future writes.
 fn with_headroom(bytes: u64) -> u64 {
     // Allow one sixteenth for the storage overhead of chunks.
     if bytes == 0 {
         0
     } else {
-        bytes.saturating_add(bytes / 16 + OTHER_GROWTH_BYTES)
+        bytes.saturating_add(bytes / 16 + GROWTH_BYTES)
     }
 }
 
 /// Whether enough nodes have free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum QuorumSpace {
+pub enum QuorumSpace {
     /// Enough nodes have space.
     Available,
     /// Enough nodes are reachable, and too few of them have space.
@@ -89,17 +71,21 @@ pub(super) enum QuorumSpace {
 }
 
 /// The recent reports of the members, and the layout to which they apply.
-pub(super) struct Reports {
-    quorum: ContentQuorum,
-    spread: Arc<Spread>,
+pub struct Reports {
+    pub(crate) quorum: ContentQuorum,
+    pub(crate) spread: Arc<Spread>,
+    /// The members that have reported.
     pub nodes: BTreeMap<NodeId, NodeSpace>,
+    /// Whether this node has only just begun to lead.
     pub is_new_leader: bool,
     /// Whether some members have not reported to this new leader yet, and count as having space.
     awaits_more: bool,
+    /// What fits on these members.
     pub forecast: Forecast,
 }
 
 impl Reports {
+    /// Evaluates the reports of `nodes`.
     pub fn new(
         quorum: ContentQuorum,
         spread: Arc<Spread>,
@@ -155,7 +141,7 @@ impl Reports {
     }
 
     /// Whether the home disks of too many voters are full.
-    fn lacks_log_space(&self) -> bool {
+    pub fn lacks_log_space(&self) -> bool {
         self.for_log(|space| space.has_log_space) == QuorumSpace::Full
     }
 
@@ -198,37 +184,6 @@ impl Reports {
         witnesses.all(|(_, space)| space.has_log_space && space.keeps_free(bytes, accepted_bytes))
     }
 
-    /// Whether writes depend on a witness, and no data member is full.
-    pub fn is_bound_by_witness(&self) -> bool {
-        self.forecast.needs_witness
-            && self
-                .nodes
-                .iter()
-                .all(|(id, space)| space.has_space() || self.is_witness(id))
-    }
-
-    /// Whether the home disks are full although other disks have space for file data.
-    pub fn is_bound_by_log(&self) -> bool {
-        self.forecast.data_bytes >= AMPLE_BYTES && self.lacks_log_space()
-    }
-
-    /// Whether writes depend on a member that has lost a disk, and lacks over a tenth of its share of the cluster's `referenced_bytes`,
-    /// which are 0 while unknown. Deleted data would be on that disk, or its space would go to the chunks that the member lacks.
-    pub fn is_bound_by_lost_disk(&self, referenced_bytes: impl Fn() -> u64) -> bool {
-        let awaits_disk = |id: &NodeId, space: &NodeSpace| {
-            space.has_lost_disk
-                && match referenced_bytes() {
-                    0 => true,
-                    bytes => space.stored_bytes < self.share_of(id, bytes) / 10 * 9,
-                }
-        };
-        self.nodes.iter().any(|(id, space)| awaits_disk(id, space))
-            && !self.quorum.is_enough(|id| {
-                self.nodes.get(id).is_some_and(|space| !awaits_disk(id, space))
-                    && (self.forecast.needs_witness || !self.is_witness(id))
-            })
-    }
-
     /// Returns the voters that should lead in place of a leader with `own` space, best first.
     pub fn better_leaders(&self, own: &NodeSpace) -> Vec<NodeId> {
         let is_ideal = |id: &NodeId, space: &NodeSpace| space.has_space() && !self.is_witness(id);
@@ -265,7 +220,7 @@ impl Reports {
         self.awaits_more || self.nodes.contains_key(id)
     }
 
-    fn is_witness(&self, id: &NodeId) -> bool {
+    pub(crate) fn is_witness(&self, id: &NodeId) -> bool {
         let record = self
             .quorum
             .table
@@ -280,16 +235,19 @@ impl Reports {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use quorumfs_proto::layout::{LayoutTable, MemberRecord};
 
     use super::QuorumSpace::{Available, Full, Unknown};
     use super::*;
-    use crate::numbered::{node, nodes};
+
+    pub fn node(slot: u16) -> NodeId {
+        NodeId { slot, incarnation: 1 }
+    }
 
     /// Each letter is a member: `r` has 1 GiB, `t` has 50 MiB, `f` is full, `c` has space only for content, `l` has space only for
     /// the log, and `s` is silent. With `holders`, the cluster has a table in which the members after that slot are witnesses.
-    fn reports(letters: &str, voter_sets: &[&[u16]], holders: Option<u16>) -> Reports {
+    pub fn reports(letters: &str, voter_sets: &[&[u16]], holders: Option<u16>) -> Reports {
         let count = letters.len() as u16;
         let space = |letter| NodeSpace {
             available_bytes: match letter {
@@ -310,7 +268,10 @@ mod tests {
             ..LayoutTable::default()
         };
         let quorum = ContentQuorum {
-            voter_sets: voter_sets.iter().map(|slots| nodes(slots)).collect(),
+            voter_sets: voter_sets
+                .iter()
+                .map(|slots| slots.iter().copied().map(node).collect())
+                .collect(),
             members: (1..=count).map(node).collect(),
             table: holders.map(|_| Arc::new(table)),
         };
@@ -327,7 +288,7 @@ mod tests {
         )
     }
 
-    const THREE: &[&[u16]] = &[&[1, 2, 3]];
+    pub const THREE: &[&[u16]] = &[&[1, 2, 3]];
     const FIVE: &[&[u16]] = &[&[1, 2, 3, 4, 5]];
     const JOINT: &[&[u16]] = &[&[1, 2, 3], &[1, 4, 5]];
 
@@ -373,10 +334,6 @@ mod tests {
         assert!(!pair("rst").witnesses_keep_free(32 << 20, 100 << 20));
         assert_eq!(pair("rst").beyond_reserved(500 << 20, 0), Available);
         assert_eq!(pair("rtt").beyond_reserved(500 << 20, 0), Full);
-        assert_eq!(
-            ["rsf", "fsf", "rff"].map(|letters| pair(letters).is_bound_by_witness()),
-            [true, false, false]
-        );
     }
 
     #[test]
@@ -389,22 +346,6 @@ mod tests {
             .expect("a report")
             .added_available_bytes = 1000 << 20;
         assert!(!reports.logs_keep_free(32 << 20));
-    }
-
-    #[test]
-    fn a_lost_disk_matters_while_writes_need_its_member_and_that_lacks_data() {
-        for (letters, holders, stored_bytes, expected) in [
-            ("frr", 2, 100, true),
-            ("frr", 2, 1000, false),
-            ("frr", 3, 100, false),
-            ("frs", 3, 100, true),
-        ] {
-            let mut reports = reports(letters, THREE, Some(holders));
-            assert!(!reports.is_bound_by_lost_disk(|| 1000));
-            let space = reports.nodes.get_mut(&node(1)).expect("a report");
-            (space.has_lost_disk, space.stored_bytes) = (true, stored_bytes);
-            assert_eq!(reports.is_bound_by_lost_disk(|| 1000), expected, "{letters}");
-        }
     }
 
     #[test]
