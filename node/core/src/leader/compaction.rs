@@ -156,6 +156,7 @@ impl Compactor {
                 continue;
             }
             if self.read_path.placement.feature_level() >= level::SPACE
+                && self.may_write()
                 && let Err(reason) = self.round(&mut schedule).await
             {
                 debug!(reason, "cannot compact now; the next round tries again");
@@ -296,7 +297,7 @@ impl Compactor {
         while let Some(next) = moves.pop() {
             // If clients have taken the space that the plan counted on, a new plan makes do with less.
             let lacks_space = spare_bytes > 0 && self.spare_bytes() == 0;
-            if !self.read_path.consensus.is_leader() || lacks_space || began.elapsed() > PLAN_AGE_MAX {
+            if !self.may_write() || lacks_space || began.elapsed() > PLAN_AGE_MAX {
                 has_found_work = true;
                 break;
             }
@@ -391,6 +392,11 @@ impl Compactor {
             .saturating_sub(space.capacity_bytes / 100 * BACKGROUND_PERCENT)
             / 2)
         .min(SPARE_BYTES_MAX)
+    }
+
+    /// A witness that stands in would store every rewritten chunk without freeing an old one, and its space belongs to the clients.
+    fn may_write(&self) -> bool {
+        self.read_path.consensus.is_leader() && !self.read_path.space.figures().needs_witness
     }
 
     fn view(&self) -> Result<View, String> {
