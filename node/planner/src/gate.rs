@@ -5,7 +5,12 @@
 //! - What is unknown is never evidence: not a member's silence, not a missing disk, and not an unverified replica.
 //! - While a disaster recovery [awaits](ContentQuorum::awaited) members, no snapshot or replica is deleted.
 
-use crate::quorum::ContentQuorum;
+use std::collections::BTreeSet;
+
+use quorumfs_proto::layout::Slot;
+use quorumfs_proto::{ChunkId, NodeId};
+
+use crate::quorum::{ContentQuorum, counts};
 use crate::reports::QuorumSpace;
 use crate::space::{Claims, SpaceView};
 use crate::thresholds::{RESUME_BYTES, SNAPSHOTS_PERCENT};
@@ -27,7 +32,9 @@ pub struct SnapshotDeletion {
 /// Permits deleting the snapshots whose time is up.
 pub fn expiry(view: &SpaceView, claims: &Claims) -> Option<SnapshotDeletion> {
     let (capacity_bytes, free_bytes) = view.capacity_and_free_bytes(claims);
-    ContentQuorum::awaited(&view.present.quorum)
+    view.present
+        .quorum
+        .awaited()
         .is_empty()
         .then_some(SnapshotDeletion {
             cause: "it has expired",
@@ -75,5 +82,88 @@ pub fn shortage(view: &SpaceView, claims: &Claims, waiting: Option<u64>) -> Opti
         cause,
         wanted_bytes: goal_bytes.saturating_sub(permit.free_bytes).max(RESUME_BYTES),
         ..permit
+    })
+}
+
+/// The permit to delete this node's replica of a live chunk.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct ReplicaDrop {
+    /// The chunk.
+    pub chunk: ChunkId,
+    /// The members that keep an intact replica.
+    pub holders: BTreeSet<NodeId>,
+}
+
+/// Returns the number of intact replicas below which the cluster never takes a chunk, if `replicas` are configured. Dead and joining
+/// members count, because neither a failure nor a half-finished change may lower it.
+pub fn replica_floor(quorum: &ContentQuorum, replicas: u8) -> usize {
+    let stores_data = |slot: &Slot| match &quorum.table {
+        Some(table) => table
+            .members
+            .get(slot)
+            .is_none_or(|record| counts(table, *slot) && !record.is_witness()),
+        None => true,
+    };
+    let data = BTreeSet::from_iter(
+        quorum
+            .members
+            .iter()
+            .map(|member| member.slot)
+            .filter(stores_data),
+    );
+    let majorities = quorum.voter_sets.iter().map(|voters| voters.len() / 2 + 1);
+    majorities.fold(replicas.into(), usize::max).min(data.len())
+}
+
+/// Permits deleting a replica of `chunk` if the other `holders` have verified theirs, and reach the [floor](replica_floor).
+pub fn drop_replica(
+    quorum: &ContentQuorum,
+    replicas: u8,
+    chunk: ChunkId,
+    mut holders: BTreeSet<NodeId>,
+) -> Option<ReplicaDrop> {
+    holders.retain(|node| quorum.table.as_ref().is_none_or(|table| counts(table, node.slot)));
+    let is_safe = holders.len() >= replica_floor(quorum, replicas)
+        && quorum.is_enough(|node| holders.contains(node))
+        && quorum.awaited().is_empty();
+    is_safe.then_some(ReplicaDrop { chunk, holders })
+}
+
+/// Where a chunk that could not be fetched may be. The members' responses together say the maximum of what each says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Whereabouts {
+    /// No member has an intact replica, and all their disks are present.
+    Nowhere,
+    /// It may be on a disk that is missing or has failed. Votes and moves do not wait for it, because they destroy nothing.
+    AbsentDisk,
+    /// A member has not responded.
+    Unknown,
+}
+
+/// The permit to take members out of the cluster.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Release {
+    /// The members.
+    pub slots: BTreeSet<Slot>,
+    /// Why the cluster can do without them.
+    pub evidence: &'static str,
+}
+
+/// Permits releasing `slots` after the other members have confirmed all their data, except `on_absent_disks` replicas.
+pub fn release_drained(slots: BTreeSet<Slot>, on_absent_disks: u64) -> Option<Release> {
+    (on_absent_disks == 0).then_some(Release {
+        slots,
+        evidence: "the other members have confirmed all data",
+    })
+}
+
+/// Permits releasing the `slots` that an administrator has declared lost. One that `responds` after all leaves in the usual way.
+pub fn release_lost(mut slots: BTreeSet<Slot>, responds: impl Fn(Slot) -> bool) -> Option<Release> {
+    slots.retain(|slot| !responds(*slot));
+    (!slots.is_empty()).then_some(Release {
+        slots,
+        evidence: "an administrator has accepted the loss",
     })
 }

@@ -288,7 +288,7 @@ impl ReadPath {
                     Ok(Some((node, Err(error)))) => {
                         pending.retain(|member| member.id != node);
                         debug!(chunk = %id, %error, "a peer could not serve a chunk");
-                        if let FetchError::NotFound { peer } | FetchError::Corrupt { peer, .. } = &error {
+                        if let FetchError::NotFound { peer, .. } | FetchError::Corrupt { peer, .. } = &error {
                             responded.push((*peer, error.clone()));
                         }
                         true

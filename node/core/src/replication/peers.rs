@@ -71,6 +71,8 @@ pub enum FetchError {
     NotFound {
         /// The peer that was called.
         peer: NodeId,
+        /// Whether one of its disks is missing or has failed.
+        lacks_disk: bool,
     },
     /// The replica is corrupt, was corrupted in transit, or differs from the metadata.
     #[error("the replica on node {peer} is corrupt: {what}")]
@@ -242,7 +244,10 @@ impl PeerChunks {
                     None => Err(corrupt("the response does not cover the requested range")),
                 }
             }
-            ChunkStatus::NotFound => Err(FetchError::NotFound { peer }),
+            ChunkStatus::NotFound => Err(FetchError::NotFound {
+                peer,
+                lacks_disk: answer.holders_unreachable,
+            }),
             ChunkStatus::Corrupt => Err(corrupt(&answer.detail)),
             status => Err(FetchError::Refused {
                 peer,

@@ -64,6 +64,8 @@ impl Survey {
 pub struct Secured {
     voters: Arc<BTreeSet<NodeId>>,
     term: u64,
+    /// The number of replicas that were excused because only an absent disk may have their chunk.
+    pub on_absent_disks: u64,
 }
 
 /// Makes surveys on the leader.
@@ -103,8 +105,18 @@ impl Surveyor {
         let (voters, term) = (Arc::new(voters.clone()), self.consensus.term());
         self.placement.require_also(&voters);
         let checked = tokio::time::timeout(STRICT_TIMEOUT, self.check_after_commands(&slots)).await;
-        checked.map_err(|_| "the members did not confirm their data in time")??;
-        let secured = Secured { voters, term };
+        let survey = checked.map_err(|_| "the members did not confirm their data in time")??;
+        let on_absent_disks = survey
+            .answers
+            .values()
+            .flatten()
+            .map(|lack| lack.on_absent_disks)
+            .sum();
+        let secured = Secured {
+            voters,
+            term,
+            on_absent_disks,
+        };
         self.recheck(&secured)?;
         Ok(secured)
     }
@@ -122,7 +134,7 @@ impl Surveyor {
         Ok(())
     }
 
-    async fn check_after_commands(&self, voters: &[Slot]) -> Result<(), String> {
+    async fn check_after_commands(&self, voters: &[Slot]) -> Result<Survey, String> {
         let table = self.placement.table().ok_or("the cluster has no layout table")?;
         self.consensus.drain_proposals().await;
         // The barrier covers the commands of earlier leaders.
@@ -134,7 +146,7 @@ impl Surveyor {
     }
 
     /// Returns as soon as the complete holders of each group are enough for `voters`.
-    async fn check_groups(&self, table: &LayoutTable, voters: &[Slot]) -> Result<(), String> {
+    async fn check_groups(&self, table: &LayoutTable, voters: &[Slot]) -> Result<Survey, String> {
         if !has_enough_holders(table, voters) {
             return Err("some data has yet to be copied to other members".into());
         }
@@ -151,7 +163,7 @@ impl Surveyor {
             if groups
                 .all(|(id, group)| is_group_durable(table, voters, group, |slot| survey.has_group(slot, id)))
             {
-                return Ok(());
+                return Ok(survey);
             }
         }
         Err(survey.describe_gaps())
@@ -200,6 +212,7 @@ impl Surveyor {
             chunks: answer.missing,
             bytes: answer.missing_bytes,
             groups,
+            on_absent_disks: answer.on_absent_disks,
         })
     }
 }

@@ -379,6 +379,7 @@ impl Peer for PeerService {
             through_index,
             missing: lack.chunks,
             missing_bytes: lack.bytes,
+            on_absent_disks: lack.on_absent_disks,
             incomplete_groups: lack.groups.into_iter().map(u32::from).collect(),
         }))
     }

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use quorumfs_planner::balance::{Goal, replica_count};
 use quorumfs_planner::departure::has_groups;
+use quorumfs_planner::gate::{self, Release};
 use quorumfs_planner::voters;
 use quorumfs_proto::FsError;
 use quorumfs_proto::layout::{LayoutChange, LayoutTable, MemberRecord, Participation, Slot};
@@ -152,11 +153,16 @@ impl MembershipChanges {
         if voters.len() == 1 {
             self.require_second_replica(table, &drained).await?;
         }
-        let _secured = self
+        let secured = self
             .surveyor
             .secure(&voters)
             .await
             .map_err(ChangeError::Unavailable)?;
+        let release = gate::release_drained(drained, secured.on_absent_disks).ok_or_else(|| {
+            ChangeError::Unavailable(
+"a missing or failed disk may have the only replica of some data: bring it back, or give it up with \
+                 `quorumfs disk forget`".to_string())
+        })?;
         let _turn = self.changing.lock().await;
         if self
             .latest_table()
@@ -165,8 +171,8 @@ impl MembershipChanges {
         {
             return Ok(());
         }
-        self.remove_slots(&drained).await?;
-        for slot in drained {
+        self.release(&release).await?;
+        for slot in release.slots {
             self.change_record(slot, |_| None).await?;
         }
         Ok(())
@@ -202,12 +208,8 @@ impl MembershipChanges {
     /// such records too.
     async fn forget_lost(&self, table: &LayoutTable) -> Result<(), ChangeError> {
         let _turn = self.changing.lock().await;
-        let mut lost = &self.departures.lock().lost & &leaving_in(table);
-        // A member that has come back after all leaves in the usual way.
-        lost.retain(|slot| !self.responds(*slot));
-        if !lost.is_empty() {
-            self.remove_slots(&lost).await?;
-        }
+        let lost = &self.departures.lock().lost & &leaving_in(table);
+        self.release_lost(lost).await?;
         let members = self.member_slots();
         for (slot, record) in table.members.iter().filter(|(slot, _)| !members.contains(slot)) {
             if !has_groups(table, *slot) {
@@ -219,12 +221,20 @@ impl MembershipChanges {
         Ok(())
     }
 
-    pub(super) async fn remove_slots(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
+    /// Removes learners that an administrator has declared lost. The caller must hold the turn.
+    pub(super) async fn release_lost(&self, slots: BTreeSet<Slot>) -> Result<(), ChangeError> {
+        match gate::release_lost(slots, |slot| self.responds(slot)) {
+            Some(release) => self.release(&release).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn release(&self, Release { slots, evidence, .. }: &Release) -> Result<(), ChangeError> {
         let mut learners = BTreeSet::from_iter(self.consensus.members().iter().map(|member| member.id));
         learners.retain(|learner| slots.contains(&learner.slot));
         self.consensus.remove_learners(learners).await?;
         self.departures.lock().lost.retain(|slot| !slots.contains(slot));
-        info!(?slots, "nodes have left the cluster");
+        info!(?slots, evidence, "nodes have left the cluster");
         Ok(())
     }
 

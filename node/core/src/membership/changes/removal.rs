@@ -74,7 +74,7 @@ impl MembershipChanges {
                 .iter()
                 .all(|voter| !slots.contains(&voter.slot))
         {
-            return self.remove_slots(&slots).await.map(|()| None);
+            return self.release_lost(slots).await.map(|()| None);
         }
         Err(ChangeError::Unavailable(
 "nodes can be removed once all members run this release: upgrade or start them, replace a dead voter in its \

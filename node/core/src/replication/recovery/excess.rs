@@ -1,6 +1,7 @@
 //! Deletes excess replicas: chunks that this node holds although the placement assigns them to other nodes. They arise when an
 //! assigned node is unreachable, when data arrives inline in a log entry, or when the placement changes. An excess replica is deleted
-//! when every assigned node confirms that it has the chunk on disk under the same placement, and if these nodes form a quorum.
+//! when every assigned node confirms that it has the chunk on disk under the same placement, has verified its checksum, and
+//! the [`gate`] finds these replicas enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,19 +9,20 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quorumfs_proto::{ChunkId, NodeId};
+use quorumfs_planner::gate::{self, ReplicaDrop};
+use quorumfs_proto::{ChunkId, Member, NodeId};
 use tokio::sync::Notify;
 use tracing::{debug, info, warn};
 
 use super::{PAGE_CHUNKS, Recovery};
-use crate::replication::peers::HELD_IDS_MAX;
+use crate::replication::peers::{HELD_IDS_MAX, ReplicaCheck, VERIFY_IDS_MAX};
 use crate::replication::placement::{Layout, PlacementSnapshot};
 use quorumfs_metadata::Failure;
 
 /// Maximum number of excess chunks that are tracked; a scan of the metadata finds the others.
 const EXCESS_CHUNKS_MAX: usize = 256 << 10;
 /// Chunks deleted in one step, during which queries of held chunks wait.
-const BATCH_CHUNKS: usize = 256;
+const BATCH_CHUNKS: usize = VERIFY_IDS_MAX;
 const _: () = assert!(BATCH_CHUNKS <= HELD_IDS_MAX);
 /// Delay before each round of deletions, because a new chunk takes a moment to reach its holders.
 const GATHER_MS: u64 = 1_000;
@@ -28,6 +30,18 @@ const GATHER_MS: u64 = 1_000;
 const RETRY_MS: u64 = 5_000;
 /// The pause after a scan as a multiple of its duration. Scans repeat for as long as too many excess replicas must be kept.
 const SCAN_REST_FACTOR: u32 = 20;
+
+/// Chunks with the nodes that should hold them.
+type Holders = BTreeMap<ChunkId, BTreeSet<NodeId>>;
+
+/// What a holder is asked to confirm.
+#[derive(Clone, Copy)]
+enum Check {
+    /// It has the chunk on disk under the placement with this epoch.
+    HeldUnder(u64),
+    /// Its replica matches the checksum.
+    Intact,
+}
 
 /// The known excess chunks.
 #[derive(Default)]
@@ -181,7 +195,11 @@ impl Recovery {
         let Some(layout) = snapshot.stable().filter(|layout| layout.nodes().contains(&own)) else {
             return Err("the members are changing".to_string());
         };
-        let confirmed = self.confirmed(excess, layout, snapshot.epoch, silent).await;
+        let permits = self.permits(excess, layout, snapshot.epoch, silent).await;
+        let confirmed = Vec::from_iter(permits.into_iter().map(|ReplicaDrop { chunk, holders, .. }| {
+debug!(target: "chunks", %chunk, ?holders, "the holders have verified the chunk of an excess replica");
+chunk
+}));
         let (recovery, epoch) = (Arc::clone(self), snapshot.epoch);
         let dropping = quorumfs_runtime::blocking(move || {
             let dropped = recovery
@@ -222,57 +240,67 @@ impl Recovery {
         Ok(excess)
     }
 
-    /// Returns the chunks in `ids` whose holders form a quorum and all confirm them under `epoch`. Nodes that do not respond are
-    /// added to `silent` and not asked again, so that their timeouts do not delay the chunks of other holders.
-    async fn confirmed(
+    /// Returns the permits for the chunks in `ids` that all their holders confirm under `epoch`.
+    async fn permits(
         &self,
         ids: Vec<ChunkId>,
         layout: &Layout,
         epoch: u64,
         silent: &mut BTreeSet<NodeId>,
-    ) -> Vec<ChunkId> {
-        let quorum = self.placement.quorum();
-        let mut queries: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
-        let mut unconfirmed: BTreeMap<ChunkId, usize> = BTreeMap::new();
-        for id in ids {
-            let holders = layout.holders(id);
-            // A group can name a slot that has no member, or members that are leaving or have moved to one zone.
-            let are_enough =
-                holders.len() >= layout.copies() && quorum.is_enough(|node| holders.contains(node));
-            if are_enough && holders.is_disjoint(silent) {
-                unconfirmed.insert(id, holders.len());
-                for holder in holders {
-                    queries.entry(holder).or_default().push(id);
-                }
-            }
+    ) -> Vec<ReplicaDrop> {
+        let permitted = |chunks: Holders| {
+            let (quorum, replicas) = (self.placement.quorum(), self.placement.replicas());
+            chunks
+                .into_iter()
+                .filter_map(move |(id, holders)| gate::drop_replica(&quorum, replicas, id, holders))
+        };
+        let with_holders = |id| (id, layout.holders(id));
+        // Nobody is asked about a replica that must stay in any case.
+        let worth_asking = permitted(ids.into_iter().map(with_holders).collect());
+        let mut chunks = Holders::from_iter(worth_asking.map(|permit| with_holders(permit.chunk)));
+        chunks.retain(|_, holders| holders.len() >= layout.copies() && holders.is_disjoint(silent));
+        // The cheap check comes first, because a chunk that one holder lacks is tried again every few seconds.
+        for check in [Check::HeldUnder(epoch), Check::Intact] {
+            let (members, asked) = (self.consensus.members(), &chunks);
+            let responses = members.iter().map(|member| async move {
+                let ids = Vec::from_iter(asked.keys().copied().filter(|id| asked[id].contains(&member.id)));
+                (member.id, self.confirmed_by(member, ids, check).await)
+            });
+            let responses = BTreeMap::from_iter(join_all(responses).await);
+            // The timeouts of these nodes must not delay the chunks of other holders.
+            silent.extend(responses.keys().filter(|node| responses[node].is_none()));
+            let confirms = |node: &NodeId, id: &ChunkId| matches!(responses.get(node), Some(Some(ids)) if ids.contains(id));
+            chunks.retain(|id, holders| holders.iter().all(|node| confirms(node, id)));
         }
-        let answers = self.consensus.members().into_iter().filter_map(|member| {
-            let ids = queries.remove(&member.id)?;
-            Some(async move {
-                let answer = self.peers.held_under_epoch(&member, &ids).await;
-                (member.id, ids, answer)
-            })
-        });
-        for (holder, ids, answer) in join_all(answers).await {
-            match answer {
-                Ok((node_epoch, held)) if node_epoch == epoch => {
-                    for (id, is_held) in ids.into_iter().zip(held) {
-                        unconfirmed
-                            .entry(id)
-                            .and_modify(|count| *count -= usize::from(is_held));
-                    }
-                }
-                Ok((node_epoch, _)) => debug!(
-                    node = holder.slot,
-                    epoch, node_epoch, "a node has a different placement"
-                ),
-                Err(error) => {
-                    debug!(%error, "a node did not report which chunks it holds");
-                    silent.insert(holder);
-                }
+        permitted(chunks).collect()
+    }
+
+    /// Returns the `ids` that pass `check` on `member`; `None` if it does not respond.
+    async fn confirmed_by(
+        &self,
+        member: &Member,
+        ids: Vec<ChunkId>,
+        check: Check,
+    ) -> Option<BTreeSet<ChunkId>> {
+        let passed = match check {
+            _ if ids.is_empty() => Vec::new(),
+            Check::HeldUnder(epoch) => {
+                let (its_epoch, held) = self.peers.held_under_epoch(member, &ids).await.ok()?;
+                if its_epoch == epoch { held } else { Vec::new() }
             }
-        }
-        unconfirmed.retain(|_, count| *count == 0);
-        unconfirmed.into_keys().collect()
+            Check::Intact => {
+                let checks = self.peers.verify(member, &ids).await.ok()?;
+                checks
+                    .iter()
+                    .map(|check| *check == ReplicaCheck::Healthy)
+                    .collect()
+            }
+        };
+        Some(
+            ids.into_iter()
+                .zip(passed)
+                .filter_map(|(id, has_passed)| has_passed.then_some(id))
+                .collect(),
+        )
     }
 }

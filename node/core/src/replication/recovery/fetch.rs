@@ -5,11 +5,13 @@
 //!
 //! Recovery yields to clients ([`Yielding`]).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorumfs_flow::Window;
+use quorumfs_planner::gate::Whereabouts;
 use quorumfs_proto::{ChunkId, Member};
 use tokio::sync::Semaphore;
 use tracing::{debug, warn};
@@ -41,10 +43,8 @@ enum FetchOutcome {
     NotNeeded,
     /// The chunk is assigned to other nodes.
     Elsewhere,
-    /// All nodes responded, and none has an intact replica.
-    Lost,
-    /// Some nodes did not respond.
-    Undetermined,
+    /// No node has provided an intact replica.
+    NotFound(Whereabouts),
     /// No node responded, or this node cannot store the chunk now.
     Failed,
 }
@@ -142,8 +142,8 @@ impl Recovery {
             // The walk for a newer placement may just have found the chunk in the ledger.
             FetchOutcome::Elsewhere if self.placement.should_hold(id) => ledger.defer(id, Instant::now()),
             FetchOutcome::Stored | FetchOutcome::NotNeeded | FetchOutcome::Elsewhere => ledger.remove(id),
-            FetchOutcome::Lost => ledger.postpone(id, Instant::now(), true),
-            FetchOutcome::Undetermined | FetchOutcome::Failed => ledger.postpone(id, Instant::now(), false),
+            FetchOutcome::NotFound(whereabouts) => ledger.postpone(id, Instant::now(), *whereabouts),
+            FetchOutcome::Failed => ledger.postpone(id, Instant::now(), Whereabouts::Unknown),
         }
         if ledger.walk_requested().is_some() {
             self.pass_wakeup.notify_one();
@@ -170,7 +170,7 @@ impl Recovery {
         };
         debug_assert_eq!(record.length, length, "a chunk never changes");
         let mut reasons = Vec::new();
-        let (mut answers, mut unresponsive) = (0, 0);
+        let mut responses = BTreeSet::new();
         for member in self.fetch_order(id) {
             match self
                 .peers
@@ -179,24 +179,25 @@ impl Recovery {
             {
                 Ok(chunk) => return self.store(chunk).await,
                 Err(error) => {
-                    match &error {
-                        FetchError::NotFound { .. } | FetchError::Corrupt { .. } => answers += 1,
-                        FetchError::Refused { .. } => unresponsive += 1,
-                        FetchError::Unreachable { .. } => {
-                            unresponsive += 1;
-                            self.unresponsive.add(member.id);
-                        }
+                    if matches!(error, FetchError::Unreachable { .. }) {
+                        self.unresponsive.add(member.id);
                     }
+                    responses.insert(match error {
+                        FetchError::NotFound { lacks_disk: true, .. } => Whereabouts::AbsentDisk,
+                        FetchError::NotFound { .. } | FetchError::Corrupt { .. } => Whereabouts::Nowhere,
+                        // Its successor responds for the slot, and would never get the vote if this silence counted.
+                        _ if self.placement.snapshot().is_replaced(member.id) => continue,
+                        FetchError::Refused { .. } | FetchError::Unreachable { .. } => Whereabouts::Unknown,
+                    });
                     reasons.push(format!("node {}: {error}", member.id.slot));
                 }
             }
         }
         debug!(chunk = %id, reasons = reasons.join("; "), "no node could provide a missing chunk");
-        match (answers, unresponsive) {
-            (_, 0) => FetchOutcome::Lost,
-            (0, _) => FetchOutcome::Failed,
-            _ => FetchOutcome::Undetermined,
+        if responses.first() == Some(&Whereabouts::Unknown) {
+            return FetchOutcome::Failed;
         }
+        FetchOutcome::NotFound(responses.pop_last().unwrap_or(Whereabouts::Nowhere))
     }
 
     async fn store(&self, chunk: quorumfs_proto::Chunk) -> FetchOutcome {

@@ -31,6 +31,8 @@ pub struct Lack {
     pub bytes: u64,
     /// The groups to which they may belong. The member has its part of all other groups on disk.
     pub groups: BTreeSet<GroupId>,
+    /// The number of excused chunks that an absent disk of another member may have.
+    pub on_absent_disks: u64,
 }
 
 impl Recovery {
@@ -42,12 +44,12 @@ impl Recovery {
     pub async fn lack(&self, epoch: u64, voters: &[NodeId], through_index: u64) -> Result<Lack, String> {
         let (own, through_index) = (self.consensus.id(), through_index.max(epoch));
         let deadline = Instant::now() + PATIENCE;
-        let (snapshot, (missing, totals)) = loop {
+        let (snapshot, (missing, totals, on_absent_disks)) = loop {
             let is_applied = self.metadata.position().index >= through_index;
             let snapshot = self.placement.snapshot();
             let listed = self
                 .current_ledger(&snapshot, through_index)
-                .map(|ledger| (ledger.obtainable(), ledger.missing()));
+                .map(|ledger| (ledger.obtainable(), ledger.missing(), ledger.on_absent_disks()));
             match listed {
                 Some(listed) if is_applied => break (snapshot, listed),
                 _ if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
@@ -73,6 +75,7 @@ impl Recovery {
                 chunks,
                 bytes,
                 groups,
+                on_absent_disks,
             });
         };
         // A long move must not hide that the other groups lack only chunks in transit.
@@ -92,6 +95,7 @@ impl Recovery {
             chunks: missing.len() as u64,
             bytes: missing.iter().map(|(_, length)| u64::from(*length)).sum(),
             groups: missing.iter().map(|(id, _)| group_of(*id)).collect(),
+            on_absent_disks,
         })
     }
 

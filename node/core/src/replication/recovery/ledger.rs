@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::time::{Duration, Instant};
 
+use quorumfs_planner::gate::Whereabouts;
 use quorumfs_proto::ChunkId;
 
 use quorumfs_metadata::NamedChange;
@@ -103,8 +104,15 @@ struct Missing {
     fetching: bool,
     /// Whether the chunk was queued as urgent since the last attempt.
     is_urgent: bool,
-    /// Whether every node reported in the last attempt that it has no replica, and nothing has changed since.
-    is_nowhere: bool,
+    /// The result of the last attempt, if nothing has changed since.
+    whereabouts: Whereabouts,
+}
+
+impl Missing {
+    /// Whether every member has reported that it cannot provide the chunk.
+    fn is_nowhere(&self) -> bool {
+        self.whereabouts != Whereabouts::Unknown
+    }
 }
 
 /// The recovery ledger of a node.
@@ -157,7 +165,7 @@ impl Ledger {
                 failures: 0,
                 fetching: false,
                 is_urgent: time == FetchTime::Urgent,
-                is_nowhere: false,
+                whereabouts: Whereabouts::Unknown,
             },
         );
         self.missing_totals.add(length);
@@ -190,7 +198,7 @@ impl Ledger {
     pub fn remove(&mut self, id: ChunkId) {
         if let Some(missing) = self.missing.remove(&id) {
             self.missing_totals.subtract(missing.length);
-            self.nowhere_count -= usize::from(missing.is_nowhere);
+            self.nowhere_count -= usize::from(missing.is_nowhere());
         }
         self.lost.remove(&id);
         self.walk_if_there_is_space();
@@ -234,8 +242,9 @@ impl Ledger {
         Err(self.delayed.first().map(|(due, _)| *due))
     }
 
-    /// Schedules another fetch of `id` after a failure. `all_answered` means that all nodes responded, so the chunk is lost.
-    pub fn postpone(&mut self, id: ChunkId, now: Instant, all_answered: bool) {
+    /// Schedules another fetch of `id` after a failure.
+    pub fn postpone(&mut self, id: ChunkId, now: Instant, whereabouts: Whereabouts) {
+        let all_answered = whereabouts != Whereabouts::Unknown;
         let Some(missing) = self.missing.get_mut(&id) else {
             return;
         };
@@ -247,7 +256,8 @@ impl Ledger {
         };
         let delay_ms = (RETRY_MS_MIN << missing.failures.min(8)).min(delay_ms_max);
         missing.failures += 1;
-        self.nowhere_count -= usize::from(std::mem::replace(&mut missing.is_nowhere, all_answered));
+        self.nowhere_count -= usize::from(missing.is_nowhere());
+        missing.whereabouts = whereabouts;
         self.nowhere_count += usize::from(all_answered);
         if !all_answered {
             self.lost.remove(&id);
@@ -271,7 +281,7 @@ impl Ledger {
         if std::mem::take(&mut self.nowhere_count) > 0 {
             self.missing
                 .values_mut()
-                .for_each(|missing| missing.is_nowhere = false);
+                .for_each(|missing| missing.whereabouts = Whereabouts::Unknown);
         }
         for (_, id) in std::mem::take(&mut self.delayed) {
             self.ready.push_back(id);
@@ -340,10 +350,18 @@ impl Ledger {
 
     /// Returns the missing chunks that another node may have, with their lengths; `None` if not all of them are tracked.
     pub fn obtainable(&self) -> Option<Vec<(ChunkId, u32)>> {
-        let obtainable = self.missing.iter().filter(|(_, missing)| !missing.is_nowhere);
+        let obtainable = self.missing.iter().filter(|(_, missing)| !missing.is_nowhere());
         self.overflow
             .is_none()
             .then(|| obtainable.map(|(id, missing)| (*id, missing.length)).collect())
+    }
+
+    /// Returns the number of missing chunks that only an absent disk may have.
+    pub fn on_absent_disks(&self) -> u64 {
+        self.missing
+            .values()
+            .filter(|missing| missing.whereabouts == Whereabouts::AbsentDisk)
+            .count() as u64
     }
 
     /// Returns up to `LOST_CHUNKS_MAX` chunks that no node has, as confirmed by all nodes.
@@ -379,7 +397,7 @@ mod tests {
         ledger.remove(id(3));
         assert_eq!(ledger.next(now), Ok((id(2), 20)));
         assert_eq!(ledger.next(now), Err(Some(later)));
-        ledger.postpone(id(2), now, true);
+        ledger.postpone(id(2), now, Whereabouts::Nowhere);
         assert!(ledger.lost().contains(&id(2)));
         assert_eq!(ledger.next(later), Ok((id(1), 10)));
         assert_eq!(ledger.next(later), Ok((id(2), 20)));
@@ -393,9 +411,9 @@ mod tests {
     #[test]
     fn a_chunk_that_is_nowhere_is_not_waited_for_until_conditions_change() {
         let (now, mut ledger) = (Instant::now(), Ledger::new());
-        for (counter, all_answered) in [(1, true), (2, false)] {
+        for (counter, whereabouts) in [(1, Whereabouts::Nowhere), (2, Whereabouts::Unknown)] {
             ledger.add(id(counter), 10, FetchTime::Normal);
-            ledger.postpone(id(counter), now, all_answered);
+            ledger.postpone(id(counter), now, whereabouts);
         }
         assert_eq!(ledger.obtainable(), Some(vec![(id(2), 10)]));
         ledger.retry_now();
@@ -409,7 +427,7 @@ mod tests {
         ledger.begin_walk();
         (0..=last).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
         while let Ok((chunk, _)) = ledger.next(now) {
-            ledger.postpone(chunk, now, true);
+            ledger.postpone(chunk, now, Whereabouts::Nowhere);
         }
         assert_eq!(ledger.begin_walk(), Some(WalkReason::MoreMissing));
         (0..=last).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
@@ -427,7 +445,7 @@ mod tests {
             [ledger.next(now), ledger.next(now)],
             [Ok((id(2), 20)), Ok((id(1), 10))]
         );
-        ledger.postpone(id(2), now, false);
+        ledger.postpone(id(2), now, Whereabouts::Unknown);
         assert!(!ledger.queues_only_moves());
     }
 

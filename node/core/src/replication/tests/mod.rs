@@ -413,7 +413,10 @@ async fn chunks_are_pushed_held_and_fetched() {
     );
     assert_eq!(
         pair.chunks.fetch(&pair.member, id(99), 0, 1).await,
-        Err(FetchError::NotFound { peer: pair.member.id })
+        Err(FetchError::NotFound {
+            peer: pair.member.id,
+            lacks_disk: false
+        })
     );
 }
 

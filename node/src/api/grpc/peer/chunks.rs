@@ -89,8 +89,12 @@ pub(super) fn read(
                 let reason = bad.to_string();
                 quorumfs_runtime::spawn(async move { repair.report_corrupt(id, reason).await });
             }
+            // The second condition covers a disk that has returned since the read.
+            let may_have_it =
+                || content.list().iter().any(|disk| disk.state.is_lost()) || content.contains(id);
             wire::GetChunkResponse {
                 is_busy,
+                holders_unreachable: range.is_err() && may_have_it(),
                 ..get_response(range)
             }
         }
