@@ -237,6 +237,10 @@ fn p7_a_cluster_is_recovered_from_a_member_that_never_voted() {
     cluster.start_node(2);
     cluster.wait_ready();
     files.extend(upload(&cluster, 2, "new", (0..4).map(|_| 200_000), &mut random));
+    cluster.wait_status(2, "members remove --accept-loss 1");
+    let remove = |body| cluster.http(2).post("/membership/remove", body);
+    remove(r#"{"slots": [1]}"#).expect(&[409]);
+    remove(r#"{"slots": [1], "accept_loss": true}"#).expect(&[200]);
     wait_for("the lost member has left the table", LIMIT, || {
         let layout: serde_json::Value = cluster.http(2).get("/layout").json();
         layout["members"].as_array().map(Vec::len) == Some(1) && layout["rebalance"].is_null()

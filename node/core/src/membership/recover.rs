@@ -129,7 +129,8 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
         report,
         "This node is cluster {cluster} now, and its only voter. Start it as usual. Nodes that wait to be rebuilt join by \
          themselves. On each other remaining node run this command with --rejoin, then start it; keep its data directory, \
-         which may have the only replica of some data. Mounts wait for the old cluster: `umount -f` them, and mount again."
+         which may have the only replica of some data. Give up the nodes that will not return with `quorumfs members remove \
+         --accept-loss`. Mounts wait for the old cluster: `umount -f` them, and mount again."
     )?;
     Ok(report)
 }

@@ -208,10 +208,23 @@ impl Facts {
             | Obstacle::NoLeader(why)
             | Obstacle::Full(why) => why.clone(),
         }));
+        let awaited = self
+            .hardware
+            .iter()
+            .flat_map(|hardware| hardware.quorum.awaited());
+        let awaited = Vec::from_iter(awaited.map(|slot| slot.to_string())).join(" ");
+        // A node that is still reading the log may have an old table.
+        if !awaited.is_empty() && matches!(self.obstacle, None | Some(Obstacle::Full(_))) {
+            reasons.push(format!(
+"the disaster recovery is unfinished, so no replica or snapshot is deleted: let the earlier members rejoin, or give \
+                 them up with `quorumfs members remove --accept-loss {awaited}`"));
+        }
         if self.lost_chunks > 0 {
             let reports = self.members.iter().flat_map(|member| &member.report);
             let first_remedy = if reports.flat_map(|report| &report.disks).any(DiskSummary::is_lost) {
                 "bring back the missing or failed disks, or "
+            } else if !awaited.is_empty() {
+                "let the earlier members rejoin, or "
             } else {
                 ""
             };

@@ -160,8 +160,9 @@ impl Rebalancer {
                     .to_string()
             }));
         };
-        let table = &outlook.table;
-        let notices = table.members.iter().filter_map(|(&slot, record)| {
+        let (table, awaited) = (&outlook.table, self.placement.quorum().awaited());
+        let members = table.members.iter().filter(|(slot, _)| !awaited.contains(slot));
+        let notices = members.filter_map(|(&slot, record)| {
             let silence = self.absences.lock().silence(slot);
             if let Some(seconds) = self.maintenance_s(record) {
                 return Some(format!(

@@ -111,12 +111,8 @@ impl MembershipChanges {
             .iter()
             .find(|slot| takes_groups(**slot) && is_dead(**slot) && goal().can_spare(table, **slot));
         let Some(slot) = dead else { return Ok(()) };
-        let out = |record| MemberRecord {
-            participation: Participation::Out,
-            ..record
-        };
         let _turn = self.changing.lock().await;
-        self.change_record(*slot, |record| record.map(out)).await
+        self.mark(*slot, Participation::Out).await
     }
 
     /// Marks the requested members as leaving once they have no vote.
@@ -134,8 +130,7 @@ impl MembershipChanges {
             if votes(slot) {
                 continue;
             }
-            self.change_record(slot, |record| Some(leaving(record.unwrap_or_default())))
-                .await?;
+            self.mark(slot, Participation::Leaving).await?;
             self.departures.lock().requested.remove(&slot);
         }
         Ok(())
@@ -204,18 +199,21 @@ impl MembershipChanges {
         }
     }
 
-    /// Removes the members that were declared lost, and retires the records of slots without a member. A manual recovery leaves
-    /// such records too.
+    /// Removes the members that were declared lost, and retires the records of slots without a member. The members from before a
+    /// disaster recovery are only out: their data is rebuilt where possible, but they are awaited.
     async fn forget_lost(&self, table: &LayoutTable) -> Result<(), ChangeError> {
         let _turn = self.changing.lock().await;
         let lost = &self.departures.lock().lost & &leaving_in(table);
         self.release_lost(lost).await?;
-        let members = self.member_slots();
+        let (members, latest) = (self.member_slots(), self.metadata.layout());
+        let table = latest.as_deref().unwrap_or(table);
         for (slot, record) in table.members.iter().filter(|(slot, _)| !members.contains(slot)) {
-            if !has_groups(table, *slot) {
-                self.change_record(*slot, |_| None).await?;
-            } else if record.participation != Participation::Leaving {
-                self.change_record(*slot, |record| record.map(leaving)).await?;
+            match record.participation {
+                Participation::In => self.mark(*slot, Participation::Out).await?,
+                Participation::Leaving if !has_groups(table, *slot) => {
+                    self.change_record(*slot, |_| None).await?
+                }
+                Participation::Leaving | Participation::Out => {}
             }
         }
         Ok(())
@@ -252,6 +250,18 @@ impl MembershipChanges {
         self.change_record(slot, staying).await
     }
 
+    /// Sets the participation of `slot`, and ends its maintenance. The caller must hold the turn.
+    pub(super) async fn mark(&self, slot: Slot, participation: Participation) -> Result<(), ChangeError> {
+        self.change_record(slot, |record| {
+            Some(MemberRecord {
+                participation,
+                maintenance_until_s: None,
+                ..record.unwrap_or_default()
+            })
+        })
+        .await
+    }
+
     /// Replaces the record of `slot`, if the cluster has a table.
     async fn change_record(
         &self,
@@ -281,13 +291,6 @@ impl MembershipChanges {
             }
         }
         Ok(())
-    }
-}
-
-fn leaving(record: MemberRecord) -> MemberRecord {
-    MemberRecord {
-        participation: Participation::Leaving,
-        ..record
     }
 }
 

@@ -8,7 +8,7 @@ use quorumfs_planner::departure::{shortfall_bytes, with_leaving};
 use quorumfs_planner::quorum::has_dominant_zone;
 use quorumfs_planner::thresholds::BACKGROUND_PERCENT;
 use quorumfs_planner::voters;
-use quorumfs_proto::layout::{LayoutTable, Slot};
+use quorumfs_proto::layout::{LayoutTable, Participation, Slot};
 use tracing::info;
 
 use super::{ChangeError, MembershipChanges, slots_of};
@@ -47,7 +47,14 @@ impl MembershipChanges {
         self.must_lead()?;
         let deadline = tokio::time::Instant::now() + REMOVAL_WAIT;
         let table = self.latest_table().await?;
-        let known = self.member_slots();
+        let awaited = slots & &self.placement.quorum().awaited();
+        if let (Some(slot), TheirData::Needed) = (awaited.first(), data) {
+            return Err(ChangeError::Refused(format!(
+                "node {slot} has not returned since the recovery, and may have the only replica of some data: let it rejoin, or \
+                 pass --accept-loss"
+            )));
+        }
+        let known = &self.member_slots() | &awaited;
         if let Some(unknown) = slots.difference(&known).next()
             && gone == Gone::Refuse
         {
@@ -61,6 +68,16 @@ impl MembershipChanges {
         }
         if table.as_ref().is_none_or(|table| table.is_paused()) {
             self.require_odd_voters(&slots)?;
+        }
+        for slot in awaited {
+            let _turn = self.changing.lock().await;
+            if !self.member_slots().contains(&slot) {
+                self.mark(slot, Participation::Leaving).await?;
+                info!(
+                    slot,
+                    "an administrator has given up a member from before the recovery"
+                );
+            }
         }
         if table.is_some() {
             return self.depart(&slots, data, deadline).await;
