@@ -85,6 +85,19 @@ impl Consensus {
         }
     }
 
+    /// Returns the index up to which this node's log or metadata is on its disk.
+    pub fn flushed_index(&self) -> u64 {
+        let flushed = self
+            .0
+            .raft
+            .watch_log_progress()
+            .get()
+            .and_then(|point| point.last_log_id);
+        flushed
+            .map_or(0, |id| id.index)
+            .max(self.0.metadata.durable_position().index)
+    }
+
     /// Returns this node's status.
     pub fn status(&self) -> ConsensusStatus {
         let metrics = self.metrics();

@@ -131,6 +131,31 @@ impl Leadership {
             return;
         };
         self.consensus.rank_successors(policy::ranks(&others));
+        let reports = |is_blocked| {
+            let matching = members.iter().filter(move |view| {
+                view.voter
+                    && view
+                        .report
+                        .as_ref()
+                        .is_some_and(|report| report.is_bulk_blocked == is_blocked)
+            });
+            Vec::from_iter(matching.map(|view| view.id))
+        };
+        let (blocked, open) = (reports(true), reports(false));
+        if !blocked.is_empty()
+            && !self
+                .consensus
+                .voter_sets()
+                .is_quorum(|voter| open.contains(voter))
+            && self.why_not_now().is_none()
+        {
+            let transfer = self.consensus.transfer_to_any(blocked).await;
+            warn!(
+                ?transfer,
+                "large packets do not pass between this node and a majority; giving up leadership"
+            );
+            return;
+        }
         // A removal that only this leader knows of may concern the preferred node.
         if self.why_not_now().is_some() || self.changes.has_unrecorded_removal() {
             others.clear();

@@ -1,6 +1,6 @@
 //! The health monitor: one loop that polls the members, and one table of the results.
 //!
-//! The loop sends two kinds of request:
+//! The loop sends three kinds of request:
 //!
 //! - A *probe* tests the Raft connection, because a node whose Raft connection is stuck cannot follow the log, even if it responds
 //!   elsewhere. A probe queues like a heartbeat, so it measures heartbeat latency. It also fails if the peer is still starting or a
@@ -8,9 +8,11 @@
 //!   both directions ([`merged`]), and the responses carry the peer's time for [`CommandClock`].
 //! - A *status request* fetches a member's report on its space, load and recovery ([`NodeSummary`]). It uses the control connection,
 //!   so it does not delay heartbeats or wait behind log entries.
+//! - A *large probe* tests whether file data can pass between a voter and the leader ([`bulk`]).
 //!
 //! Readers get the latest results and never wait for the network. Elections do not depend on this module.
 
+mod bulk;
 mod disks;
 mod encoding;
 mod members;
@@ -73,6 +75,7 @@ pub struct HealthMonitor {
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     confirmation: Mutex<Option<Confirmation>>,
     committed: Mutex<Committed>,
+    bulk: Mutex<bulk::LastTest>,
 }
 
 /// Everything that the monitor knows about one member. This node's own entry has only a `status`.
@@ -103,6 +106,7 @@ impl Peer {
 enum Round {
     Probe,
     Status,
+    Bulk,
 }
 
 impl HealthMonitor {
@@ -128,6 +132,7 @@ impl HealthMonitor {
             peers: Mutex::default(),
             confirmation: Mutex::default(),
             committed: Mutex::default(),
+            bulk: Mutex::default(),
         })
     }
 
@@ -141,9 +146,9 @@ impl HealthMonitor {
         tasks.supervise(POLLING_TASK, self.clone(), Self::run);
     }
 
-    /// The polling loop. One round of each kind is always pending, so a timeout in one kind does not delay the other.
+    /// The polling loop. One round of each kind is always pending, so a timeout in one kind does not delay the others.
     async fn run(self: Arc<Self>) {
-        let first = [Round::Probe, Round::Status].map(|round| self.poll(round, Duration::ZERO));
+        let first = [Round::Probe, Round::Status, Round::Bulk].map(|round| self.poll(round, Duration::ZERO));
         let mut pending = FuturesUnordered::from_iter(first);
         while let Some((round, pause)) = pending.next().await {
             let members = self.consensus.members();
@@ -168,6 +173,7 @@ impl HealthMonitor {
                 self.compare_clocks();
                 (round, self.interval.saturating_sub(began.elapsed()))
             }
+            Round::Bulk => (round, self.test_bulk_link().await),
             Round::Status => {
                 self.refresh().await;
                 (round, self.status_interval())
@@ -260,6 +266,7 @@ impl HealthMonitor {
             from: Some(self.own.into()),
             views: self.views_for(Some(member.id), Message::Probe),
             confirm_leader: leadership == Leadership::Confirm,
+            ..Default::default()
         };
         let answer = rpc::call(peer, REQUEST_TIMEOUT, |mut peer| async move {
             peer.probe(request).await
@@ -292,6 +299,7 @@ impl HealthMonitor {
             wall_clock_ns: i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX),
             views: self.views_for(from, Message::Reply),
             not_leading,
+            padding: request.padding,
         }
     }
 

@@ -19,6 +19,17 @@ pub struct Observed {
     pub space: Option<(Instant, NodeSpace)>,
     /// When the latest failed request for a report was sent.
     pub unanswered_at: Option<Instant>,
+    /// The log index that it has flushed and applied, and since when it has stood there although more is committed.
+    behind: Option<(u64, Instant)>,
+}
+
+impl Observed {
+    /// Records that the member has `reached` an index while `due` is committed. Returns for how long it has been stuck there.
+    pub fn note_progress(&mut self, reached: u64, due: Option<u64>) -> Duration {
+        let unmoved = self.behind.filter(|(index, _)| *index == reached);
+        self.behind = unmoved.or_else(|| (Some(reached) < due).then(|| (reached, Instant::now())));
+        self.behind.map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    }
 }
 
 /// The observations of all members.

@@ -543,6 +543,8 @@ impl Peer for PeerService {
             candidacy: Some(parts.leadership.candidacy()),
             misses_only_new: parts.recovery.misses_only_new() || parts.recovery.misses_only_planned(),
             is_counting_missing,
+            flushed_index: Some(parts.consensus.flushed_index()),
+            bulk_blocked_term: parts.health.bulk_blocked_term(),
             lost: LostChunks::report(&parts.recovery.lost(), &parts.placement.snapshot()),
             uptime_ms: self.node.metrics().uptime().as_millis() as u64,
             aside: Some(aside.unwrap_or_default()),

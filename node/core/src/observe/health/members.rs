@@ -31,6 +31,8 @@ const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
 const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(70);
 /// Time within which a working follower applies a committed entry.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
+/// A member whose log has not advanced for this long does not participate. The largest batch takes half as long at 2 Mbit/s.
+const STUCK_AFTER: Duration = Duration::from_secs(16);
 /// A node counts as healing once it has lacked chunks for this long. Chunks in transit are missing only briefly.
 const HEALING_AFTER: Duration = Duration::from_secs(5);
 /// After replaying the log, a node assumes that all missing chunks are in transit. It needs this long to find those that are not.
@@ -127,6 +129,9 @@ pub struct NodeSummary {
     /// When the node returned from an outage or restart, or lost a disk. Cleared once it has caught up.
     #[serde(skip)]
     pub catches_up_since: Option<Instant>,
+    /// Whether large packets do not pass between the node and the current leader.
+    #[serde(skip)]
+    pub is_bulk_blocked: bool,
     /// Time since the node started, in milliseconds.
     #[serde(skip)]
     pub uptime_ms: u64,
@@ -193,8 +198,7 @@ fn catches_up_since(previous: Option<&NodeSummary>, status: &wire::NodeStatusRes
     (status.is_counting_missing || !lacks_nothing_old).then_some(since)
 }
 
-/// Recent commit indexes. Older versions do not report whether they participate, so that is inferred from whether they have applied
-/// the `due` index.
+/// Recent commit indexes. A member that has not reached the `due` index is behind.
 #[derive(Default)]
 pub(super) struct Committed {
     due: Option<u64>,
@@ -342,8 +346,24 @@ impl HealthMonitor {
         .await
         .inspect_err(|_| self.space.note_silent(member.id, asked))?;
         let catches_up_since = catches_up_since(previous.as_ref(), &status);
+        let reached = status.applied_index.min(status.flushed_index.unwrap_or(u64::MAX));
+        let stuck_for = self
+            .placement
+            .view
+            .update(member.id, |known| known.note_progress(reached, index_due));
+        let is_bulk_blocked = status.bulk_blocked_term == self.consensus.term().max(1);
         let not_participating = match status.aside {
-            Some(reason) => Some(reason).filter(|reason| !reason.is_empty()),
+            Some(reason) if !reason.is_empty() => Some(reason),
+            Some(_) if is_bulk_blocked => Some(
+                "large packets do not pass between it and the leader: check the MTU of their links"
+                    .to_string(),
+            ),
+            Some(_) => (stuck_for >= STUCK_AFTER).then(|| {
+                format!(
+                    "its log has not advanced for {} s: check its disk and its link",
+                    stuck_for.as_secs()
+                )
+            }),
             None => index_due.is_none_or(|due| status.applied_index < due).then(|| {
                 "it runs an older version and does not appear to follow the log; upgrade it".to_string()
             }),
@@ -383,6 +403,7 @@ impl HealthMonitor {
             slow_disk: status.candidacy.is_some_and(|own| own.slow_disk),
             profile: status.profile.map(Profile::from),
             catches_up_since,
+            is_bulk_blocked,
             uptime_ms: status.uptime_ms,
             lacks_since: (status.chunks_missing > 0 && !status.misses_only_new)
                 .then(|| lacked.unwrap_or_else(Instant::now)),
