@@ -25,7 +25,7 @@ fn name(text: &str) -> Name {
 }
 
 /// Creates automatic snapshots, each of which alone retains a file of so many MiB. The first is protected, because it is the oldest.
-fn make_history(mount: &Mount, snapshots: &[(&str, usize)]) {
+pub fn make_history(mount: &Mount, snapshots: &[(&str, usize)]) {
     for (snapshot, mib) in snapshots {
         mount.write("scratch", vec![7; (mib << 20) + 1]).expect("write");
         administer(
@@ -37,7 +37,7 @@ fn make_history(mount: &Mount, snapshots: &[(&str, usize)]) {
     }
 }
 
-fn snapshots(mount: &Mount) -> Vec<String> {
+pub fn snapshots(mount: &Mount) -> Vec<String> {
     let mut names = mount.list(".snapshots");
     names.sort();
     names

@@ -167,3 +167,86 @@ pub fn release_lost(mut slots: BTreeSet<Slot>, responds: impl Fn(Slot) -> bool) 
         evidence: "an administrator has accepted the loss",
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use quorumfs_proto::SessionId;
+
+    use super::*;
+    use crate::reports::Reports;
+    use crate::reports::tests::{THREE, node, reports};
+
+    /// Whether snapshots give way to a waiting write. `earlier` has the last reports of the members that are silent in `present`.
+    fn gives_way(present: Reports, earlier: &str) -> bool {
+        let all = reports(earlier, THREE, None)
+            .nodes
+            .into_iter()
+            .chain(present.nodes.clone());
+        let last_known = BTreeMap::from_iter(all.map(|(id, space)| (id.slot, space)));
+        let claims = Claims {
+            referenced_bytes: 1 << 30,
+            ..Claims::default()
+        };
+        shortage(&SpaceView::new(present, &last_known), &claims, Some(0)).is_some()
+    }
+
+    #[test]
+    fn only_measured_shortage_deletes_snapshots() {
+        for (now, earlier, holders, expected) in [
+            ("rff", "sss", 3, true),
+            ("rrf", "sss", 3, false),
+            ("rfs", "sss", 3, false),
+            ("rfs", "ssr", 3, false),
+            ("rfs", "ssf", 3, true),
+            ("ffs", "ssr", 3, true),
+            ("rsf", "srs", 2, false),
+            ("rsr", "sfs", 2, false),
+            ("fsf", "sss", 2, true),
+            ("rff", "sss", 2, true),
+            ("ccc", "sss", 3, false),
+        ] {
+            assert_eq!(
+                gives_way(reports(now, THREE, Some(holders)), earlier),
+                expected,
+                "{now} after {earlier}"
+            );
+        }
+    }
+
+    #[test]
+    fn missing_disk_is_no_shortage() {
+        for (letters, holders) in [("frr", 2), ("frs", 3), ("frf", 3)] {
+            let mut present = reports(letters, THREE, Some(holders));
+            present.nodes.entry(node(1)).or_default().has_lost_disk = true;
+            assert!(!gives_way(present, "ssf"), "{letters}");
+        }
+    }
+
+    #[test]
+    fn unfinished_recovery_keeps_snapshots() {
+        let mut present = reports("fss", &[&[1]], Some(3));
+        present.quorum.members.truncate(1);
+        assert!(!gives_way(present, "sss"));
+    }
+
+    #[test]
+    fn replicas_stay_at_the_floor() {
+        let chunk = ChunkId {
+            session: SessionId(1),
+            counter: 1,
+        };
+        let drops = |quorum: &ContentQuorum, holders| {
+            drop_replica(quorum, 3, chunk, (1..=holders).map(node).collect()).is_some()
+        };
+        let mut pair = reports("rrr", THREE, Some(2)).quorum;
+        assert!(drops(&pair, 2) && !drops(&pair, 1));
+        pair.members.push(node(4));
+        assert!(!drops(&pair, 2), "a joining member raises the floor");
+        let mut five = reports("rrrrr", THREE, Some(5)).quorum;
+        assert!(drops(&five, 3));
+        five.members.pop();
+        assert!(!drops(&five, 3), "a member is awaited");
+    }
+}

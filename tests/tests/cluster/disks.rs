@@ -72,6 +72,29 @@ fn run(cluster: &Cluster, sandbox: &Sandbox, script: &str) {
     shell(&cluster.script_in(sandbox.folder(), &script));
 }
 
+#[test]
+fn follower_with_frozen_log_counts_as_failed() {
+    let sandbox = Sandbox::light("disks-frozen-log");
+    // With a single worker, the node would stop responding altogether.
+    let cluster = Cluster::builder(&sandbox)
+        .data_directory(3, sandbox.path("home/data"))
+        .variable(3, "TOKIO_WORKER_THREADS", "4")
+        .build();
+    let disk = LoopDisk::new(&sandbox, "home");
+    cluster.start_all();
+    cluster.wait_ready();
+    cluster.wait_feature_level();
+    run(&cluster, &sandbox, "quorumfs members transfer-leader 1");
+    cluster.wait_status(2, "can lose 1 node");
+    disk.run("fsfreeze --freeze $disk");
+    cluster.http(1).post("/upload/letter", "x").expect(&[201]);
+    wait_for("the status counts node 3 as failed", SILENCE, || {
+        ask(&cluster, 2, "/status")["health"]["may_fail"] == 0
+    });
+    disk.run("fsfreeze --unfreeze $disk");
+    cluster.wait_status(2, "can lose 1 node");
+}
+
 /// Uploads files until each of `disks` has a chunk.
 fn fill(cluster: &Cluster, disks: &[&LoopDisk], files: &mut Vec<SeededFile>) {
     wait_for("each disk has a chunk", HANG, || {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorumfs_tests::damage::{find_bytes, flip};
 use quorumfs_tests::environment::wait_for;
-use quorumfs_tests::healing::{assert_same_metadata, assert_served, number, upload};
+use quorumfs_tests::healing::{assert_same_metadata, assert_served, damage, number, upload};
 use quorumfs_tests::{Cluster, Random, Sandbox, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -246,4 +246,57 @@ fn p7_a_cluster_is_recovered_from_a_member_that_never_voted() {
         layout["members"].as_array().map(Vec::len) == Some(1) && layout["rebalance"].is_null()
     });
     assert_served(&cluster, 2, &files);
+}
+
+#[test]
+fn rejoining_nodes_keep_their_replicas() {
+    let sandbox = Sandbox::light("rejoin-keeps");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    let files = upload(
+        &cluster,
+        1,
+        "f",
+        (0..20).map(|_| 200_000),
+        &mut Random::announced(),
+    );
+    cluster.wait_at_rest();
+    cluster.kill_all();
+    assert!(recover(&cluster, 1, &["--accept-loss"]).0);
+    cluster.start_node(1);
+    cluster.wait_status(1, "members remove --accept-loss 2 3");
+    files.iter().for_each(|file| damage(&cluster, 1, file, 5000));
+    for slot in [2, 3] {
+        assert!(recover(&cluster, slot, &["--rejoin"]).0);
+        cluster.start_node(slot);
+    }
+    cluster.wait_voters(&[1, 2, 3], LIMIT);
+    assert_served(&cluster, 1, &files);
+    cluster.wait_status(1, "Healthy");
+    assert!(!cluster.any_log_says("excess replicas were deleted"));
+}
+
+#[test]
+fn recovered_witness_awaits_the_data() {
+    let sandbox = Sandbox::light("witness-recovers");
+    let cluster = Cluster::builder(&sandbox)
+        .for_faults()
+        .variable(3, "QUORUMFS_WITNESS", "true")
+        .start();
+    let files = upload(
+        &cluster,
+        1,
+        "f",
+        (0..4).map(|_| 200_000),
+        &mut Random::announced(),
+    );
+    cluster.wait_at_rest();
+    cluster.kill_all();
+    assert!(recover(&cluster, 3, &["--accept-loss"]).0);
+    cluster.start_node(3);
+    let (code, screen) = cluster.wait_status(3, "recovery is unfinished");
+    assert!(code == 1 && !screen.contains("snapshots hold"), "{screen}");
+    assert!(recover(&cluster, 1, &["--rejoin"]).0);
+    cluster.start_node(1);
+    cluster.wait_members(&[1], &[3], LIMIT);
+    assert_served(&cluster, 3, &files);
 }

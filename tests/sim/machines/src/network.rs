@@ -274,9 +274,18 @@ impl World {
             return;
         };
         let hosts = flight.hosts;
-        let Link { loss, refuses, .. } = self.links.get(&hosts).copied().unwrap_or_default();
+        let Link {
+            loss,
+            refuses,
+            packet_bytes_max,
+            ..
+        } = self.links.get(&hosts).copied().unwrap_or_default();
         let mut earliest = self.now;
-        if self.hosts[hosts.1].activity == Activity::WithoutPower || self.random.random_bool(loss) {
+        let is_too_long = matches!(flight.packets.front(), Some((.., Packet::Data(bytes))) if bytes.len() > packet_bytes_max);
+        if self.hosts[hosts.1].activity == Activity::WithoutPower
+            || is_too_long
+            || self.random.random_bool(loss)
+        {
             earliest += RESEND_PAUSE * (1 << flight.losses.min(RESEND_DOUBLINGS_MAX));
             flight.losses += 1;
         } else if let Some((_, to, packet)) = flight.packets.pop_front() {

@@ -33,6 +33,8 @@ pub struct Link {
     pub loss: f64,
     /// A firewall resets the connections that are made in this direction; those of the other direction work.
     pub refuses: bool,
+    /// Longer packets are always lost, as behind a switch port with too small an MTU.
+    pub packet_bytes_max: usize,
 }
 
 impl Default for Link {
@@ -41,6 +43,7 @@ impl Default for Link {
             delay: Duration::from_micros(400),
             loss: 0.0,
             refuses: false,
+            packet_bytes_max: usize::MAX,
         }
     }
 }
