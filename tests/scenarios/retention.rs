@@ -210,8 +210,17 @@ fn a_selected_snapshot_stays_if_it_becomes_protected_before_its_turn() {
 
 #[test]
 fn without_ntp_a_wrong_date_costs_no_protected_snapshot_on_a_full_disk() {
-    let sandbox = stage("retention-unchecked");
-    let cluster = Cluster::builder(&sandbox).start();
+    jump_a_year_on_full_disks(3);
+}
+
+#[test]
+fn single_node_distrusts_its_date() {
+    jump_a_year_on_full_disks(1);
+}
+
+fn jump_a_year_on_full_disks(nodes: usize) {
+    let sandbox = stage(&format!("retention-unchecked-{nodes}"));
+    let cluster = Cluster::builder(&sandbox).nodes(nodes).start();
     let mount = Mount::new(&cluster);
     make_history(&mount, &[("a", 30), ("b", 0)]);
     sleep(Duration::from_secs(35));

@@ -46,8 +46,6 @@ const RESTORING_FOR: Duration = Duration::from_mins(2);
 const LEARNING_TIME: Duration = Duration::from_secs(6);
 /// Time for which the date must not have jumped before it is believed at all.
 const DATE_STEADY_AFTER: Duration = Duration::from_secs(6);
-/// The corresponding time for a date that no NTP server has confirmed, while the schedule is on.
-const UNCHECKED_DATE_STEADY_AFTER: Duration = Duration::from_mins(1);
 /// Pause after a scan of the whole history, as a multiple of the scan's duration. Pruning counts only the time spent on rows that
 /// are still needed, and skips the pause while space is low.
 const PAUSE_PER_SCAN: u32 = 30;
@@ -266,12 +264,7 @@ impl SnapshotKeeper {
 
     /// Whether the last date that [`SnapshotKeeper::now`] has returned is more than a brief error.
     fn is_date_steady(&self) -> bool {
-        let needed = if self.clock.has_servers() || self.is_schedule_off() {
-            DATE_STEADY_AFTER
-        } else {
-            UNCHECKED_DATE_STEADY_AFTER
-        };
-        self.is_date_confirmed() && self.skew.lock().1.elapsed() >= needed
+        self.is_date_confirmed() && self.skew.lock().1.elapsed() >= DATE_STEADY_AFTER
     }
 
     fn is_schedule_off(&self) -> bool {
@@ -282,12 +275,10 @@ impl SnapshotKeeper {
         self.metadata.view().is_ok_and(is_off)
     }
 
-    /// Whether NTP and the wall clock agree with that date. Peers are no witnesses, because they usually share a time source. Only
-    /// a single node without NTP relies on its own clock: it may be switched off most of the time, and then observes little of it.
+    /// Whether NTP and the wall clock agree with that date. Peers are no witnesses, because they usually share a time source.
     fn is_date_confirmed(&self) -> bool {
         let jumped_at = self.skew.lock().1;
-        let is_on_its_own = !self.clock.has_servers() && self.consensus.voters().len() == 1;
-        (is_on_its_own || self.clock.confirms_date(jumped_at)) && !self.stamps.is_far_ahead_of_wall_clock()
+        self.clock.confirms_date(jumped_at) && !self.stamps.is_far_ahead_of_wall_clock()
     }
 
     fn retention(&self) -> anyhow::Result<Retention> {

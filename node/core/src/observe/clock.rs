@@ -127,11 +127,6 @@ impl ClockMonitor {
         }
     }
 
-    /// Whether any NTP server is configured.
-    pub fn has_servers(&self) -> bool {
-        !self.servers.is_empty()
-    }
-
     /// Whether an NTP server has confirmed the date after `since`.
     pub fn confirms_date(&self, since: Instant) -> bool {
         const ERROR_US_MAX: u64 = 60_000_000;
