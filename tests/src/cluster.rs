@@ -161,6 +161,11 @@ impl<'a> Cluster<'a> {
             .args(&node.arguments)
             // A flag overrides this variable, so a test can enable NTP with `--ntp`.
             .env("QUORUMFS_NTP", "none")
+            .envs(
+                self.sandbox
+                    .worker_threads()
+                    .map(|count| ("TOKIO_WORKER_THREADS", count)),
+            )
             .envs(node.environment.iter().cloned())
             .env("RUST_BACKTRACE", "1")
             .env("NO_COLOR", "1");

@@ -176,6 +176,21 @@ impl Sandbox {
         }
     }
 
+    /// Returns the number of worker threads for this test's nodes, unless they keep their default.
+    ///
+    /// On a small machine the default is one, which hides races. A quarter of the tests therefore use four. The name decides, so that
+    /// a failure can be repeated. Setting `TOKIO_WORKER_THREADS` overrides the choice.
+    pub(crate) fn worker_threads(&self) -> Option<&'static str> {
+        let is_chosen = self
+            .name
+            .bytes()
+            .map(usize::from)
+            .sum::<usize>()
+            .is_multiple_of(4);
+        (is_chosen && self.world().is_none() && std::env::var_os("TOKIO_WORKER_THREADS").is_none())
+            .then_some("4")
+    }
+
     /// The private directory.
     pub fn folder(&self) -> &Path {
         &self.folder
@@ -245,6 +260,9 @@ impl Sandbox {
         let kept = target_directory().join("test-logs").join(&self.name);
         let _ = std::fs::remove_dir_all(&kept);
         let _ = std::fs::create_dir_all(&kept);
+        if let Some(count) = self.worker_threads() {
+            eprintln!("===== the nodes of this test default to TOKIO_WORKER_THREADS={count}");
+        }
         for (name, text) in logs {
             let _ = std::fs::write(kept.join(name), text);
             // Omit backtrace frames, which are available in the saved log.
