@@ -30,6 +30,7 @@ mod placement;
 mod progress;
 mod rebalancing;
 mod recovery;
+mod removal_notice;
 mod repair;
 mod rest;
 mod retention;

@@ -92,6 +92,17 @@ impl Consensus {
         (VoterSets::of(membership.membership()), members)
     }
 
+    /// Whether `node` is certainly not a member. Only a leader with a quorum can tell: any other node may have missed its addition,
+    /// and a removal that is not committed may yet be undone.
+    pub async fn confirms_removal(&self, node: NodeId) -> bool {
+        let is_removed = || {
+            let metrics = self.0.watched.borrow_watched();
+            let membership = &metrics.membership_config;
+            membership.get_node(&VoterId(node)).is_none() && *membership.log_id() <= metrics.last_applied
+        };
+        is_removed() && self.barrier().await.is_ok() && is_removed()
+    }
+
     /// Returns all members, voters and learners.
     pub fn members(&self) -> Vec<Member> {
         let membership = self.0.watched.borrow_watched().membership_config.clone();

@@ -149,9 +149,7 @@ impl Consensus {
             return Some("this node belongs to no cluster yet".to_string());
         }
         if metrics.membership_config.get_node(&self.0.id).is_none() {
-            return Some(
-                "this node was removed from its cluster, or has not caught up since it joined".to_string(),
-            );
+            return Some("this node has not caught up since it joined, or is no longer a member".to_string());
         }
         if let Err(reason) = self.recovered() {
             return Some(reason);

@@ -14,12 +14,12 @@
 //! Nodes that see different sets of empty members cannot create two working clusters, because each node durably binds its directory
 //! to one cluster before announcing it, and never serves another.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorumfs_proto::{ClusterId, Member, NodeId};
+use quorumfs_proto::{ClusterId, Member};
 use quorumfs_wire as wire;
 use sha2::Digest as _;
 use tracing::{error, info, warn};
@@ -67,7 +67,7 @@ pub async fn find_membership(
     info!(members = ?config.members, "data directory is new; looking for the other members");
     let mut recent = RecentMessages::default();
     loop {
-        let answers = ask_all(&config.members, own, &config.profile, transport).await;
+        let answers = ask_all(&config.members, own, None, &config.profile, transport).await;
         let invited = invitation.lock().take();
         let decision = match invited {
             Some(membership) => Decision::Bind {
@@ -126,25 +126,38 @@ pub async fn watch_members(
     relocations: Arc<Relocations>,
 ) {
     let own = relocations.own();
-    let (mut was_unknown, mut told) = (false, None);
+    let (mut leaders, mut told) = (Vec::new(), None);
     loop {
         let members = relocations.members();
         let mut addresses = relocations.addresses_to_ask();
         addresses.extend(config.members.iter().cloned());
+        addresses.extend(leaders);
         let addresses: Vec<String> = addresses.into_iter().collect();
-        let answers = ask_all(&addresses, own, &config.profile, relocations.transport()).await;
+        let answers = ask_all(
+            &addresses,
+            own,
+            Some(cluster),
+            &config.profile,
+            relocations.transport(),
+        )
+        .await;
         let same = answers
             .iter()
             .flatten()
             .filter(|answer| answer.cluster == Some(cluster));
         let found: Vec<Member> = same.map(|answer| answer.node.clone()).collect();
         let twin = relocations.settle(found).await;
-        let is_unknown = is_unknown_to_most(&answers, own, &relocations.members());
-        // Require two consecutive rounds, because a node that has just joined is not yet known to all peers.
-        let removed = (is_unknown && was_unknown).then(|| {
+        // Only the leader can confirm a removal, and it may have joined after this node left.
+        leaders = Vec::from_iter(
+            answers
+                .iter()
+                .flatten()
+                .filter_map(|answer| answer.leader.clone()),
+        );
+        let is_confirmed = answers.iter().flatten().any(|answer| answer.confirms_removal);
+        let removed = (is_confirmed || (relocations.is_removed() && !relocations.is_settled())).then(|| {
             format!("this node was removed from its cluster {cluster}: stop it; its data directory is no longer needed")
         });
-        was_unknown = is_unknown;
         let strange = stranger(&answers, own, cluster).or(twin);
         relocations.set_removed(strange.is_none() && removed.is_some());
         let strange = strange.or(removed);
@@ -175,20 +188,6 @@ pub async fn watch_members(
     }
 }
 
-/// Whether most of the responding `members` do not consider this node a member. Unanimity is not required, because a node that was
-/// removed at the same time may not know. Non-members are ignored, because a removed node does not know the nodes that joined later.
-fn is_unknown_to_most(answers: &[Result<Reply, String>], own: &Member, members: &[Member]) -> bool {
-    let others = answers.iter().flatten().filter(|answer| {
-        answer.node.id != own.id && members.iter().any(|member| member.id == answer.node.id)
-    });
-    // A node may respond at two addresses.
-    let answered: BTreeMap<NodeId, bool> = others
-        .filter_map(|answer| Some((answer.node.id, answer.knows_us?)))
-        .collect();
-    let known = answered.values().filter(|knows_us| **knows_us).count();
-    answered.len() > 2 * known
-}
-
 /// Returns a warning if more of the responding peers belong to other clusters than to this node's.
 fn stranger(answers: &[Result<Reply, String>], own: &Member, cluster: ClusterId) -> Option<String> {
     let others = || answers.iter().flatten().filter(|answer| answer.node.id != own.id);
@@ -216,6 +215,10 @@ struct Reply {
     initial_members: Vec<Member>,
     /// Whether the peer considers this node a member of its cluster; `None` if it cannot tell.
     knows_us: Option<bool>,
+    /// Whether the peer leads this node's cluster, and is certain that this node is not a member.
+    confirms_removal: bool,
+    /// The address of the leader of this node's cluster, if the peer knows it.
+    leader: Option<String>,
     /// `None` if the peer runs an older release.
     profile: Option<Profile>,
 }
@@ -223,6 +226,7 @@ struct Reply {
 async fn ask_all(
     addresses: &[String],
     own: &Member,
+    cluster: Option<ClusterId>,
     profile: &Profile,
     transport: &Transport,
 ) -> Vec<Result<Reply, String>> {
@@ -235,13 +239,15 @@ async fn ask_all(
                 initial_members: Vec::new(),
                 profile: Some(profile.clone()),
                 knows_us: None,
+                confirms_removal: false,
+                leader: None,
             });
         }
         let ask = async {
             let peer = transport.peer_at(address, Purpose::Control);
             let request = wire::HelloRequest {
                 from: Some(own.clone().into()),
-                cluster_id: bytes::Bytes::new(),
+                cluster_id: cluster.map(|id| id.0.to_vec().into()).unwrap_or_default(),
             };
             let answer = rpc::call(peer, REPLY_TIMEOUT, |mut peer| async move {
                 peer.hello(request).await
@@ -258,6 +264,8 @@ async fn ask_all(
                     .filter_map(|m| Member::try_from(m).ok())
                     .collect(),
                 knows_us: answer.asker_is_member,
+                confirms_removal: answer.asker_was_removed,
+                leader: answer.leader,
                 profile: answer.profile.map(Profile::from),
             })
         };
@@ -432,7 +440,7 @@ fn decide(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorumfs_proto::Addresses;
+    use quorumfs_proto::{Addresses, NodeId};
 
     fn member(slot: u16, incarnation: u64) -> Member {
         let addresses = Addresses {
@@ -452,6 +460,8 @@ mod tests {
             empty: true,
             initial_members: vec![],
             knows_us: None,
+            confirms_removal: false,
+            leader: None,
             profile: None,
         })
     }
@@ -512,6 +522,8 @@ mod tests {
                 empty: false,
                 initial_members: vec![],
                 knows_us: None,
+                confirms_removal: false,
+                leader: None,
                 profile: None,
             })
         };
@@ -529,37 +541,6 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_node_is_unknown_to_most_members() {
-        let known = |slot| member(slot, 10 + u64::from(slot));
-        let of = |slot, knows_us| {
-            Ok(Reply {
-                node: known(slot),
-                cluster: Some(ClusterId([8; 16])),
-                empty: false,
-                initial_members: vec![],
-                knows_us,
-                profile: None,
-            })
-        };
-        let members = [known(1), known(2), known(3), known(4)];
-        let is_unknown = |answers: &[_]| is_unknown_to_most(answers, &known(3), &members);
-        assert!(is_unknown(&[of(1, Some(false)), of(2, None), empty(3)]));
-        // Number 2 was removed too.
-        assert!(is_unknown(&[
-            of(1, Some(false)),
-            of(2, Some(true)),
-            of(4, Some(false))
-        ]));
-        assert!(!is_unknown(&[of(1, Some(false)), of(2, Some(true)), empty(3)]));
-        // The peers run another version, are starting, or were removed before this node joined.
-        assert!(!is_unknown(&[
-            of(1, None),
-            Err(String::from("does not respond")),
-            of(5, Some(false))
-        ]));
-    }
-
-    #[test]
     fn a_wiped_node_asks_and_a_founder_belongs() {
         let initial_members = vec![member(1, 11), member(2, 12), member(3, 13)];
         let made = Ok(Reply {
@@ -568,6 +549,8 @@ mod tests {
             empty: false,
             initial_members,
             knows_us: None,
+            confirms_removal: false,
+            leader: None,
             profile: None,
         });
         let answers = [empty(1), made, empty(3)];

@@ -32,7 +32,7 @@ pub struct Relocations {
     claims: Mutex<BTreeSet<String>>,
     /// Members that were found at an address other than the recorded one.
     moved: Mutex<BTreeMap<NodeId, Addresses>>,
-    /// Whether the peers no longer consider this node a member.
+    /// Whether a leader has confirmed that this node is no longer a member.
     is_removed: AtomicBool,
 }
 

@@ -129,18 +129,18 @@ impl Peer for PeerService {
     type FetchChunksStream = ReplyStream<wire::GetChunkResponse>;
 
     async fn hello(&self, request: Request<wire::HelloRequest>) -> Rpc<wire::HelloResponse> {
-        let from = request
-            .into_inner()
-            .from
-            .and_then(|from| Member::try_from(from).ok());
-        let asker_is_member = match (self.node.parts(), from) {
-            (Some(parts), Some(from)) => {
-                parts.relocations.claim(&from);
-                let members = parts.consensus.members();
-                Some(members.iter().any(|member| member.id == from.id))
+        let request = request.into_inner();
+        let from = request.from.and_then(|from| Member::try_from(from).ok());
+        let (mut asker_is_member, mut asker_was_removed, mut leader) = (None, false, None);
+        if let (Some(parts), Some(from)) = (self.node.parts(), from) {
+            parts.relocations.claim(&from);
+            let consensus = &parts.consensus;
+            asker_is_member = Some(consensus.members().iter().any(|member| member.id == from.id));
+            if ClusterId::from_bytes(&request.cluster_id) == Some(parts.cluster) {
+                asker_was_removed = consensus.confirms_removal(from.id).await;
+                leader = consensus.leader().map(|leader| leader.addresses.grpc);
             }
-            _ => None,
-        };
+        }
         let membership = self.node.membership();
         let (cluster_id, members) = match &membership {
             Some(known) => (
@@ -157,6 +157,8 @@ impl Peer for PeerService {
             feature_level: level::NEWEST,
             trouble: self.trouble(),
             asker_is_member,
+            asker_was_removed,
+            leader,
             profile: Some(self.node.profile().get().into()),
         }))
     }
