@@ -3,17 +3,20 @@
 //! Invariant: after a failure no flush is retried and none is reported as successful. The kernel may have dropped the pages that
 //! it could not write, and would report success the second time. The data of an unlinked file is lost when this process
 //! ends, so a flush of such a file is not reported as successful either.
+//!
+//! A store on its own disk also stops when its filesystem becomes read-only, but then only for writing.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mea::latch::Latch;
 
 use super::error::Stopped;
+use super::segment::drop_cached;
 
 /// Flushes files, and remembers the first failure. Also counts progress, by which a slow disk differs from a hanging one.
 #[derive(Debug)]
@@ -21,6 +24,9 @@ pub struct Fault {
     first: OnceLock<Stopped>,
     /// Opens when `first` is set.
     failed: Latch,
+    /// The file for [`Fault::detect_read_only`]; `None` if the store is useless without writes.
+    marker: Option<PathBuf>,
+    is_read_only: AtomicBool,
     /// Whether the I/O thread has work.
     pub is_writing: AtomicBool,
     steps: AtomicU64,
@@ -30,8 +36,10 @@ pub struct Fault {
 }
 
 impl Fault {
-    pub fn new() -> Fault {
+    pub fn new(marker: Option<&Path>) -> Fault {
         Fault {
+            marker: marker.map(Path::to_path_buf),
+            is_read_only: AtomicBool::new(false),
             first: OnceLock::new(),
             failed: Latch::new(1),
             is_writing: AtomicBool::new(false),
@@ -47,6 +55,37 @@ impl Fault {
             None => Ok(()),
             Some(stopped) => Err(stopped.clone()),
         }
+    }
+
+    /// Like [`Fault::check`], for operations that also work in a read-only store.
+    pub fn check_readable(&self) -> Result<(), Stopped> {
+        match self.check() {
+            Err(_) if self.is_read_only() => Ok(()),
+            result => result,
+        }
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.is_read_only.load(Ordering::SeqCst)
+    }
+
+    /// Stops all writing if the filesystem has become read-only. Returns whether the store is read-only. Blocks, but writes nothing.
+    pub fn detect_read_only(&self) -> bool {
+        let Some(marker) = &self.marker else {
+            return false;
+        };
+        // After an error, ext4 refuses writes although statvfs(3) and access(2) still report it as writable.
+        if let Err(error) = File::options().write(true).open(marker)
+            && error.kind() == io::ErrorKind::ReadOnlyFilesystem
+        {
+            self.is_read_only.store(true, Ordering::SeqCst);
+            self.stop(|| Stopped::because("write to", marker, &error));
+            // A filesystem also becomes read-only when its device is gone. The next read of the marker must reveal that.
+            if let Ok(file) = File::open(marker) {
+                drop_cached(&file, 0, 0);
+            }
+        }
+        self.is_read_only()
     }
 
     /// Records that the disk has completed a write.
@@ -91,6 +130,7 @@ impl Fault {
             // Another thread's flush may have failed meanwhile; after that nothing is reported as successful.
             return self.check();
         };
+        self.detect_read_only();
         Err(self.stop(|| Stopped::because(action, path, &source)))
     }
 

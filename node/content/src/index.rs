@@ -252,6 +252,18 @@ impl Index {
         inner.no_longer_live(&gone)
     }
 
+    /// Removes the chunks that are not known to be on disk.
+    pub fn remove_unflushed(&self) {
+        let inner = self.inner.read();
+        let unflushed = inner
+            .places
+            .iter()
+            .filter(|(id, place)| place.layout(**id).end() > inner.segments[&place.segment].flushed());
+        let ids = Vec::from_iter(unflushed.map(|(id, _)| *id));
+        drop(inner);
+        self.remove(&ids);
+    }
+
     /// Quarantines the replica of `id` at `place`, which failed verification. It no longer counts as held, but its record is kept
     /// if the quarantine stays within `bytes_max`. Returns the records to free.
     pub fn quarantine(&self, id: ChunkId, place: RecordLocation, bytes_max: u64) -> Vec<Removed> {

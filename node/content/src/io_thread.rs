@@ -144,7 +144,10 @@ fn run(writer: &SegmentWriter, jobs: &mpsc::Receiver<Job>, puts: &AtomicU64) {
                 match writer.append(&put.chunk) {
                     Ok(_) => put_waiters.push((put.done, put.admission)),
                     // Here and below: a caller that has stopped waiting does not receive the result.
-                    Err(error) => drop(put.done.send(Err(error))),
+                    Err(error) => {
+                        writer.fault.detect_read_only();
+                        drop(put.done.send(Err(error)));
+                    }
                 }
             }
         }
@@ -156,6 +159,9 @@ fn run(writer: &SegmentWriter, jobs: &mpsc::Receiver<Job>, puts: &AtomicU64) {
         writer.fault.is_writing.store(false, Ordering::Relaxed);
         if flushed.is_ok() {
             puts.fetch_add(put_waiters.len() as u64, Ordering::Relaxed);
+        } else if writer.fault.is_read_only() {
+            // The store stays in use, and these chunks will never be durable in it.
+            writer.index.remove_unflushed();
         }
         let waiters = put_waiters
             .into_iter()

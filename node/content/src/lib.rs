@@ -8,7 +8,8 @@
 //!
 //! `record` defines the format, and `segment` manages one file. At startup, `scan` opens each segment, `salvage` handles
 //! unreadable ones, and `index` is rebuilt. `writer`, `direct` and `io_thread` append and flush, and `fault` remembers a failed
-//! flush. `store`, `place`, `reclaim` and `rewrite` implement the public interface.
+//! flush. `store`, `place`, `reclaim` and `rewrite` implement the public interface. `read_only` keeps a store readable when its
+//! filesystem refuses writes.
 //!
 //! This crate does not read metadata: its callers decide which chunks are still needed.
 //!
@@ -25,6 +26,7 @@ mod io_thread;
 mod options;
 mod place;
 mod quarantine;
+mod read_only;
 mod reclaim;
 mod record;
 mod rewrite;

@@ -74,7 +74,7 @@ impl ContentStore {
     /// ignored. Blocks. Returns the number of bytes freed on disk. Even if it fails, this process no longer serves the
     /// chunks.
     pub fn discard(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
-        self.writer.fault.check()?;
+        self.writer.fault.check_readable()?;
         let _one_at_a_time = self.reclaim.lock();
         let removed = self.index.remove(ids);
         self.release(removed)
@@ -83,7 +83,7 @@ impl ContentStore {
     /// Like [`ContentStore::discard`], but takes the chunks out of `pending` at the moment when they stop being held. A caller that
     /// cannot wait any longer empties `pending`, and then knows that no chunk will vanish later. It is never locked during I/O.
     pub fn discard_pending(&self, pending: &Mutex<Vec<ChunkId>>) -> Result<u64, ContentError> {
-        self.writer.fault.check()?;
+        self.writer.fault.check_readable()?;
         let _one_at_a_time = self.reclaim.lock();
         let mut ids = pending.lock();
         let removed = self.index.remove(&ids);
@@ -96,7 +96,7 @@ impl ContentStore {
     /// held, so that recovery fetches the chunk. Its record is kept until [`ContentStore::discard_quarantined`], or until the store is
     /// opened and has another replica. Blocks.
     pub fn quarantine(&self, id: ChunkId, named: Option<Sha256>) -> Result<Quarantined, ContentError> {
-        self.writer.fault.check()?;
+        self.writer.fault.check_readable()?;
         // The lock prevents a different replica of the chunk from being removed meanwhile.
         let _one_at_a_time = self.reclaim.lock();
         let Some((place, _)) = self.index.get(id) else {
@@ -123,7 +123,7 @@ impl ContentStore {
 
     /// Frees the space of quarantined replicas. Blocks.
     pub fn discard_quarantined(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
-        self.writer.fault.check()?;
+        self.writer.fault.check_readable()?;
         let _one_at_a_time = self.reclaim.lock();
         let removed = self.index.take_quarantined(ids);
         if removed.is_empty() {
@@ -159,8 +159,19 @@ impl ContentStore {
         Ok(self.remove_empty_segments()?.segments)
     }
 
-    /// Marks records that the index no longer references, and frees their space.
+    /// Marks records that the index no longer references, and frees their space. In a read-only store the records stay, so their
+    /// chunks reappear when it is opened again.
     pub(super) fn release(&self, removed: Vec<Removed>) -> Result<u64, ContentError> {
+        if self.is_read_only() {
+            return Ok(0);
+        }
+        match self.mark_and_free(removed) {
+            Err(_) if self.detect_read_only() => Ok(0),
+            result => result,
+        }
+    }
+
+    fn mark_and_free(&self, removed: Vec<Removed>) -> Result<u64, ContentError> {
         let mut failure = None;
         let mut marked = Vec::new();
         for Removed { segment, positions } in removed {

@@ -24,7 +24,7 @@ use super::store::ContentStore;
 use quorumfs_proto::Chunk;
 
 /// Maximum number of unreadable pages of a file before the rest of it is skipped: a failing disk takes seconds for each.
-const UNREADABLE_PAGES_MAX: u64 = 256;
+pub(super) const UNREADABLE_PAGES_MAX: u64 = 256;
 
 /// The result of salvaging one segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -126,7 +126,7 @@ impl ContentStore {
 }
 
 /// Returns the chunk of a record; `None` if it cannot be read completely or does not match its checksums.
-fn intact_record(file: &File, header: &RecordHeader, salt: u64) -> Option<Chunk> {
+pub(super) fn intact_record(file: &File, header: &RecordHeader, salt: u64) -> Option<Chunk> {
     let layout = header.layout;
     let mut head = vec![0; layout.head_bytes()];
     read_exact_at(file, &mut head, layout.position).ok()?;

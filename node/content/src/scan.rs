@@ -138,7 +138,8 @@ fn free_leftovers(file: &File, table: &Table, path: &Path) {
     }
 }
 
-fn read_footer(file: &File, salt: u64, file_bytes: u64) -> io::Result<Option<(Footer, Table)>> {
+/// Returns the footer and its table, if the segment has an intact one.
+pub fn read_footer(file: &File, salt: u64, file_bytes: u64) -> io::Result<Option<(Footer, Table)>> {
     if file_bytes < SEGMENT_HEADER_BYTES + TRAILER_BYTES as u64 {
         return Ok(None);
     }

@@ -22,10 +22,12 @@ use quorumfs_proto::limits::BLOCK_BYTES;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
 
 use super::error::{ContentError, Stopped};
+use super::fault::Fault;
 use super::index::{Index, RecordLocation};
 use super::io_thread::IoThread;
 use super::options::{ContentOptions, Unlisted};
 use super::quarantine::{Unreadable, quarantine_directory, quarantined_files};
+use super::read_only::{inspect_segment, open_for_marks};
 use super::record::{Mark, RecordHeader, SEGMENT_HEADER_BYTES};
 use super::scan::{Condition, has_intact_header, open_segment};
 use super::segment::{Segment, drop_cached, parse_file_name};
@@ -125,26 +127,36 @@ impl ContentStore {
         directory: &Path,
         options: ContentOptions,
     ) -> Result<(ContentStore, OpenReport), ContentError> {
-        ContentStore::open_with(directory, options, Disk::of, &AtomicU64::new(0))
+        ContentStore::open_with(directory, options, None, &AtomicU64::new(0))
     }
 
     /// Like [`ContentStore::open`], on a disk that has neither the log nor the metadata. Increases `steps` as it makes progress.
+    /// `marker` is any file on that disk; see [`ContentStore::detect_read_only`].
     pub fn open_on_own_disk(
         directory: &Path,
+        marker: &Path,
         steps: &AtomicU64,
     ) -> Result<(ContentStore, OpenReport), ContentError> {
-        ContentStore::open_with(directory, ContentOptions::default(), Disk::without_quota, steps)
+        ContentStore::open_with(directory, ContentOptions::default(), Some(marker), steps)
     }
 
     fn open_with(
         directory: &Path,
         options: ContentOptions,
-        disk_of: fn(&Path) -> io::Result<Disk>,
+        marker: Option<&Path>,
         steps: &AtomicU64,
     ) -> Result<(ContentStore, OpenReport), ContentError> {
         let began = Instant::now();
         let (folder, listed) = open_and_list(directory, options.unlisted)?;
-        let disk = disk_of(directory).map_err(|source| ContentError::io("inspect", directory, source))?;
+        let fault = Fault::new(marker);
+        let is_read_only = fault.detect_read_only();
+        let open = if is_read_only {
+            inspect_segment
+        } else {
+            open_segment
+        };
+        let disk = marker.map_or_else(|| Disk::of(directory), |_| Disk::without_quota(directory));
+        let disk = disk.map_err(|source| ContentError::io("inspect", directory, source))?;
         let mut report = OpenReport::default();
         let mut next_sequence = 0;
         let mut segments = Vec::new();
@@ -154,7 +166,7 @@ impl ContentStore {
         for (sequence, salt, path) in listed {
             steps.fetch_add(1, Ordering::Relaxed);
             next_sequence = sequence + 1;
-            let found = match open_segment(path.clone(), sequence, salt) {
+            let found = match open(path.clone(), sequence, salt) {
                 Err(error) if error.is_corruption() => {
                     unreadable.push(Unreadable { path, salt, error });
                     continue;
@@ -186,8 +198,8 @@ impl ContentStore {
         let index = Arc::new(index);
         let writer = Arc::new(SegmentWriter::new(
             directory.to_path_buf(),
-            folder,
-            disk,
+            (folder, disk),
+            fault,
             options.within_bounds(),
             Arc::clone(&index),
             next_sequence,
@@ -202,9 +214,12 @@ impl ContentStore {
             files: Cache::new(OPEN_FILES_MAX),
             io_thread,
         };
-        report.removed_segments += store.tidy_after_open(superseded)?;
-        let set_aside = store.salvage_all(unreadable)?;
-        (report.unreadable_segments, report.partly_read_segments) = (set_aside.files, set_aside.partly_read);
+        if !is_read_only {
+            report.removed_segments += store.tidy_after_open(superseded)?;
+            let set_aside = store.salvage_all(unreadable)?;
+            (report.unreadable_segments, report.partly_read_segments) =
+                (set_aside.files, set_aside.partly_read);
+        }
         report.segments = store.index.segments().len() as u64;
         (report.chunks, report.payload_bytes) = store.index.counts();
         report.elapsed = began.elapsed();
@@ -348,7 +363,7 @@ impl ContentStore {
     /// Checks that all files exist (operations on open files would not notice), and stops the store if one is missing.
     /// Blocks.
     pub fn check_files(&self) -> Result<(), ContentError> {
-        self.writer.fault.check()?;
+        self.writer.fault.check_readable()?;
         for segment in self.index.segments() {
             match std::fs::symlink_metadata(&segment.path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => self.is_gone(&segment)?,
@@ -371,7 +386,7 @@ impl ContentStore {
         quarantined_files(&self.writer.directory)
     }
 
-    /// Resolves with the reason when the store has stopped: it must not be used any more.
+    /// Resolves with the reason when the store has stopped: it must not be used any more, unless it is read-only.
     pub fn fatal(&self) -> impl Future<Output = Stopped> + Send + use<> {
         let fault = Arc::clone(&self.writer.fault);
         async move { fault.failure().await }
@@ -383,7 +398,7 @@ impl ContentStore {
         id: ChunkId,
         with: impl Fn(&Segment, RecordLocation) -> Result<T, ContentError>,
     ) -> Result<T, ContentError> {
-        self.writer.fault.check()?;
+        self.writer.fault.check_readable()?;
         let mut attempt = 1;
         loop {
             let (place, segment) = self.index.get(id).ok_or(ContentError::NotFound { id })?;
@@ -435,10 +450,7 @@ impl ContentStore {
     /// Returns the file of `segment`, for reading and for marks.
     pub(super) fn file(&self, segment: &Segment) -> Result<Arc<File>, ContentError> {
         let file = self.files.get_or_insert_with(&segment.sequence, || {
-            File::options()
-                .read(true)
-                .write(true)
-                .open(&segment.path)
+            open_for_marks(&segment.path)
                 .map(Arc::new)
                 .map_err(|source| match source.kind() {
                     io::ErrorKind::NotFound => self

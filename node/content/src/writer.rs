@@ -170,7 +170,7 @@ pub struct SegmentWriter {
     /// The first failed flush.
     pub fault: Arc<Fault>,
     options: ContentOptions,
-    index: Arc<Index>,
+    pub index: Arc<Index>,
     tail: Mutex<Tail>,
     /// Locked before `tail`.
     stream: Mutex<Stream>,
@@ -184,8 +184,8 @@ impl SegmentWriter {
     /// Creates a writer whose next segment is `next_sequence`; `full` are segments that could not be sealed yet.
     pub fn new(
         directory: PathBuf,
-        folder: File,
-        disk: Disk,
+        (folder, disk): (File, Disk),
+        fault: Fault,
         options: ContentOptions,
         index: Arc<Index>,
         next_sequence: u32,
@@ -195,7 +195,7 @@ impl SegmentWriter {
             directory,
             folder,
             disk,
-            fault: Arc::new(Fault::new()),
+            fault: Arc::new(fault),
             options,
             index,
             tail: Mutex::new(Tail {

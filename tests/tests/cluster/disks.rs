@@ -1,4 +1,4 @@
-//! Nodes with several disks, on loop devices that are drained, unmounted, pulled and frozen. Node 1 has the disks.
+//! Nodes with several disks, on loop devices that are drained, unmounted, pulled, frozen and made read-only. Node 1 has the disks.
 
 use std::time::Duration;
 
@@ -200,6 +200,58 @@ fn disks_are_added_drained_and_forgotten_without_another_replica() {
     run(&cluster, &sandbox, "rm -r ssd/data");
     cluster.start_node(1);
     cluster.wait_log(1, "to create a new one, empty it", HANG);
+}
+
+#[test]
+fn read_only_disks_are_served_and_drained() {
+    let sandbox = Sandbox::light("disks-read-only");
+    let names = ["broken", "remounted"];
+    let cluster = build(&sandbox, 1, &names);
+    let [broken, remounted] = names.map(|name| LoopDisk::new(&sandbox, name));
+    cluster.start_all();
+    cluster.wait_ready();
+    let mut files = Vec::new();
+    fill(&cluster, &[&broken, &remounted], &mut files);
+
+    broken.run(
+        "mount -o remount,errors=remount-ro $disk
+        echo test >/sys/fs/ext4/$(basename $(findmnt -no SOURCE $disk))/trigger_fs_error",
+    );
+    wait_for("the node notices the error", HANG, || {
+        write_more(&cluster, &mut files);
+        assert_served(&cluster, 1, &files);
+        broken.status(&cluster)["state"] == "read-only"
+    });
+    cluster.wait_status(1, "broken of node 1 is read-only");
+    wait_for("the chunks are copied unasked", HANG, || {
+        number(&broken.status(&cluster), "chunks") == 0
+    });
+    run(
+        &cluster,
+        &sandbox,
+        "quorumfs disk drain --wait broken; quorumfs disk forget broken; umount broken",
+    );
+    wait_complete(&cluster, &files);
+
+    // The crash leaves unsealed segments, and the other disk has no space for their chunks.
+    cluster.kill(1);
+    remounted.run("mount -o remount,ro $disk");
+    run(
+        &cluster,
+        &sandbox,
+        "fallocate -l $(($(df --output=avail -k ssd | tail -1) - 4096))K ssd/ballast",
+    );
+    cluster.start_node(1);
+    cluster.wait_status(1, "remounted of node 1 is read-only");
+    assert_served(&cluster, 1, &files);
+    run(
+        &cluster,
+        &sandbox,
+        "fails 'not drained' quorumfs disk forget remounted
+        rm ssd/ballast; mount -o remount,rw remounted; quorumfs disk add remounted",
+    );
+    assert_eq!(remounted.status(&cluster)["state"], "active");
+    wait_complete(&cluster, &files);
 }
 
 #[test]

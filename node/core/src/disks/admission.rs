@@ -141,7 +141,11 @@ impl Owner {
             ),
         };
         if found != Some(&marker) {
-            records::write(path, MARKER_FILE, &marker)?;
+            match records::write(path, MARKER_FILE, &marker) {
+                // The disk list will recognize the disk by its ID.
+                Err(error) if found.is_some() && error.kind() == ErrorKind::ReadOnlyFilesystem => {}
+                written => written?,
+            }
         }
         Ok(marker.disk)
     }

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
 use super::admission::{DiskError, Initialize, OPEN_SILENCE_S, Owner, STORE_DIRECTORY, filesystem_of};
-use super::records::{self, DiskList, LIST_FILE};
+use super::records::{self, DiskList, LIST_FILE, MARKER_FILE};
 use super::set::Disks;
 use super::status::DiskState;
 use super::store::Store;
@@ -149,7 +149,7 @@ impl DiskManager {
         }
     }
 
-    /// Adds the disk at `path`, reopens it after a failure, or cancels its drain. `force` permits the root filesystem.
+    /// Adds the disk at `path`, reopens a failed or read-only one, or cancels its drain. `force` permits the root filesystem.
     pub async fn add(self: &Arc<Self>, path: PathBuf, force: bool) -> Result<(), DiskError> {
         let is_open = self.change(&path, |manager, list, path| {
             let Some(store) = manager.store_at(path) else {
@@ -157,7 +157,10 @@ impl DiskManager {
             };
             manager.record(list, |list| list.draining.retain(|other| other != path))?;
             store.set_draining(false);
-            Ok(true)
+            if store.content.is_read_only() {
+                store.take_out("it was read-only, and is being reopened");
+            }
+            Ok(store.is_in_service())
         });
         if is_open.await? {
             return Ok(());
@@ -203,7 +206,7 @@ impl DiskManager {
     /// Stops using a disk. Unless `force` is set, the disk must be drained, missing or failed.
     pub async fn forget(self: &Arc<Self>, path: PathBuf, force: bool) -> Result<(), DiskError> {
         self.change(&path, move |manager, list, path| {
-            if matches!(manager.state_of(path)?, DiskState::Active | DiskState::Draining) && !force {
+            if matches!(manager.state_of(path)?, DiskState::Active | DiskState::ReadOnly | DiskState::Draining) && !force {
                 return Err(DiskError::Refused(format!(
                     "{} is not drained; run `quorumfs disk drain` and wait for it, or pass --force to give up its replicas",
                     path.display()
@@ -383,7 +386,11 @@ impl DiskManager {
             .owner
             .mark(path, found.as_ref())
             .map_err(|error| DiskError::io(path, &error))?;
-        let opened = ContentStore::open_on_own_disk(&path.join(STORE_DIRECTORY), &attempt.steps);
+        let opened = ContentStore::open_on_own_disk(
+            &path.join(STORE_DIRECTORY),
+            &path.join(MARKER_FILE),
+            &attempt.steps,
+        );
         let (content, report) = opened.map_err(|error| match error {
             ContentError::Io { path, error, .. } => DiskError::io(&path, &error),
             ContentError::Unlisted { error, .. } => refused(format!("{error}; check the disk")),

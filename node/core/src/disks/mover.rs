@@ -1,4 +1,4 @@
-//! Moves chunks between the disks of a node: it drains disks, relieves the home store, and removes duplicates.
+//! Moves chunks between the disks of a node: it empties draining and read-only disks, relieves the home store, and removes duplicates.
 //!
 //! Invariants:
 //! - A copy is discarded only after another store has a verified copy on disk. A crash in between leaves a duplicate.
@@ -58,7 +58,7 @@ impl Mover {
                 self.remove_duplicates(self.disks.duplicates.take()).await;
             }
             for store in self.disks.stores() {
-                if store.is_draining() {
+                if store.is_retiring() {
                     self.drain(&store).await;
                 }
             }
@@ -83,7 +83,7 @@ impl Mover {
             }
             error => format!("{error}; the drain keeps trying"),
         });
-        if store.content.counts().0 == 0 && store.content.quarantined_count() == 0 {
+        if store.is_draining() && store.content.counts().0 == 0 && store.content.quarantined_count() == 0 {
             info!(disk = %store.path.display(), "a disk is drained, and can be forgotten");
         }
     }
@@ -123,7 +123,7 @@ impl Mover {
         bytes_max: u64,
     ) -> Result<u64, ContentError> {
         let (mut after, mut bytes) = (None, 0);
-        while bytes < bytes_max && (source.is_home() || source.is_draining()) {
+        while bytes < bytes_max && (source.is_home() || source.is_retiring()) {
             let began = Instant::now();
             let page = source.content.ids_after(after, PAGE_CHUNKS);
             if page.is_empty() {
@@ -148,7 +148,7 @@ impl Mover {
 
     async fn move_batch(&self, source: &Arc<Store>, ids: Vec<ChunkId>) -> Result<(), ContentError> {
         let mut targets = self.disks.stores();
-        targets.retain(|store| !Arc::ptr_eq(store, source) && !store.is_draining());
+        targets.retain(|store| !Arc::ptr_eq(store, source) && !store.is_retiring());
         if targets.iter().all(|store| store.free_bytes() == 0) {
             return Err(ContentError::NoSpace);
         }
@@ -193,7 +193,7 @@ impl Mover {
     /// Keeps each of these chunks on the disk with the most free space.
     async fn remove_duplicates(&self, ids: Vec<ChunkId>) {
         let mut stores = self.disks.stores();
-        stores.sort_by_cached_key(|store| (store.is_draining(), std::cmp::Reverse(store.free_bytes())));
+        stores.sort_by_cached_key(|store| (store.is_retiring(), std::cmp::Reverse(store.free_bytes())));
         while let Some(source) = stores.pop() {
             let mut moved = Vec::new();
             for &id in &ids {

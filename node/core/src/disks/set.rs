@@ -24,6 +24,8 @@ use super::store::{STALLED_TICKS, Store};
 pub(super) const SMALL_BYTES: u32 = 64 << 10;
 /// Maximum number of duplicates that wait for the mover. It finds the others after the next start.
 const DUPLICATES_MAX: usize = 1 << 16;
+const READ_ONLY_ADVICE: &str = "if `dmesg` shows errors, run `quorumfs disk drain --wait` and `quorumfs disk forget`; otherwise \
+     correct its mount options or the systemd unit's ReadWritePaths, and run `quorumfs disk add`";
 
 /// Chunks that may be in several stores, and wait for the mover.
 #[derive(Default)]
@@ -207,7 +209,7 @@ impl Disks {
         chunk: Chunk,
     ) -> Result<Arc<Store>, ContentError> {
         let mut failure = ContentError::NoSpace;
-        stores.retain(|store| !store.is_draining());
+        stores.retain(|store| !store.is_retiring());
         while let Some(at) = choose(&stores, &chunk) {
             let store = stores.remove(at);
             let has_alternative = stores.iter().any(|other| other.spare_bytes() > 0);
@@ -236,7 +238,7 @@ impl Disks {
             };
             match result {
                 // A drain that began meanwhile may already have found the disk empty.
-                Ok(()) if store.is_draining() => {}
+                _ if store.is_retiring() => {}
                 Ok(()) => return Ok(store),
                 Err(ContentError::NoSpace) => {}
                 Err(error) if store.is_in_service() => failure = error,
@@ -287,6 +289,7 @@ impl Disks {
     pub fn sync(&self) -> Result<(), ContentError> {
         self.stores()
             .iter()
+            .filter(|store| !store.content.is_read_only())
             .try_for_each(|store| store.change(ContentStore::sync))
     }
 
@@ -330,7 +333,9 @@ impl Disks {
         // Wait for the lookups that may have passed a target before it had its copy.
         drop(self.stores.write());
         let _discarding = self.discarding.lock();
-        moved.retain(|(id, target)| target.is_in_service() && target.content.holds(*id));
+        moved.retain(|(id, target)| {
+            target.is_in_service() && !target.content.is_read_only() && target.content.holds(*id)
+        });
         let ids = Vec::from_iter(moved.into_iter().map(|(id, _)| id));
         source
             .discard(ids.clone())
@@ -355,7 +360,7 @@ impl Disks {
         for store in self
             .stores()
             .iter()
-            .filter(|store| !store.is_draining() && !store.is_stalled())
+            .filter(|store| !store.is_retiring() && !store.is_stalled())
         {
             match store.change(move |content| content.rewrite_sparse(budget_bytes, activity)) {
                 Ok(done) => {
@@ -364,7 +369,7 @@ impl Disks {
                     all.freed_bytes += done.freed_bytes;
                     all.damaged.extend(done.damaged);
                 }
-                Err(error) if store.is_in_service() => failure = Some(error),
+                Err(error) if store.is_in_service() && !store.is_retiring() => failure = Some(error),
                 Err(_) => {}
             }
         }
@@ -415,6 +420,8 @@ impl Disks {
         for store in &self.stores()[1..] {
             if store.is_draining() {
                 draining_bytes += store.content.counts().1;
+            }
+            if store.is_retiring() {
                 continue;
             }
             let space = store.observed.lock().space;
@@ -483,6 +490,7 @@ fn status_of(store: &Store) -> DiskStatus {
     let (is_draining, free_bytes) = (store.is_draining(), store.free_bytes());
     let (chunks, used_bytes) = store.content.counts();
     let state = match (is_draining, chunks) {
+        (false, _) if store.content.is_read_only() => DiskState::ReadOnly,
         (false, _) => DiskState::Active,
         (true, 0) if store.content.quarantined_count() == 0 => DiskState::Drained,
         (true, _) => DiskState::Draining,
@@ -492,10 +500,11 @@ fn status_of(store: &Store) -> DiskStatus {
         path: store.path.clone(),
         is_home: store.is_home(),
         state,
-        problem: observed
-            .drain_problem
-            .clone()
-            .filter(|_| state == DiskState::Draining),
+        problem: match state {
+            DiskState::ReadOnly => Some(READ_ONLY_ADVICE.to_string()),
+            DiskState::Draining => observed.drain_problem.clone(),
+            _ => None,
+        },
         capacity_bytes: observed.space.capacity_bytes,
         free_bytes,
         chunks,

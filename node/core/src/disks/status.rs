@@ -7,6 +7,8 @@ use std::path::PathBuf;
 pub enum DiskState {
     /// The disk serves and accepts chunks.
     Active,
+    /// The filesystem refuses writes. The disk is emptied like a draining one, but the administrator has not given up its space.
+    ReadOnly,
     /// The disk serves its chunks while they move to the node's other disks.
     Draining,
     /// The disk has been emptied, and can be forgotten.
@@ -22,6 +24,7 @@ impl DiskState {
     pub fn name(self) -> &'static str {
         match self {
             DiskState::Active => "active",
+            DiskState::ReadOnly => "read-only",
             DiskState::Draining => "draining",
             DiskState::Drained => "drained",
             DiskState::Missing => "missing",
@@ -44,7 +47,7 @@ pub struct DiskStatus {
     pub is_home: bool,
     /// The state of the disk.
     pub state: DiskState,
-    /// The cause and the remedy, if the disk is lost or its drain cannot continue.
+    /// The cause and the remedy, if the disk is lost or read-only, or if its drain cannot continue.
     pub problem: Option<String>,
     /// Size of the filesystem; 0 if the disk is not in use.
     pub capacity_bytes: u64,

@@ -132,6 +132,11 @@ impl Store {
         self.is_draining.load(Ordering::SeqCst)
     }
 
+    /// Whether the store takes no new chunks, and the mover empties it.
+    pub(super) fn is_retiring(&self) -> bool {
+        self.is_draining() || self.content.is_read_only()
+    }
+
     pub(super) fn set_draining(&self, is_draining: bool) {
         self.is_draining.store(is_draining, Ordering::SeqCst);
         self.observed.lock().drain_problem = None;
@@ -184,7 +189,7 @@ impl Store {
         let observed = self.observed.lock();
         if self.is_home {
             observed.space.space_bytes
-        } else if self.is_draining() || observed.rejected_at.is_some_and(|at| at.elapsed() < FULL_TIME) {
+        } else if self.is_retiring() || observed.rejected_at.is_some_and(|at| at.elapsed() < FULL_TIME) {
             0
         } else {
             observed.space.space_bytes.saturating_sub(REMAINDER_BYTES)
@@ -218,6 +223,10 @@ impl Store {
                 space.space_bytes = space.space_bytes.saturating_sub(bytes);
             }
             Err(ContentError::NoSpace) => self.observed.lock().rejected_at = Some(Instant::now()),
+            // Recovery may have seen the chunk here before its flush failed.
+            Err(_) if self.content.is_read_only() => {
+                self.generation.send_modify(|generation| *generation += 1)
+            }
             // A filesystem that has lost its device may reject every write, so that no flush ever fails.
             Err(failed @ ContentError::Io { error, .. })
                 if failed.is_corruption() || error.kind() == ErrorKind::ReadOnlyFilesystem =>
@@ -329,7 +338,9 @@ impl Store {
             reason = failed => Err(ContentError::Fatal { reason }),
             result = work => result,
         };
-        if let Err(ContentError::Fatal { reason }) = &result {
+        if let Err(ContentError::Fatal { reason }) = &result
+            && !self.content.is_read_only()
+        {
             self.take_out(reason);
         }
         result

@@ -1,7 +1,8 @@
 //! Takes a disk out of service when it hangs, or when its files vanish.
 //!
 //! Invariants: a slow disk stays in service for as long as it makes progress. Silence is counted in ticks and not by the clock,
-//! so a paused process does not blame its disks. The checks write nothing and are served from the kernel's caches.
+//! so a paused process does not blame its disks. The checks write nothing, and are served from the kernel's caches unless the disk
+//! is read-only.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -63,7 +64,9 @@ impl Watchdog {
     pub fn tick(&mut self) {
         let store = self.store.clone();
         self.ticks += 1;
-        if let Some(stopped) = store.content.fatal().now_or_never() {
+        if let Some(stopped) = store.content.fatal().now_or_never()
+            && !store.content.is_read_only()
+        {
             return store.take_out(&stopped.reason);
         }
         let steps = store.content.write_steps();
@@ -94,6 +97,7 @@ impl Watchdog {
 
 /// Checks the disk and measures its space. An error that says nothing about the disk, such as a lack of memory, is ignored.
 fn check(store: &Store, all_files: bool) -> Result<(), String> {
+    store.content.detect_read_only();
     match std::fs::read(store.path.join(MARKER_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             return Err(format!(

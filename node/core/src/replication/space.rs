@@ -514,11 +514,14 @@ impl SpaceMonitor {
     }
 }
 
-/// Whether one of a node's `disks`, given by state and size, is lost or has returned after `capacity_bytes` was measured.
+/// Whether one of a node's `disks`, given by state and size, is lost, is read-only, or has returned after `capacity_bytes` was measured.
 fn omits_disk<'a>(capacity_bytes: u64, disks: impl Iterator<Item = (&'a str, u64)>) -> bool {
     let mut active_bytes = 0_u64;
     for (state, bytes) in disks {
-        if state == DiskState::Missing.name() || state == DiskState::Failed.name() {
+        if [DiskState::Missing, DiskState::Failed, DiskState::ReadOnly]
+            .map(DiskState::name)
+            .contains(&state)
+        {
             return true;
         } else if state == DiskState::Active.name() {
             active_bytes = active_bytes.saturating_add(bytes);

@@ -12,9 +12,9 @@ pub struct DiskSummary {
     pub path: String,
     /// Whether this is the data directory, which also has the log and the metadata.
     pub home: bool,
-    /// One of `active`, `draining`, `drained`, `missing` and `failed`.
+    /// One of `active`, `read-only`, `draining`, `drained`, `missing` and `failed`.
     pub state: String,
-    /// The cause and the remedy, if the disk is lost or cannot be drained.
+    /// The cause and the remedy, if the disk is lost, is read-only or cannot be drained.
     pub problem: Option<String>,
     /// Size of the filesystem, in bytes; 0 if the disk is not in use.
     pub capacity_bytes: u64,

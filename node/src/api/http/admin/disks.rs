@@ -24,9 +24,9 @@ pub(super) struct LocalDisk {
     path: String,
     /// Whether this is the data directory, which also has the log and the metadata.
     home: bool,
-    /// One of `active`, `draining`, `drained`, `missing` and `failed`.
+    /// One of `active`, `read-only`, `draining`, `drained`, `missing` and `failed`.
     state: &'static str,
-    /// The cause and the remedy if the disk is missing or failed, or if its drain cannot continue; otherwise null.
+    /// The cause and the remedy if the disk is read-only, missing or failed, or if its drain cannot continue; otherwise null.
     problem: Option<String>,
     /// The size of the filesystem.
     capacity_bytes: u64,

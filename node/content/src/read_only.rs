@@ -1,0 +1,91 @@
+//! A store on a read-only filesystem, whose chunks may exist nowhere else.
+//!
+//! Invariants:
+//! - It serves every chunk that was acknowledged and can still be read, even from a segment that is unsealed or has bad sectors.
+//! - It accepts no chunk and changes no file until it is opened again. Discards only remove chunks from the index.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::error::ContentError;
+use super::record::{Entry, Mark, Table};
+use super::salvage::{UNREADABLE_PAGES_MAX, intact_record};
+use super::scan::{Condition, Found, Tolerance, has_intact_header, read_footer, readable_records};
+use super::segment::{Segment, SegmentState, drop_cached};
+use super::store::ContentStore;
+
+impl ContentStore {
+    /// Whether the filesystem was found to be read-only. Only a store on its own disk can be in this state.
+    pub fn is_read_only(&self) -> bool {
+        self.writer.fault.is_read_only()
+    }
+
+    /// Like [`ContentStore::is_read_only`], but first tries to open the marker for writing. If the filesystem is read-only, the marker
+    /// is dropped from the page cache, so that reading it tests the device. Blocks.
+    pub fn detect_read_only(&self) -> bool {
+        self.writer.fault.detect_read_only()
+    }
+}
+
+/// Opens a segment's file for reading, and for writing if the filesystem permits it.
+pub fn open_for_marks(path: &Path) -> io::Result<File> {
+    match File::options().read(true).write(true).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => File::open(path),
+        opened => opened,
+    }
+}
+
+/// Like `scan::open_segment`, but repairs nothing. It also returns an empty segment, which could not be removed.
+pub fn inspect_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Found>, ContentError> {
+    let failed = |error| {
+        tracing::error!(%error, path = %path.display(), "cannot read a segment on a read-only disk; check the disk");
+        ContentError::io("read", &path, error)
+    };
+    let file = File::open(&path).map_err(failed)?;
+    let end = file.metadata().map_err(failed)?.len();
+    let mut condition = Condition {
+        header_corrupt: match has_intact_header(&file, &path) {
+            Err(error) if error.is_corruption() => true,
+            is_intact => !is_intact?,
+        },
+        ..Condition::default()
+    };
+    let (state, table) = if let Ok(Some((footer, table))) = read_footer(&file, salt, end) {
+        (SegmentState::Sealed(footer), table)
+    } else {
+        let table = scan(&file, salt, end, &mut condition).map_err(failed)?;
+        (SegmentState::Open(table.clone()), table)
+    };
+    // A truncated file ends before its last record, which then fails its check when it is read.
+    let segment = Segment::new(path, sequence, salt, state, u64::MAX);
+    Ok(Some(Found {
+        segment,
+        file,
+        table,
+        end,
+        condition,
+    }))
+}
+
+fn scan(file: &File, salt: u64, file_bytes: u64, condition: &mut Condition) -> io::Result<Table> {
+    condition.scanned = true;
+    // A failed flush leaves pages in the cache that the disk does not have.
+    drop_cached(file, 0, file_bytes);
+    let records = readable_records(
+        file,
+        salt,
+        file_bytes,
+        &mut Tolerance::pages(UNREADABLE_PAGES_MAX),
+    )?;
+    let watermark = records.iter().map(|header| header.flushed).max().unwrap_or(0);
+    let mut table = Table::default();
+    for header in records.iter().filter(|header| header.mark == Mark::Live) {
+        if header.layout.end() <= watermark || intact_record(file, header, salt).is_some() {
+            table.push(Entry::new(header.id, header.layout), Mark::Live);
+        } else {
+            condition.torn_records += 1;
+        }
+    }
+    Ok(table)
+}
