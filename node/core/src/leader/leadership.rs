@@ -131,22 +131,15 @@ impl Leadership {
             return;
         };
         self.consensus.rank_successors(policy::ranks(&others));
-        let reports = |is_blocked| {
-            let matching = members.iter().filter(move |view| {
-                view.voter
-                    && view
-                        .report
-                        .as_ref()
-                        .is_some_and(|report| report.is_bulk_blocked == is_blocked)
-            });
-            Vec::from_iter(matching.map(|view| view.id))
+        let is_blocked = |view: &&NodeView| {
+            view.voter && view.report.as_ref().is_some_and(|report| report.is_bulk_blocked)
         };
-        let (blocked, open) = (reports(true), reports(false));
-        if !blocked.is_empty()
-            && !self
-                .consensus
-                .voter_sets()
-                .is_quorum(|voter| open.contains(voter))
+        let blocked = Vec::from_iter(members.iter().filter(is_blocked).map(|view| view.id));
+        // Fewer voters could not work without this node, and would only hand leadership back.
+        if self
+            .consensus
+            .voter_sets()
+            .is_quorum(|voter| blocked.contains(voter))
             && self.why_not_now().is_none()
         {
             let transfer = self.consensus.transfer_to_any(blocked).await;
