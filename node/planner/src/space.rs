@@ -108,7 +108,7 @@ impl SpaceView {
     }
 
     /// Returns how much file data must go before the rebuild of the members that are gone can continue, which is 0 while it has
-    /// space. Returns `None` if there is no such rebuild, or if it would not fit even without the unprotected snapshots.
+    /// space. Returns `None` if there is no such rebuild, or if it is not known to fit even without the unprotected snapshots.
     pub fn rebuild_lacks_bytes(&self, claims: &Claims) -> Option<u64> {
         let Reports {
             quorum,
@@ -128,6 +128,16 @@ impl SpaceView {
                 .get(slot)
                 .is_some_and(|record| record.takes_groups())
         });
+        // The rebalancer sends the part of an absent member to the others, so space that it cannot use now proves nothing.
+        let is_measured = |slot: &Slot| {
+            self.present
+                .nodes
+                .iter()
+                .any(|(id, space)| id.slot == *slot && !space.has_lost_disk)
+        };
+        if !takers.keys().all(is_measured) {
+            return None;
+        }
         let copies = spread.copies().min(takers.len()).max(1);
         let shortfall = |data_bytes, kept_bytes| {
             let limits = takers.iter().map(|(slot, space)| {
