@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorumfs_proto::layout::{LayoutTable, Participation, Slot};
 
 use crate::spread::Spread;
+use crate::thresholds::BACKGROUND_PERCENT;
 
 /// Whether a group or the plan names `slot`.
 pub fn has_groups(table: &LayoutTable, slot: Slot) -> bool {
@@ -13,6 +14,11 @@ pub fn has_groups(table: &LayoutTable, slot: Slot) -> bool {
         .iter()
         .chain(table.plan.values())
         .any(|group| group.slots.contains(&slot))
+}
+
+/// Returns the part of its space that a member keeps free when data moves to it without need. A paused planner makes no such moves.
+pub fn headroom_percent(table: &LayoutTable) -> u64 {
+    if table.is_paused() { 0 } else { BACKGROUND_PERCENT }
 }
 
 /// Returns `table` as it is once the members in `slots` are leaving.

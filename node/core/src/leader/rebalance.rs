@@ -19,8 +19,8 @@ use quorumfs_consensus::{Consensus, ProposeError};
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore};
 use quorumfs_planner::absence::{Absences, Presence};
 use quorumfs_planner::balance::{self, Conditions, Goal};
+use quorumfs_planner::departure::headroom_percent;
 use quorumfs_planner::space::SpaceView;
-use quorumfs_planner::thresholds::BACKGROUND_PERCENT;
 use quorumfs_planner::voters;
 use quorumfs_proto::FsError;
 use quorumfs_proto::layout::{GROUP_COUNT, Group, LayoutChange, LayoutTable, Slot};
@@ -300,7 +300,7 @@ impl Rebalancer {
                 Some(report) if report.has_space && report.not_participating.is_none() => {
                     // Other files on the same filesystem are not part of the member's space.
                     let headroom = report.available_bytes.saturating_add(report.chunk_bytes_held) / 100
-                        * BACKGROUND_PERCENT;
+                        * headroom_percent(table);
                     let free = report.available_bytes.saturating_sub(report.bytes_missing);
                     let for_balance = groups_in(free.saturating_sub(headroom));
                     let room = if repair_fits { groups_in(free) } else { for_balance };

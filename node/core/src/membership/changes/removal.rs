@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use quorumfs_planner::departure::{shortfall_bytes, with_leaving};
+use quorumfs_planner::departure::{headroom_percent, shortfall_bytes, with_leaving};
 use quorumfs_planner::quorum::has_dominant_zone;
-use quorumfs_planner::thresholds::BACKGROUND_PERCENT;
 use quorumfs_planner::voters;
 use quorumfs_proto::layout::{LayoutTable, Participation, Slot};
 use tracing::info;
@@ -214,7 +213,7 @@ impl MembershipChanges {
         let claims = self.health.space.claims();
         // Removing dead members is a repair, which may use more space than a planned move.
         let (data_bytes, free_percent) = if departing.iter().any(|slot| self.responds(*slot)) {
-            (claims.referenced_bytes, BACKGROUND_PERCENT)
+            (claims.referenced_bytes, headroom_percent(table))
         } else {
             (
                 claims.referenced_bytes.saturating_sub(claims.reclaimable_bytes),
