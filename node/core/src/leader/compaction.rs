@@ -395,8 +395,14 @@ impl Compactor {
     }
 
     /// A witness that stands in would store every rewritten chunk without freeing an old one, and its space belongs to the clients.
+    /// That is worth it only if the data members are about to fill up before the witness does.
     fn may_write(&self) -> bool {
-        self.read_path.consensus.is_leader() && !self.read_path.space.figures().needs_witness
+        self.read_path.consensus.is_leader()
+            && self.read_path.space.judge(|view, claims| {
+                let forecast = &view.present.forecast;
+                !forecast.needs_witness
+                    || (view.is_short(claims) && forecast.witness_bytes > Some(forecast.data_bytes))
+            })
     }
 
     fn view(&self) -> Result<View, String> {
