@@ -26,7 +26,7 @@ pub struct Presence {
     pub capacity_bytes: u64,
     /// Whether it follows the log.
     pub participates: bool,
-    /// Whether one of its disks has failed or is missing.
+    /// Whether one of its disks has failed, is missing or is read-only.
     pub has_lost_disk: bool,
     /// Whether an administrator is taking one of its disks out of use.
     pub drains_disk: bool,

@@ -25,9 +25,11 @@ pub struct DiskSummary {
 }
 
 impl DiskSummary {
-    /// Whether the member has lost the disk's chunks.
+    /// Whether the member has lost the disk's space, and unless it is read-only, its chunks.
     pub fn is_lost(&self) -> bool {
-        self.state == DiskState::Missing.name() || self.state == DiskState::Failed.name()
+        [DiskState::Missing, DiskState::Failed, DiskState::ReadOnly]
+            .map(DiskState::name)
+            .contains(&self.state.as_str())
     }
 }
 

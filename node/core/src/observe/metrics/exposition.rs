@@ -291,7 +291,7 @@ fn hardware(families: &mut Families, report: &HardwareReport) {
         report.weight_bytes as f64,
     );
     table! { families.add_gauges:
-        "quorumfs_disk_lost" "1 if this disk has failed or is missing, else 0." disks(|disk| disk.is_lost().into()),
+        "quorumfs_disk_lost" "1 if this disk is failed, missing or read-only, else 0." disks(|disk| disk.is_lost().into()),
         "quorumfs_disk_capacity_bytes" "Size of the disk's filesystem." disks(|disk| disk.capacity_bytes),
         "quorumfs_disk_available_bytes" "Bytes of file data that the disk still accepts." disks(|disk| disk.available_bytes),
         "quorumfs_disk_stored_bytes" "Bytes of the replicas on the disk." disks(|disk| disk.stored_bytes),
