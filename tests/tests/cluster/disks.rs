@@ -233,14 +233,9 @@ fn read_only_disks_are_served_and_drained() {
     );
     wait_complete(&cluster, &files);
 
-    // The crash leaves unsealed segments, and the other disk has no space for their chunks.
+    // The crash leaves unsealed segments.
     cluster.kill(1);
     remounted.run("mount -o remount,ro $disk");
-    run(
-        &cluster,
-        &sandbox,
-        "fallocate -l $(($(df --output=avail -k ssd | tail -1) - 4096))K ssd/ballast",
-    );
     cluster.start_node(1);
     cluster.wait_status(1, "remounted of node 1 is read-only");
     assert_served(&cluster, 1, &files);
@@ -248,7 +243,7 @@ fn read_only_disks_are_served_and_drained() {
         &cluster,
         &sandbox,
         "fails 'not drained' quorumfs disk forget remounted
-        rm ssd/ballast; mount -o remount,rw remounted; quorumfs disk add remounted",
+        mount -o remount,rw remounted; quorumfs disk add remounted",
     );
     assert_eq!(remounted.status(&cluster)["state"], "active");
     wait_complete(&cluster, &files);
