@@ -43,8 +43,8 @@ const YIELDING_PAUSE: u32 = 7;
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 /// A link below this rate always causes the longer pause, because the leader does not see the reads that followers serve over it.
 const SLOW_LINK_BYTES_PER_S: u64 = 4 << 20;
-/// The link to a node that has been silent for this long is ignored. Failed transfers make it look slow, but it carries nothing.
-const DOWN_AFTER: Duration = Duration::from_secs(10);
+/// The link to a node whose probes have failed for this long is ignored. Failed transfers make it look slow, but it carries nothing.
+const DOWN_AFTER: Duration = Duration::from_secs(5);
 /// Attempts of one move, and the wait after a failure. Within that time, the chunks that earlier moves emptied are freed.
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
