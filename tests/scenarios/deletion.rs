@@ -80,9 +80,12 @@ fn absent_large_node_keeps_snapshots() {
     let mount = Mount::new(&cluster);
     make_history(&mount, &HISTORY);
     let followers = cluster.followers();
-    disks[followers[0] - 1].fill(Some(20 << 20));
     cluster.kill(followers[1]);
-    sleep(Duration::from_secs(20));
+    // An idle node returns its preallocated space, which must be taken too.
+    for _ in 0..45 {
+        disks[followers[0] - 1].fill(Some(8 << 20));
+        sleep(Duration::from_secs(1));
+    }
     assert_eq!(mount.write("more", vec![1; 8 * MIB]), Err(FsError::NoSpace));
     assert!(health(&cluster, cluster.leader()).contains("are absent"));
     assert_eq!(snapshots(&mount).len(), HISTORY.len());
@@ -108,8 +111,13 @@ fn replace_dead_node(name: &str, old_mib: u64, fill: fn(&Mount, usize)) -> Vec<S
     wait_slowly("node 4 has joined", || {
         ask(&cluster, 1, "/layout")["members"][3].is_object()
     });
-    // The nodes count the space of the snapshots in the background.
-    sleep(Duration::from_secs(5));
+    cluster
+        .http(1)
+        .post("/layout/rebuild-after", r#"{"seconds": 5}"#)
+        .expect(&[200]);
+    wait_slowly("node 3 is out", || {
+        ask(&cluster, 1, "/layout")["members"][2]["state"] == "out"
+    });
     cluster
         .http(1)
         .post("/membership/remove", r#"{"slots": [3]}"#)
@@ -131,9 +139,11 @@ fn nearly_full_cluster_replaces_dead_node() {
 #[test]
 fn snapshots_give_way_to_rebuild() {
     let left = replace_dead_node("deletion-rebuild", 400, |mount, _| {
-        make_history(mount, &[("a", 0), ("b", 60), ("c", 60), ("d", 60)])
+        make_history(mount, &[("a", 0), ("b", 60), ("c", 60), ("d", 60), ("e", 0)]);
+        // Deleted files are freed only after all nodes have responded.
+        sleep(Duration::from_secs(10));
     });
-    assert_eq!(left.len(), 3, "{left:?}");
+    assert_eq!(left.len(), 4, "{left:?}");
 }
 
 #[test]
@@ -152,6 +162,7 @@ fn removal_waits_for_missing_disk() {
     cluster.kill(1);
     disk.set_mounted(false);
     cluster.start_all();
+    cluster.wait_ready();
     cluster.wait_members(&[1], &[2], LIMIT);
     cluster
         .http(2)

@@ -211,15 +211,26 @@ impl MembershipChanges {
         }
         let copies = self.copies_in(after);
         let claims = self.health.space.claims();
-        // Removing dead members is a repair, which may use more space than a planned move.
-        let (data_bytes, free_percent) = if departing.iter().any(|slot| self.responds(*slot)) {
-            (claims.referenced_bytes, headroom_percent(table))
-        } else {
-            (
-                claims.referenced_bytes.saturating_sub(claims.reclaimable_bytes),
-                0,
-            )
+        // Removing dead members is a repair, which may use more space than a planned move. A brief silence costs no snapshot.
+        let is_dead = |slot: &Slot| !self.responds(*slot);
+        let is_out = |slot: &Slot| {
+            is_dead(slot)
+                && table
+                    .members
+                    .get(slot)
+                    .is_none_or(|record| !record.takes_groups())
         };
+        let free_percent = if departing.iter().all(is_dead) {
+            0
+        } else {
+            headroom_percent(table)
+        };
+        let spared_bytes = if departing.iter().all(is_out) {
+            claims.reclaimable_bytes
+        } else {
+            0
+        };
+        let data_bytes = claims.referenced_bytes.saturating_sub(spared_bytes);
         match shortfall_bytes(after, copies, data_bytes, free_percent) {
             0 => Ok(()),
             bytes => Err(ChangeError::Refused(format!(
