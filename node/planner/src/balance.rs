@@ -15,4 +15,4 @@ mod tests;
 
 pub use self::goal::{Goal, replica_count};
 pub use self::search::{fresh_target, target};
-pub use self::step::{Conditions, STEP_GROUPS_MAX, lost_replicas, next_step, transfers};
+pub use self::step::{Conditions, STEP_GROUPS_MAX, lost_replicas, next_step, receivers, transfers};

@@ -56,6 +56,12 @@ pub fn transfers(old: &Group, new: &Group) -> impl Iterator<Item = (Slot, f64)> 
     gains.filter(|(_, gain)| *gain > 0.0)
 }
 
+/// Returns the [`transfers`] that a move waits for. A paused planner cannot route around a holder that is down, so the existing holders
+/// may catch up later.
+pub fn receivers(table: &LayoutTable, old: &Group, new: &Group) -> impl Iterator<Item = (Slot, f64)> {
+    transfers(old, new).filter(|(slot, _)| !table.is_paused() || !old.slots.contains(slot))
+}
+
 /// Returns how many replicas the worst chunk of a group lacks, if members that are silent or out hold nothing.
 pub fn lost_replicas(table: &LayoutTable, goal: &Goal, silent: &BTreeSet<Slot>, group: &Group) -> usize {
     let is_out = |slot| {
@@ -110,10 +116,10 @@ pub fn next_step(
                 .map_or(0.0, |room| *room as f64)
         };
         if plan.len() < STEP_GROUPS_MAX
-            && transfers(old, new)
+            && receivers(table, old, new)
                 .all(|(slot, gain)| room.get(&slot).is_some_and(|room| *room >= gain + kept(slot)))
         {
-            transfers(old, new).for_each(|(slot, gain)| *room.entry(slot).or_default() -= gain);
+            receivers(table, old, new).for_each(|(slot, gain)| *room.entry(slot).or_default() -= gain);
             plan.insert(id, new.clone());
         }
     }

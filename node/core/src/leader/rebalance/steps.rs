@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorumfs_planner::balance::{self, transfers};
+use quorumfs_planner::balance::{self, receivers};
 use quorumfs_planner::departure::has_groups;
 use quorumfs_proto::layout::{
     GROUP_COUNT, Group, GroupId, LayoutChange, LayoutTable, MemberRecord, Participation, Slot,
@@ -138,7 +138,7 @@ impl Rebalancer {
                 .zip(target)
                 .filter(|(id, new)| new != current(table, *id))
                 .filter(|(id, new)| {
-                    transfers(current(table, *id), new).all(|(slot, _)| !blocked.contains(&slot))
+                    receivers(table, current(table, *id), new).all(|(slot, _)| !blocked.contains(&slot))
                 })
                 .collect()
         } else {
@@ -195,7 +195,7 @@ impl Rebalancer {
             table
                 .plan
                 .iter()
-                .map(|(id, new)| (*id, confirmers(current(table, *id), new, &reports))),
+                .map(|(id, new)| (*id, confirmers(table, current(table, *id), new, &reports))),
         );
         let mut asked = BTreeSet::from_iter(confirmers.values().flatten().copied());
         asked.retain(|slot| responds(&reports, *slot));
@@ -252,7 +252,8 @@ impl Rebalancer {
         let mut plan = table.plan.clone();
         plan.retain(|id, new| {
             let old = current(table, *id);
-            outlook.goal.allows(table, old, new) && transfers(old, new).all(|(slot, _)| can_receive(slot))
+            outlook.goal.allows(table, old, new)
+                && receivers(table, old, new).all(|(slot, _)| can_receive(slot))
         });
         plan
     }
@@ -271,8 +272,8 @@ impl Rebalancer {
 
 /// Returns the members that must have a group before `new` replaces `old`. A silent holder that stays is not among them, because it
 /// would block the rebuild that its silence makes urgent.
-fn confirmers(old: &Group, new: &Group, reports: &Reports) -> Vec<Slot> {
-    let mut slots = Vec::from_iter(transfers(old, new).map(|(slot, _)| slot));
+fn confirmers(table: &LayoutTable, old: &Group, new: &Group, reports: &Reports) -> Vec<Slot> {
+    let mut slots = Vec::from_iter(receivers(table, old, new).map(|(slot, _)| slot));
     if slots.is_empty() {
         slots.extend(new.slots.iter().filter(|slot| responds(reports, **slot)));
     }
