@@ -393,7 +393,7 @@ async fn run_parts(
     tasks.supervise("leadership", leadership.clone(), Leadership::run);
     let rebalancer = Rebalancer::new(
         (&consensus, &metadata),
-        (&placement, &recovery, transport),
+        &placement,
         (&health, &membership_changes, &stamps),
     );
     tasks.supervise("rebalancer", rebalancer.clone(), Rebalancer::run);

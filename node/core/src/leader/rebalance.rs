@@ -15,16 +15,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_consensus::{Consensus, ProposeError};
-use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore};
+use quorumfs_consensus::Consensus;
+use quorumfs_metadata::MetadataStore;
 use quorumfs_planner::absence::{Absences, Presence};
 use quorumfs_planner::balance::{self, Conditions, Goal};
 use quorumfs_planner::departure::headroom_percent;
 use quorumfs_planner::space::SpaceView;
 use quorumfs_planner::voters;
-use quorumfs_proto::FsError;
 use quorumfs_proto::layout::{GROUP_COUNT, Group, LayoutChange, LayoutTable, Slot};
-use quorumfs_transport::Transport;
 use tokio::sync::Notify;
 use tracing::debug;
 
@@ -34,8 +32,6 @@ use crate::membership::changes::{ChangeError, MembershipChanges};
 use crate::observe::clock::CommandClock;
 use crate::observe::health::{HealthMonitor, NodeSummary};
 use crate::replication::placement::Placement;
-use crate::replication::recovery::Recovery;
-use crate::replication::survey::Surveyor;
 
 pub use self::progress::RebalanceProgress;
 pub use self::records::MemberChange;
@@ -48,11 +44,9 @@ pub struct Rebalancer {
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
     placement: Arc<Placement>,
-    recovery: Arc<Recovery>,
     health: Arc<HealthMonitor>,
     changes: Arc<MembershipChanges>,
     stamps: Arc<CommandClock>,
-    surveyor: Surveyor,
     wakeup: Notify,
     /// Held while an outlook is computed, so that each is computed once.
     planning: tokio::sync::Mutex<()>,
@@ -139,18 +133,17 @@ impl Rebalancer {
     /// Creates the rebalancer, which is idle until [`Rebalancer::run`].
     pub fn new(
         (consensus, metadata): (&Consensus, &Arc<MetadataStore>),
-        (placement, recovery, transport): (&Arc<Placement>, &Arc<Recovery>, &Arc<Transport>),
+        placement: &Arc<Placement>,
         (health, changes, stamps): (&Arc<HealthMonitor>, &Arc<MembershipChanges>, &Arc<CommandClock>),
     ) -> Arc<Rebalancer> {
         Arc::new(Rebalancer {
             consensus: consensus.clone(),
             metadata: metadata.clone(),
             placement: placement.clone(),
-            recovery: recovery.clone(),
             health: health.clone(),
             changes: changes.clone(),
             stamps: stamps.clone(),
-            surveyor: Surveyor::new(consensus.clone(), placement.clone(), transport.clone()),
+
             wakeup: Notify::new(),
             planning: tokio::sync::Mutex::default(),
             absences: Mutex::default(),
@@ -284,7 +277,7 @@ impl Rebalancer {
 
     /// Returns the mean size of a group.
     fn group_bytes(&self) -> f64 {
-        self.recovery.status().referenced_bytes as f64 / GROUP_COUNT as f64
+        self.health.space.claims().referenced_bytes as f64 / GROUP_COUNT as f64
     }
 
     /// Returns which members are silent, and how many groups the others have room for.
@@ -313,25 +306,12 @@ impl Rebalancer {
         conditions
     }
 
-    /// Logs a change of the table whose epoch is `based_on`. Returns false if another change came first.
+    /// Logs a change of the table whose epoch is `based_on`, and continues from there. Returns false if another change came first.
     async fn propose(&self, based_on: u64, change: LayoutChange) -> Result<bool, ChangeError> {
-        let command = LogCommand {
-            stamp: self.stamps.stamp().await,
-            body: LogBody::ChangeLayout { based_on, change },
-        };
-        match self.consensus.propose(command).await {
-            Ok(ApplyResult::Outcome(Err(FsError::Stale))) => Ok(false),
-            Ok(ApplyResult::Outcome(Err(error))) => Err(ChangeError::Refused(format!(
-                "the layout table cannot be changed: {error}"
-            ))),
-            Ok(_) => {
-                debug!(based_on, "the layout table has changed");
-                self.wakeup.notify_one();
-                Ok(true)
-            }
-            Err(ProposeError::NotLeader { leader }) => Err(ChangeError::NotLeader(leader)),
-            Err(error) => Err(ChangeError::Unavailable(error.to_string())),
-        }
+        self.changes
+            .change_layout(based_on, change)
+            .await
+            .inspect(|_| self.wakeup.notify_one())
     }
 }
 

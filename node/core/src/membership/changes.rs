@@ -23,10 +23,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_planner::voters::PAUSED_MEMBERS_MAX;
-use quorumfs_proto::layout::LayoutTable;
-use quorumfs_proto::{Member, NodeId};
+use quorumfs_proto::layout::{LayoutChange, LayoutTable};
+use quorumfs_proto::{FsError, Member, NodeId};
 use quorumfs_wire as wire;
-use tracing::info;
+use tracing::{debug, info};
 
 use self::departure::Departures;
 use crate::config::MEMBERS_MAX;
@@ -35,8 +35,8 @@ use crate::observe::health::HealthMonitor;
 use crate::replication::placement::Placement;
 use crate::replication::rpc;
 use crate::replication::survey::Surveyor;
-use quorumfs_consensus::{Consensus, FormerVoters, MembershipError};
-use quorumfs_metadata::MetadataStore;
+use quorumfs_consensus::{Consensus, FormerVoters, MembershipError, ProposeError};
+use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore};
 use quorumfs_runtime::Tasks;
 use quorumfs_transport::{Peer, Purpose, Transport};
 
@@ -97,7 +97,7 @@ pub struct MembershipChanges {
     transport: Arc<Transport>,
     health: Arc<HealthMonitor>,
     stamps: Arc<CommandClock>,
-    surveyor: Surveyor,
+    pub(crate) surveyor: Surveyor,
     /// Serializes changes, so that one change cannot rely on nodes that another removes.
     changing: tokio::sync::Mutex<()>,
     /// The last node that was allowed to discard its state, and when. The lock is held while a request is checked.
@@ -265,11 +265,8 @@ impl MembershipChanges {
             match self.promote().await {
                 Ok(()) => told.clear(),
                 Err(ChangeError::NotLeader(_)) => {}
-                Err(
-                    ChangeError::Refused(reason)
-                    | ChangeError::Unavailable(reason)
-                    | ChangeError::NobodyThere(reason),
-                ) => {
+                Err(error) => {
+                    let reason = error.to_string();
                     if reason != told {
                         info!(reason, "the membership cannot change yet");
                         told = reason;
@@ -297,11 +294,36 @@ impl MembershipChanges {
     }
 
     /// Returns the layout table, including all changes that earlier leaders have committed.
-    async fn latest_table(&self) -> Result<Option<Arc<LayoutTable>>, ChangeError> {
+    pub(crate) async fn latest_table(&self) -> Result<Option<Arc<LayoutTable>>, ChangeError> {
         let confirmed = self.consensus.barrier().await;
         self.must_lead()?;
         confirmed.map_err(|error| ChangeError::Unavailable(error.to_string()))?;
         Ok(self.metadata.layout())
+    }
+
+    /// Logs a change of the table whose epoch is `based_on`. Returns false if another change came first.
+    pub(crate) async fn change_layout(
+        &self,
+        based_on: u64,
+        change: LayoutChange,
+    ) -> Result<bool, ChangeError> {
+        let command = LogCommand {
+            stamp: self.stamps.stamp().await,
+            body: LogBody::ChangeLayout { based_on, change },
+        };
+        match self.consensus.propose(command).await {
+            Ok(ApplyResult::Outcome(Err(FsError::Stale))) => Ok(false),
+            Ok(ApplyResult::Outcome(Err(error))) => Err(ChangeError::Refused(format!(
+                "the layout table cannot be changed: {error}"
+            ))),
+            Ok(_) => {
+                debug!(based_on, "the layout table has changed");
+
+                Ok(true)
+            }
+            Err(ProposeError::NotLeader { leader }) => Err(ChangeError::NotLeader(leader)),
+            Err(error) => Err(ChangeError::Unavailable(error.to_string())),
+        }
     }
 
     /// Whether the cluster was bootstrapped with weights and zones, and they are not in effect yet.

@@ -260,15 +260,14 @@ impl Placement {
         let snapshot = self.snapshot();
         let mut others = self.consensus.members();
         others.retain(|member| member.id != self.own);
-        if !others.is_empty() {
-            let first = (chunk.counter % others.len() as u64) as usize;
-            others.rotate_left(first);
-        }
+        let first = chunk.counter as usize % others.len().max(1);
+        others.rotate_left(first);
         if !snapshot.is_everywhere() {
             let places = snapshot.holders(chunk);
             // Planned holders may not have the chunk yet. The rank spreads the load evenly over the current ones.
-            let of_table = snapshot.newest().filter(|layout| layout.table().is_some());
-            let current = of_table.map_or_else(Vec::new, |layout| layout.ranked_holders(chunk));
+            let current = snapshot
+                .newest()
+                .map_or_else(Vec::new, |layout| layout.ranked_holders(chunk));
             let rank = |id| current.iter().position(|node| *node == id).unwrap_or(usize::MAX);
             others.sort_by_key(|member| (rank(member.id), !places.contains(&member.id)));
         }

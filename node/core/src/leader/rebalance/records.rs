@@ -249,8 +249,7 @@ impl Rebalancer {
     /// Returns the table with all acknowledged changes.
     async fn confirmed_table(&self) -> Result<Arc<LayoutTable>, ChangeError> {
         self.changes.must_lead()?;
-        let confirmed = self.consensus.barrier().await;
-        confirmed.map_err(|error| ChangeError::Unavailable(error.to_string()))?;
+        self.changes.latest_table().await?;
         self.placement.enabled_table().ok_or_else(|| {
             if self.changes.awaits_table() {
                 ChangeError::Unavailable("the cluster is creating its layout table; try again".to_string())

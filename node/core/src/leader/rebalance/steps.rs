@@ -201,7 +201,7 @@ impl Rebalancer {
         asked.retain(|slot| responds(&reports, *slot));
         let survey = tokio::select! {
             biased;
-            survey = self.surveyor.survey(table, asked.clone()) => survey,
+            survey = self.changes.surveyor.survey(table, asked.clone()) => survey,
             () = self.interruption(outlook, &asked) => return Ok(Next::Continue),
         };
         if !self.is_current(outlook) {

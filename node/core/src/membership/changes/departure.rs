@@ -14,12 +14,10 @@ use quorumfs_planner::balance::{Goal, replica_count};
 use quorumfs_planner::departure::has_groups;
 use quorumfs_planner::gate::{self, Release};
 use quorumfs_planner::voters;
-use quorumfs_proto::FsError;
 use quorumfs_proto::layout::{LayoutChange, LayoutTable, MemberRecord, Participation, Slot};
 use tracing::info;
 
 use super::{ChangeError, MembershipChanges, slots_of};
-use quorumfs_metadata::{ApplyResult, LogBody, LogCommand};
 
 /// What the leader knows about removals beyond the table.
 #[derive(Default)]
@@ -270,24 +268,12 @@ impl MembershipChanges {
     ) -> Result<(), ChangeError> {
         while let Some(table) = self.latest_table().await? {
             let record = change(table.members.get(&slot).cloned());
-            if record.as_ref() == table.members.get(&slot) {
+            if record.as_ref() == table.members.get(&slot)
+                || self
+                    .change_layout(table.epoch, LayoutChange::SetMember(slot, record))
+                    .await?
+            {
                 break;
-            }
-            let body = LogBody::ChangeLayout {
-                based_on: table.epoch,
-                change: LayoutChange::SetMember(slot, record),
-            };
-            let stamp = self.stamps.stamp().await;
-            match self.consensus.propose(LogCommand { stamp, body }).await {
-                // The rebalancer has changed the table in the meantime.
-                Ok(ApplyResult::Outcome(Err(FsError::Stale))) => {}
-                Ok(ApplyResult::Outcome(Err(error))) => {
-                    return Err(ChangeError::Unavailable(format!(
-                        "cannot change the record of node {slot}: {error}"
-                    )));
-                }
-                Ok(_) => break,
-                Err(error) => return Err(ChangeError::Unavailable(error.to_string())),
             }
         }
         Ok(())
