@@ -39,7 +39,13 @@ pub fn shortfall_bytes(table: &LayoutTable, copies: usize, data_bytes: u64, free
         .iter()
         .filter(|(_, member)| member.participation != Participation::Leaving && !member.is_witness());
     let limits = staying.map(|(slot, member)| {
-        let assigned = (data_bytes as f64 * spread.share(*slot)).ceil() as u64;
+        // A paused table begins before the sizes are known, and an unknown size is no reason to refuse.
+        let share = if table.is_paused() && member.capacity_bytes == 1 {
+            1.0
+        } else {
+            spread.share(*slot)
+        };
+        let assigned = (data_bytes as f64 * share).ceil() as u64;
         (
             *slot,
             assigned.max(member.capacity_bytes / 100 * (100 - free_percent)),
