@@ -98,13 +98,17 @@ impl SpaceView {
                 == QuorumSpace::Full
     }
 
-    /// Whether writes can expect to get the space of unprotected snapshots.
-    pub fn can_reclaim(&self, claims: &Claims) -> bool {
+    /// Returns the space of unprotected snapshots, if writes can expect to get it.
+    pub fn reclaimable_bytes(&self, claims: &Claims) -> u64 {
         let present = &self.present.forecast;
         let fills_up = present.writable_bytes > 0
             && !present.needs_witness
             && self.lasting.forecast.data_bytes < UNLIMITED_BYTES / 2;
-        self.present.quorum.awaited().is_empty() && (fills_up || self.is_short(claims))
+        if self.present.quorum.awaited().is_empty() && (fills_up || self.is_short(claims)) {
+            claims.reclaimable_bytes
+        } else {
+            0
+        }
     }
 
     /// Returns how much file data must go before the rebuild of the members that are gone can continue, which is 0 while it has

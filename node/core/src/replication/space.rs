@@ -189,15 +189,6 @@ impl SpaceMonitor {
             .max(FULL_BYTES)
     }
 
-    /// Records that a status request to `node`, sent at `asked`, has failed. A leader lets reports expire instead, so that a brief
-    /// interruption fails no write.
-    pub fn note_silent(&self, node: NodeId, asked: Instant) {
-        self.placement
-            .view
-            .update(node, |known| known.unanswered_at = Some(asked));
-        *self.evaluation.lock() = None;
-    }
-
     /// Records that the disk of `node` refused a write: it counts as full until the next report.
     pub fn note_disk_full(&self, node: NodeId) {
         if node == self.consensus.id() {
@@ -324,6 +315,7 @@ impl SpaceMonitor {
                 continue;
             };
             last_known.insert(id.slot, space);
+            // A leader lets reports expire, so that a brief interruption fails no write.
             let is_current = if is_leader {
                 is_fresh(at)
             } else {

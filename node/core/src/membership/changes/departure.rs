@@ -75,6 +75,14 @@ impl MembershipChanges {
             .any(|view| view.slot == slot && view.report.is_some())
     }
 
+    /// Whether that request has failed. Neither holds for a member that has not been asked yet.
+    pub(super) fn is_unreachable(&self, slot: Slot) -> bool {
+        self.health
+            .members()
+            .iter()
+            .all(|view| view.slot != slot || view.is_unreachable())
+    }
+
     pub(super) fn member_slots(&self) -> BTreeSet<Slot> {
         self.consensus
             .members()
@@ -98,16 +106,10 @@ impl MembershipChanges {
             copies: self.copies_in(table),
             voters: slots_of(&self.consensus.voters()),
         };
-        let is_dead = |slot: Slot| {
-            self.health
-                .members()
-                .iter()
-                .all(|view| view.slot != slot || view.is_unreachable())
-        };
         let takes_groups = |slot: Slot| table.members.get(&slot).is_some_and(MemberRecord::takes_groups);
-        let dead = requested
-            .iter()
-            .find(|slot| takes_groups(**slot) && is_dead(**slot) && goal().can_spare(table, **slot));
+        let dead = requested.iter().find(|slot| {
+            takes_groups(**slot) && self.is_unreachable(**slot) && goal().can_spare(table, **slot)
+        });
         let Some(slot) = dead else { return Ok(()) };
         let _turn = self.changing.lock().await;
         self.mark(*slot, Participation::Out).await
@@ -177,11 +179,7 @@ impl MembershipChanges {
         table: &LayoutTable,
         drained: &BTreeSet<Slot>,
     ) -> Result<(), ChangeError> {
-        let views = self.health.members();
-        if !views
-            .iter()
-            .any(|view| drained.contains(&view.slot) && !view.is_unreachable())
-        {
+        if drained.iter().all(|slot| self.is_unreachable(*slot)) {
             return Ok(());
         }
         let mut holders = self.member_slots();

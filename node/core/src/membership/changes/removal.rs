@@ -212,7 +212,7 @@ impl MembershipChanges {
         let copies = self.copies_in(after);
         let claims = self.health.space.claims();
         // Removing dead members is a repair, which may use more space than a planned move. A brief silence costs no snapshot.
-        let is_dead = |slot: &Slot| !self.responds(*slot);
+        let is_dead = |slot: &Slot| self.is_unreachable(*slot);
         let is_out = |slot: &Slot| {
             is_dead(slot)
                 && table
@@ -279,11 +279,7 @@ impl MembershipChanges {
             .iter()
             .filter(|group| !group.slots.is_disjoint(&slots))
             .count();
-        let members = self.health.members();
-        let remedy = if members
-            .iter()
-            .any(|view| slots.contains(&view.slot) && view.is_unreachable())
-        {
+        let remedy = if slots.iter().any(|slot| self.is_unreachable(*slot)) {
             ". A node that does not respond is kept for as long as it may have the only replica of some data, unless you pass --accept-loss"
         } else {
             ""

@@ -344,7 +344,11 @@ impl HealthMonitor {
                 .map(tonic::Response::new)
         })
         .await
-        .inspect_err(|_| self.space.note_silent(member.id, asked))?;
+        .inspect_err(|_| {
+            self.placement
+                .view
+                .update(member.id, |known| known.unanswered_at = Some(asked))
+        })?;
         let catches_up_since = catches_up_since(previous.as_ref(), &status);
         let reached = status.applied_index.min(status.flushed_index.unwrap_or(u64::MAX));
         let stuck_for = self

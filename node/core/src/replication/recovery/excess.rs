@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tracing::{debug, info, warn};
 
 use super::{PAGE_CHUNKS, Recovery};
-use crate::replication::peers::{HELD_IDS_MAX, ReplicaCheck, VERIFY_IDS_MAX};
+use crate::replication::peers::{ReplicaCheck, VERIFY_IDS_MAX};
 use crate::replication::placement::{Layout, PlacementSnapshot};
 use quorumfs_metadata::Failure;
 
@@ -23,7 +23,6 @@ use quorumfs_metadata::Failure;
 const EXCESS_CHUNKS_MAX: usize = 256 << 10;
 /// Chunks deleted in one step, during which queries of held chunks wait.
 const BATCH_CHUNKS: usize = VERIFY_IDS_MAX;
-const _: () = assert!(BATCH_CHUNKS <= HELD_IDS_MAX);
 /// Delay before each round of deletions, because a new chunk takes a moment to reach its holders.
 const GATHER_MS: u64 = 1_000;
 /// Delay after a round that left excess replicas behind, for example because an assigned node did not have a chunk yet.

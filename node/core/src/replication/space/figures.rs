@@ -73,10 +73,7 @@ impl SpaceMonitor {
     /// Like [`SpaceMonitor::cluster_bytes`], but counts the space of unprotected snapshots as free if writes can have it.
     pub fn usable_bytes(&self) -> (u64, u64) {
         let (capacity_bytes, free_bytes) = self.cluster_bytes();
-        if !self.judge(SpaceView::can_reclaim) {
-            return (capacity_bytes, free_bytes);
-        }
-        let reclaimable_bytes = self.reclaimable_bytes.load(Ordering::Relaxed);
+        let reclaimable_bytes = self.judge(SpaceView::reclaimable_bytes);
         (
             capacity_bytes,
             capacity_bytes.min(free_bytes.saturating_add(reclaimable_bytes)),
