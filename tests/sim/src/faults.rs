@@ -14,11 +14,12 @@ use serde_json::json;
 use crate::bursts;
 use crate::calls::cut_power_at_next_commit;
 use crate::mounts::Mounts;
-use crate::nodes::{DATA_DIRECTORY, Node, Nodes};
+use crate::nodes::{DATA_DIRECTORY, Node};
 use crate::plan::{Fault, Plan, one_of};
 use crate::risk::next_sequence;
 use crate::time::{sleep_ms, sleep_up_to, some_time, wait_until};
 use crate::trace::tell_fault;
+use crate::truth::site::{Site, Status};
 
 /// Longer than leases and elections take.
 const LASTS_MS_MAX: u64 = 6_000;
@@ -26,7 +27,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 
 pub struct Faults<'a> {
     pub plan: &'a Plan,
-    pub nodes: &'a Nodes,
+    pub site: &'a Site,
     pub mounts: &'static Mounts,
 }
 
@@ -93,9 +94,9 @@ impl Faults<'_> {
             fault,
             Fault::MountDiesWithLeader | Fault::MountAwayAtFailover | Fault::QuorumAway
         );
-        let node = match self.nodes.leader().await {
+        let node = match self.site.nodes.leader().await {
             Some((leader, _)) if needs_leader || random_bool(0.5) => leader,
-            _ => one_of(&self.nodes.members()),
+            _ => one_of(&self.site.nodes.members()),
         };
         let mount = self.mounts.choose();
         let victim = match fault {
@@ -126,7 +127,12 @@ impl Faults<'_> {
     }
 
     fn members(&self) -> Vec<Machine> {
-        self.nodes.members().iter().map(|node| node.machine).collect()
+        self.site
+            .nodes
+            .members()
+            .iter()
+            .map(|node| node.machine)
+            .collect()
     }
 
     async fn strike_at(&self, fault: Fault, node: &'static Node, victim: Machine) {
@@ -138,17 +144,11 @@ impl Faults<'_> {
             Fault::PowerCut => self.down(node, Machine::cut_power).await,
             Fault::Wipe => {
                 cut_power_at_next_commit(&alone).await;
-                // Another fault may have started it again.
-                victim.cut_power();
-                self.down(node, Machine::wipe_disk).await;
+                self.site.replace_home(node);
+                self.down(node, |_| ()).await;
             }
             Fault::Terminate => {
-                wait_until("a node ends after SIGTERM", async || {
-                    node.terminate();
-                    ensure!(!victim.has_process(), "{} runs", victim.name());
-                    Ok(())
-                })
-                .await;
+                node.stop().await;
                 self.down(node, |_| ()).await;
             }
             Fault::Blackout => {
@@ -166,7 +166,8 @@ impl Faults<'_> {
                 }
                 // The order of the restarts decides which entries are kept.
                 futures::future::join_all(
-                    self.nodes
+                    self.site
+                        .nodes
                         .members()
                         .into_iter()
                         .map(|node| self.down(node, |_| ())),
@@ -214,6 +215,13 @@ impl Faults<'_> {
                 let full = Vec::from_iter(members.into_iter().filter(is_with_victim));
                 tell_fault(format_args!("full: {}", names(&full)));
                 self.mounts.note_full_disks();
+                let filled = self
+                    .site
+                    .nodes
+                    .all
+                    .iter()
+                    .filter(|node| full.contains(&node.machine));
+                self.site.filled.borrow_mut().extend(filled.map(|node| node.slot));
                 for machine in &full {
                     let free_bytes = if fault == Fault::FullDisks {
                         one_of(&[0, 64 << 10, 10 << 20])
@@ -269,11 +277,9 @@ impl Faults<'_> {
             }
             Fault::MountAwayForADay => paused(victim, self.let_a_day_pass(victim, &all)).await,
             Fault::FlippedBits => {
-                flip_bits(
-                    victim,
-                    one_of(&[LOG_DIRECTORY, METADATA_FILE, CONTENT_DIRECTORY]),
-                    random_range(1..10),
-                );
+                let part = one_of(&[LOG_DIRECTORY, METADATA_FILE, CONTENT_DIRECTORY]);
+                self.site
+                    .harm_home(node, || flip_bits(victim, part, random_range(1..10)));
                 if random_bool(0.5) {
                     self.down(node, Machine::kill).await;
                 }
@@ -286,7 +292,7 @@ impl Faults<'_> {
 
     /// No other fault is active, so everything that returned before the first signal must survive.
     async fn shut_down(&self) {
-        let (began, mut nodes) = (next_sequence(), self.nodes.members());
+        let (began, mut nodes) = (next_sequence(), self.site.nodes.members());
         nodes.shuffle(&mut rand::rng());
         let gap_ms_max = one_of(&[0, 100, 2_000]);
         for node in &nodes {
@@ -303,14 +309,14 @@ impl Faults<'_> {
             self.mounts.risk_of(*machine).note_crash();
             machine.kill();
         }
-        self.nodes.revive_all();
+        self.site.nodes.revive_all();
         self.mounts.revive_all();
     }
 
     async fn down(&self, node: &'static Node, how: fn(Machine)) {
         how(node.machine);
         a_while().await;
-        self.nodes.revive(node);
+        self.site.nodes.revive(node);
     }
 
     /// Simulating a day of heartbeats would take half an hour. Once the session has expired, only the clocks can tell the difference.
@@ -330,7 +336,7 @@ impl Faults<'_> {
     /// A lost vote does harm only if the node is asked again in the same term, which random runs hardly ever produce. This fault
     /// therefore checks the votes directly: a majority must remember the elected leader.
     async fn blackout_at_election(&self) {
-        let Some((old, old_term)) = self.nodes.leader().await else {
+        let Some((old, old_term)) = self.site.nodes.leader().await else {
             return;
         };
         let members = self.members();
@@ -341,7 +347,13 @@ impl Faults<'_> {
         let mut elected = old_term;
         for _ in 0..60 {
             sleep_ms(50).await;
-            if let Some((_, term)) = self.nodes.leader().await.filter(|(_, term)| *term > old_term) {
+            if let Some((_, term)) = self
+                .site
+                .nodes
+                .leader()
+                .await
+                .filter(|(_, term)| *term > old_term)
+            {
                 elected = term;
                 break;
             }
@@ -351,10 +363,11 @@ impl Faults<'_> {
             machine.set_flush_time(self.plan.some_flush_time());
         }
         with_links(&members, &members, cut(), async {
-            self.nodes.revive_all();
+            self.site.nodes.revive_all();
             sleep_ms(1_000).await;
             let terms = Vec::from_iter(
-                self.nodes
+                self.site
+                    .nodes
                     .get_all("/status")
                     .await
                     .iter()
@@ -375,7 +388,7 @@ impl Faults<'_> {
     async fn rot_majority(&self) {
         let members = self.members();
         both_ways(&self.mounts.machines, &members, cut(), sleep_ms(3_000)).await;
-        let Some((leader, _)) = self.nodes.leader().await else {
+        let Some((leader, _)) = self.site.nodes.leader().await else {
             return;
         };
         members.iter().for_each(|machine| machine.kill());
@@ -383,25 +396,29 @@ impl Faults<'_> {
         others
             .take(members.len() / 2 + 1)
             .for_each(|machine| flip_bits(*machine, METADATA_FILE, 20));
-        self.nodes.revive_all();
+        self.site.nodes.revive_all();
     }
 
     async fn change_members(&self) {
-        let mut staying = Vec::from_iter(self.nodes.all);
-        if self.nodes.members().len() < staying.len() {
-            return self.nodes.set_members(staying);
+        let mut staying = Vec::from_iter(self.site.nodes.all);
+        if self.site.nodes.members().len() < staying.len() {
+            let spare = self.site.with_status(Status::Spare);
+            return spare.for_each(|host| self.site.set_status(host, Status::Member));
         }
         staying.shuffle(&mut rand::rng());
         let leaving = staying.split_off(3);
-        let request = json!({ "slots": Vec::from_iter(leaving.iter().map(|node| node.slot)) });
+        let slots = leaving.iter().map(|node| node.slot).collect();
+        self.site.note_leaving(&slots);
+        let request = json!({ "slots": slots });
         tell_fault(format_args!("to be removed: {request}"));
         wait_until("two members are removed", async || {
             let answer = self
+                .site
                 .nodes
                 .post(one_of(&staying), "/membership/remove", &request)
                 .await;
             for node in &staying {
-                let view = self.nodes.get(node, "/membership").await?;
+                let view = self.site.nodes.get(node, "/membership").await?;
                 ensure!(
                     view["members"].as_array().map(Vec::len) == Some(staying.len()),
                     "{answer:?}, {view}"
@@ -410,7 +427,8 @@ impl Faults<'_> {
             Ok(())
         })
         .await;
-        self.nodes.set_members(staying);
-        leaving.iter().for_each(|node| node.machine.cut_power());
+        for slot in slots {
+            self.site.set_status(&self.site.hosts[slot - 1], Status::Removed);
+        }
     }
 }

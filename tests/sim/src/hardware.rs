@@ -1,44 +1,58 @@
-//! One randomized run on unequal hardware: members with disks, weights and zones, which are changed and lost while a mount works.
+//! One randomized run on unequal hardware: members with disks, weights and zones, which are changed and lost while mounts work.
 //!
-//! The seed determines a [`plan`] of rounds. In each round an administrator makes one of the [`changes`], the [`site`] suffers one of
-//! the [`losses`], and [`outages`] strike at the steps that follow. The [`oracle`] judges the run by a [`census`] of the disks.
-//! A run is short and has little data, so that many seeds fit in an hour.
+//! The seed determines a [`plan`] of rounds. In each round an administrator makes one of the [`changes`], the site suffers one of the
+//! [`losses`], and [`outages`] strike at the steps that follow. Meanwhile, any of the [`Features`] and a few [`programs`] are in use.
+//! Some runs end with a [`disaster`]. A run is judged by the ground [`truth`]. It is short and has little data, so that many seeds fit
+//! in an hour.
 
-mod census;
 mod changes;
-mod logs;
+mod disaster;
 mod losses;
-mod oracle;
 mod outages;
 mod plan;
-mod site;
-mod user;
 
 use std::cell::Cell;
 
 use quorumfs_fs::Durability;
+use quorumfs_machines::Hardware;
 
-use self::plan::{Plan, Round};
-use self::site::{Site, Status};
-use crate::files::Mount;
+use self::plan::{Outage, Plan, Round, some_flush_time};
+use crate::features::Features;
+use crate::files::{Mount, Outcome};
+use crate::mounts::Mounts;
+use crate::nodes::Nodes;
+use crate::plan::{Plan as Usage, one_of};
+use crate::programs::{self, Program};
 use crate::time::sleep_ms;
 use crate::trace::tell_fault;
+use crate::truth::site::{Site, Status};
+use crate::truth::{self, claims, oracle, snapshots, user};
 
 /// A run that takes this long is hung.
 const RUN_MS_MAX: u64 = 500_000;
+const CENSUS_MS: u64 = 10;
 const FIRST_FILES: usize = 12;
 
 /// Executes the run if its plan contains all `words`. Otherwise the trace stays empty.
-pub async fn run(words: Vec<String>) {
+pub async fn run(words: Vec<String>, no_deferring: bool) {
     let plan = Plan::draw();
-    let told = format!("{plan:?}");
+    let usage = &*Box::leak(Box::new(Usage::without_faults(no_deferring)));
+    let programs = &*programs::draw(usage, one_of(&[0, 0, 1, 2])).leak();
+    let paths = Vec::from_iter(programs.iter().map(|program| program.path()));
+    let told = format!(
+        "{plan:?} with {:?}, and {:?} on {paths:?}",
+        usage.features, usage.mounts
+    );
     if !words.iter().all(|word| told.contains(word)) {
         return;
     }
     tell_fault(told);
-    let site = Site::start(&plan);
+    let site = start(&plan, usage.flags());
     tokio::select! {
-        () = Box::pin(course(&plan, &site)) => {}
+        outcome = truth::watch(&site, CENSUS_MS, Box::pin(course(&plan, usage, programs, &site))) => {
+            outcome.expect("a call succeeds in a healthy cluster");
+        }
+        () = claims::watch_losses(&site) => {}
         () = site.nodes.supervise(|_| false) => {}
         () = sleep_ms(RUN_MS_MAX) => panic!("P6: a call waits forever"),
     }
@@ -48,39 +62,84 @@ pub async fn run(words: Vec<String>) {
     site.nodes.tell_checksums();
 }
 
-async fn course(plan: &Plan, site: &Site) {
+fn start(plan: &Plan, flags: &str) -> Site {
+    let nodes = Nodes::prepare(plan.machines.len(), plan.founders, plan.workers, || Hardware {
+        disk_bytes: one_of(&[160 << 20, 256 << 20]),
+        flush_time: some_flush_time(),
+        writes_directly: rand::random_bool(0.3),
+        clock_rate: rand::random_range(0.98..1.02),
+    });
+    let layout = if plan.is_hashed() { "hashed" } else { "table" };
+    Site::start(
+        nodes,
+        &plan.machines,
+        layout,
+        &format!("--probe-interval-ms 1000 {flags}"),
+    )
+}
+
+async fn course(
+    plan: &Plan,
+    usage: &'static Usage,
+    programs: &'static [Box<dyn Program>],
+    site: &Site,
+) -> Outcome {
     changes::set_replicas(site, plan.replicas).await;
     if !plan.starts_early {
         oracle::wait_until_safe(site).await;
     }
     site.wait_for_view().await;
     let mount = Mount::new(site.addresses(), Durability::Close).await;
-    let work = async {
-        for _ in 0..FIRST_FILES {
-            user::write(site, &mount).await;
-        }
-        for round in &plan.rounds {
-            oracle::wait_until_safe(site).await;
-            for host in site.with_status(Status::Dead) {
-                changes::remove(site, &[host]).await;
-                oracle::wait_until_safe(site).await;
-            }
-            Box::pin(play(round, site, &mount)).await;
-        }
-        mount.unmount().await.expect("P6: umount succeeds");
-        oracle::wait_until_safe(site).await;
-        user::read_all(site).await;
-        if plan.awaits_tidiness {
-            oracle::wait_until_tidy(site).await;
-        }
-        oracle::check_replicas(site).await;
-    };
-    tokio::select! {
-        () = Box::pin(work) => {}
-        () = oracle::watch_replicas(site) => {}
-        () = oracle::watch_view(site) => {}
-        () = oracle::watch_claims(site) => {}
+    for _ in 0..FIRST_FILES {
+        user::write(site, &mount).await;
     }
+    oracle::wait_until_safe(site).await;
+    for program in programs {
+        program.prepare(&mount).await?;
+    }
+    let features = Features::prepare(site, &usage.features, &mount).await?;
+    settle(site).await;
+
+    let mounts = Mounts::start(usage, programs, site.addresses());
+    for (number, round) in plan.rounds.iter().enumerate() {
+        if number > 0 {
+            settle(site).await;
+        }
+        if round.outages.contains(&Outage::Full) {
+            mounts.note_full_disks();
+        }
+        features.use_during(Box::pin(play(round, site, &mount))).await;
+    }
+    mounts.end().await;
+    mount.unmount().await?;
+    if plan.has_disaster {
+        settle(site).await;
+        disaster::strike_and_recover(site).await;
+    }
+    oracle::wait_until_safe(site).await;
+
+    let mount = Mount::new(site.addresses(), Durability::Close).await;
+    user::read_all(site, &mount).await;
+    for program in programs {
+        program.check_result(&mount).await?;
+    }
+    features.check_result(&mount).await?;
+    mount.unmount().await?;
+    if plan.awaits_tidiness {
+        oracle::wait_until_tidy(site).await;
+    }
+    oracle::check_replicas(site).await;
+    Ok(())
+}
+
+/// Waits for the repairs, and removes the dead members.
+async fn settle(site: &Site) {
+    oracle::wait_until_safe(site).await;
+    for host in site.with_status(Status::Dead) {
+        changes::remove(site, &[host]).await;
+        oracle::wait_until_safe(site).await;
+    }
+    snapshots::check(site).await;
 }
 
 async fn play(round: &Round, site: &Site, mount: &Mount) {

@@ -2,8 +2,9 @@
 //!
 //! In a [`random_run`], the seed determines a [`plan`], the [`nodes`] and [`mounts`] start, and the workloads in [`programs`] run
 //! while [`faults`] are injected. The workloads and the [`checkers`] then verify the final state, and panic on a violation. Each
-//! run has its own process ([`seeds`]), whose output is its [`trace`]. With `--days`, a run is a [`year`] of use instead,
-//! and with `--hardware` it changes and destroys unequal [`hardware`].
+//! run has its own process ([`seeds`]), whose output is its [`trace`]. Two seeds in five change and destroy unequal
+//! [`hardware`] instead. Both kinds use any subset of the [`features`], and are compared with the ground [`truth`]. With `--days`, a
+//! run is a [`year`] of use.
 //!
 //! # Mutation testing
 //!
@@ -50,6 +51,7 @@ mod checkers;
 pub mod content;
 mod cues;
 mod faults;
+mod features;
 pub mod files;
 mod hardware;
 mod linearizable;
@@ -63,6 +65,7 @@ pub mod risk;
 mod seeds;
 pub mod time;
 pub mod trace;
+mod truth;
 pub mod year;
 
 use std::num::NonZero;
@@ -88,8 +91,8 @@ struct Arguments {
     /// Simulate N days of use with snapshots on small disks, instead of a minute of dense faults
     #[arg(long, value_name = "N", conflicts_with_all = ["with", "no_deferring"])]
     days: Option<u32>,
-    /// Simulate changes and losses of members, disks and zones, instead of many workloads on equal nodes
-    #[arg(long, conflicts_with_all = ["days", "no_deferring"])]
+    /// Simulate changes and losses of members, disks and zones with every seed, instead of two in five
+    #[arg(long, conflicts_with = "days")]
     hardware: bool,
     /// Print the faults and every trace line that contains TEXT: a path, a chunk, `node-2`, or '' for all lines
     #[arg(long, value_name = "TEXT")]
@@ -120,7 +123,9 @@ pub fn run() -> ExitCode {
     trace::begin(arguments.log);
     quorumfs_machines::simulate(arguments.seed, move || match arguments.days {
         Some(days) => year::run(days),
-        None if arguments.hardware => time::block_on(hardware::run(arguments.with)),
+        None if arguments.hardware || rand::random_bool(0.4) => {
+            time::block_on(hardware::run(arguments.with, arguments.no_deferring))
+        }
         None => time::block_on(random_run::run(arguments.with, arguments.no_deferring)),
     });
     ExitCode::SUCCESS

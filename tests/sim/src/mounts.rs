@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -25,6 +26,8 @@ pub struct Mounts {
     plan: &'static Plan,
     programs: &'static [Box<dyn Program>],
     addresses: Vec<String>,
+    /// The time from which the programs slow down.
+    busy_until: Duration,
     is_over: AtomicBool,
     had_full_disks: AtomicBool,
     /// The fault records of each machine's mount processes. The last record belongs to the current process.
@@ -48,6 +51,7 @@ impl Mounts {
             plan,
             programs,
             addresses,
+            busy_until: elapsed() + 3 * plan.length / 2,
             is_over: false.into(),
             had_full_disks: false.into(),
             risks: Mutex::default(),
@@ -138,7 +142,7 @@ impl Mounts {
                 self.require_excuse(mount, program.as_ref(), program.step(mount).await);
                 sleep_up_to(pause_ms_max).await;
                 // Steps cost real time, and show little while a run waits for its last fault to end.
-                if elapsed() > 2 * self.plan.length && !crate::bursts::is_awaited() {
+                if elapsed() > self.busy_until && !crate::bursts::is_awaited() {
                     sleep_ms(2_000).await;
                 }
             }

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Parser as _;
 use futures::FutureExt as _;
 use futures::future::join_all;
@@ -11,15 +12,16 @@ use parking_lot::Mutex;
 use quorumfs_machines::{Hardware, Machine};
 use quorumfs_node::server::{Listeners, StartAgain, serve};
 use quorumfs_node_core::config::{Config, Settings};
+use reqwest::Method;
 use serde_json::Value;
 use tokio::sync::Notify;
 
 use crate::plan::Fault;
-use crate::time::sleep_ms;
+use crate::time::{sleep_ms, wait_until};
 use crate::trace::tell;
 
 pub const DATA_DIRECTORY: &str = "/data";
-const SLOTS: usize = 5;
+pub const SLOTS: usize = 5;
 /// A node that has not responded within this time is considered unreachable.
 const REPLY_TIME: Duration = Duration::from_millis(200);
 const ORDER_TIME: Duration = Duration::from_secs(15);
@@ -29,6 +31,10 @@ pub struct Node {
     pub machine: Machine,
     pub is_founder: bool,
     flags: String,
+    /// The flags with which it finds its cluster.
+    contacts: Mutex<String>,
+    /// The number of its worker threads. With several, it keeps responding while one is blocked.
+    workers: usize,
     more_flags: Mutex<String>,
     /// Delivers SIGTERM to the node's current process.
     terminate: Mutex<Arc<Notify>>,
@@ -42,8 +48,12 @@ fn grpc_address(machine: &Machine) -> String {
 
 /// Does what `quorumfs-node` does on two cores.
 pub fn run_node(config: Config, terminate: Arc<Notify>) -> anyhow::Result<()> {
+    run_with_workers(1, config, terminate)
+}
+
+fn run_with_workers(workers: usize, config: Config, terminate: Arc<Notify>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
+        .worker_threads(workers)
         .enable_all()
         .build()?;
     let ended = runtime.block_on(async {
@@ -59,12 +69,68 @@ impl Node {
         let terminate = Arc::new(Notify::new());
         *self.terminate.lock() = terminate.clone();
         self.machine.start(move || {
-            let flags = format!("{} {}", self.flags, self.more_flags.lock());
-            let config = Settings::parse_from(flags.split_whitespace())
-                .resolve()
-                .expect("valid settings");
-            *self.failure.lock() = run_node(config, terminate).err();
+            *self.failure.lock() = run_with_workers(self.workers, self.config(), terminate).err();
         });
+    }
+
+    fn config(&self) -> Config {
+        let flags = format!(
+            "{} {} {}",
+            self.flags,
+            self.contacts.lock(),
+            self.more_flags.lock()
+        );
+        Settings::parse_from(flags.split_whitespace())
+            .resolve()
+            .expect("valid settings")
+    }
+
+    /// Runs a subcommand with the settings of this node, which must be stopped.
+    pub async fn run_command(
+        &'static self,
+        command: fn(Config) -> anyhow::Result<String>,
+    ) -> anyhow::Result<String> {
+        let (sender, result) = tokio::sync::oneshot::channel();
+        self.machine
+            .start(move || drop(sender.send(command(self.config()))));
+        self.wait_for_exit().await;
+        result.await?
+    }
+
+    async fn wait_for_exit(&self) {
+        while self.machine.has_process() {
+            sleep_ms(100).await;
+        }
+    }
+
+    /// Waits for a response only while the node runs, because one that loses power never responds.
+    pub async fn while_running<T>(
+        &self,
+        request: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        tokio::select! {
+            response = request => response,
+            () = self.wait_for_exit() => anyhow::bail!("node-{} does not run", self.slot),
+        }
+    }
+
+    /// Sends SIGTERM until the node has ended.
+    pub async fn stop(&self) {
+        wait_until("a node ends after SIGTERM", async || {
+            self.terminate();
+            anyhow::ensure!(!self.machine.has_process(), "node-{} runs", self.slot);
+            Ok(())
+        })
+        .await;
+    }
+
+    /// Makes its settings name only `other`.
+    pub fn join_through(&self, other: &Node) {
+        *self.contacts.lock() = format!(
+            "--join {} --grpc {}",
+            grpc_address(&other.machine),
+            grpc_address(&self.machine)
+        );
     }
 
     /// Replaces the flags that it gets from its next start on, in addition to the usual ones.
@@ -91,14 +157,14 @@ pub struct Nodes {
 impl Nodes {
     /// Starts `count` initial members. All nodes get `more_flags`.
     pub fn start(count: usize, hardware: impl Fn() -> Hardware, more_flags: &str) -> Nodes {
-        let nodes = Nodes::prepare(SLOTS, count, hardware);
+        let nodes = Nodes::prepare(SLOTS, count, 1, hardware);
         nodes.all.iter().for_each(|node| node.set_more_flags(more_flags));
         nodes.set_members(nodes.all[..count].iter().collect());
         nodes
     }
 
     /// Creates `slots` machines, of which the first `count` are for the initial members, and starts nothing.
-    pub fn prepare(slots: usize, count: usize, hardware: impl Fn() -> Hardware) -> Nodes {
+    pub fn prepare(slots: usize, count: usize, workers: usize, hardware: impl Fn() -> Hardware) -> Nodes {
         let machines =
             Vec::from_iter((1..=slots).map(|slot| Machine::new(&format!("node-{slot}"), hardware())));
         let founders = Vec::from_iter(machines[..count].iter().map(grpc_address)).join(",");
@@ -108,7 +174,7 @@ impl Nodes {
                 false => format!("--join {founders} --grpc {}", grpc_address(&machine)),
             };
             let flags = format!(
-                "quorumfs-node --slot {slot} {others} --data {DATA_DIRECTORY} --http {}:8000 --open --insecure-plaintext --ntp none \
+                "quorumfs-node --slot {slot} --data {DATA_DIRECTORY} --http {}:8000 --open --insecure-plaintext --ntp none \
                  --usual-schedule false",
                 machine.address()
             );
@@ -117,6 +183,8 @@ impl Nodes {
                 machine,
                 is_founder: slot <= count,
                 flags,
+                contacts: Mutex::new(others),
+                workers,
                 more_flags: Mutex::default(),
                 terminate: Mutex::default(),
                 failure: Mutex::default(),
@@ -207,6 +275,19 @@ impl Nodes {
 
     pub async fn post(&self, node: &Node, path: &str, body: &Value) -> anyhow::Result<Value> {
         answer_to(self.http.post(node.url(path)).json(body).timeout(ORDER_TIME)).await
+    }
+
+    /// Returns the status and the text of any response.
+    pub async fn send(
+        &self,
+        node: &Node,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> anyhow::Result<(u16, String)> {
+        let request = self.http.request(method, node.url(path)).body(body);
+        let response = request.timeout(ORDER_TIME).send().await?;
+        Ok((response.status().as_u16(), response.text().await?))
     }
 
     /// Returns the responses of all members.

@@ -122,8 +122,38 @@ const GRAVE: [(Fault, u32); 12] = [
 /// The flush time in a run whose disks are slow throughout.
 const SLOW_FLUSH_TIME: Duration = Duration::from_millis(60);
 
+/// A part of the product that a run uses in addition to its workloads. Any subset may be drawn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    /// The schedule is on, and an unprotected snapshot retains data.
+    Snapshots,
+    Quotas,
+    Tokens,
+    Uploads,
+    Compaction,
+    Restore,
+    Purge,
+}
+
+impl Feature {
+    fn draw(probability: f64) -> Vec<Feature> {
+        let mut all = vec![
+            Feature::Snapshots,
+            Feature::Quotas,
+            Feature::Tokens,
+            Feature::Uploads,
+            Feature::Compaction,
+            Feature::Restore,
+            Feature::Purge,
+        ];
+        all.retain(|_| random_bool(probability));
+        all
+    }
+}
+
 #[derive(Debug)]
 pub struct Plan {
+    pub features: Vec<Feature>,
     pub founders: usize,
     /// The value of `--layout`.
     pub layout: &'static str,
@@ -164,6 +194,8 @@ impl Plan {
         let grave = GRAVE.choose_weighted(&mut rand::rng(), |(_, weight)| *weight);
         let (grave, _) = *grave.expect("the weights are positive");
         Plan {
+            // Restores and tokens make the mounts commit, so half of the runs leave the queues alone.
+            features: Feature::draw(one_of(&[0.0, 0.0, 0.2, 0.5])),
             founders: one_of(&[3, 3, 3, 5]),
             layout: one_of(&["table", "table", "hashed"]),
             uplinks_mbit: mounts.iter().map(uplink).collect(),
@@ -173,6 +205,31 @@ impl Plan {
             faults: (0..kinds_count).map(|_| one_of(&kinds)).collect(),
             grave: (!is_gentle && random_bool(0.6)).then_some(grave),
             length: Duration::from_secs(random_range(4..=12)),
+        }
+    }
+
+    /// Draws only the mounts and the features, for a run that has its own nodes and faults.
+    pub fn without_faults(no_deferring: bool) -> Plan {
+        let mut plan = Plan::draw(no_deferring);
+        plan.mounts.truncate(2);
+        Plan {
+            features: Feature::draw(one_of(&[0.2, 0.4, 0.8])),
+            uplinks_mbit: vec![None; plan.mounts.len()],
+            has_slow_disks: false,
+            is_gentle: false,
+            faults: Vec::new(),
+            grave: None,
+            length: Duration::from_secs(2),
+            ..plan
+        }
+    }
+
+    /// Returns further flags for the nodes. With the data that snapshots retain, a low recovery rate stands in for large disks.
+    pub fn flags(&self) -> &'static str {
+        if self.features.contains(&Feature::Snapshots) {
+            "--recovery-mib-per-s 1"
+        } else {
+            ""
         }
     }
 

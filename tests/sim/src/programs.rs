@@ -20,7 +20,7 @@ use rand::seq::SliceRandom as _;
 
 use self::register::{Register, Storage};
 use crate::files::{Mount, Outcome};
-use crate::plan::{Fault, Plan};
+use crate::plan::{Fault, Feature, Plan};
 
 pub type Work<'a> = LocalBoxFuture<'a, Outcome>;
 
@@ -43,13 +43,24 @@ pub trait Program: Send + Sync {
     fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a>;
 }
 
-/// Chooses the programs of a run.
-pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
-    let count = rand::random_range(1..=4);
+/// Chooses the programs of a run: `count` ordinary ones, or more if its features need them.
+pub fn draw(plan: &Plan, count: usize) -> Vec<Box<dyn Program>> {
+    let needed = [
+        (Feature::Quotas, quota::PATH),
+        (Feature::Compaction, images::PATH),
+    ];
+    let needed = Vec::from_iter(
+        needed
+            .iter()
+            .filter(|(feature, _)| plan.features.contains(feature))
+            .map(|(_, path)| *path),
+    );
     let has_flood = {
         // The flood workload costs as much as several runs.
         let has_new_node = plan.has(Fault::Wipe) || plan.has(Fault::Members);
-        !plan.has_slow_uplink() && rand::random_bool(if has_new_node { 0.15 } else { 0.02 })
+        !plan.faults.is_empty()
+            && !plan.has_slow_uplink()
+            && rand::random_bool(if has_new_node { 0.15 } else { 0.02 })
     };
     // So does the crowd, which makes no sense with faults that excuse long pauses.
     let has_crowd = plan.is_gentle && rand::random_bool(if plan.faults.is_empty() { 0.5 } else { 0.05 });
@@ -61,7 +72,9 @@ pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
         Box::new(appends::Appends::default()),
         Box::new(races::Races::default()),
         Box::new(counter::Counter::default()),
-        Box::new(diaries::Diaries::new(count == 1 && !has_flood && !has_crowd)),
+        Box::new(diaries::Diaries::new(
+            count <= 1 && needed.is_empty() && !has_flood && !has_crowd,
+        )),
         Box::new(moves::Moves::default()),
         Box::new(images::Images::new()),
         Box::new(links::Links::default()),
@@ -77,7 +90,8 @@ pub fn draw(plan: &Plan) -> Vec<Box<dyn Program>> {
         // Faults that hit a write-back queue mainly affect the moves workload.
         all.sort_by_key(|program| program.path() != moves::PATH);
     }
-    all.truncate(count);
+    all.sort_by_key(|program| !needed.contains(&program.path()));
+    all.truncate(count.max(needed.len()));
     if has_flood {
         all.push(Box::new(flood::Flood::default()));
     }

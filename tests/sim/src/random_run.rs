@@ -1,4 +1,4 @@
-//! One randomized run: starts the cluster, injects faults while the workloads run, and checks the result.
+//! One randomized run on equal nodes: starts the cluster, injects faults while the workloads run, and checks the result.
 //!
 //! In the runs where one node fails at a time (one in seven), a call may block for at most 3 s. In the others, a limit applies only
 //! after the faults have ended and all nodes participate again: 10 s, plus the eviction time if a mount has crashed. Lock and
@@ -9,19 +9,22 @@ use std::time::Duration;
 
 use quorumfs_fs::Durability;
 use quorumfs_machines::elapsed;
-use quorumfs_proto::snapshot::SnapshotAction;
+use quorumfs_proto::snapshot::{Schedule, SnapshotAction};
 use quorumfs_proto::{FsError, Name};
 
 use crate::calls::limit_pauses;
 use crate::faults::Faults;
+use crate::features::Features;
 use crate::files::{Mount, Outcome};
 use crate::mounts::Mounts;
-use crate::nodes::Nodes;
+use crate::nodes::{Nodes, SLOTS};
 use crate::plan::{Fault, Plan, one_of};
 use crate::programs::Program;
 use crate::risk::EVICTION_TIME;
 use crate::time::{sleep_ms, sleep_up_to};
 use crate::trace::tell_fault;
+use crate::truth::site::{Equipment, Site};
+use crate::truth::{self, oracle, user};
 use crate::{checkers, cues, processes, programs};
 
 /// Maximum pause of a call while one node fails (P6).
@@ -30,11 +33,14 @@ pub const FAILOVER_PAUSE: Duration = Duration::from_secs(3);
 const LAST_PAUSE: Duration = Duration::from_secs(10);
 /// A run that takes this long is hung.
 const RUN_MS_MAX: u64 = 900_000;
+const CENSUS_MS: u64 = 200;
+/// The number of files whose replicas are counted.
+const COUNTED_FILES: usize = 6;
 
 /// Executes the run if its plan contains all `words`. Otherwise the trace stays empty.
 pub async fn run(words: Vec<String>, no_deferring: bool) {
     let plan = &*Box::leak(Box::new(Plan::draw(no_deferring)));
-    let programs = &*programs::draw(plan).leak();
+    let programs = &*programs::draw(plan, rand::random_range(1..=4)).leak();
     let told = format!(
         "{plan:?} on {:?}",
         Vec::from_iter(programs.iter().map(|program| program.path()))
@@ -44,43 +50,61 @@ pub async fn run(words: Vec<String>, no_deferring: bool) {
     }
     tell_fault(told);
     processes::enable();
-    let flags = format!(
-        "--sweep-interval-s 2 --scrub-interval-s 10 --layout {}",
-        plan.layout
-    );
-    let nodes = Nodes::start(plan.founders, || plan.some_hardware(), &flags);
+    let nodes = Nodes::prepare(SLOTS, plan.founders, 1, || plan.some_hardware());
+    let site = Site::start(nodes, &<[Equipment; SLOTS]>::default(), plan.layout, plan.flags());
+    let work = async {
+        let mount = truth::watch(&site, CENSUS_MS, Box::pin(course(plan, programs, &site))).await?;
+        // Sessions of machines that lost power expire after a minute, which is longer than most runs.
+        if rand::random_bool(0.15) {
+            delete_everything(&site.nodes, &mount).await?;
+        }
+        Outcome::Ok(())
+    };
     tokio::select! {
-        outcome = Box::pin(course(plan, programs, &nodes)) => outcome.expect("a call succeeds in a whole cluster"),
-        () = nodes.supervise(|fault| plan.has(fault)) => {}
+        outcome = Box::pin(work) => outcome.expect("a call succeeds in a healthy cluster"),
+        () = site.nodes.supervise(|fault| plan.has(fault)) => {}
         () = sleep_ms(RUN_MS_MAX) => panic!("P6: a call waits forever"),
     }
-    nodes.tell_checksums();
+    site.nodes.tell_checksums();
 }
 
-async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], nodes: &Nodes) -> Outcome {
+/// Returns the mount through which it has checked the result.
+async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], site: &Site) -> Outcome<Mount> {
+    let nodes = &site.nodes;
     checkers::all_take_part(nodes).await;
+    site.wait_for_view().await;
     let mount = Mount::new(nodes.addresses(), Durability::Close).await;
+    for _ in 0..COUNTED_FILES {
+        user::write(site, &mount).await;
+    }
     for program in programs {
         program.prepare(&mount).await?;
     }
+    let features = Features::prepare(site, &plan.features, &mount).await?;
     mount.unmount().await?;
+    oracle::wait_until_safe(site).await;
 
     let mounts = Mounts::start(plan, programs, nodes.addresses());
     tokio::select! {
-        () = Box::pin(strike_and_recover(Faults { plan, nodes, mounts })) => {}
+        () = Box::pin(strike_and_recover(Faults { plan, site, mounts }, &features)) => {}
         () = mounts.watch(nodes) => {}
     }
 
     let mount = Mount::new(nodes.addresses(), Durability::Close).await;
+    user::read_all(site, &mount).await;
     for program in programs {
         program.check_result(&mount).await?;
     }
+    oracle::wait_until_safe(site).await;
+    features.check_result(&mount).await?;
     checkers::chunks_are_in_place(nodes).await;
     checkers::states_are_equal(nodes).await;
-    // Sessions of machines that lost power expire after a minute, which is longer than most runs.
-    if rand::random_bool(0.85) {
-        return Ok(());
-    }
+    Ok(mount)
+}
+
+async fn delete_everything(nodes: &Nodes, mount: &Mount) -> Outcome {
+    let off = SnapshotAction::SetSchedule(Schedule::default());
+    mount.fs.snapshots().administer(off).await?;
     for name in mount.list("/.snapshots").await? {
         mount
             .fs
@@ -88,20 +112,22 @@ async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], node
             .administer(SnapshotAction::Delete(Name::new(name.into_bytes())?))
             .await?;
     }
-    empty(&mount, "").await?;
+    empty(mount, "").await?;
     mount.unmount().await?;
     checkers::nothing_is_left(nodes).await;
     Ok(())
 }
 
-async fn strike_and_recover(faults: Faults<'_>) {
+async fn strike_and_recover(faults: Faults<'_>, features: &Features<'_>) {
     if faults.plan.is_gentle {
-        inject_single_faults(faults.plan, &faults).await;
+        features
+            .use_during(inject_single_faults(faults.plan, &faults))
+            .await;
     } else {
-        inject_faults(faults.plan, &faults).await;
+        inject_faults(faults.plan, &faults, features).await;
     }
     tell_fault("all faults have ended");
-    checkers::all_take_part(faults.nodes).await;
+    checkers::all_take_part(&faults.site.nodes).await;
     if faults.mounts.has_any_crashed() {
         // A leader that did not see the mount's connection close keeps its write leases for the eviction time.
         limit_pauses(LAST_PAUSE + EVICTION_TIME);
@@ -125,13 +151,13 @@ async fn inject_single_faults(plan: &Plan, faults: &Faults<'_>) {
     while elapsed() < end {
         sleep_ms(rand::random_range(500..2_000)).await;
         faults.strike(one_of(&plan.faults)).await;
-        checkers::all_take_part(faults.nodes).await;
+        checkers::all_take_part(&faults.site.nodes).await;
         tokio::time::sleep(FAILOVER_PAUSE).await;
     }
 }
 
 /// Injects two faults at a time, plus the plan's severe fault if it has one.
-async fn inject_faults(plan: &Plan, faults: &Faults<'_>) {
+async fn inject_faults(plan: &Plan, faults: &Faults<'_>, features: &Features<'_>) {
     let end = elapsed() + plan.length;
     let again_and_again = async || {
         while elapsed() < end {
@@ -147,9 +173,13 @@ async fn inject_faults(plan: &Plan, faults: &Faults<'_>) {
             faults.strike(grave).await;
         }
     };
-    tokio::join!(again_and_again(), again_and_again(), once);
+    features
+        .use_during(async {
+            tokio::join!(again_and_again(), again_and_again(), once);
+        })
+        .await;
     if let Some(grave) = plan.grave.filter(comes_last) {
-        checkers::all_take_part(faults.nodes).await;
+        checkers::all_take_part(&faults.site.nodes).await;
         faults.strike(grave).await;
     }
 }

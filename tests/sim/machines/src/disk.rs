@@ -65,6 +65,8 @@ pub enum Health {
     FailingFlushes,
     /// Every call blocks until the health changes.
     Hung,
+    /// Only writes and flushes block, as after `fsfreeze`, or if the reads are cached.
+    Frozen,
 }
 
 #[derive(Clone)]

@@ -8,11 +8,11 @@ use rand::{random_bool, random_range};
 use serde_json::{Value, json};
 
 use super::plan::{Change, ZONES};
-use super::site::{Host, Site, Slots, Status};
 use crate::cues;
 use crate::plan::one_of;
-use crate::time::wait_until;
+use crate::time::{sleep_ms, wait_until};
 use crate::trace::tell_fault;
+use crate::truth::site::{Host, Site, Slots, Status};
 
 /// Returns the member to which a change applies, unless none suits it.
 pub fn choose_subject(site: &Site, change: Change) -> Option<&Host> {
@@ -66,14 +66,16 @@ pub async fn make(site: &Site, change: Change, subject: Option<&Host>) {
         Change::Recount => set_replicas(site, random_range(2..=4)).await,
         Change::AddDisk => add_disk(site, host).await,
         Change::Drain => drain(site, host).await,
+        Change::Maintenance => maintain(site, host).await,
         Change::WrongDisk => offer_wrong_disk(site, host).await,
     }
 }
 
 pub async fn set_replicas(site: &Site, replicas: usize) {
+    site.replicas.set(replicas);
+    site.lower_floor();
     site.order("/membership/replicas", &json!({ "replicas": replicas }))
         .await;
-    site.replicas.set(replicas);
 }
 
 pub async fn set_rebuild_after(site: &Site, seconds: Option<u32>) {
@@ -102,6 +104,28 @@ async fn set_member(site: &Site, host: &Host, request: Value) {
     .await;
 }
 
+async fn maintain(site: &Site, host: &Host) {
+    let announce = async |seconds: u32| {
+        let request = json!({ "slot": host.node.slot, "seconds": seconds });
+        wait_until("a maintenance begins or ends", async || {
+            let answer = site
+                .post(site.some_node()?, "/membership/maintenance", &request)
+                .await;
+            if site.leaving.borrow().contains(&host.node.slot) {
+                Ok(())
+            } else {
+                answer
+            }
+        })
+        .await;
+    };
+    announce(3_600).await;
+    host.node.stop().await;
+    sleep_ms(random_range(3_000..15_000)).await;
+    site.nodes.revive(host.node);
+    announce(0).await;
+}
+
 fn join(site: &Site) {
     let host = site
         .with_status(Status::Spare)
@@ -113,6 +137,7 @@ fn join(site: &Site) {
 pub async fn remove(site: &Site, hosts: &[&Host]) {
     let slots = Slots::from_iter(hosts.iter().map(|host| host.node.slot));
     tell_fault(format_args!("{slots:?} are to be removed"));
+    site.note_leaving(&slots);
     wait_until("members are removed", async || {
         let left = &site.refresh_view().await?.members & &slots;
         let answer = site
@@ -146,7 +171,7 @@ pub async fn state_of(site: &Site, host: &Host, volume: &Volume) -> anyhow::Resu
 /// Repeats a request for a disk until the disk is in the state `goal`, or is lost.
 async fn bring_disk(site: &Site, host: &Host, volume: &Volume, route: &str, goal: Option<&str>) {
     while_member(host, &format!("{route} has taken effect"), async || {
-        if host.has_lost(volume) {
+        if goal.is_some() && host.has_lost(volume) {
             return Ok(());
         }
         let answer = site
@@ -162,6 +187,13 @@ async fn bring_disk(site: &Site, host: &Host, volume: &Volume, route: &str, goal
 async fn add_disk(site: &Site, host: &Host) {
     let volume = host.plug_in(one_of(&[64, 512]));
     bring_disk(site, host, &volume, "/disks/add", Some("active")).await;
+}
+
+/// Adds a disk in place of one that has failed.
+pub async fn replace_disk(site: &Site, host: &Host, failed: &Volume) {
+    tell_fault(format_args!("{} is replaced", failed.path().display()));
+    add_disk(site, host).await;
+    bring_disk(site, host, failed, "/disks/forget", None).await;
 }
 
 async fn drain(site: &Site, host: &Host) {

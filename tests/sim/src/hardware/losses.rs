@@ -9,13 +9,12 @@ use quorumfs_machines::{Health, Machine, Volume};
 use rand::random_bool;
 use rand::seq::IteratorRandom as _;
 
-use super::census::Census;
 use super::plan::{Change, Loss, Round};
-use super::site::{Erasure, Host, Site, Slots, Status};
 use super::{changes, outages};
 use crate::cues;
 use crate::time::{sleep_ms, sleep_up_to};
 use crate::trace::tell_fault;
+use crate::truth::site::{Erasure, Host, Site, Slots, Status};
 
 /// Inflicts the loss of a round whose change concerns `subject`.
 pub async fn suffer(site: &Site, round: &Round, subject: Option<&Host>) {
@@ -47,7 +46,7 @@ pub async fn suffer(site: &Site, round: &Round, subject: Option<&Host>) {
             }
         }
         Loss::NewHome => {
-            replace_home(site, host);
+            site.replace_home(host.node);
             outages::down(site, host, |_| ()).await;
         }
         Loss::BadDuplicate => {}
@@ -86,14 +85,6 @@ async fn destroy(site: &Site, round: &Round, slots: &Slots) {
         sleep_up_to(3_000).await;
         changes::remove(site, &victims).await;
     }
-}
-
-fn replace_home(site: &Site, host: &Host) {
-    tell_fault(format_args!("node-{} gets an empty home disk", host.node.slot));
-    site.write_off(host, &mut host.disks.borrow_mut()[0]);
-    host.node.machine.cut_power();
-    host.node.machine.wipe_disk();
-    host.disks.borrow_mut()[0].census = Census::default();
 }
 
 async fn lose_disk(site: &Site, host: &Host, volume: &Volume, loss: Loss) {
@@ -140,6 +131,9 @@ async fn lose_disk(site: &Site, host: &Host, volume: &Volume, loss: Loss) {
     })
     .await;
     site.has_unnoticed_loss.set(false);
+    if matches!(loss, Loss::FailedDisk | Loss::FailedFlush) && random_bool(0.6) {
+        changes::replace_disk(site, host, volume).await;
+    }
 }
 
 /// The node keeps one intact replica, so this loss excuses nothing.
@@ -191,7 +185,7 @@ pub async fn lose_all_homes(site: &Site) {
     {
         return;
     }
-    site.members().for_each(|host| replace_home(site, host));
+    site.members().for_each(|host| site.replace_home(host.node));
     let before = site.replicas_by_value();
     site.nodes.revive_all();
     // The first requests fail in any case, on connections from before the power failure.

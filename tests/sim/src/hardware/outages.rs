@@ -7,13 +7,14 @@ use quorumfs_machines::{Health, Link, Machine};
 use rand::{random_bool, random_range};
 use serde_json::json;
 
-use super::plan::Outage;
-use super::site::{Host, Site, some_flush_time};
+use super::plan::{Outage, some_flush_time};
 use crate::cues;
 use crate::faults::{both_ways, cut, paused, with_links};
 use crate::plan::one_of;
-use crate::time::sleep_up_to;
+use crate::time::{sleep_ms, sleep_up_to};
 use crate::trace::tell_fault;
+use crate::truth::claims;
+use crate::truth::site::{Host, Site};
 
 /// A little less than the reserve of a home disk, so that the log still has space.
 const FULL_HOME_FREE_BYTES: u64 = 15 << 20;
@@ -27,6 +28,24 @@ pub async fn down(site: &Site, host: &Host, how: fn(Machine)) {
     how(host.node.machine);
     a_while().await;
     site.nodes.revive(host.node);
+}
+
+/// A false claim keeps the disk hanging, until [`claims::watch_outages`] fails the run.
+async fn freeze(site: &Site, host: &Host) {
+    let home = host.node.machine.root_volume();
+    host.is_frozen.set(true);
+    home.set_health(one_of(&[Health::Frozen, Health::Frozen, Health::Hung]));
+    // Until the other outages have ended, a claim may be modest because of them.
+    sleep_ms(10_000).await;
+    for other in site.members() {
+        while let Ok(status) = site.nodes.get(other.node, "/status").await
+            && claims::check(site, &status, &claims::working_slots(site)).is_err()
+        {
+            sleep_ms(1_000).await;
+        }
+    }
+    home.set_health(Health::Working);
+    host.is_frozen.set(false);
 }
 
 /// Returns when the outage has ended.
@@ -81,8 +100,9 @@ pub async fn strike(site: &Site, outage: Outage) {
                 }
             }
         }
+        Outage::Freeze => freeze(site, host).await,
         Outage::Full => {
-            site.had_full_disks.set(true);
+            site.filled.borrow_mut().insert(host.node.slot);
             let volumes = Vec::from_iter(host.disks.borrow().iter().map(|disk| disk.volume.clone()));
             volumes.iter().for_each(|volume| volume.fill(Some(0)));
             victim.fill_disk(Some(FULL_HOME_FREE_BYTES));

@@ -3,17 +3,20 @@
 //! A run has one to seven members with up to three disks each, weights, zones and perhaps a witness, and one to three rounds. The
 //! events of a round overlap. In two rounds out of three, a silent member is rebuilt after one or two seconds.
 //!
-//! - One change: the table is enabled; a member joins, is removed, or both; a weight, a zone or the number of replicas changes; or a
-//!   disk is added or drained, or a wrong one is offered.
+//! - One change: the table is enabled; a member joins, is removed, or both; a weight, a zone or the number of replicas changes; a
+//!   disk is added or drained, or a wrong one is offered; or a member is stopped for maintenance.
 //! - At most one loss: a node or a zone is destroyed; a home disk is replaced; another disk fails, hangs, or is unmounted or erased;
 //!   or one of a node's two replicas is corrupted during a move.
-//! - Up to three outages: crashes, power failures, pauses, partitions of nodes and zones, leadership transfers, and slow or full
+//! - Up to three outages: crashes, power failures, pauses, partitions of nodes and zones, leadership transfers, and slow, hung or full
 //!   disks. Losses and outages prefer the node that took the last step of the change.
+
+use std::time::Duration;
 
 use rand::seq::IndexedRandom as _;
 use rand::{random_bool, random_range};
 
 use crate::plan::one_of;
+use crate::truth::site::{Equipment, Weight};
 
 pub const ZONES: [&str; 3] = ["attic", "basement", "cellar"];
 const MEMBERS_MAX: usize = 7;
@@ -38,6 +41,8 @@ pub enum Change {
     Drain,
     /// Adding another member's disk, or a second directory on one filesystem, must be refused.
     WrongDisk,
+    /// A member is put into maintenance, and is stopped for longer than the wait before a rebuild.
+    Maintenance,
 }
 
 /// What is destroyed permanently. A loss that the guarantees do not cover is skipped.
@@ -81,9 +86,12 @@ pub enum Outage {
     Stall,
     /// A node has no space for file data.
     Full,
+    /// A home disk hangs until the status of the other nodes allows for that.
+    Freeze,
 }
 
-const CHANGES: [(Change, u32); 10] = [
+const CHANGES: [(Change, u32); 11] = [
+    (Change::Maintenance, 3),
     (Change::Nothing, 2),
     (Change::Join, 6),
     (Change::Remove, 6),
@@ -106,7 +114,8 @@ const LOSSES: [(Loss, u32); 8] = [
     (Loss::UnmountedDisk, 4),
     (Loss::ErasedDisk, 3),
 ];
-const OUTAGES: [(Outage, u32); 12] = [
+const OUTAGES: [(Outage, u32); 13] = [
+    (Outage::Freeze, 1),
     (Outage::Kill, 3),
     (Outage::PowerCut, 3),
     (Outage::Blackout, 1),
@@ -120,21 +129,6 @@ const OUTAGES: [(Outage, u32); 12] = [
     (Outage::Stall, 1),
     (Outage::Full, 2),
 ];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Weight {
-    Capacity,
-    Mib(u64),
-    Witness,
-}
-
-#[derive(Debug)]
-pub struct Equipment {
-    pub zone: Option<&'static str>,
-    pub weight: Weight,
-    /// The sizes of its disks other than the home disk.
-    pub disks_mib: Vec<u64>,
-}
 
 /// The events of a round overlap. The cluster has restored its redundancy before the next round starts.
 #[derive(Debug)]
@@ -154,10 +148,18 @@ pub struct Plan {
     pub starts_early: bool,
     /// The run waits until all excess replicas are gone, which takes longer than the rest of it.
     pub awaits_tidiness: bool,
+    /// After the last round, a majority is lost and the cluster is recovered.
+    pub has_disaster: bool,
+    /// The number of worker threads of each node.
+    pub workers: usize,
     /// In the end, all home disks are replaced at the same time.
     pub loses_all_homes: bool,
     /// The initial members, and then one machine for each round.
     pub machines: Vec<Equipment>,
+}
+
+pub fn some_flush_time() -> Duration {
+    Duration::from_micros(one_of(&[200, 2_000, 15_000]))
 }
 
 fn weighted<T: Copy>(all: &[(T, u32)]) -> T {
@@ -217,6 +219,12 @@ impl Plan {
             founders,
             // Without a spare replica, every replica that is dropped too early violates P2.
             replicas: one_of(&[2, 2, 3]),
+            has_disaster: random_bool(0.2),
+            workers: if rounds.iter().any(|round| round.outages.contains(&Outage::Freeze)) {
+                one_of(&[1, 4, 4])
+            } else {
+                1
+            },
             rounds,
             starts_early: random_bool(0.2),
             awaits_tidiness: random_bool(0.25),

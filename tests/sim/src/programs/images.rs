@@ -10,7 +10,7 @@ use super::{Program, Work};
 use crate::files::{Mount, Outcome};
 use crate::time::sleep_up_to;
 
-const PATH: &str = "/images";
+pub const PATH: &str = "/images";
 /// The image, its clone, and the image in the snapshot.
 const FILES: [&str; 3] = ["/images/disk", "/images/clone", "/images/.snapshots/images/disk"];
 const BLOCK_BYTES: usize = 1024;

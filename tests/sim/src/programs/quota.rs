@@ -15,7 +15,7 @@ use crate::files::{Mount, Outcome};
 use crate::plan::one_of;
 use crate::risk::{Receipt, Risk};
 
-const PATH: &str = "/quota";
+pub const PATH: &str = "/quota";
 const LIMITED: &str = "/quota/limited";
 
 pub struct Quota {

@@ -25,6 +25,9 @@ const STALL_FACTOR: u32 = 20;
 const STALL_MAX: Duration = Duration::from_millis(100);
 
 replace! {
+    // A simulated process must not change the user of the real one.
+    fn setuid(user: libc::uid_t) -> c_int => |_| Ok(0);
+    fn setgid(group: libc::gid_t) -> c_int => |_| Ok(0);
     fn open64(name: *const c_char, flags: c_int, mode: u32) -> c_int => |call| {
         let (host, (disk, path)) = (call.caller.host, locate(call, path(name))?);
         let inode = call.disks[disk].open(&path, flags, mode & PERMISSIONS)?;
@@ -113,13 +116,17 @@ unsafe fn path<'a>(name: *const c_char) -> &'a Path {
     Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes()))
 }
 
-/// Waits while a filesystem hangs, and fails if it has failed.
-fn reach(call: &mut Call, disk: usize) -> Reply<()> {
-    while call.disks[disk].health == Health::Hung {
+fn wait_while(call: &mut Call, disk: usize, health: Health) {
+    while call.disks[disk].health == health {
         let thread = call.caller.thread;
         call.disks[disk].blocked_threads.push(thread);
         call.wait(None);
     }
+}
+
+/// Waits while a filesystem hangs, and fails if it has failed.
+fn reach(call: &mut Call, disk: usize) -> Reply<()> {
+    wait_while(call, disk, Health::Hung);
     if call.disks[disk].health == Health::Failed {
         return Err(libc::EIO);
     }
@@ -275,6 +282,7 @@ fn read_at(call: &mut Call, from: c_int, offset: u64, buffer: &mut [u8]) -> Repl
 fn write_at(call: &mut Call, to: c_int, offset: u64, bytes: &[u8]) -> Reply {
     call.lag();
     let (disk, number) = find_open(call, to)?;
+    wait_while(call, disk, Health::Frozen);
     call.disks[disk].write(number, offset, bytes)
 }
 
@@ -293,6 +301,7 @@ fn begin_flush(
     then: impl FnOnce(&mut World) + Send + 'static,
 ) -> Reply<()> {
     let (disk, number) = find_open(call, descriptor)?;
+    wait_while(call, disk, Health::Frozen);
     if call.disks[disk].health == Health::FailingFlushes {
         return Err(libc::EIO);
     }

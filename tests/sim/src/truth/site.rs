@@ -4,19 +4,16 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use anyhow::Context as _;
-use quorumfs_machines::{Hardware, Machine, Volume};
+use quorumfs_machines::{Machine, Volume};
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use serde_json::Value;
 
 use super::census::Census;
-use super::plan::{Plan, Weight};
 use crate::cues;
 use crate::nodes::{Node, Nodes};
-use crate::plan::one_of;
-use crate::time::{sleep_ms, wait_until};
+use crate::time::wait_until;
 
 pub type Slots = BTreeSet<usize>;
 
@@ -27,6 +24,22 @@ pub enum Status {
     /// It has been destroyed, but not removed.
     Dead,
     Removed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum Weight {
+    #[default]
+    Capacity,
+    Mib(u64),
+    Witness,
+}
+
+#[derive(Debug, Default)]
+pub struct Equipment {
+    pub zone: Option<&'static str>,
+    pub weight: Weight,
+    /// The sizes of its disks other than the home disk.
+    pub disks_mib: Vec<u64>,
 }
 
 pub struct Disk {
@@ -89,6 +102,8 @@ pub struct Host {
     pub status: Cell<Status>,
     pub zone: Cell<Option<&'static str>>,
     pub is_witness: bool,
+    /// Its home disk hangs.
+    pub is_frozen: Cell<bool>,
     /// The home disk comes first.
     pub disks: RefCell<Vec<Disk>>,
     flags: String,
@@ -140,11 +155,13 @@ pub struct View {
     pub is_changing: bool,
 }
 
-/// A file whose `close` has succeeded, and whose removal has not begun.
+/// A file whose `close` has succeeded, and that is in a snapshot or whose removal has not begun.
 #[derive(Clone, Copy, Debug)]
 pub struct Acknowledged {
     /// The cluster has known the present zones since the file was written, or has had time to adapt to them.
     pub respects_zones: bool,
+    /// Otherwise only a snapshot has it.
+    pub is_live: bool,
 }
 
 pub struct Site {
@@ -162,36 +179,44 @@ pub struct Site {
     pub knows_zones: Cell<bool>,
     /// A node cannot know yet that it has lost a disk.
     pub has_unnoticed_loss: Cell<bool>,
-    pub had_full_disks: Cell<bool>,
-}
-
-pub fn some_flush_time() -> Duration {
-    Duration::from_micros(one_of(&[200, 2_000, 15_000]))
+    /// The members whose disks a fault has filled at some time.
+    pub filled: RefCell<Slots>,
+    pub was_short_of_space: Cell<bool>,
+    /// The members whose removal has been requested.
+    pub leaving: RefCell<Slots>,
+    /// The lowest replica floor since the cluster last converged.
+    pub floor: Cell<usize>,
+    /// How often a census has found a change.
+    pub census_changes: Cell<u64>,
+    /// The cluster has not converged since a disaster, so the holders of a file may not be members.
+    pub is_recovering: Cell<bool>,
+    /// The snapshots that were listed last, and whether each is automatic.
+    pub snapshots: RefCell<BTreeMap<String, bool>>,
 }
 
 impl Site {
-    pub fn start(plan: &Plan) -> Site {
-        let nodes = Nodes::prepare(plan.machines.len(), plan.founders, || Hardware {
-            disk_bytes: one_of(&[160 << 20, 256 << 20]),
-            flush_time: some_flush_time(),
-            writes_directly: rand::random_bool(0.3),
-            clock_rate: rand::random_range(0.98..1.02),
-        });
-        let layout = if plan.is_hashed() { "hashed" } else { "table" };
-        let hosts = nodes.all.iter().zip(&plan.machines).map(|(node, equipment)| {
+    /// Starts the initial members. All nodes get `flags`.
+    pub fn start(nodes: Nodes, machines: &[Equipment], layout: &str, flags: &str) -> Site {
+        let hosts = nodes.all.iter().zip(machines).map(|(node, equipment)| {
             let weight = match equipment.weight {
                 Weight::Capacity => String::new(),
                 Weight::Mib(mib) => format!("--weight {mib}MiB"),
                 Weight::Witness => "--witness".to_owned(),
             };
-            let is_founder = node.slot <= plan.founders;
             let host = Host {
                 node,
-                status: Cell::new(if is_founder { Status::Member } else { Status::Spare }),
+                status: Cell::new(if node.is_founder {
+                    Status::Member
+                } else {
+                    Status::Spare
+                }),
                 zone: Cell::new(equipment.zone),
                 is_witness: equipment.weight == Weight::Witness,
+                is_frozen: Cell::default(),
                 disks: RefCell::new(vec![Disk::new(node.machine.root_volume())]),
-                flags: format!("{weight} --layout {layout} --sweep-interval-s 2 --scrub-interval-s 10 --probe-interval-ms 1000"),
+                flags: format!(
+                    "{weight} --layout {layout} --sweep-interval-s 2 --scrub-interval-s 10 {flags}"
+                ),
             };
             host.write_settings();
             for mib in &equipment.disks_mib {
@@ -206,11 +231,17 @@ impl Site {
             files: RefCell::default(),
             destroyed: RefCell::default(),
             needs_check: Cell::default(),
-            replicas: Cell::new(plan.replicas),
-            has_table: Cell::new(!plan.is_hashed()),
+            replicas: Cell::new(3),
+            has_table: Cell::new(layout == "table"),
             knows_zones: Cell::default(),
             has_unnoticed_loss: Cell::default(),
-            had_full_disks: Cell::default(),
+            filled: RefCell::default(),
+            was_short_of_space: Cell::default(),
+            leaving: RefCell::default(),
+            floor: Cell::default(),
+            census_changes: Cell::default(),
+            is_recovering: Cell::default(),
+            snapshots: RefCell::default(),
         };
         site.nodes
             .set_members(site.members().map(|host| host.node).collect());
@@ -232,6 +263,59 @@ impl Site {
     /// Returns the members that have not been destroyed.
     pub fn members(&self) -> impl Iterator<Item = &Host> {
         self.with_status(Status::Member)
+    }
+
+    pub fn living_slots(&self) -> Slots {
+        self.members().map(|host| host.node.slot).collect()
+    }
+
+    pub fn had_full_disks(&self) -> bool {
+        !self.filled.borrow().is_empty()
+    }
+
+    /// Records that the removal of `slots` is about to be requested.
+    pub fn note_leaving(&self, slots: &Slots) {
+        self.leaving.borrow_mut().extend(slots);
+        self.lower_floor();
+    }
+
+    /// Follows a change that may lower the replica floor. Dead members count, but leaving ones do not.
+    pub fn lower_floor(&self) {
+        let staying = self
+            .members()
+            .chain(self.with_status(Status::Dead))
+            .filter(|host| !host.is_witness && !self.leaving.borrow().contains(&host.node.slot));
+        let floor = self
+            .replicas
+            .get()
+            .max(self.view.borrow().f + 1)
+            .min(staying.count());
+        self.floor.update(|old| old.min(floor));
+    }
+
+    pub fn destroyed_holders(&self, value: u32) -> Slots {
+        let destroyed = self.destroyed.borrow();
+        destroyed
+            .range((value, 0)..(value + 1, 0))
+            .map(|(_, slot)| *slot)
+            .collect()
+    }
+
+    /// Records the replicas on a home disk, and then lets `harm` wipe or corrupt it.
+    pub fn harm_home(&self, node: &Node, harm: impl FnOnce()) {
+        let host = &self.hosts[node.slot - 1];
+        let home = &mut host.disks.borrow_mut()[0];
+        self.write_off(host, home);
+        harm();
+        home.census = Census::default();
+    }
+
+    pub fn replace_home(&self, node: &Node) {
+        crate::trace::tell_fault(format_args!("node-{} gets an empty home disk", node.slot));
+        self.harm_home(node, || {
+            node.machine.cut_power();
+            node.machine.wipe_disk();
+        });
     }
 
     pub fn data_slots(&self) -> Slots {
@@ -274,6 +358,7 @@ impl Site {
                 disk.follow_erasure(host.node.machine);
                 if disk.census.update(&disk.volume) {
                     self.needs_check.set(true);
+                    self.census_changes.update(|count| count + 1);
                     // Open files on an unmounted disk still take replicas.
                     if disk.is_lost {
                         self.write_off(host, disk);
@@ -328,17 +413,10 @@ impl Site {
         Ok(host.context("no node runs")?.node)
     }
 
-    /// Sends a request. A node that loses power never responds, so this waits only while the node runs.
     pub async fn post(&self, node: &Node, path: &str, body: &Value) -> anyhow::Result<()> {
-        let ends = async {
-            while node.machine.has_process() {
-                sleep_ms(100).await;
-            }
-        };
-        tokio::select! {
-            answer = self.nodes.post(node, path, body) => answer.map(drop),
-            () = ends => anyhow::bail!("node-{} does not run", node.slot),
-        }
+        node.while_running(self.nodes.post(node, path, body))
+            .await
+            .map(drop)
     }
 
     /// Repeats a request until it succeeds.
@@ -375,6 +453,7 @@ impl Site {
         let view = self.view_of(leader).await?;
         if self.view.replace(view.clone()) != view {
             crate::trace::tell_fault(format_args!("node-{} leads with {view:?}", leader.slot));
+            self.lower_floor();
             self.needs_check.set(true);
         }
         Ok(view)

@@ -1,7 +1,7 @@
 //! Finds the replicas on a simulated disk that would survive a power failure at this moment.
 //!
-//! It reads segments as `node/docs/internals/formats.md` describes them, and must not use the node's code or ask a node. Each file of a run
-//! is one chunk, which is known by the [value](crate::content) of its data.
+//! It reads segments as `node/docs/internals/formats.md` describes them, and must not use the node's code or ask a node. It finds the
+//! chunks that consist of one [value](crate::content), as each file of the [user](super::user) does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -119,7 +119,7 @@ fn scan(file: &DurableFile<'_>, known: &[Replica]) -> Vec<Replica> {
         let payload_offset =
             (start + HEADER_BYTES as u64 + 4 * length.div_ceil(PAGE_BYTES)).next_multiple_of(alignment);
         next = (payload_offset + length).next_multiple_of(8);
-        let mut first = [0; 4];
+        let mut first = [0; 8];
         file.read(payload_offset, &mut first);
         let replica = Replica {
             value: number_at(&first, 0),
@@ -131,6 +131,7 @@ fn scan(file: &DurableFile<'_>, known: &[Replica]) -> Vec<Replica> {
             length >= 8 && payload == content::of(replica.value, payload.len())
         };
         if header.starts_with(b"QFSlive1")
+            && u64::from(number_at(&first, 4)) == length
             && file.is_durable(start..payload_offset + length)
             && (known.contains(&replica) || is_intact())
         {

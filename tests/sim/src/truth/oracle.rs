@@ -5,30 +5,25 @@
 //!
 //! A run fails unless all of this holds:
 //!
-//! - At each acknowledgement, and every 10 ms afterwards, each file is on f + 1 members, and not only in a zone whose loss the voters
+//! - At each acknowledgement, and at each later census, each file is on f + 1 members, and not only in a zone whose loss the voters
 //!   would survive. The replicas that the current round has destroyed still count. So does inline data in a node's log, until that
 //!   node has stored it.
 //! - Every read returns the right data, and a write fails only with ENOSPC after a disk was full.
 //! - After each round, every file has all its replicas, in two zones if there are two, and enough members vote. One run in four also
 //!   waits until no excess replica is left.
-//! - The status never claims for 8 s that the cluster survives a failure that it would not, and no node does so after a round.
+//! - After a round, no node claims that the cluster survives a failure that it would not.
 //! - No data is stored below the mount point of an unmounted disk. Nodes that have all lost their home disks do not bootstrap a new
 //!   cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use quorumfs_machines::elapsed;
-use serde_json::Value;
 
+use super::claims;
 use super::site::{Acknowledged, Site, Slots, Status, View};
 use crate::time::{sleep_ms, wait_until};
 use crate::trace::tell_fault;
-
-const CENSUS_INTERVAL_MS: u64 = 10;
-/// The status relies on periodic probes, so it may be out of date for this long.
-const CLAIM_DELAY: Duration = Duration::from_secs(8);
 
 /// The replicas of one file at one moment.
 #[derive(Debug)]
@@ -59,14 +54,10 @@ pub async fn check_replicas(site: &Site) {
     site.needs_check.set(false);
     let mut suspects = BTreeMap::new();
     for (value, file) in site.files.borrow().iter() {
-        let destroyed = site.destroyed.borrow();
         let holders = Holders {
             file: *file,
             living: replicas[value].iter().copied().collect(),
-            destroyed: destroyed
-                .range((*value, 0)..(*value + 1, 0))
-                .map(|(_, slot)| *slot)
-                .collect(),
+            destroyed: site.destroyed_holders(*value),
         };
         if !holders.suffice(site, &site.view.borrow()) {
             suspects.insert(*value, holders);
@@ -85,11 +76,11 @@ pub async fn check_replicas(site: &Site) {
     }
 }
 
-pub async fn watch_replicas(site: &Site) {
+pub async fn watch_replicas(site: &Site, census_ms: u64) {
     loop {
-        sleep_ms(CENSUS_INTERVAL_MS).await;
+        sleep_ms(census_ms).await;
         site.take_census();
-        if site.needs_check.get() {
+        if site.needs_check.get() && !site.is_recovering.get() {
             check_replicas(site).await;
         }
     }
@@ -106,57 +97,6 @@ pub async fn watch_view(site: &Site) {
         {
             // Without a leader, the members do not change.
             let _ = site.refresh_view().await;
-        }
-    }
-}
-
-/// Fails if a status claims to survive a failure that would stop the cluster or lose a file.
-fn check_claim(site: &Site, status: &Value) -> anyhow::Result<()> {
-    let claim = &status["health"]["survives"];
-    let count = |name: &str| {
-        claim[name]
-            .as_u64()
-            .with_context(|| format!("no {name} in {claim}"))
-    };
-    let failures = count("nodes")?.max(count("disks")?) as usize;
-    let added_disks = count("added_disks").unwrap_or(0) as usize;
-    let living = Slots::from_iter(site.members().map(|host| host.node.slot));
-    let named = site
-        .members()
-        .filter(|host| claim["zone"] == true && host.zone.get().is_some());
-    let zones = Vec::from_iter(named.map(|host| site.zone_around(host.node.slot)));
-    let keeps = |slots: &Slots, needed: usize| {
-        (failures == 0 || slots.len() >= needed + failures)
-            && zones.iter().all(|zone| (slots - zone).len() >= needed)
-    };
-    let view = site.view.borrow();
-    let voters = &view.voters & &living;
-    ensure!(
-        keeps(&voters, view.f + 1),
-        "the status claims {claim}, but the living voters are {voters:?} of {view:?}"
-    );
-    let replicas = site.holders_by_value();
-    for value in site.files.borrow().keys() {
-        let slots = Slots::from_iter(replicas[value].iter().copied());
-        ensure!(
-            keeps(&slots, 1) && (added_disks == 0 || slots.len() > added_disks),
-            "the status claims {claim}, but /{value} is on {slots:?}"
-        );
-    }
-    Ok(())
-}
-
-pub async fn watch_claims(site: &Site) {
-    let mut true_at = elapsed();
-    loop {
-        sleep_ms(1_000).await;
-        let Ok(node) = site.some_node() else { continue };
-        let status = site.nodes.get(node, "/status").await;
-        match status.map(|status| check_claim(site, &status)) {
-            Ok(Err(lie)) if !site.has_unnoticed_loss.get() => {
-                assert!(elapsed() < true_at + CLAIM_DELAY, "{lie}")
-            }
-            _ => true_at = elapsed(),
         }
     }
 }
@@ -194,7 +134,7 @@ fn check_redundancy(site: &Site) -> anyhow::Result<()> {
 
 /// Fails unless the right nodes are members, and as many of them vote as the manual promises.
 fn check_members(site: &Site, view: &View) -> anyhow::Result<()> {
-    let living = Slots::from_iter(site.members().map(|host| host.node.slot));
+    let living = site.living_slots();
     let dead = Slots::from_iter(site.with_status(Status::Dead).map(|host| host.node.slot));
     ensure!(
         view.members == &living | &dead && !view.is_changing,
@@ -241,13 +181,15 @@ pub async fn wait_until_safe(site: &Site) {
             );
             let members = status["members"].as_array().context("no members")?;
             ensure!(members.contains(&status["node"]), "node-{slot} has not joined");
-            check_claim(site, &status)?;
+            claims::check(site, &status, &site.living_slots())?;
         }
         check_redundancy(site)
     })
     .await;
     tell_fault("the cluster has converged");
     site.destroyed.borrow_mut().clear();
+    site.is_recovering.set(false);
+    site.floor.set(replicas_due(site));
     site.knows_zones.set(site.has_table.get());
     for file in site.files.borrow_mut().values_mut() {
         file.respects_zones = site.has_table.get();
