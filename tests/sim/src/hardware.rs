@@ -129,6 +129,11 @@ async fn course(
         oracle::wait_until_tidy(site).await;
     }
     oracle::check_replicas(site).await;
+    if plan.has_bad_block {
+        settle(site).await;
+        losses::rebuild_with_bad_block(site).await?;
+        snapshots::check(site).await;
+    }
     Ok(())
 }
 

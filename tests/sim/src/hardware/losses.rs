@@ -5,16 +5,20 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
+use quorumfs_fs::Durability;
 use quorumfs_machines::{Health, Machine, Volume};
 use rand::random_bool;
 use rand::seq::IteratorRandom as _;
 
 use super::plan::{Change, Loss, Round};
 use super::{changes, outages};
-use crate::cues;
+use crate::files::{Mount, Outcome};
+use crate::plan::one_of;
 use crate::time::{sleep_ms, sleep_up_to};
 use crate::trace::tell_fault;
 use crate::truth::site::{Erasure, Host, Site, Slots, Status};
+use crate::truth::{oracle, user};
+use crate::{content, cues};
 
 /// Inflicts the loss of a round whose change concerns `subject`.
 pub async fn suffer(site: &Site, round: &Round, subject: Option<&Host>) {
@@ -175,6 +179,31 @@ async fn corrupt_duplicate(site: &Site, host: &Host) {
         }
         return site.nodes.revive(host.node);
     }
+}
+
+/// Replaces a home disk while all replicas of one file are corrupt. That file is lost, but must not hold up the repair of the rest.
+pub async fn rebuild_with_bad_block(site: &Site) -> Outcome {
+    if site.wait_for_view().await.f == 0 {
+        return Ok(());
+    }
+    let (mount, value) = (
+        Mount::new(site.addresses(), Durability::Close).await,
+        content::unique(),
+    );
+    mount.create("/doomed", value, user::CHUNK_BYTES).await?;
+    mount.unmount().await?;
+    oracle::wait_until_safe(site).await;
+    let holder = &site.hosts[one_of(&site.replicas_by_value()[&value]) - 1];
+    tell_fault("all replicas of /doomed are corrupted");
+    for host in site.members() {
+        for disk in host.disks.borrow_mut().iter_mut() {
+            disk.census.corrupt(&disk.volume, value);
+        }
+    }
+    site.replace_home(holder.node);
+    site.nodes.revive(holder.node);
+    oracle::wait_until_rebuilt(site, holder).await;
+    Ok(())
 }
 
 /// Nodes whose other disks hold the last replicas must not bootstrap a new cluster, which would sweep them away.

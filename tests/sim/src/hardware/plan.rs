@@ -152,6 +152,8 @@ pub struct Plan {
     pub has_disaster: bool,
     /// The number of worker threads of each node.
     pub workers: usize,
+    /// In the end, a rebuild meets a file that has no intact replica.
+    pub has_bad_block: bool,
     /// In the end, all home disks are replaced at the same time.
     pub loses_all_homes: bool,
     /// The initial members, and then one machine for each round.
@@ -229,6 +231,7 @@ impl Plan {
             starts_early: random_bool(0.2),
             awaits_tidiness: random_bool(0.25),
             loses_all_homes: random_bool(0.03),
+            has_bad_block: random_bool(0.08),
             machines,
         }
     }

@@ -21,7 +21,7 @@ use anyhow::{Context as _, ensure};
 use quorumfs_machines::elapsed;
 
 use super::claims;
-use super::site::{Acknowledged, Site, Slots, Status, View};
+use super::site::{Acknowledged, Host, Site, Slots, Status, View};
 use crate::time::{sleep_ms, wait_until};
 use crate::trace::tell_fault;
 
@@ -194,6 +194,17 @@ pub async fn wait_until_safe(site: &Site) {
     for file in site.files.borrow_mut().values_mut() {
         file.respects_zones = site.has_table.get();
     }
+}
+
+/// Waits until a member with a new home disk has taken its old place, even if the cluster has lost a file that is not counted.
+pub async fn wait_until_rebuilt(site: &Site, host: &Host) {
+    wait_until("a member is rebuilt (P7)", async || {
+        // A new incarnation has no view before it has joined.
+        check_members(site, &site.view_of(host.node).await?)?;
+        check_members(site, &site.refresh_view().await?)?;
+        check_redundancy(site)
+    })
+    .await;
 }
 
 /// Waits until each file has exactly the replicas that are due, and the status claims all that is true.
