@@ -480,6 +480,9 @@ fn choose(stores: &[Arc<Store>], chunk: &Chunk) -> Option<usize> {
     found.or_else(|| (0..stores.len()).min_by_key(|at| (stores[*at].is_home(), stores[*at].is_stalled())))
 }
 
+/// Ticks without progress after which health no longer counts on a disk. A sleeping disk spins up in less.
+const UNRESPONSIVE_TICKS: u64 = 15;
+
 fn status_of(store: &Store) -> DiskStatus {
     if let Some(reason) = store.failure() {
         let problem = format!(
@@ -503,6 +506,9 @@ fn status_of(store: &Store) -> DiskStatus {
         problem: match state {
             DiskState::ReadOnly => Some(READ_ONLY_ADVICE.to_string()),
             DiskState::Draining => observed.drain_problem.clone(),
+            DiskState::Active if *store.silent_ticks.borrow() >= UNRESPONSIVE_TICKS => {
+                Some("it does not respond".to_string())
+            }
             _ => None,
         },
         capacity_bytes: observed.space.capacity_bytes,

@@ -49,8 +49,16 @@ impl Hardware {
     /// Returns what the cluster survives if at most `members` work.
     pub(super) fn survival(&self, members: &[NodeView]) -> Survival {
         let participating = || members.iter().filter(|member| member.participates());
-        let is_complete =
-            |member: &&NodeView| member.report.as_ref().is_some_and(|report| !report.is_healing());
+        // The only problem of an active disk is that it does not respond.
+        let is_complete = |member: &&NodeView| {
+            member.report.as_ref().is_some_and(|report| {
+                !report.is_healing()
+                    && !report
+                        .disks
+                        .iter()
+                        .any(|disk| disk.state == "active" && disk.problem.is_some())
+            })
+        };
         let working = Working {
             participating: participating().map(|member| member.id).collect(),
             complete: participating()

@@ -14,7 +14,7 @@ pub struct DiskSummary {
     pub home: bool,
     /// One of `active`, `read-only`, `draining`, `drained`, `missing` and `failed`.
     pub state: String,
-    /// The cause and the remedy, if the disk is lost, is read-only or cannot be drained.
+    /// The cause and the remedy, if the disk is lost, is read-only, does not respond or cannot be drained.
     pub problem: Option<String>,
     /// Size of the filesystem, in bytes; 0 if the disk is not in use.
     pub capacity_bytes: u64,
