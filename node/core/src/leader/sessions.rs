@@ -408,16 +408,8 @@ impl SessionTracker {
             return Ok(());
         }
         *asked_at = Instant::now();
-        let behind = view.sessions_to_ask()?;
-        let contacts = self.contacts.lock();
-        for session in behind {
-            if let Some(nudges) = contacts
-                .get(&session)
-                .and_then(|contact| contact.nudges.upgrade())
-            {
-                // If the channel is full, a request is already pending.
-                let _ = nudges.try_send(());
-            }
+        for session in view.sessions_to_ask()? {
+            self.request_keep_alive(session);
         }
         Ok(())
     }

@@ -131,18 +131,22 @@ impl Recovery {
 
     /// Fetches `id` now if this node should hold it and a file refers to it. Reads the metadata, so it blocks.
     pub fn request_fetch(&self, id: ChunkId) {
-        if !self.placement.should_hold(id) {
-            return;
+        if self.placement.should_hold(id) {
+            self.schedule_fetch(id, FetchTime::Urgent, WalkReason::ContentLost);
         }
+    }
+
+    /// Schedules the fetch of `id` if a file refers to it. If that is unknown, requests a comparison for `reason`.
+    fn schedule_fetch(&self, id: ChunkId, time: FetchTime, reason: WalkReason) {
         match self.length_if_referenced(id) {
             Ok(Some(length)) => {
-                self.ledger.lock().add(id, length, FetchTime::Urgent);
+                self.ledger.lock().add(id, length, time);
                 self.fetch_wakeup.notify_one();
             }
             Ok(None) => {}
             Err(fault) => {
                 warn!(chunk = %id, %fault, "cannot look up a missing chunk in the metadata");
-                self.request_comparison(WalkReason::ContentLost);
+                self.request_comparison(reason);
             }
         }
     }
@@ -157,22 +161,12 @@ impl Recovery {
                 for id in named {
                     let wanted = snapshot.should_hold(*id, self.consensus.id());
                     match (self.content.contains(*id), wanted) {
-                        (true, true) | (false, false) => continue,
-                        (true, false) => {
-                            self.excess.add(*id);
-                            continue;
-                        }
-                        (false, true) => {}
-                    }
-                    match self.length_if_referenced(*id) {
-                        Ok(Some(length)) => self.ledger.lock().add(*id, length, FetchTime::NotBefore(due)),
-                        Ok(None) => {}
-                        Err(fault) => {
-                            warn!(chunk = %id, %fault, "cannot look up a missing chunk in the metadata");
-                            self.request_comparison(WalkReason::EffectsDropped);
+                        (true, true) | (false, false) => {}
+                        (true, false) => self.excess.add(*id),
+                        (false, true) => {
+                            self.schedule_fetch(*id, FetchTime::NotBefore(due), WalkReason::EffectsDropped)
                         }
                     }
-                    self.fetch_wakeup.notify_one();
                 }
                 let mut ledger = self.ledger.lock();
                 if ledger.missing() != Totals::default() {
