@@ -29,7 +29,9 @@ pub async fn watch(site: &Site, census_ms: u64) {
         for (value, deleters, left) in suspects {
             // The voters may just have become fewer.
             site.wait_for_view().await;
-            let floor = site.floor.get();
+            // A machine that was started, but that no leader has admitted yet, is not a member.
+            let data_members = &site.staying_data_slots() & &site.view.borrow().members;
+            let floor = site.floor.get().min(data_members.len());
             assert!(
                 left.len() >= floor,
                 "{deleters:?} deleted /{value}, which leaves it on {left:?}, below the floor of {floor}"

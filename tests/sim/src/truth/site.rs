@@ -279,17 +279,22 @@ impl Site {
         self.lower_floor();
     }
 
-    /// Follows a change that may lower the replica floor. Dead members count, but leaving ones do not.
-    pub fn lower_floor(&self) {
-        let staying = self
-            .members()
+    /// Returns the data nodes that count towards the replica floor. Dead ones count, but leaving ones do not.
+    pub fn staying_data_slots(&self) -> Slots {
+        self.members()
             .chain(self.with_status(Status::Dead))
-            .filter(|host| !host.is_witness && !self.leaving.borrow().contains(&host.node.slot));
+            .filter(|host| !host.is_witness && !self.leaving.borrow().contains(&host.node.slot))
+            .map(|host| host.node.slot)
+            .collect()
+    }
+
+    /// Follows a change that may lower the replica floor.
+    pub fn lower_floor(&self) {
         let floor = self
             .replicas
             .get()
             .max(self.view.borrow().f + 1)
-            .min(staying.count());
+            .min(self.staying_data_slots().len());
         self.floor.update(|old| old.min(floor));
     }
 
