@@ -79,7 +79,7 @@ fn absent_large_node_keeps_snapshots() {
     let disks = start_on_disks(&cluster, &[900; 3]);
     let mount = Mount::new(&cluster);
     make_history(&mount, &HISTORY);
-    let followers = cluster.followers();
+    let (leader, followers) = cluster.roles();
     cluster.kill(followers[1]);
     // An idle node returns its preallocated space, which must be taken too.
     for _ in 0..45 {
@@ -87,7 +87,7 @@ fn absent_large_node_keeps_snapshots() {
         sleep(Duration::from_secs(1));
     }
     assert_eq!(mount.write("more", vec![1; 8 * MIB]), Err(FsError::NoSpace));
-    assert!(health(&cluster, cluster.leader()).contains("are absent"));
+    assert!(health(&cluster, leader).contains("are absent"));
     assert_eq!(snapshots(&mount).len(), HISTORY.len());
 }
 
