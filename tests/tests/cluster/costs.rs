@@ -37,7 +37,11 @@ fn spent_by_all(cluster: &Cluster<'_>, mount: &Mount) -> Spent {
 #[test]
 fn a_strict_command_costs_one_call_one_entry_and_few_waits() {
     let sandbox = Sandbox::alone("costs");
-    let cluster = Cluster::start(&sandbox);
+    // The limit is for one worker thread per node. Four workers wake each other, and wait about 35 times.
+    let with_one_worker = (1..=3).fold(Cluster::builder(&sandbox), |builder, slot| {
+        builder.variable(slot, "TOKIO_WORKER_THREADS", "1")
+    });
+    let cluster = with_one_worker.start();
     let mount = cluster.mount();
     let leader = cluster.leader();
     let entries = || cluster.entries_flushed(leader);
