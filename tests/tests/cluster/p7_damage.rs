@@ -203,6 +203,11 @@ fn p7_a_survivor_that_has_rejoined_is_not_removed_before_the_cluster_has_its_con
             .count()
             == files.len()
     });
+    // No replica may leave while the recovery awaits node 3.
+    cluster
+        .http(1)
+        .post("/membership/remove", r#"{"slots": [3], "accept_loss": true}"#)
+        .expect(&[200]);
     assert!(recover(&cluster, 2, &["--rejoin"]).0);
     cluster.start_node(2);
     let members = || cluster.membership(1).map_or(0, |members| members.len());
