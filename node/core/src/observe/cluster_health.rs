@@ -216,7 +216,7 @@ impl Facts {
         // A node that is still reading the log may have an old table.
         if !awaited.is_empty() && matches!(self.obstacle, None | Some(Obstacle::Full(_))) {
             reasons.push(format!(
-"the disaster recovery is unfinished, so no replica or snapshot is deleted: let the earlier members rejoin, or give \
+                "the disaster recovery is unfinished, so no replica or snapshot is deleted: let the earlier members rejoin, or give \
                  them up with `quorumfs members remove --accept-loss {awaited}`"));
         }
         if self.lost_chunks > 0 {

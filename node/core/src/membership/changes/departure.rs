@@ -155,7 +155,7 @@ impl MembershipChanges {
             .map_err(ChangeError::Unavailable)?;
         let release = gate::release_drained(drained, secured.on_absent_disks).ok_or_else(|| {
             ChangeError::Unavailable(
-"a missing or failed disk may have the only replica of some data: bring it back, or give it up with \
+                "a missing or failed disk may have the only replica of some data: bring it back, or give it up with \
                  `quorumfs disk forget`".to_string())
         })?;
         let _turn = self.changing.lock().await;

@@ -93,7 +93,7 @@ impl MembershipChanges {
             return self.release_lost(slots).await.map(|()| None);
         }
         Err(ChangeError::Unavailable(
-"nodes can be removed once all members run this release: upgrade or start them, replace a dead voter in its \
+            "nodes can be removed once all members run this release: upgrade or start them, replace a dead voter in its \
              slot with --replace, or remove a dead learner with --accept-loss".to_string()))
     }
 

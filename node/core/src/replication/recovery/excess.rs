@@ -196,9 +196,9 @@ impl Recovery {
         };
         let permits = self.permits(excess, layout, snapshot.epoch, silent).await;
         let confirmed = Vec::from_iter(permits.into_iter().map(|ReplicaDrop { chunk, holders, .. }| {
-debug!(target: "chunks", %chunk, ?holders, "the holders have verified the chunk of an excess replica");
-chunk
-}));
+            debug!(target: "chunks", %chunk, ?holders, "the holders have verified the chunk of an excess replica");
+            chunk
+        }));
         let (recovery, epoch) = (Arc::clone(self), snapshot.epoch);
         let dropping = quorumfs_runtime::blocking(move || {
             let dropped = recovery
