@@ -10,23 +10,11 @@ use std::path::{Path, PathBuf};
 
 use super::error::ContentError;
 use super::record::{Entry, Mark, Table};
-use super::salvage::{UNREADABLE_PAGES_MAX, intact_record};
-use super::scan::{Condition, Found, Tolerance, has_intact_header, read_footer, readable_records};
+use super::scan::{
+    Condition, Found, Tolerance, UNREADABLE_PAGES_MAX, has_intact_header, intact_record, read_footer,
+    readable_records,
+};
 use super::segment::{Segment, SegmentState, drop_cached};
-use super::store::ContentStore;
-
-impl ContentStore {
-    /// Whether the filesystem was found to be read-only. Only a store on its own disk can be in this state.
-    pub fn is_read_only(&self) -> bool {
-        self.writer.fault.is_read_only()
-    }
-
-    /// Like [`ContentStore::is_read_only`], but first tries to open the marker for writing. If the filesystem is read-only, the marker
-    /// is dropped from the page cache, so that reading it tests the device. Blocks.
-    pub fn detect_read_only(&self) -> bool {
-        self.writer.fault.detect_read_only()
-    }
-}
 
 /// Opens a segment's file for reading, and for writing if the filesystem permits it.
 pub fn open_for_marks(path: &Path) -> io::Result<File> {

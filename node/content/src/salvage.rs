@@ -17,14 +17,9 @@ use std::path::{Path, PathBuf};
 
 use super::error::ContentError;
 use super::quarantine::{Quarantine, Unreadable, set_aside};
-use super::record::{Mark, RecordHeader};
-use super::scan::{Tolerance, readable_records};
-use super::segment::read_exact_at;
+use super::record::Mark;
+use super::scan::{Tolerance, UNREADABLE_PAGES_MAX, intact_record, readable_records};
 use super::store::ContentStore;
-use quorumfs_proto::Chunk;
-
-/// Maximum number of unreadable pages of a file before the rest of it is skipped: a failing disk takes seconds for each.
-pub(super) const UNREADABLE_PAGES_MAX: u64 = 256;
 
 /// The result of salvaging one segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,6 +35,17 @@ pub(super) struct Salvaged {
 }
 
 impl ContentStore {
+    /// Whether the filesystem was found to be read-only. Only a store on its own disk can be in this state.
+    pub fn is_read_only(&self) -> bool {
+        self.writer.fault.is_read_only()
+    }
+
+    /// Like [`ContentStore::is_read_only`], but first tries to open the marker for writing. If the filesystem is read-only, the marker
+    /// is dropped from the page cache, so that reading it tests the device. Blocks.
+    pub fn detect_read_only(&self) -> bool {
+        self.writer.fault.detect_read_only()
+    }
+
     /// Copies the readable records of each of `unreadable`, and quarantines the files. Blocks.
     pub(super) fn salvage_all(&self, unreadable: Vec<Unreadable>) -> Result<Quarantine, ContentError> {
         let mut set_aside = Quarantine::default();
@@ -123,15 +129,4 @@ impl ContentStore {
         }
         self.sync()
     }
-}
-
-/// Returns the chunk of a record; `None` if it cannot be read completely or does not match its checksums.
-pub(super) fn intact_record(file: &File, header: &RecordHeader, salt: u64) -> Option<Chunk> {
-    let layout = header.layout;
-    let mut head = vec![0; layout.head_bytes()];
-    read_exact_at(file, &mut head, layout.position).ok()?;
-    let (header, block_crcs) = RecordHeader::decode(&head, salt, layout.position)?;
-    let mut payload = vec![0; layout.length as usize];
-    read_exact_at(file, &mut payload, layout.payload_at()).ok()?;
-    Chunk::checked(header.id, header.sha256, payload.into(), block_crcs).ok()
 }

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 use quorumfs_blocks::is_medium_error;
+use quorumfs_proto::Chunk;
 use quorumfs_proto::chunk::blocks_match;
 
 use super::error::{ContentError, Stopped};
@@ -27,6 +28,9 @@ use super::record::{
     SEGMENT_HEADER_BYTES, TRAILER_BYTES, Table, UNIT_BYTES, segment_version,
 };
 use super::segment::{Segment, SegmentState, punch_leftovers, read_exact_at, read_table, write_record};
+
+/// Maximum number of unreadable pages of a file before the rest of it is skipped: a failing disk takes seconds for each.
+pub(super) const UNREADABLE_PAGES_MAX: u64 = 256;
 
 /// An opened segment.
 pub struct Found {
@@ -395,4 +399,15 @@ fn data_ranges(file: &File, file_bytes: u64) -> Vec<Range<u64>> {
             }
         }
     }
+}
+
+/// Returns the chunk of a record; `None` if it cannot be read completely or does not match its checksums.
+pub(super) fn intact_record(file: &File, header: &RecordHeader, salt: u64) -> Option<Chunk> {
+    let layout = header.layout;
+    let mut head = vec![0; layout.head_bytes()];
+    read_exact_at(file, &mut head, layout.position).ok()?;
+    let (header, block_crcs) = RecordHeader::decode(&head, salt, layout.position)?;
+    let mut payload = vec![0; layout.length as usize];
+    read_exact_at(file, &mut payload, layout.payload_at()).ok()?;
+    Chunk::checked(header.id, header.sha256, payload.into(), block_crcs).ok()
 }
