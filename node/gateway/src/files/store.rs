@@ -194,7 +194,10 @@ impl Upload {
                 let length = chunk.len() as u64;
                 let written = self.write_in_turn(file.handle, offset, chunk).await;
                 if let Err(error) = written.and_then(|()| check_written(&file)) {
-                    body.discard();
+                    // Without the response, the client would take a lack of space for a broken connection, and try again.
+                    if error.status == axum::http::StatusCode::INSUFFICIENT_STORAGE {
+                        body.discard();
+                    }
                     return Err(error);
                 }
                 offset += length;
