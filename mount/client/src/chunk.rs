@@ -5,7 +5,7 @@
 //!
 //! This module does not know connections.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
@@ -31,6 +31,8 @@ struct State {
     next: u64,
     /// The number of claims of each chunk.
     held: BTreeMap<u64, u32>,
+    /// The chunks that were put, and that the cluster neither references nor knows to be dead.
+    undecided: BTreeSet<u64>,
     balance: Balance,
 }
 
@@ -48,6 +50,7 @@ impl SessionChunks {
             state: Mutex::new(State {
                 next: 1,
                 held: BTreeMap::new(),
+                undecided: BTreeSet::new(),
                 balance: Balance::default(),
             }),
         })
@@ -57,6 +60,25 @@ impl SessionChunks {
     pub(crate) fn low_water(&self) -> u64 {
         let state = self.state.lock();
         state.held.keys().next().copied().unwrap_or(state.next)
+    }
+
+    /// Records that a command with `low_water` was applied, and that it made files reference the chunks `referenced`.
+    pub(crate) fn note_applied(&self, low_water: u64, referenced: &[Claim]) {
+        let undecided = &mut self.state.lock().undecided;
+        undecided.retain(|counter| *counter >= low_water);
+        for claim in referenced {
+            undecided.remove(&claim.counter);
+        }
+    }
+
+    /// Whether the cluster keeps a chunk only because no command has carried the current low-water mark.
+    pub(crate) fn has_unreported_garbage(&self) -> bool {
+        let low_water = self.low_water();
+        self.state
+            .lock()
+            .undecided
+            .first()
+            .is_some_and(|first| *first < low_water)
     }
 
     /// Claims a chunk that a mutation references; `None` if it belongs to another session.
@@ -118,7 +140,7 @@ struct Fresh {
     /// The file and offset that the data is written to, if known.
     place: Option<FilePlace>,
     /// Keeps the low-water mark at or below the chunk.
-    _claim: Claim,
+    claim: Claim,
 }
 
 /// A reference to a [`FreshChunk`] that keeps neither its payload nor its claim.
@@ -150,7 +172,7 @@ impl FreshChunk {
                 payload,
                 checked: OnceLock::new(),
                 place,
-                _claim: claim,
+                claim,
             }),
         }
     }
@@ -217,8 +239,10 @@ impl FreshChunk {
         }
     }
 
+    /// Returns the message that puts the chunk. From now on, the cluster may hold it.
     pub(crate) fn request(&self) -> wire::PutChunkRequest {
-        let place = self.fresh.place;
+        let Fresh { place, claim, .. } = &*self.fresh;
+        claim.chunks.state.lock().undecided.insert(claim.counter);
         wire::PutChunkRequest {
             inode: place.map_or(0, |place| place.inode.0),
             file_offset: place.map_or(0, |place| place.offset),

@@ -1,5 +1,5 @@
 //! Keeps the session alive: sends keep-alives with statistics, opens a new session when it was lost and reclaims its locks,
-//! and releases unlinked inodes that this client does not have open.
+//! and releases unlinked inodes that this client does not have open, and chunks that it has given up.
 
 use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
@@ -80,6 +80,12 @@ impl KeepAlive {
                     }
                     ticks.reset();
                 }
+            }
+            // Only commands carry the low-water mark, so an idle client would keep the chunks of a refused write alive.
+            if release.as_ref().is_none_or(JoinHandle::is_finished)
+                && self.mutator.sessions.current().chunks.has_unreported_garbage()
+            {
+                release = Some(self.release_unlinked(Vec::new(), false));
             }
         }
     }

@@ -167,7 +167,7 @@ struct PendingMutation {
     low_water: u64,
     stored: Vec<FreshChunk>,
     /// Claims on all chunks of the command, inline ones too: the low-water mark must not pass them before the result.
-    _claims: Vec<Claim>,
+    claims: Vec<Claim>,
 }
 
 impl PendingMutation {
@@ -193,7 +193,7 @@ impl PendingMutation {
             call: codec::encode(&call),
             low_water,
             stored,
-            _claims: claims,
+            claims,
         }
     }
 
@@ -239,6 +239,8 @@ impl PendingMutation {
                         Some(error) if is_void(&verdict) => Err(error),
                         _ => verdict,
                     };
+                    let referenced = if value.is_ok() { &self.claims[..] } else { &[] };
+                    self.epoch.chunks.note_applied(self.low_water, referenced);
                     // The result of a resent command may reflect an earlier state.
                     let lease = lease.filter(|_| sends == 1);
                     return Settled::Decided(Covered { value, as_of, lease });

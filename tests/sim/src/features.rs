@@ -180,26 +180,6 @@ impl<'a> Features<'a> {
         self.expect(path, (!is_excessive).then_some(value));
     }
 
-    /// Sends one more command in each node's REST session. The chunk of a refused upload is dead only once its session has ended, as
-    /// those of the mounts have by now, or has sent its next low-water mark.
-    pub async fn advance_sessions(&self) {
-        if !self.drawn.contains(&Feature::Quotas) || !self.drawn.contains(&Feature::Uploads) {
-            return;
-        }
-        for host in self.site.members() {
-            wait_until("an empty file is uploaded (P6)", async || {
-                let sending =
-                    self.site
-                        .nodes
-                        .send(host.node, Method::PUT, "/upload/uploads/empty", Bytes::new());
-                let (status, text) = sending.await?;
-                ensure!(matches!(status, 200 | 201), "{status} {text}");
-                Ok(())
-            })
-            .await;
-        }
-    }
-
     async fn mount_as_tenant(&self) -> Mount {
         Mount::at_risk(
             self.site.addresses(),

@@ -97,7 +97,6 @@ async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], site
     }
     oracle::wait_until_safe(site).await;
     features.check_result(&mount).await?;
-    features.advance_sessions().await;
     checkers::chunks_are_in_place(nodes).await;
     checkers::states_are_equal(nodes).await;
     Ok(mount)
