@@ -499,16 +499,16 @@ fn status_of(store: &Store) -> DiskStatus {
         (true, _) => DiskState::Draining,
     };
     let observed = store.observed.lock();
+    let is_silent = *store.silent_ticks.borrow() >= UNRESPONSIVE_TICKS;
     DiskStatus {
+        is_silent,
         path: store.path.clone(),
         is_home: store.is_home(),
         state,
         problem: match state {
+            _ if is_silent => Some("it does not respond".to_string()),
             DiskState::ReadOnly => Some(READ_ONLY_ADVICE.to_string()),
             DiskState::Draining => observed.drain_problem.clone(),
-            DiskState::Active if *store.silent_ticks.borrow() >= UNRESPONSIVE_TICKS => {
-                Some("it does not respond".to_string())
-            }
             _ => None,
         },
         capacity_bytes: observed.space.capacity_bytes,
@@ -520,6 +520,7 @@ fn status_of(store: &Store) -> DiskStatus {
 
 fn lost(path: &Path, state: DiskState, problem: String) -> DiskStatus {
     DiskStatus {
+        is_silent: false,
         path: path.to_path_buf(),
         is_home: false,
         state,

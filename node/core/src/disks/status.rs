@@ -41,6 +41,8 @@ impl DiskState {
 /// The status of one disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskStatus {
+    /// Whether its pending operations have not advanced for several seconds.
+    pub is_silent: bool,
     /// The directory as the administrator named it; the data directory for the home store.
     pub path: PathBuf,
     /// Whether this is the disk of the data directory, which also has the log and the metadata.

@@ -49,15 +49,11 @@ impl Hardware {
     /// Returns what the cluster survives if at most `members` work.
     pub(super) fn survival(&self, members: &[NodeView]) -> Survival {
         let participating = || members.iter().filter(|member| member.participates());
-        // The only problem of an active disk is that it does not respond.
         let is_complete = |member: &&NodeView| {
-            member.report.as_ref().is_some_and(|report| {
-                !report.is_healing()
-                    && !report
-                        .disks
-                        .iter()
-                        .any(|disk| disk.state == "active" && disk.problem.is_some())
-            })
+            member
+                .report
+                .as_ref()
+                .is_some_and(|report| !report.is_healing() && !report.disks.iter().any(|disk| disk.is_silent))
         };
         let working = Working {
             participating: participating().map(|member| member.id).collect(),

@@ -22,6 +22,9 @@ pub struct DiskSummary {
     pub available_bytes: u64,
     /// Bytes of the replicas on the disk.
     pub stored_bytes: u64,
+    /// Whether the disk does not respond.
+    #[serde(skip)]
+    pub is_silent: bool,
 }
 
 impl DiskSummary {
@@ -43,6 +46,7 @@ impl From<DiskStatus> for wire::MemberDisk {
             capacity_bytes: disk.capacity_bytes,
             available_bytes: disk.free_bytes,
             stored_bytes: disk.used_bytes,
+            silent: disk.is_silent,
         }
     }
 }
@@ -57,6 +61,7 @@ impl From<wire::MemberDisk> for DiskSummary {
             capacity_bytes: disk.capacity_bytes,
             available_bytes: disk.available_bytes,
             stored_bytes: disk.stored_bytes,
+            is_silent: disk.silent,
         }
     }
 }
