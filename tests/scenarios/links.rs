@@ -10,12 +10,9 @@ use super::lan::{Job, Lan, MIB, link_time};
 use super::stage::{machine_of, stage};
 
 const REPLICAS: usize = 3;
-/// What three tests of four followers' links send, in both directions. Five nodes that are read at 2 Mbit/s miss the target of 1.1 by less
-/// than this, because their idle traffic alone is 8 % of the data.
-const LARGE_PROBES_BYTES: usize = 3 * 4 * 2 * 9000;
 
 /// Asserts that `work` takes at most 1.3 times `needed_time`, and that the machines send at most 1.1 times `needed_bytes` until every
-/// replica is there, beside the large probes of five nodes.
+/// replica is there.
 #[track_caller]
 fn assert_efficient(
     lan: &Lan,
@@ -30,13 +27,8 @@ fn assert_efficient(
     let bytes = (lan.sent_bytes() - before) as f64 / needed_bytes as f64;
     eprintln!("measured: {what}: {time:.2} of the time, {bytes:.3} of the bytes");
     assert!(time <= 1.3, "{what} took {time:.2} times what the links need");
-    let probes = if lan.cluster.slots().count() == 5 {
-        LARGE_PROBES_BYTES as f64 / needed_bytes as f64
-    } else {
-        0.0
-    };
     assert!(
-        (1.0..=1.1 + probes).contains(&bytes),
+        (1.0..=1.1).contains(&bytes),
         "{what} sent {bytes:.3} times the necessary bytes"
     );
 }

@@ -173,7 +173,10 @@ impl HealthMonitor {
                 self.compare_clocks();
                 (round, self.interval.saturating_sub(began.elapsed()))
             }
-            Round::Bulk => (round, self.test_bulk_link().await),
+            Round::Bulk => {
+                self.test_bulk_link().await;
+                (round, bulk::BUSY_INTERVAL)
+            }
             Round::Status => {
                 self.refresh().await;
                 (round, self.status_interval())

@@ -15,7 +15,7 @@ use crate::replication::peers::PROGRESS_TIMEOUT;
 /// Fills a jumbo frame.
 static PADDING: [u8; 9000] = [0; 9000];
 /// Interval between tests while the log advances, and otherwise. Frequent tests would be much of an idle cluster's traffic.
-const BUSY_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const BUSY_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL: Duration = Duration::from_mins(2);
 
 /// The result of the latest test.
@@ -39,8 +39,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Tests the link if that is due, and returns the pause before the next call.
-    pub(super) async fn test_bulk_link(&self) -> Duration {
+    /// Tests the link if that is due.
+    pub(super) async fn test_bulk_link(&self) {
         let status = self.consensus.status();
         let is_known = matches!(*self.bulk.lock(), LastTest::Passed(index, at) if index == status.committed && at.elapsed() < IDLE_INTERVAL);
         if !is_known {
@@ -59,7 +59,6 @@ impl HealthMonitor {
             };
             *self.bulk.lock() = result;
         }
-        BUSY_INTERVAL
     }
 
     /// Whether a large probe of `leader` fails, and a small one then succeeds.
