@@ -411,17 +411,10 @@ async fn run_parts(
             }
         },
     );
-    let known = (
-        consensus.clone(),
-        metadata.clone(),
-        transport.clone(),
-        stamps.clone(),
-    );
-    tasks.supervise(
-        "feature-level",
-        known,
-        |(consensus, metadata, transport, stamps)| features::run(consensus, metadata, transport, stamps),
-    );
+    let known = (consensus.clone(), metadata.clone(), space.clone(), stamps.clone());
+    tasks.supervise("feature-level", known, |(consensus, metadata, space, stamps)| {
+        features::run(consensus, metadata, space, stamps)
+    });
     let write_path = WritePath::new(
         consensus.clone(),
         (content.clone(), recovery.clone()),

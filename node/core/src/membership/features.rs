@@ -8,28 +8,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
-use quorumfs_proto::Member;
-use quorumfs_wire as wire;
 use tracing::{info, warn};
 
 use crate::observe::clock::CommandClock;
+use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
 use quorumfs_metadata::{ClusterKey, LogBody, LogCommand, MetadataStore, level};
-use quorumfs_transport::{Purpose, Transport};
 
 /// Polling interval while the leader supports a higher level than the cluster's.
 const POLL_INTERVAL_MS: u64 = 1_000;
 /// Polling interval in a new cluster, whose first clients are waiting for the level to be raised.
 const FIRST_POLL_INTERVAL_MS: u64 = 50;
-/// Maximum time for a member's response.
-const REPLY_TIMEOUT_MS: u64 = 1_000;
 
 /// Raises the level when possible; never returns.
 pub async fn run(
     consensus: Consensus,
     metadata: Arc<MetadataStore>,
-    transport: Arc<Transport>,
+    space: Arc<SpaceMonitor>,
     stamps: Arc<CommandClock>,
 ) {
     let mut pause_ms = FIRST_POLL_INTERVAL_MS;
@@ -52,19 +47,9 @@ pub async fn run(
         if now >= level::NEWEST {
             continue;
         }
-        let members = consensus.members();
-        let known = join_all(members.iter().map(|member| level_of(&transport, member))).await;
-        let Some(level) = known
-            .into_iter()
-            .min()
-            .flatten()
-            .map(|level| level.min(level::NEWEST))
-        else {
+        let Some(level) = space.common_feature_level().await.filter(|level| *level > now) else {
             continue;
         };
-        if level <= now {
-            continue;
-        }
         let command = LogCommand {
             stamp: stamps.stamp().await,
             body: LogBody::RaiseFeatureLevel { level },
@@ -90,12 +75,4 @@ async fn create_cluster_key(consensus: &Consensus, metadata: &MetadataStore, sta
     if let Err(error) = consensus.propose(LogCommand { stamp, body }).await {
         warn!(%error, "cannot create the cluster key; will retry");
     }
-}
-
-/// Returns the highest level that `member` supports, or `None` if it is unreachable.
-async fn level_of(transport: &Transport, member: &Member) -> Option<u32> {
-    let mut peer = transport.peer(member, Purpose::Control).ok()?;
-    let asked = peer.node_status(wire::NodeStatusRequest { brief: true });
-    let answer = tokio::time::timeout(Duration::from_millis(REPLY_TIMEOUT_MS), asked).await;
-    Some(answer.ok()?.ok()?.into_inner().feature_level)
 }

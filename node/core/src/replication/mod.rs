@@ -15,7 +15,6 @@ pub mod recovery;
 pub(crate) mod rpc;
 pub mod space;
 pub mod survey;
-pub(crate) mod suspects;
 #[cfg(test)]
 mod tests;
 pub mod view;

@@ -43,10 +43,10 @@ pub use self::demand::{Demand, Outlook, Waiter};
 pub use self::figures::ClusterSpace;
 
 /// Interval at which the local disk is checked and peers are polled.
-const CHECK_INTERVAL_MS: u64 = 500;
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// While the cluster is idle and every holder has ample space, a node is polled only when its report reaches this age. The health
 /// monitor usually fetches a new report before then.
-const IDLE_REPORT_AGE_MAX: Duration = Duration::from_secs(3);
+const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(3_500);
 /// Time for which a report is valid, and for which a new leader waits for reports.
 const REPLY_AGE_MS_MAX: u64 = 5_000;
 /// Time for which a report is valid on a follower, unless a later request fails. Large clusters exchange reports less often.
@@ -147,7 +147,7 @@ impl SpaceMonitor {
             };
             if self.consensus.is_leader() {
                 self.leading_since.lock().get_or_insert_with(Instant::now);
-                self.ask_peers(age_max).await;
+                self.ask_peers(age_max, CHECK_INTERVAL).await;
                 self.transfer_leadership_if_full().await;
             } else {
                 *self.leading_since.lock() = None;
@@ -156,7 +156,7 @@ impl SpaceMonitor {
             tokio::select! {
                 biased;
                 () = self.asked.notified(), if is_idle => before = None,
-                () = tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         }
     }
@@ -427,17 +427,34 @@ impl SpaceMonitor {
         }
     }
 
+    /// Polls all peers, and returns the highest feature level that all members support; `None` if one does not respond. An earlier
+    /// report does not count, because its node may have been downgraded since.
+    pub async fn common_feature_level(&self) -> Option<u32> {
+        let began = Instant::now();
+        self.ask_peers(Duration::ZERO, 2 * CHECK_INTERVAL).await;
+        let mut peers = self
+            .consensus
+            .members()
+            .into_iter()
+            .filter(|member| member.id != self.consensus.id());
+        peers.try_fold(quorumfs_proto::level::NEWEST, |level, member| {
+            let known = self.placement.view.get(member.id);
+            (known.space?.0 >= began).then_some(level.min(known.feature_level))
+        })
+    }
+
     /// Polls the peers that are full or whose reports are at least `age_max` old.
-    async fn ask_peers(&self, age_max: Duration) {
+    async fn ask_peers(&self, age_max: Duration, patience: Duration) {
         let has_report = |id| {
             self.placement
                 .view
-                .update(id, |known| known.space)
+                .get(id)
+                .space
                 .is_some_and(|(at, space)| space.has_space() && at.elapsed() < age_max)
         };
         let mut members = self.consensus.members();
         members.retain(|member| member.id != self.consensus.id() && !has_report(member.id));
-        futures::future::join_all(members.into_iter().map(|member| self.ask(member))).await;
+        futures::future::join_all(members.into_iter().map(|member| self.ask(member, patience))).await;
     }
 
     async fn ask_leader(&self, age_max: Duration) {
@@ -448,15 +465,15 @@ impl SpaceMonitor {
                 .is_some_and(|report| report.leader == id && !report.is_full && report.at.elapsed() < age_max)
         };
         if let Some(leader) = self.consensus.leader().filter(|leader| !has_report(leader.id)) {
-            self.ask(leader).await;
+            self.ask(leader, CHECK_INTERVAL).await;
         }
     }
 
-    async fn ask(&self, member: Member) {
+    async fn ask(&self, member: Member, patience: Duration) {
         if let Ok(peer) = self.transport.member(&member, Purpose::Control) {
             let status = self.poll(member.id, peer, wire::NodeStatusRequest { brief: true });
             // The health monitor reports peers that are down.
-            let _ = tokio::time::timeout(Duration::from_millis(CHECK_INTERVAL_MS), status).await;
+            let _ = tokio::time::timeout(patience, status).await;
         }
     }
 
@@ -490,7 +507,9 @@ impl SpaceMonitor {
             has_lost_disk: omits_disk(status.capacity_bytes, disks),
         };
         self.placement.view.update(node, |known| {
-            known.space = known.space.filter(|(newer, _)| *newer > at).or(Some((at, space)))
+            if known.space.is_none_or(|(other, _)| other <= at) {
+                (known.space, known.feature_level) = (Some((at, space)), status.feature_level);
+            }
         });
         *self.evaluation.lock() = None;
         if self.consensus.leader().is_some_and(|leader| leader.id == node) {

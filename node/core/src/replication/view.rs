@@ -1,14 +1,28 @@
-//! What this node has observed of each other member, and how old that knowledge is. The pollers write here; this module does no I/O.
+//! What this node has observed of each other member, and how old that knowledge is. Polls and transfers write here; this module does no I/O.
 //!
 //! Invariants: an observation is kept until a newer one replaces it or the member leaves, so silence never erases knowledge. A
 //! member that was never observed is unknown, which is neither silent nor full.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_planner::reports::NodeSpace;
 use quorumfs_proto::NodeId;
+
+/// Time for which transfers avoid a member after its latest [`Trouble`].
+const AVOID_TIME: Duration = Duration::from_secs(5);
+
+/// How a transfer to or from a member went wrong.
+#[derive(Clone, Copy)]
+pub enum Trouble {
+    /// It failed or lagged. Other members take its replicas, and fetches try it last.
+    Failed,
+    /// It did not relay a chunk, and is left out of chains.
+    BrokeChain,
+    /// It is full or behind. It goes last in chains, where it uses none of this node's bandwidth.
+    Overloaded,
+}
 
 /// The observations of one member.
 #[derive(Clone, Copy, Default)]
@@ -17,6 +31,10 @@ pub struct Observed {
     pub silent_since: Option<Instant>,
     /// The latest report of its space and disks, and when that was requested.
     pub space: Option<(Instant, NodeSpace)>,
+    /// The highest feature level that it supports, according to that report.
+    pub feature_level: u32,
+    /// When each kind of [`Trouble`] last occurred.
+    troubles: [Option<Instant>; 3],
     /// When the latest failed request for a report was sent.
     pub unanswered_at: Option<Instant>,
     /// The log index that it has flushed and applied, and since when it has stood there although more is committed.
@@ -42,6 +60,28 @@ impl MemberView {
         observe(self.0.lock().entry(node).or_default())
     }
 
+    /// Returns the observations of `node`.
+    pub fn get(&self, node: NodeId) -> Observed {
+        self.0.lock().get(&node).copied().unwrap_or_default()
+    }
+
+    /// Records that a transfer went wrong at `node`.
+    pub fn note(&self, node: NodeId, trouble: Trouble) {
+        self.update(node, |known| {
+            known.troubles[trouble as usize] = Some(Instant::now())
+        });
+    }
+
+    /// Returns the members that had `trouble` recently.
+    pub fn having(&self, trouble: Trouble) -> BTreeSet<NodeId> {
+        let all = self.0.lock();
+        let is_recent =
+            |known: &Observed| known.troubles[trouble as usize].is_some_and(|at| at.elapsed() < AVOID_TIME);
+        all.iter()
+            .filter_map(|(node, known)| is_recent(known).then_some(*node))
+            .collect()
+    }
+
     /// Returns the observations of `members`, and forgets those of other nodes.
     pub fn of(&self, members: &[NodeId]) -> BTreeMap<NodeId, Observed> {
         let mut all = self.0.lock();
@@ -51,6 +91,6 @@ impl MemberView {
 
     /// Returns for how long all probes of `node` have failed, if the last one has. The node may be back since.
     pub fn silence_of(&self, node: NodeId) -> Option<Duration> {
-        Some(self.0.lock().get(&node)?.silent_since?.elapsed())
+        Some(self.get(node).silent_since?.elapsed())
     }
 }

@@ -8,7 +8,7 @@
 //! Invariants:
 //! - A node counts as a holder only after it has confirmed the chunk to the head itself.
 //! - If a relay fails, stalls, skips a forward or is much slower than a push over the head's idle link would be, the head pushes
-//!   directly, and does not use that relay for a while ([`Suspects`]).
+//!   directly, and does not use that relay for a while ([`Trouble`]).
 //! - If a holder fails or lags, a spare node, if there is one, stores the replica instead ([`Targets`]).
 //! - Transfers time out only when they stop making progress. Only queries and writes to the head's own disk have fixed deadlines.
 //!
@@ -38,7 +38,7 @@ use crate::observe::metrics::replication::{ReplicaPlace, ReplicationSpan};
 use crate::replication::peers::STALL_TIME;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
-use crate::replication::suspects::Suspects;
+use crate::replication::view::Trouble;
 use crate::replication::{PeerChunks, PushError, Receipt};
 
 /// Interval between checks of a slow transfer.
@@ -82,12 +82,6 @@ pub(super) struct Replicator {
     peers: Arc<PeerChunks>,
     placement: Arc<Placement>,
     metrics: Arc<Metrics>,
-    /// Nodes that are skipped as long as other nodes can take the replica.
-    suspects: Suspects,
-    /// Nodes that are left out of chains.
-    unchained: Suspects,
-    /// Nodes that go last in chains because they are full or behind. In that position they use none of this node's bandwidth.
-    overloaded: Suspects,
     /// The number of unfinished bulk transfers to each peer that has any.
     backlog: Mutex<HashMap<NodeId, usize>>,
 }
@@ -145,9 +139,6 @@ impl Replicator {
             peers,
             placement,
             metrics,
-            suspects: Suspects::default(),
-            unchained: Suspects::default(),
-            overloaded: Suspects::default(),
             backlog: Mutex::default(),
         })
     }
@@ -164,13 +155,16 @@ impl Replicator {
     ) -> Result<BTreeSet<NodeId>, Vec<(NodeId, ReplicaError)>> {
         let (quorum, members) = (self.placement.quorum(), self.consensus.members());
         let member = |node: &NodeId| members.iter().find(|member| member.id == *node).cloned();
-        let (snapshot, suspects) = (self.placement.snapshot(), self.suspects.present());
+        let (snapshot, suspects) = (
+            self.placement.snapshot(),
+            self.placement.view.having(Trouble::Failed),
+        );
         // Otherwise a write would wait for a machine without power each time that the suspicion expires.
         for node in suspects
             .iter()
             .filter(|node| self.placement.view.silence_of(**node).is_some())
         {
-            self.suspects.add(*node);
+            self.suspect(*node);
         }
         let layout = snapshot.newest().filter(|_| !snapshot.is_everywhere());
         let mut targets = match layout {
@@ -219,7 +213,7 @@ impl Replicator {
                 Event::Silent => continue,
             }
             for member in targets.replace(node).iter().filter_map(member) {
-                self.suspects.add(node);
+                self.suspect(node);
                 replication.span.add_substitute();
                 replication.begin(vec![member]);
                 open += 1;
@@ -234,7 +228,7 @@ impl Replicator {
 
     /// Prefers other nodes to `node` for a while, because it did not respond.
     pub(super) fn suspect(&self, node: NodeId) {
-        self.suspects.add(node);
+        self.placement.view.note(node, Trouble::Failed);
     }
 
     /// Arranges `targets` into chains. A node that gets the chunk directly is a chain of its own. `is_spread` says that there are
@@ -243,8 +237,11 @@ impl Replicator {
         let backlog = self.backlog.lock().clone();
         let mut chained = Vec::new();
         if is_bulk && (is_spread || !backlog.is_empty() || self.peers.is_own_link_slow()) {
-            let overloaded = self.overloaded.present();
-            let (own, unchained) = (self.consensus.id(), self.unchained.present());
+            let overloaded = self.placement.view.having(Trouble::Overloaded);
+            let (own, unchained) = (
+                self.consensus.id(),
+                self.placement.view.having(Trouble::BrokeChain),
+            );
             chained
                 .extend(targets.extract_if(.., |member| member.id != own && !unchained.contains(&member.id)));
             chained.sort_by_cached_key(|Member { id, .. }| {
@@ -324,10 +321,18 @@ impl Replica {
             });
             match receipt {
                 Ok(_) => {}
-                Err(PushError::QueueFull { .. } | PushError::NoSpace { .. }) => {
-                    self.of.head.overloaded.add(self.member.id)
-                }
-                Err(_) => self.of.head.unchained.add(self.member.id),
+                Err(PushError::QueueFull { .. } | PushError::NoSpace { .. }) => self
+                    .of
+                    .head
+                    .placement
+                    .view
+                    .note(self.member.id, Trouble::Overloaded),
+                Err(_) => self
+                    .of
+                    .head
+                    .placement
+                    .view
+                    .note(self.member.id, Trouble::BrokeChain),
             }
             (ReplicaPlace::Peer, receipt.map(drop).map_err(ReplicaError::from))
         };
@@ -439,7 +444,7 @@ impl Replica {
             }
         };
         debug!(target: "chunks", chunk = %id, node = self.member.id.slot, avoided = at_fault.slot, "the replication chain is broken; pushing the chunk directly");
-        head.unchained.add(at_fault);
+        head.placement.view.note(at_fault, Trouble::BrokeChain);
         self.push(&[]).await
     }
 

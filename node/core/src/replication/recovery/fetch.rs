@@ -19,6 +19,7 @@ use tracing::{debug, warn};
 use super::Recovery;
 use super::yielding::Yielding;
 use crate::replication::FetchError;
+use crate::replication::view::Trouble;
 use quorumfs_content::ContentError;
 
 /// Maximum number of concurrent fetches; small chunks share a flush.
@@ -180,7 +181,7 @@ impl Recovery {
                 Ok(chunk) => return self.store(chunk).await,
                 Err(error) => {
                     if matches!(error, FetchError::Unreachable { .. }) {
-                        self.unresponsive.add(member.id);
+                        self.placement.view.note(member.id, Trouble::Failed);
                     }
                     responses.insert(match error {
                         FetchError::NotFound { lacks_disk: true, .. } => Whereabouts::AbsentDisk,
@@ -234,7 +235,7 @@ impl Recovery {
     /// Returns the other members in the order in which to fetch `id` from them.
     fn fetch_order(&self, id: ChunkId) -> Vec<Member> {
         let mut others = self.placement.fetch_order(id);
-        let unresponsive = self.unresponsive.present();
+        let unresponsive = self.placement.view.having(Trouble::Failed);
         others.sort_by_key(|member| unresponsive.contains(&member.id));
         others
     }

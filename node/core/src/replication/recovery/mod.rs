@@ -34,7 +34,6 @@ use self::arrivals::Arrivals;
 use self::excess::ExcessReplicas;
 use self::ledger::{FetchTime, Ledger, Totals, WalkReason};
 use super::names::FileNameCache;
-use super::suspects::Suspects;
 use crate::disks::Disks;
 use crate::rate::{Pacer, RateMeter};
 use crate::replication::PeerChunks;
@@ -72,8 +71,6 @@ pub struct Recovery {
     arrivals: Arrivals,
     pace: Mutex<Pacer>,
     rate: Mutex<RateMeter>,
-    /// Nodes that did not respond; fetches try them last for a while.
-    unresponsive: Suspects,
     fetch_wakeup: Notify,
     pass_wakeup: Notify,
     walking: AtomicBool,
@@ -113,7 +110,6 @@ impl Recovery {
             arrivals: Arrivals::default(),
             pace: Mutex::new(Pacer::new(bytes_per_s)),
             rate: Mutex::default(),
-            unresponsive: Suspects::default(),
             fetch_wakeup: Notify::new(),
             pass_wakeup: Notify::new(),
             walking: AtomicBool::new(false),
