@@ -213,7 +213,8 @@ impl Transport {
             async move {
                 let host = uri.host().unwrap_or_default();
                 let stream = connect(host, uri.port_u16().unwrap_or(80)).await?;
-                let stream = Watched::new(stream, silence_max, arrivals);
+                let address = stream.peer_addr()?.ip();
+                let stream = Watched::new(stream, silence_max, arrivals).for_host(host, address);
                 std::io::Result::Ok(TokioIo::new(match tls {
                     Some(tls) => Either::Left(tls.connect(host, stream).await?),
                     None => Either::Right(stream),

@@ -9,13 +9,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::select_all;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
+
+use crate::resolver::RESOLVER;
 
 /// Time to establish a connection; far below the 3 s that a failover may take.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Time to resolve a name. A name server that is down costs 5 s before the next one is queried.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of attempts that start within [`TIMEOUT`].
 const ATTEMPTS: u32 = 4;
 
@@ -24,20 +24,17 @@ const ATTEMPTS: u32 = 4;
 /// # Errors
 /// The error of the name lookup or of the first attempt that fails, or [`io::ErrorKind::TimedOut`].
 pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
-    connect_to(host, lookup_host((host.trim_matches(['[', ']']), port))).await
-}
-
-async fn connect_to(
-    host: &str,
-    lookup: impl Future<Output = io::Result<impl Iterator<Item = SocketAddr>>>,
-) -> io::Result<TcpStream> {
-    let unresolved = |_| {
-        io::Error::new(
-            io::ErrorKind::TimedOut,
-            format!("no name server responded for {host}"),
-        )
+    // An address with a zone, such as [fe80::1%2], is more than an IP address.
+    let addresses = match format!("{host}:{port}").parse() {
+        Ok(address) => vec![address],
+        Err(_) => Vec::from_iter(
+            RESOLVER
+                .resolve(host)
+                .await?
+                .into_iter()
+                .map(|ip| SocketAddr::new(ip, port)),
+        ),
     };
-    let addresses = Vec::from_iter(timeout(LOOKUP_TIMEOUT, lookup).await.map_err(unresolved)??);
     let attempts = (0..ATTEMPTS).map(|number| Box::pin(attempt(addresses.clone(), number)));
     timeout(TIMEOUT, select_all(attempts)).await?.0
 }
@@ -56,16 +53,6 @@ mod tests {
     use tokio::net::TcpSocket;
 
     use super::*;
-
-    #[tokio::test]
-    async fn a_slow_name_server_does_not_fail_the_connection() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let lookup = async {
-            sleep(TIMEOUT * 3 / 2).await;
-            listener.local_addr().map(std::iter::once)
-        };
-        connect_to("node", lookup).await.unwrap();
-    }
 
     #[tokio::test]
     async fn a_lost_syn_does_not_fail_the_connection() {

@@ -2,6 +2,7 @@
 //!
 //! - [`Activity`] records when bytes last moved, so that timeouts can measure silence instead of duration.
 //! - [`connect()`] opens a TCP connection quickly even if packets are lost.
+//! - [`Resolver`] translates host names, also while the name server is slow or down.
 //! - [`Watched`] is a TCP connection for HTTP/2 that ends after a time of silence, and keeps the queues of the network short.
 //! - [`Window`] limits the bytes in flight by the measured throughput.
 //! - [`LinkMeter`] measures the speed and the queue of the link to one peer.
@@ -9,12 +10,14 @@
 //! This crate does not know messages, chunks or nodes.
 
 mod activity;
+mod address_file;
 mod connect;
 mod listening;
 mod meter;
 mod paced;
 mod path;
 mod receive_window;
+mod resolver;
 mod send_window;
 mod socket;
 mod trimming;
@@ -22,8 +25,10 @@ mod watched;
 mod window;
 
 pub use activity::Activity;
+pub use address_file::AddressFile;
 pub use connect::connect;
 pub use meter::{LinkMeter, Transfer};
+pub use resolver::{RESOLVER, Resolver};
 pub use watched::Watched;
 pub use window::{Window, WindowPermit};
 

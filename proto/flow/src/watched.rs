@@ -5,6 +5,7 @@
 //! any write that succeeds after the socket was full, because the peer must have acknowledged earlier bytes.
 
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use crate::Activity;
 use crate::listening::Listening;
 use crate::paced::Paced;
 use crate::receive_window::ReceiveWindow;
+use crate::resolver::RESOLVER;
 use crate::socket::RemoteSocket;
 
 /// The silence is counted in this many periods. A pause of this process counts as one period, however long it was.
@@ -35,6 +37,8 @@ pub struct Watched<S = TcpStream> {
     timer: Pin<Box<Sleep>>,
     silent_periods: u32,
     has_arrival: bool,
+    /// See [`Watched::for_host`].
+    unconfirmed: Option<(String, IpAddr, std::time::Instant)>,
 }
 
 impl Watched {
@@ -44,6 +48,13 @@ impl Watched {
     /// Sets the options of a new connection and watches it; the bytes that it receives are recorded in `arrivals`.
     pub fn new(stream: TcpStream, silence_max: Duration, arrivals: Activity) -> Watched {
         Watched::wrapping(stream, |stream| stream, silence_max, arrivals)
+    }
+
+    /// Ends the connection if the next lookup shows that `host` no longer has the cached `address`. Machines may have exchanged their
+    /// addresses, and a connection to the wrong one would otherwise last.
+    pub fn for_host(mut self, host: &str, address: IpAddr) -> Watched {
+        self.unconfirmed = Some((host.to_owned(), address, std::time::Instant::now()));
+        self
     }
 }
 
@@ -73,12 +84,20 @@ impl<S> Watched<S> {
             timer: Box::pin(tokio::time::sleep(period)),
             silent_periods: 0,
             has_arrival: false,
+            unconfirmed: None,
         }
     }
 
     fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         while self.timer.as_mut().poll(context).is_ready() {
             self.timer.as_mut().reset(Instant::now() + self.period);
+            if let Some((host, address, since)) = &self.unconfirmed {
+                match RESOLVER.confirms(host, *address, *since) {
+                    Some(true) => self.unconfirmed = None,
+                    Some(false) => return Poll::Ready(io::Error::other(format!("{host} has a new address"))),
+                    None => {}
+                }
+            }
             self.silent_periods = if std::mem::take(&mut self.has_arrival) | self.stream.take_has_drained() {
                 0
             } else {
