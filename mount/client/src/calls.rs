@@ -84,7 +84,10 @@ impl Protocol for Calls {
 
     fn take_notice(response: &CallResponse, link: &LeaderLink<Calls>) -> bool {
         if let Some(view) = &response.cluster {
-            link.cluster().nodes(|nodes| nodes.learn_view(view));
+            link.cluster().nodes(|nodes| {
+                nodes.learn_view(view);
+                crate::remembered::update(nodes);
+            });
             link.cluster()
                 .checks_allocations
                 .store(view.checks_allocations, Ordering::Relaxed);

@@ -98,6 +98,9 @@ impl Client {
         let closing = CancellationToken::new();
         let guard = closing.clone().drop_guard();
         let cluster = Cluster::new(options.addresses, connector, closing.clone());
+        if let Some(path) = &options.address_file {
+            cluster.nodes(|nodes| crate::remembered::recall(path, nodes));
+        }
         let calls = LeaderLink::new(cluster.clone());
         let chunk_writer = ChunkWriter::new(cluster.clone(), options.bytes_in_flight_max);
         let tasks = &options.tasks;

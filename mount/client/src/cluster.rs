@@ -9,36 +9,34 @@
 //!
 //! This module does not know calls, sessions or chunks.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use quorumfs_flow::{Activity, LinkMeter};
 use quorumfs_proto::{ChunkId, ClusterId, Member, NodeId, SessionId, SessionSecret};
 use quorumfs_wire::calls::describe;
-use quorumfs_wire::chunk_stream::Channel;
-use quorumfs_wire::file_system_client::FileSystemClient;
-use quorumfs_wire::{DiscoverRequest, DiscoverResponse, SessionHello, Ticket};
+use quorumfs_wire::mount_token::Refuser;
+use quorumfs_wire::{DiscoverResponse, SessionHello, Ticket};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
 use crate::clock::LeaderClock;
-use crate::connector::{Backoff, Connector, Purpose};
+use crate::connector::{Backoff, Connector};
 use crate::discovery::{Replies, Search, Suspect};
 use crate::grant::Grant;
 use crate::interface::ChunkPart;
 use crate::lease::Lease;
 use crate::node_addresses::NodeAddresses;
+use crate::questions::Questions;
 use crate::tickets::Tickets;
 
-/// Timeout of a `Discover` request. A slower node is ignored in this round.
-const DISCOVER_TIMEOUT_MS: u64 = 1_000;
+/// Time that a round waits for the next response. A slower node counts in a later round.
+const ROUND_PATIENCE_MS: u64 = 1_000;
 /// Time for the remaining nodes after a majority has responded, so that a stopped node does not delay every round.
 const ROUND_GRACE_MS: u64 = 150;
 /// Time after which a search without result is logged for the first time.
@@ -184,12 +182,14 @@ impl Cluster {
         self.denial.get().map(String::as_str)
     }
 
-    /// Describes the `status` with which `address` refused a request, and ends the client if the refusal is final. Only a member can end
-    /// a running client, because a configured address may belong to another cluster by now.
+    /// Describes the `status` with which `address` refused a request, and ends the client if the refusal is final. Only its own cluster
+    /// can end it, because any address may belong to another cluster by now.
     pub(crate) fn note_refusal(&self, address: &str, status: &Status) -> String {
-        if status.code() == Code::Unauthenticated
-            && (self.id().is_none() || (self.connector.has_token() && self.has_member_at(address)))
-        {
+        let is_own = match Refuser::of(status) {
+            Some(refuser) => self.nodes(|nodes| nodes.is_own(&refuser.cluster, refuser.members)),
+            None => self.id().is_none() || (self.connector.has_token() && self.has_member_at(address)),
+        };
+        if status.code() == Code::Unauthenticated && is_own {
             self.deny(status.message());
         }
         describe(status)
@@ -361,7 +361,7 @@ impl Cluster {
 
     /// Looks for the leader whenever there is none or it is suspected; never returns.
     pub(crate) async fn follow_leader(&self) {
-        let mut clients = HashMap::new();
+        let mut questions = Questions::default();
         let mut backoff = Backoff::new();
         let mut search_began = Instant::now();
         let mut notice_due = search_began + Duration::from_millis(SEARCH_NOTICE_MS);
@@ -376,6 +376,7 @@ impl Cluster {
                 }
             };
             let Some(search) = search else {
+                questions.withdraw();
                 if failures == 0 {
                     backoff = Backoff::new();
                 }
@@ -384,7 +385,7 @@ impl Cluster {
                     .await
                     .is_err()
                 {
-                    clients.clear();
+                    questions = Questions::default();
                     wanted.await;
                 }
                 search_began = Instant::now();
@@ -398,7 +399,7 @@ impl Cluster {
             {
                 continue;
             }
-            let found = self.discover_all(search, &mut clients).await;
+            let found = self.discover_all(search, &mut questions).await;
             if let Some((member, address)) = found {
                 self.adopt(search, Some(member.id), address);
                 continue;
@@ -461,45 +462,37 @@ impl Cluster {
     }
 
     /// One round of a search: queries every node for the leader and evaluates the responses as they arrive.
-    async fn discover_all(
-        &self,
-        search: Search,
-        clients: &mut HashMap<String, FileSystemClient<Channel>>,
-    ) -> Option<(Member, String)> {
+    async fn discover_all(&self, search: Search, questions: &mut Questions) -> Option<(Member, String)> {
         let (addresses, mut answers) = {
             let state = self.state.lock();
             let answers = Replies::new(search, state.suspect.clone(), state.nodes.count());
             (state.nodes.addresses(), answers)
         };
-        clients.retain(|address, _| addresses.contains(address));
         // The last problem of a node is kept until the node responds.
         self.state
             .lock()
             .problems
             .retain(|address, _| addresses.contains(address));
-        let mut responses: FuturesUnordered<_> = addresses
-            .into_iter()
-            .filter_map(|address| {
-                if !clients.contains_key(&address) {
-                    match self.connector.client(&address, Purpose::Control) {
-                        Ok(client) => {
-                            clients.insert(address.clone(), client);
-                        }
-                        Err(error) => self.note_problem(&address, error.to_string()),
-                    }
+        questions.ask(&self.connector, addresses);
+        let mut grace = Duration::from_millis(ROUND_PATIENCE_MS);
+        // Without a token, the first response decides which cluster is mounted. Doubtful ones therefore come last.
+        let mut doubtful = Vec::new();
+        loop {
+            let (address, answer) = match questions.next(grace).await {
+                Some((address, Ok(answer))) if self.is_doubtful(&answer) => {
+                    doubtful.push((address, answer));
+                    continue;
                 }
-                let client = clients.get(&address)?.clone();
-                Some(discover(self, client, address))
-            })
-            .collect();
-        let mut grace = Duration::from_millis(DISCOVER_TIMEOUT_MS);
-        while let Ok(Some((address, answer))) = tokio::time::timeout(grace, responses.next()).await {
+                Some(next) => next,
+                None => match doubtful.pop() {
+                    Some((address, answer)) => (address, Ok(answer)),
+                    None => break,
+                },
+            };
             match answer {
-                Err(problem) => {
-                    // The connection may hang, so the next round uses a new one.
-                    clients.remove(&address);
+                Err(status) => {
                     self.state.lock().nodes.mark_unreachable(&address);
-                    self.note_problem(&address, problem);
+                    self.note_problem(&address, self.note_refusal(&address, &status));
                 }
                 Ok(answer) => match (answer.abstains, self.learn(&address, answer)) {
                     (_, Err(problem)) => self.note_problem(&address, problem),
@@ -521,7 +514,22 @@ impl Cluster {
                 },
             }
         }
+        for address in questions.unanswered() {
+            self.state
+                .lock()
+                .problems
+                .entry(address.clone())
+                .or_insert_with(|| String::from("no response yet"));
+        }
         answers.final_leader().map(|leader| self.with_address(leader))
+    }
+
+    fn is_doubtful(&self, answer: &DiscoverResponse) -> bool {
+        let is_foreign =
+            |id: ClusterId| !self.nodes(|nodes| nodes.is_own(&id.to_string(), answer.members.len()));
+        self.id().is_none()
+            && !self.connector.has_token()
+            && ClusterId::from_bytes(&answer.cluster_id).is_some_and(is_foreign)
     }
 
     fn with_address(&self, leader: Member) -> (Member, String) {
@@ -551,19 +559,4 @@ impl State {
         let began = self.pause_began.get_or_insert(since);
         *began = since.min(*began);
     }
-}
-
-async fn discover(
-    cluster: &Cluster,
-    mut client: FileSystemClient<Channel>,
-    address: String,
-) -> (String, Result<DiscoverResponse, String>) {
-    let limit = Duration::from_millis(DISCOVER_TIMEOUT_MS);
-    let request = cluster.connector.with_token(Request::new(DiscoverRequest {}));
-    let answer = match tokio::time::timeout(limit, client.discover(request)).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(cluster.note_refusal(&address, &status)),
-        Err(_) => Err(format!("no response in {DISCOVER_TIMEOUT_MS} ms")),
-    };
-    (address, answer)
 }

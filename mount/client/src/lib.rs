@@ -58,6 +58,8 @@ mod lease;
 mod mutation;
 mod node_addresses;
 mod options;
+mod questions;
+mod remembered;
 mod renewal;
 mod reserve;
 mod retired;

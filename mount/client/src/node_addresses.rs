@@ -23,6 +23,9 @@ pub(crate) struct NodeAddresses {
     configured: Vec<String>,
     cluster: Option<ClusterId>,
     members: Vec<Member>,
+    /// The ID and the members that an earlier client knew. They count until a node has responded.
+    earlier_cluster: Option<String>,
+    earlier_members: Vec<String>,
     /// The address at which each node has responded, preferably a configured one. It may differ from the address in the membership.
     reached: HashMap<NodeId, String>,
     /// The placement that a leader last reported. It is a hint: any node serves any chunk.
@@ -51,11 +54,46 @@ impl NodeAddresses {
         self.cluster
     }
 
+    /// Adds the knowledge of an earlier client.
+    pub(crate) fn recall(&mut self, cluster: Option<String>, members: Vec<String>) {
+        (self.earlier_cluster, self.earlier_members) = (cluster, members);
+    }
+
+    /// Whether a node of `cluster`, which has this many `members`, speaks for the cluster of this client. If no ID is known, a cluster
+    /// that is too small for most of the configured addresses is taken for a machine that was set up anew.
+    pub(crate) fn is_own(&self, cluster: &str, members: usize) -> bool {
+        match self
+            .cluster
+            .map(|id| id.to_string())
+            .or_else(|| self.earlier_cluster.clone())
+        {
+            Some(own) => own == cluster,
+            None => members * 2 > self.configured.len(),
+        }
+    }
+
+    /// Returns the addresses in the membership.
+    pub(crate) fn member_addresses(&self) -> BTreeSet<String> {
+        self.members
+            .iter()
+            .map(|member| member.addresses.grpc.clone())
+            .collect()
+    }
+
     /// Returns all known addresses without duplicates, the configured ones first.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let mut addresses = self.configured.clone();
-        for member in &self.members {
-            let address = self.address_of(member);
+        let earlier = self
+            .earlier_members
+            .iter()
+            .filter(|_| self.members.is_empty())
+            .cloned();
+        for address in self
+            .members
+            .iter()
+            .map(|member| self.address_of(member))
+            .chain(earlier)
+        {
             if !address.is_empty() && !addresses.contains(&address) {
                 addresses.push(address);
             }
@@ -83,7 +121,7 @@ impl NodeAddresses {
 
     pub(crate) fn count(&self) -> usize {
         match self.members.len() {
-            0 => self.configured.len(),
+            0 => self.configured.len().max(self.earlier_members.len()),
             known => known,
         }
     }

@@ -1,5 +1,6 @@
 //! The settings of a client, and the reasons why it may fail to connect. This module does no I/O.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ const BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
 pub struct ClientOptions {
     /// `host:port` of some nodes, nearest first; the client learns the others from them.
     pub addresses: Vec<String>,
+    /// The file that keeps the members and their IP addresses for later clients with the same `token`. A process has at most one.
+    pub address_file: Option<PathBuf>,
     /// Description for administrators: host, process, mount point.
     pub description: String,
     /// Maximum time of a call, after which it fails with [`quorumfs_proto::FsError::TimedOut`]; `None` means no limit (P6). For the transfer of a
@@ -48,6 +51,7 @@ impl Default for ClientOptions {
     fn default() -> ClientOptions {
         ClientOptions {
             addresses: Vec::new(),
+            address_file: None,
             description: String::new(),
             call_timeout: None,
             connect_timeout: Duration::from_millis(CONNECT_TIMEOUT_MS),

@@ -1,10 +1,49 @@
 //! The header in which a client presents its mount token. The token is opaque here, and is never printed.
+//!
+//! A node that does not know a token says which cluster it belongs to, because the token may be good in another one.
 
-use tonic::Request;
+use quorumfs_proto::ClusterId;
 use tonic::metadata::AsciiMetadataValue;
+use tonic::{Request, Status};
 
 /// The name of the header.
 pub const HEADER: &str = "quorumfs-token";
+
+/// The header of a refusal that describes the [`Refuser`].
+const REFUSER_HEADER: &str = "quorumfs-refuser";
+
+/// The cluster that does not know a token.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Refuser {
+    /// Its ID, as text.
+    pub cluster: String,
+    /// The number of its members.
+    pub members: usize,
+}
+
+impl Refuser {
+    /// Adds the description of a cluster to its refusal.
+    pub fn attach(mut status: Status, cluster: ClusterId, members: usize) -> Status {
+        if let Ok(value) = format!("{cluster} {members}").parse() {
+            status.metadata_mut().insert(REFUSER_HEADER, value);
+        }
+        status
+    }
+
+    /// Returns `None` if the refusal comes from a node that knew the token, or from an older release.
+    pub fn of(status: &Status) -> Option<Refuser> {
+        let (cluster, members) = status
+            .metadata()
+            .get(REFUSER_HEADER)?
+            .to_str()
+            .ok()?
+            .split_once(' ')?;
+        Some(Refuser {
+            cluster: cluster.to_owned(),
+            members: members.parse().ok()?,
+        })
+    }
+}
 
 /// A mount token, ready to be sent.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -92,9 +92,14 @@ impl Confinement {
             .mount_token(id)
             .filter(|token| text.has_digest(&token.secret))
         else {
-            return Err(Status::unauthenticated(format!(
+            let status = Status::unauthenticated(format!(
                 "the token was revoked, is not a mount token, or belongs to another cluster; {REMEDY}"
-            )));
+            ));
+            return Err(mount_token::Refuser::attach(
+                status,
+                parts.cluster,
+                parts.consensus.members().len(),
+            ));
         };
         let Some(key) = view.cluster_key().filter(|_| view.is_mount_token_ready(id)) else {
             return Err(Status::unavailable(

@@ -1,0 +1,30 @@
+//! Keeps the ID and the members of the cluster for the next mount, which may start while the configured nodes are off.
+//!
+//! Both are hints. The mount token proves which cluster is the client's own, also after a recovery has changed the ID.
+
+use std::path::Path;
+
+use quorumfs_flow::RESOLVER;
+
+use crate::node_addresses::NodeAddresses;
+
+const CLUSTER: &str = "@cluster";
+const MEMBERS: &str = "@members";
+
+/// Adds what an earlier client has stored at `path` to `nodes`.
+pub(crate) fn recall(path: &Path, nodes: &mut NodeAddresses) {
+    RESOLVER.load(path);
+    RESOLVER.store_at(path);
+    let file = RESOLVER.file();
+    nodes.recall(file.get(CLUSTER).pop_first(), Vec::from_iter(file.get(MEMBERS)));
+}
+
+/// Records the present members, and looks up the names of new ones.
+pub(crate) fn update(nodes: &NodeAddresses) {
+    let (file, members) = (RESOLVER.file(), nodes.member_addresses());
+    for address in members.difference(&file.get(MEMBERS)) {
+        RESOLVER.prefetch(address.rsplit_once(':').map_or(address, |(host, _)| host));
+    }
+    file.set(CLUSTER, nodes.cluster().iter().map(ToString::to_string).collect());
+    file.set(MEMBERS, members);
+}
