@@ -1,7 +1,7 @@
 //! The `quorumfs-node` binary: parses arguments, sets up logging and signal handling, and runs the server.
 
 use std::ffi::OsString;
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorumfs_node::server::{self, Listeners, StartAgain};
-use quorumfs_node_core::config::{Config, RecoverSettings, Settings};
+use quorumfs_node_core::config::{Config, ConfigError, RecoverSettings, Settings};
 use quorumfs_node_core::logging::Limited;
 use quorumfs_node_core::membership::identity::DataDirectory;
 use quorumfs_node_core::membership::recover::{Consent, recover, rejoin};
@@ -25,6 +25,9 @@ const EXIT_USAGE: u8 = 2;
 
 /// The subcommand that runs a manual recovery instead of a node.
 const RECOVER: &str = "recover";
+
+/// Interval at which a starting node checks whether its name and address exist.
+const NETWORK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait for background tasks after the server has stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -53,11 +56,11 @@ fn main() -> ExitCode {
         arguments.remove(1);
         return run_recovery(parse(arguments));
     }
-    let settings: Settings = parse(arguments);
+    let settings: Settings = parse(arguments.clone());
     if settings.check {
         return check(settings);
     }
-    let config = match settings.resolve() {
+    let config = match wait_for_network(&arguments) {
         Ok(config) => config,
         Err(error) => return usage(&error),
     };
@@ -94,12 +97,53 @@ fn main() -> ExitCode {
     }
 }
 
+/// Reads the settings, and waits until their names resolve and this machine has their addresses.
+fn wait_for_network(arguments: &[OsString]) -> Result<Config, ConfigError> {
+    let mut reported = String::new();
+    loop {
+        let reason = match parse::<Settings>(arguments.to_vec()).resolve() {
+            Ok(config) => match Listeners::missing_address(&config) {
+                Some(address) => format!("this machine does not have the address {address}"),
+                None => return Ok(config),
+            },
+            Err(error @ ConfigError::Unresolved { .. }) => error.to_string(),
+            Err(mistake) => return Err(mistake),
+        };
+        if reason != reported {
+            eprintln!("quorumfs-node: {reason}; waiting for the network. If it is up, correct the settings");
+            // The boot must not wait, because the name server may be a later service of this machine.
+            tell_service_manager(NotifyState::Ready);
+            reported = reason;
+        }
+        std::thread::sleep(NETWORK_CHECK_INTERVAL);
+    }
+}
+
+/// Writes `text` to standard output. A reader that has gone, as after `| head -1`, is not an error.
+fn print(text: &str) -> ExitCode {
+    let mut output = std::io::stdout();
+    match output.write_all(text.as_bytes()).and_then(|()| output.flush()) {
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
+            eprintln!("quorumfs-node: the command succeeded, but its output cannot be written: {error}");
+            ExitCode::FAILURE
+        }
+        _ => ExitCode::SUCCESS,
+    }
+}
+
 /// Parses the command line, or prints the help, the version or the mistake and exits.
 fn parse<T: clap::Parser>(arguments: Vec<OsString>) -> T {
     let matches = T::command()
         .version(quorumfs_macros::version!())
-        .get_matches_from(arguments);
-    T::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+        .try_get_matches_from(arguments);
+    matches
+        .and_then(|matches| T::from_arg_matches(&matches))
+        .unwrap_or_else(|error| {
+            if error.use_stderr() {
+                error.exit()
+            }
+            std::process::exit((print(&error.to_string()) != ExitCode::SUCCESS).into())
+        })
 }
 
 fn usage(error: &dyn std::error::Error) -> ExitCode {
@@ -142,11 +186,7 @@ fn run_recovery(settings: RecoverSettings) -> ExitCode {
         }
     });
     match done {
-        Ok(report) => {
-            // Printing fails if the output pipe is closed, which does not undo the recovery.
-            let _ = std::io::Write::write_all(&mut std::io::stdout(), report.to_string().as_bytes());
-            ExitCode::SUCCESS
-        }
+        Ok(report) => print(&report.to_string()),
         Err(refused) => {
             eprintln!("quorumfs-node recover: {refused:#}");
             ExitCode::FAILURE

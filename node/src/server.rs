@@ -37,7 +37,7 @@ use self::stores::{
 use quorumfs_consensus::{AppliedEffects, Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::Stopped;
 use quorumfs_metadata::Position;
-use quorumfs_node_core::config::Config;
+use quorumfs_node_core::config::{ADDRESS_FILE, Config};
 use quorumfs_node_core::connection_info::require_role_of_node;
 use quorumfs_node_core::disk_reads::DiskReads;
 use quorumfs_node_core::integrity::audit::Auditor;
@@ -123,6 +123,7 @@ async fn serve_with(
         require_role_of_node(identity, &config.data)?;
     }
     let directory = open_directory(&config).await?;
+    quorumfs_flow::RESOLVER.store_at(&config.data.join(ADDRESS_FILE));
     let addresses = Addresses {
         grpc: config.grpc.clone(),
         http: config.http.clone(),
@@ -196,6 +197,7 @@ async fn serve_with(
             }
             ended => ended,
         },
+        change = config.listener_names.moved() => Err(StartAgain::AsItWas(change).into()),
         result = grpc_server => Err(service_ended("gRPC", result)),
         result = &mut http_server => Err(service_ended("HTTP", result)),
     };

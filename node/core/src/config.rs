@@ -6,6 +6,7 @@
 //! attributes on every flag.
 
 mod disks;
+mod listening;
 mod log_filter;
 mod ntp;
 mod number;
@@ -13,7 +14,7 @@ mod profile;
 mod recover;
 mod s3;
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
@@ -21,6 +22,7 @@ use quorumfs_proto::settings_text;
 use serde::Deserialize;
 
 pub use self::disks::disk_path;
+pub use self::listening::{ADDRESS_FILE, ListenerNames};
 use self::log_filter::check_log_filter;
 use self::ntp::{NTP_DEFAULT, ntp_servers};
 use self::number::Number;
@@ -214,6 +216,14 @@ pub enum ConfigError {
         /// The problem and its remedy.
         reason: String,
     },
+    /// The name of a listener has no address. Unlike the other errors, this may end by itself.
+    #[error("--{field}: {error}")]
+    Unresolved {
+        /// The flag's name.
+        field: &'static str,
+        /// The error of the lookup.
+        error: std::io::Error,
+    },
     /// The file cannot be read or parsed.
     #[error("--config {file}: {reason}")]
     File {
@@ -248,6 +258,8 @@ pub struct Config {
     pub listen_grpc: SocketAddr,
     /// Address to listen on for HTTP.
     pub listen_http: SocketAddr,
+    /// The host names from which the listening addresses come.
+    pub listener_names: ListenerNames,
     /// The S3 service, if it is enabled.
     pub s3: Option<S3Config>,
     /// Files for mutual TLS on gRPC.
@@ -370,13 +382,15 @@ impl Settings {
         let data = self.data.ok_or(ConfigError::Missing("data", "QUORUMFS_DATA"))?;
         let http = self.http.ok_or(ConfigError::Missing("http", "QUORUMFS_HTTP"))?;
         check_address("http", &http)?;
+        quorumfs_flow::RESOLVER.load(&data.join(ADDRESS_FILE));
+        let mut listener_names = ListenerNames::default();
         let listen_grpc = match &self.listen_grpc {
-            Some(address) => listen_address("listen-grpc", address)?,
-            None => listen_address("grpc", &grpc)?,
+            Some(address) => listener_names.resolve("listen-grpc", address)?,
+            None => listener_names.resolve("grpc", &grpc)?,
         };
         let listen_http = match &self.listen_http {
-            Some(address) => listen_address("listen-http", address)?,
-            None => listen_address("http", &http)?,
+            Some(address) => listener_names.resolve("listen-http", address)?,
+            None => listener_names.resolve("http", &http)?,
         };
         let tls = match (self.tls_ca, self.tls_cert, self.tls_key) {
             (Some(authority), Some(certificate), Some(key)) => Some(TlsFiles {
@@ -392,7 +406,13 @@ impl Settings {
             }
         };
         let plaintext_allowed = self.insecure_plaintext.unwrap_or(false);
-        let s3 = S3Config::new(self.s3, self.listen_s3, self.s3_domain, &http)?;
+        let s3 = S3Config::new(
+            self.s3,
+            self.listen_s3,
+            self.s3_domain,
+            &http,
+            &mut listener_names,
+        )?;
         let mut listeners = vec![("listen-grpc", listen_grpc), ("listen-http", listen_http)];
         if let Some(s3) = &s3 {
             s3.require_own_port([listen_grpc, listen_http])?;
@@ -446,6 +466,7 @@ impl Settings {
             http,
             listen_grpc,
             listen_http,
+            listener_names,
             s3,
             tls,
             open,
@@ -542,23 +563,6 @@ fn check_address(field: &'static str, address: &str) -> Result<(), ConfigError> 
     }
     let reason = format!("{address:?} is not HOST:PORT, as in 127.0.0.1:3030");
     Err(ConfigError::Invalid { field, reason })
-}
-
-fn listen_address(field: &'static str, address: &str) -> Result<SocketAddr, ConfigError> {
-    check_address(field, address)?;
-    let fail = |reason: String| ConfigError::Invalid { field, reason };
-    let mut found = address
-        .to_socket_addrs()
-        .map_err(|e| fail(format!("{address}: {e}")))?;
-    let first = found
-        .next()
-        .ok_or_else(|| fail(format!("{address} does not resolve to an address")))?;
-    // A name such as `localhost` may stand for ::1 and 127.0.0.1; IPv4 is preferred because it is more likely to work between
-    // members.
-    Ok(found
-        .find(|a| matches!(a.ip(), IpAddr::V4(_)))
-        .filter(|_| first.is_ipv6())
-        .unwrap_or(first))
 }
 
 #[cfg(test)]

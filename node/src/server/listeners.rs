@@ -2,7 +2,7 @@
 //!
 //! All start before the node knows its cluster, and report that the node is starting until then.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,6 +53,17 @@ pub struct Listeners {
 }
 
 impl Listeners {
+    /// Returns an address in `config` that this machine does not have, as before DHCP has assigned it.
+    pub fn missing_address(config: &Config) -> Option<IpAddr> {
+        let s3 = config.s3.iter().map(|s3| s3.listen);
+        s3.chain([config.listen_grpc, config.listen_http])
+            .find_map(|mut address| {
+                address.set_port(0);
+                let error = std::net::TcpListener::bind(address).err()?;
+                (error.kind() == std::io::ErrorKind::AddrNotAvailable).then_some(address.ip())
+            })
+    }
+
     /// Opens the ports that `config` names.
     ///
     /// # Errors

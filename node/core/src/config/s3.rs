@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::{ConfigError, check_address, listen_address};
+use super::{ConfigError, ListenerNames, check_address};
 
 /// The validated settings of the S3 service.
 #[derive(Clone, Debug)]
@@ -22,6 +22,7 @@ impl S3Config {
         listen: Option<String>,
         domains: Option<Vec<String>>,
         http: &str,
+        names: &mut ListenerNames,
     ) -> Result<Option<S3Config>, ConfigError> {
         let Some(mut address) = address else {
             if listen.is_some() || domains.is_some() {
@@ -31,8 +32,8 @@ impl S3Config {
         };
         check_address("s3", &address)?;
         let listen = match &listen {
-            Some(listen) => listen_address("listen-s3", listen)?,
-            None => listen_address("s3", &address)?,
+            Some(listen) => names.resolve("listen-s3", listen)?,
+            None => names.resolve("s3", &address)?,
         };
         // Clients cannot connect to 0.0.0.0.
         if let Ok(given) = address.parse::<SocketAddr>()

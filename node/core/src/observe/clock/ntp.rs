@@ -189,18 +189,16 @@ fn label(name: &str, address: SocketAddr) -> String {
 
 async fn resolve(name: &str) -> Result<Vec<SocketAddr>, String> {
     let timeout = Duration::from_millis(RESOLVE_TIMEOUT_MS);
-    match tokio::time::timeout(timeout, tokio::net::lookup_host(name)).await {
+    let (host, port) = name.rsplit_once(':').unwrap_or_default();
+    let port = port.parse().unwrap_or_default();
+    match tokio::time::timeout(timeout, quorumfs_flow::RESOLVER.resolve(host)).await {
         Err(_) => Err(format!("its name was not resolved in {RESOLVE_TIMEOUT_MS} ms")),
-        Ok(Err(error)) => Err(format!("its name cannot be resolved: {error}")),
+        Ok(Err(error)) => Err(error.to_string()),
         Ok(Ok(found)) => {
-            let mut found: Vec<SocketAddr> = found.collect();
+            let mut found = Vec::from_iter(found.into_iter().map(|ip| SocketAddr::new(ip, port)));
             found.dedup();
             found.truncate(ADDRESSES_PER_NAME_MAX);
-            if found.is_empty() {
-                Err("its name has no address".to_string())
-            } else {
-                Ok(found)
-            }
+            Ok(found)
         }
     }
 }
@@ -454,7 +452,10 @@ mod tests {
         let reason = ask(vec!["no-such-host.invalid:123".to_string()])
             .await
             .unwrap_err();
-        assert!(reason.contains("no-such-host.invalid:123: its name"), "{reason}");
+        assert!(
+            reason.contains("no-such-host.invalid:123: ") && reason.contains("resolve"),
+            "{reason}"
+        );
     }
 
     #[tokio::test]
