@@ -3,15 +3,23 @@
 //! Invariants: the command line overrides the mount string. The token file is read once, before the process moves into the
 //! background, so it may be a pipe.
 
-use std::os::unix::fs::MetadataExt as _;
+use std::fs::DirBuilder;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use quorumfs_client::MountToken;
+use quorumfs_proto::Sha256;
 use quorumfs_runtime::mount_string::MountString;
+use quorumfs_runtime::mount_table;
 use quorumfs_runtime::tls::Certificates;
 
+use crate::mountpoint::FILESYSTEM_TYPE;
 use crate::options::MountRequest;
+
+/// The volume plugin's tokens serve a single mount each, so their address files would only pile up.
+const SINGLE_USE_TOKENS: &str = "/run/quorumfs-volumes";
 
 /// How a mount reaches its cluster and authenticates.
 #[derive(Debug)]
@@ -19,6 +27,8 @@ pub struct Contact {
     pub(crate) addresses: Vec<String>,
     pub(crate) tls: Option<Arc<Certificates>>,
     pub(crate) token: Option<MountToken>,
+    /// A hash of the token and the configured addresses.
+    address_file_name: Option<String>,
 }
 
 impl Contact {
@@ -28,6 +38,7 @@ impl Contact {
             addresses: request.spec.addresses.clone(),
             tls: request.tls.as_ref().map(Certificates::read).transpose()?,
             token: None,
+            address_file_name: None,
         };
         let Some(path) = &request.options.token_file else {
             return Ok(contact);
@@ -47,6 +58,48 @@ impl Contact {
         if let (None, Some(authority)) = (&contact.tls, &string.authority) {
             contact.tls = Some(Certificates::of_authority(authority)?);
         }
+        if !path.starts_with(SINGLE_USE_TOKENS) {
+            let identity = format!("{} {}", string.token, contact.addresses.join(","));
+            contact.address_file_name = Some(format!("{}.addresses", Sha256::of(identity.as_bytes())));
+        }
         Ok(contact)
     }
+
+    /// Returns the file that keeps the cluster's members for the next mount with this token, and creates its private directory.
+    pub(crate) fn address_file(&self, mount_point: &Path) -> Option<PathBuf> {
+        let name = self.address_file_name.as_ref()?;
+        let mounts = mount_table::read().ok()?.into_iter();
+        let mut avoided = Vec::from_iter(
+            mounts
+                .filter(|mount| mount.kind == FILESYSTEM_TYPE)
+                .map(|mount| mount.path),
+        );
+        avoided.push(mount_point.to_owned());
+        // Resolved name by name, because any access to a QuorumFS mount may wait for the cluster that this file helps to find.
+        let mut directory = PathBuf::new();
+        for part in &state_directory()?.join("quorumfs-mount") {
+            directory.push(part);
+            directory = directory.canonicalize().unwrap_or(directory);
+            if avoided.iter().any(|mount| directory.starts_with(mount)) {
+                return None;
+            }
+        }
+        if let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(&directory) {
+            tracing::warn!(%error, "cannot create {}; the next mount will know only the configured nodes", directory.display());
+            return None;
+        }
+        Some(directory.join(name))
+    }
+}
+
+fn state_directory() -> Option<PathBuf> {
+    if nix::unistd::geteuid().is_root() {
+        return Some("/var/lib".into());
+    }
+    let variable = |name| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
+    variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")))
 }

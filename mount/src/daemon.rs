@@ -73,15 +73,9 @@ const EXIT_MOUNT_FAILED: u8 = 32;
 /// # Panics
 /// If other threads are running: locks that they hold would stay locked in the child forever.
 pub fn into_background(log: Option<File>) -> io::Result<Side> {
-    assert_eq!(
-        thread_count()?,
-        1,
-        "forking is only sound before any other thread exists"
-    );
     let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
     let parent = Pid::this();
-    // SAFETY: there is only this thread (checked above), so the child may continue as usual.
-    match unsafe { nix::unistd::fork() }? {
+    match fork()? {
         ForkResult::Parent { child } => Ok(Side::Parent(Waiting {
             child,
             pipe: File::from(read),
@@ -92,6 +86,17 @@ pub fn into_background(log: Option<File>) -> io::Result<Side> {
             Ok(Side::Child(Readiness { pipe: Some(pipe) }))
         }
     }
+}
+
+/// Forks, and panics if other threads are running.
+pub(crate) fn fork() -> io::Result<ForkResult> {
+    assert_eq!(
+        thread_count()?,
+        1,
+        "forking is only sound before any other thread exists"
+    );
+    // SAFETY: there is only this thread, so the child may continue as usual.
+    Ok(unsafe { nix::unistd::fork() }?)
 }
 
 fn leave_everything(parent: Pid, pipe: OwnedFd, log: Option<File>) -> io::Result<File> {

@@ -33,6 +33,7 @@ mod status_calls;
 mod system_call;
 #[cfg(test)]
 pub(crate) mod tests;
+mod waiting;
 mod write_call;
 mod xattr_calls;
 
@@ -53,7 +54,7 @@ use quorumfs_proto::command::{FileRange, NewKind};
 use quorumfs_proto::query::EntryDetail;
 
 use crate::statistics::Verb;
-use adapter::name_bytes;
+use adapter::{AdapterSlot, name_bytes};
 use convert::SetAttrFields;
 
 use lock_calls::LockArguments;
@@ -62,12 +63,12 @@ use quorumfs_fs::{Cluster, Order, Reader, spawn_commit};
 use replies::{reply_attr, reply_entries, reply_names, reply_ok, reply_statx, reply_xattr};
 
 pub use adapter::FuseAdapter;
-pub use session::serve_kernel;
+pub use session::KernelSession;
 
 /// Size of one batch of directory entries. This matches the C library's buffer; older kernels accept only one page of it.
 const LISTING_BYTES: usize = 32 << 10;
 
-impl<C: Cluster> fuser::Filesystem for FuseAdapter<C> {
+impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
         session::negotiate(config, self.access)
     }

@@ -1,20 +1,25 @@
-//! A watchdog process that aborts the FUSE connection when the mount process is killed.
+//! A watchdog process that aborts the FUSE connection when the mount process is killed, and can then take its place.
 //!
 //! The kernel ends a connection when the last descriptor of its device is closed, but a killed process may never get that far.
 //! Its thread that invalidates pages can be waiting for an application that holds a page lock, while that application waits for a
 //! reply that will never come. Neither can be killed, and every other access to the mount hangs too. The guard holds no reference
 //! to the mount. It aborts the connection, so that applications get an error instead.
+//!
+//! The guard is forked before any thread exists, so it has the options and credentials of the mount, and needs no file to start again.
 
 use std::ffi::{CStr, CString};
-use std::io;
-use std::mem::MaybeUninit;
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::net::UnixStream;
 use std::ptr;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-use nix::sys::signal::Signal;
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use nix::sys::wait::waitpid;
-use nix::unistd::Pid;
+use nix::unistd::{ForkResult, Pid};
+use quorumfs_fs::AtRisk;
 
-use crate::mountpoint::call_in_child;
+use crate::daemon;
 
 /// The usual mount point of `fusectl`, which lists the FUSE connections.
 const CONNECTIONS: &CStr = c"/sys/fs/fuse/connections";
@@ -23,64 +28,146 @@ const CONNECTIONS: &CStr = c"/sys/fs/fuse/connections";
 const PROCESS_NAME: &CStr = c"quorumfs-guard";
 
 /// The signal that the guard receives when the main thread of the mount process exits.
-const DEATH: libc::c_int = libc::SIGUSR1;
+const DEATH: Signal = Signal::SIGUSR1;
+
+/// The memory that both processes share. It starts as zeros.
+#[derive(Debug)]
+struct Shared {
+    at_risk: AtRisk,
+    /// Set from when the mount is reported as ready until it begins to stop. An exit during that time is a crash.
+    is_in_service: AtomicBool,
+}
+
+/// The process in which [`Guard::fork`] returned.
+#[derive(Debug)]
+pub enum Role {
+    /// The calling process.
+    Mount(Guard),
+    /// The new process.
+    Guard(Watch),
+}
 
 /// A handle to the watchdog process.
 #[derive(Debug)]
 pub struct Guard {
     process: Pid,
+    socket: UnixStream,
+    shared: &'static Shared,
+}
+
+/// The guard's view of the mount process.
+#[derive(Debug)]
+pub struct Watch {
+    parent: Pid,
+    socket: UnixStream,
+    shared: &'static Shared,
+}
+
+/// The remains of a mount process that has ended unexpectedly.
+#[derive(Debug)]
+pub struct Crash {
+    /// The minor device number of the dead mount.
+    pub(crate) connection: u32,
+    /// Descriptions of what applications may have lost.
+    pub(crate) lost: Vec<&'static str>,
 }
 
 impl Guard {
-    /// Starts a guard for `connection`, the minor device number of the mount. The guard aborts the connection if this process
-    /// exits before [`Guard::end`]. Must be called on the main thread, because the kernel reports the exit of the calling thread.
-    pub fn start(connection: u32) -> io::Result<Guard> {
-        let this = Pid::this();
-        if nix::unistd::gettid() != this {
-            return Err(io::Error::other("the guard must start on the main thread"));
+    /// Starts the guard. No other thread may be running.
+    pub fn fork() -> io::Result<Role> {
+        let (access, kind) = (
+            libc::PROT_READ | libc::PROT_WRITE,
+            libc::MAP_SHARED | libc::MAP_ANONYMOUS,
+        );
+        // SAFETY: a new mapping affects no existing memory.
+        let memory = unsafe { libc::mmap(ptr::null_mut(), size_of::<Shared>(), access, kind, -1, 0) };
+        if memory == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
         }
-        let file = CString::new(format!("{connection}/abort"))?;
-        // SAFETY: these are plain system calls, which touch no memory but their own and `file`.
-        let process = unsafe {
-            call_in_child(|| {
-                // Open the file now, which binds it to this connection. The kernel reuses connection numbers, so opening it later
-                // could abort a different mount.
-                let abort = open_control(&file);
-                wait_for_death(this);
-                libc::write(abort, c"1".as_ptr().cast(), 1);
-                0
-            })
-        }?;
-        Ok(Guard { process })
+        // SAFETY: the mapping is aligned and never removed, and `Shared` consists of atomics, for which zero is valid.
+        let shared = unsafe { &*memory.cast::<Shared>() };
+        let (parent, (ours, theirs)) = (Pid::this(), UnixStream::pair()?);
+        Ok(match daemon::fork()? {
+            ForkResult::Parent { child } => Role::Mount(Guard {
+                process: child,
+                socket: ours,
+                shared,
+            }),
+            ForkResult::Child => Role::Guard(Watch {
+                parent,
+                socket: theirs,
+                shared,
+            }),
+        })
     }
 
-    /// Stops the guard. Call this after the kernel has released the mount.
-    pub fn end(self) {
+    /// Has the guard abort `connection`, the minor device number of the mount, if this process exits before [`Guard::end`].
+    pub(crate) fn watch(&self, connection: u32) -> io::Result<()> {
+        (&self.socket).write_all(&connection.to_ne_bytes())?;
+        (&self.socket).read_exact(&mut [0])
+    }
+
+    pub(crate) fn at_risk(&self) -> &'static AtRisk {
+        &self.shared.at_risk
+    }
+
+    /// From now on, an exit of this process is a crash.
+    pub(crate) fn begin_service(&self) {
+        self.shared.is_in_service.store(true, SeqCst);
+    }
+
+    /// From now on, the mount is not restarted.
+    pub(crate) fn end_service(&self) {
+        self.shared.is_in_service.store(false, SeqCst);
+    }
+
+    /// Stops the guard. Call this after the kernel has released the mount, or if the mount was never served.
+    pub(crate) fn end(self) {
         // The guard has not been reaped, so its process id cannot have been reused.
         let _ = nix::sys::signal::kill(self.process, Signal::SIGKILL);
         let _ = waitpid(self.process, None);
     }
 }
 
-/// Waits until the main thread of `parent` exits. Blocks all other signals, such as those from a terminal or service manager.
-fn wait_for_death(parent: Pid) {
-    let mut signals = MaybeUninit::<libc::sigset_t>::uninit();
-    let mut signal = 0;
-    // SAFETY: these calls touch no memory but the two variables, and sigfillset and sigemptyset initialize the first.
-    unsafe {
-        libc::sigfillset(signals.as_mut_ptr());
-        libc::sigprocmask(libc::SIG_SETMASK, signals.as_ptr(), ptr::null_mut());
+impl Watch {
+    /// Waits until the mount process has ended, and aborts its connection. Returns `None` unless it has crashed. Signals from a
+    /// terminal or service manager take effect only afterwards.
+    pub fn wait(mut self) -> io::Result<Option<Crash>> {
+        let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
+        let name = prctl::get_name()?;
+        prctl::set_name(PROCESS_NAME)?;
+        prctl::set_pdeathsig(DEATH)?;
         // The guard must not keep a directory busy.
-        libc::chdir(c"/".as_ptr());
-        libc::prctl(libc::PR_SET_NAME, PROCESS_NAME.as_ptr());
-        libc::prctl(libc::PR_SET_PDEATHSIG, DEATH);
-        if libc::getppid() != parent.as_raw() {
-            // The parent died before the signal was set up.
-            return;
+        nix::unistd::chdir("/")?;
+        let mut connection = [0; 4];
+        if self.socket.read_exact(&mut connection).is_err() {
+            return Ok(None);
         }
-        libc::sigemptyset(signals.as_mut_ptr());
-        libc::sigaddset(signals.as_mut_ptr(), DEATH);
-        libc::sigwait(signals.as_ptr(), &raw mut signal);
+        let connection = u32::from_ne_bytes(connection);
+        // Open the file now, which binds it to this connection. The kernel reuses connection numbers, so opening it later could
+        // abort a different mount.
+        let abort = open_control(&CString::new(format!("{connection}/abort"))?);
+        // The parent may have died before the signal was set up.
+        if self.socket.write_all(&[0]).is_ok() && Pid::parent() == self.parent {
+            SigSet::from(DEATH).wait()?;
+        }
+        // SAFETY: nothing else owns the descriptor, and the calls touch no memory but the string.
+        unsafe {
+            libc::write(abort, c"1".as_ptr().cast(), 1);
+            libc::close(abort);
+        }
+        // The kernel repeats `DEATH` for each thread of the parent.
+        prctl::set_pdeathsig(None)?;
+        (mask | DEATH).thread_set_mask()?;
+        // The socket closes when the last thread has exited. Only then is the shared memory final.
+        let _ = self.socket.read_exact(&mut [0]);
+        prctl::set_name(&name)?;
+        let lost = self.shared.at_risk.describe();
+        Ok(self
+            .shared
+            .is_in_service
+            .load(SeqCst)
+            .then_some(Crash { connection, lost }))
     }
 }
 
@@ -92,6 +179,7 @@ fn open_control(file: &CStr) -> libc::c_int {
     unsafe {
         let shown = libc::open(CONNECTIONS.as_ptr(), libc::O_PATH);
         let opened = libc::openat(shown, file.as_ptr(), libc::O_WRONLY);
+        libc::close(shown);
         if opened >= 0 {
             return opened;
         }
@@ -107,6 +195,9 @@ fn open_control(file: &CStr) -> libc::c_int {
             0,
         );
         let own = libc::syscall(libc::SYS_fsmount, context, 0, 0);
-        libc::openat(own as libc::c_int, file.as_ptr(), libc::O_WRONLY)
+        let opened = libc::openat(own as libc::c_int, file.as_ptr(), libc::O_WRONLY);
+        libc::close(own as libc::c_int);
+        libc::close(context as libc::c_int);
+        opened
     }
 }

@@ -13,7 +13,7 @@
 //! verifies it (P3). For sequential readers, the following chunks are fetched in advance.
 //!
 //! - [`options`] parses the command line, [`contact`] reads the credentials, and [`daemon`] moves the process into the background.
-//! - [`serve`] runs a mount from connecting to unmounting, and [`guard`] cleans up if the process is killed.
+//! - [`serve`] runs a mount from connecting to unmounting. If the process is killed, [`guard`] cleans up and [`restart`] may replace it.
 //! - [`mountpoint`] mounts and unmounts. [`unmount`] commits pending changes before an unmount or a remount.
 //! - [`fuse`] and [`errno`] translate the kernel's requests, and [`statistics`] counts them.
 //! - `quorumfs_fs` implements the POSIX operations, buffers and caches, independently of FUSE.
@@ -38,6 +38,7 @@ pub mod guard;
 pub mod mountpoint;
 pub mod options;
 pub mod quota_text;
+pub mod restart;
 pub mod serve;
 pub mod statistics;
 pub mod unmount;

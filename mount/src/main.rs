@@ -4,6 +4,7 @@
 //! when the mount is usable. Exit codes follow mount(8): 0 for success, 1 for wrong usage or missing permission, 32 for failure.
 
 use std::fs::File;
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
@@ -11,8 +12,10 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use quorumfs_mount::contact::Contact;
 use quorumfs_mount::daemon::{self, Readiness, Report, Side};
+use quorumfs_mount::guard::{Guard, Role};
 use quorumfs_mount::mountpoint::{MountPoint, MountPointError};
 use quorumfs_mount::options::{MountRequest, Usage};
+use quorumfs_mount::restart::Restarts;
 use quorumfs_mount::serve::{ServeError, serve};
 use quorumfs_mount::unmount::{UnmountRequest, remount};
 use syslog_tracing::{Facility, Options, Syslog};
@@ -35,7 +38,11 @@ const ARENAS_MAX: libc::c_int = 2;
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
     if let Some(request) = UnmountRequest::from_arguments(&arguments, VERSION) {
-        return unmount(&request.unwrap_or_else(|error| error.exit()));
+        return match request {
+            Ok(request) => unmount(&request),
+            Err(error) if error.use_stderr() => error.exit(),
+            Err(information) => print(&information.to_string()),
+        };
     }
     // SAFETY: mallopt only sets a parameter of the allocator. It runs before other threads exist, and overrides `MALLOC_ARENA_MAX`.
     #[cfg(target_env = "gnu")]
@@ -44,16 +51,23 @@ fn main() -> ExitCode {
     }
     let request = match MountRequest::from_arguments(arguments, VERSION) {
         Ok(request) => request,
-        Err(Usage::Information(text)) => {
-            // Fails if the reader has gone, as after `| head -1`.
-            let _ = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
-            return ExitCode::SUCCESS;
-        }
+        Err(Usage::Information(text)) => return print(&text),
         Err(Usage::Invalid(text)) => return fail(EXIT_USAGE, &text),
     };
     match run(&request) {
         Ok(exit) => exit,
         Err(error) => fail(exit_code(&error), &format!("{error:#}")),
+    }
+}
+
+fn print(text: &str) -> ExitCode {
+    let mut output = io::stdout();
+    match output.write_all(text.as_bytes()).and_then(|()| output.flush()) {
+        // A reader that has gone, as after `| head -1`, has all that it wanted.
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            fail(EXIT_USAGE, &format!("cannot write to standard output: {error}"))
+        }
+        _ => ExitCode::SUCCESS,
     }
 }
 
@@ -68,7 +82,8 @@ fn unmount(request: &UnmountRequest) -> ExitCode {
 fn fail(code: u8, text: &str) -> ExitCode {
     let program = std::env::args_os().next().unwrap_or_default();
     let program = Path::new(&program).file_name().unwrap_or_default();
-    eprintln!("{}: {text}", program.display());
+    // The exit code reports the failure even if the message cannot be written.
+    let _ = writeln!(io::stderr(), "{}: {text}", program.display());
     ExitCode::from(code)
 }
 
@@ -105,6 +120,7 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let (mount_point, cleared) = mount_point.clear(request.options.stacking)?;
+    let restarts = Restarts::new(&mount_point);
     let mut readiness = if request.foreground {
         start_logging(request, log);
         Readiness::unobserved()
@@ -128,15 +144,40 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
     if cleared > 0 {
         tracing::warn!(cleared, directory = %mount_point.path().display(), "removed a stale mount whose process had died");
     }
-    match serve(request, &mount_point, contact, &mut readiness) {
+    match serve_with_guard(request.clone(), mount_point, contact, restarts, &mut readiness) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) => {
-            let error = anyhow::Error::from(error);
+            // The command may have returned long ago, and standard error leads nowhere.
+            if !request.foreground && request.options.log_file.is_none() {
+                tracing::error!("{error:#}");
+            }
             readiness.report(&Report::Failed {
                 exit_code: exit_code(&error),
                 message: format!("{error:#}"),
             });
             Err(error)
+        }
+    }
+}
+
+/// Serves the mount. The guard's process runs this loop too: after a crash, it forks a guard of its own and becomes the mount process.
+fn serve_with_guard(
+    mut request: MountRequest,
+    mut mount_point: MountPoint,
+    contact: Contact,
+    mut restarts: Restarts,
+    readiness: &mut Readiness,
+) -> anyhow::Result<()> {
+    loop {
+        let watch = match Guard::fork().context("cannot start the guard process")? {
+            Role::Mount(guard) => return Ok(serve(&request, &mount_point, contact, guard, readiness)?),
+            Role::Guard(watch) => watch,
+        };
+        *readiness = Readiness::unobserved();
+        let crash = watch.wait().context("cannot watch the mount process")?;
+        match crash.and_then(|crash| restarts.after(&crash, request, &mount_point)) {
+            Some(next) => (request, mount_point) = next,
+            None => return Ok(()),
         }
     }
 }

@@ -3,36 +3,31 @@
 //! fuser's own mounting is not used, because stopping a mount needs control over when a busy mount is detached, and must never
 //! block a thread of this process on its own mount.
 
-use std::ffi::CString;
+mod bare_directory;
+mod child_calls;
+mod dead_mount;
+
 use std::fs::File;
 use std::io;
-use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags};
-use nix::sys::signal::Signal;
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{ForkResult, Pid};
 use parking_lot::Mutex;
 use quorumfs_fs::AccessTime;
 use tokio::io::{Interest, unix::AsyncFd};
 
+pub(crate) use self::bare_directory::BareDirectory;
+use self::child_calls::{is_abandoned, is_dead, unmount_in_child};
+use self::dead_mount::DeadMount;
 use crate::fusermount;
 use crate::options::{Access, KERNEL_FLAGS, Stacking};
 use quorumfs_runtime::mount_table::{self, Mount, topmost};
 
 /// The filesystem type that the kernel and `findmnt` show.
 pub(crate) const FILESYSTEM_TYPE: &str = "fuse.quorumfs";
-
-/// Maximum time to wait for a liveness probe. A dead mount fails immediately, so a mount that takes longer is alive.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-const PROBE_POLL: Duration = Duration::from_millis(5);
 
 /// The kernel's readahead for sequential readers. The default of 128 KiB is only a fraction of a chunk. The mount itself reads
 /// further ahead, and from several nodes.
@@ -160,13 +155,26 @@ impl MountPoint {
         &self.path
     }
 
-    /// Removes the mounts that killed processes have left here, and returns their number. Fails if it uncovers a live QuorumFS
-    /// mount.
+    /// Whether [`MountPoint::mount`] will replace the mount of a process that has died.
+    pub fn has_dead_mount(&self) -> bool {
+        self.dead > 0
+    }
+
+    /// Returns this mount point as it is after a crash of its mount process.
+    pub(crate) fn after_crash(&self) -> MountPoint {
+        MountPoint {
+            path: self.path.clone(),
+            dead: 1,
+        }
+    }
+
+    /// Removes the mounts that killed processes have left here, and returns their number. Root keeps the last one, which hides the
+    /// directory until it is replaced; `fusermount3` cannot do that. Fails if it uncovers a live QuorumFS mount.
     pub fn clear(self, stacking: Stacking) -> Result<(MountPoint, usize), MountPointError> {
         let mut current = self;
         let mut cleared = 0;
         // Each round removes one mount, and `find` counted them.
-        while current.dead > 0 {
+        while current.dead > usize::from(nix::unistd::geteuid().is_root()) {
             unmount(&current.path, MntFlags::MNT_DETACH).map_err(|error| {
                 if nix::unistd::geteuid().is_root() {
                     MountPointError::kernel("unmount the dead mount on", &current.path, error)
@@ -199,7 +207,13 @@ impl MountPoint {
         let (uid, gid) = (nix::unistd::geteuid(), nix::unistd::getegid());
         let (fd, mode, path) = (device.as_raw_fd(), libc::S_IFDIR, self.path.clone());
         let data = format!("fd={fd},rootmode={mode:o},user_id={uid},group_id={gid},{options}");
-        let device = match nix::mount::mount(Some(source), &path, Some(FILESYSTEM_TYPE), flags, Some(&*data))
+        let cannot_replace = |error| MountPointError::kernel("replace the dead mount on", &self.path, error);
+        let dead = self
+            .has_dead_mount()
+            .then(|| DeadMount::open(&path, FILESYSTEM_TYPE));
+        let dead = dead.transpose().map_err(cannot_replace)?;
+        let target = dead.as_ref().map_or(&*self.path, DeadMount::path);
+        let device = match nix::mount::mount(Some(source), target, Some(FILESYSTEM_TYPE), flags, Some(&*data))
         {
             Ok(()) => device.into(),
             Err(Errno::EPERM) => {
@@ -215,7 +229,12 @@ impl MountPoint {
             Err(errno) => return Err(MountPointError::kernel("mount on", &path, errno)),
         };
         let device_number = topmost(&mounts()?, &self.path).map(|mount| mount.device.clone());
+        let covers_dead = match dead {
+            Some(dead) => !dead.remove_from_below(&self.path).map_err(cannot_replace)?,
+            None => false,
+        };
         let mounted = Mounted {
+            covers_dead,
             path: self.path.clone(),
             // The mount may already be gone again: `unmount` then has nothing to do.
             device_number: device_number.unwrap_or_default(),
@@ -229,6 +248,8 @@ impl MountPoint {
 pub struct Mounted {
     path: PathBuf,
     device_number: String,
+    /// Whether a dead mount had to stay below this one.
+    covers_dead: bool,
 }
 
 /// The result of an attempt to unmount.
@@ -270,6 +291,16 @@ impl Mounted {
         }
     }
 
+    /// Changes the flags of this mount.
+    pub(crate) fn set_flags(&self, flags: MsFlags) -> Result<(), MountPointError> {
+        if topmost(&mounts()?, &self.path).is_none_or(|top| top.device != self.device_number) {
+            return Err(MountPointError::Covered(self.path.clone()));
+        }
+        let same = None::<&str>;
+        nix::mount::mount(same, &self.path, same, flags | MsFlags::MS_REMOUNT, same)
+            .map_err(|errno| MountPointError::kernel("remount", &self.path, errno))
+    }
+
     /// Returns the number by which the kernel knows the FUSE connection.
     pub fn connection(&self) -> Option<u32> {
         self.device_number.split_once(':')?.1.parse().ok()
@@ -284,6 +315,14 @@ impl Mounted {
     /// Unmounts this mount, but never another one on the same directory. Blocks while the kernel writes back dirty pages, so
     /// requests must be served meanwhile. If they are not, this process can still exit (see [`unmount_in_child`]).
     pub fn unmount(&self, urgency: Urgency) -> Result<Unmounting, MountPointError> {
+        let result = self.unmount_own(urgency)?;
+        if self.covers_dead && result == Unmounting::Done {
+            remove_dead_mounts(&self.path);
+        }
+        Ok(result)
+    }
+
+    fn unmount_own(&self, urgency: Urgency) -> Result<Unmounting, MountPointError> {
         let mounts = mounts()?;
         match topmost(&mounts, &self.path) {
             Some(top) if top.device == self.device_number => {}
@@ -309,85 +348,20 @@ impl Mounted {
     }
 }
 
+/// Removes the dead mounts that an unmount of `path` has uncovered. Restarts leave them before Linux 6.5.
+pub(crate) fn remove_dead_mounts(path: &Path) {
+    while DeadMount::open(path, FILESYSTEM_TYPE)
+        .and_then(DeadMount::remove)
+        .is_ok()
+    {}
+}
+
 /// Unmounts `path`, through `fusermount3` if this process lacks the privilege.
 fn unmount(path: &Path, flags: MntFlags) -> io::Result<()> {
     match unmount_in_child(path, flags | MntFlags::UMOUNT_NOFOLLOW) {
         Err(error) if error.raw_os_error() == Some(libc::EPERM) => fusermount::unmount(path, flags),
         result => result,
     }
-}
-
-/// Calls umount2(2) in a child process. A thread that waits for a reply from its own process cannot be killed while `/dev/fuse`
-/// is open, and the thread itself keeps the device open, so the process could never exit.
-fn unmount_in_child(path: &Path, flags: MntFlags) -> io::Result<()> {
-    let path = CString::new(path.as_os_str().as_bytes())?;
-    // SAFETY: umount2 is a plain system call and touches no memory but `path`.
-    let child = unsafe { call_in_child(|| libc::umount2(path.as_ptr(), flags.bits())) }?;
-    loop {
-        match waitpid(child, None) {
-            Ok(status) => return outcome_of(status),
-            Err(Errno::EINTR) => {}
-            Err(errno) => return Err(errno.into()),
-        }
-    }
-}
-
-/// Makes a system call in a separate process, whose exit code is 0 or the error number.
-///
-/// # Safety
-/// Other threads are running, so `call` may only do what is safe in a signal handler.
-pub(crate) unsafe fn call_in_child(call: impl FnOnce() -> libc::c_int) -> io::Result<Pid> {
-    // SAFETY: close_range and _exit are plain system calls, and the caller guarantees that `call` is safe.
-    match unsafe { nix::unistd::fork() }? {
-        ForkResult::Child => unsafe {
-            libc::close_range(0, u32::MAX, 0);
-            match call() {
-                0 => libc::_exit(0),
-                // The error numbers of umount2 and statfs are far below 256.
-                _ => libc::_exit(*libc::__errno_location()),
-            }
-        },
-        ForkResult::Parent { child } => Ok(child),
-    }
-}
-
-/// Converts the exit status of a child that [`call_in_child`] started.
-fn outcome_of(status: WaitStatus) -> io::Result<()> {
-    match status {
-        WaitStatus::Exited(_, 0) => Ok(()),
-        WaitStatus::Exited(_, errno) => Err(io::Error::from_raw_os_error(errno)),
-        other => Err(io::Error::other(format!(
-            "a helper process ended unexpectedly ({other:?})"
-        ))),
-    }
-}
-
-/// Whether the mount on `path` has lost its process. The probe is statfs(2), which is never cached. A timeout means that the
-/// process exists, but is stopped or waiting for its cluster. The probe runs in a child, because it may block unkillably.
-fn is_abandoned(path: &Path) -> io::Result<bool> {
-    let path = CString::new(path.as_os_str().as_bytes())?;
-    let mut answer = MaybeUninit::<libc::statfs>::uninit();
-    // SAFETY: statfs is a plain system call and touches no memory but `path` and `answer`.
-    let child = unsafe { call_in_child(|| libc::statfs(path.as_ptr(), answer.as_mut_ptr())) }?;
-    let begin = Instant::now();
-    loop {
-        match waitpid(child, Some(WaitPidFlag::WNOHANG)) {
-            Ok(WaitStatus::StillAlive) if begin.elapsed() < PROBE_TIMEOUT => std::thread::sleep(PROBE_POLL),
-            Ok(WaitStatus::StillAlive) => {
-                // The child may not exit until the mount process replies or dies, so do not wait for it.
-                nix::sys::signal::kill(child, Signal::SIGKILL)?;
-                return Ok(false);
-            }
-            Ok(status) => return Ok(outcome_of(status).is_err_and(|error| is_dead(&error))),
-            Err(Errno::EINTR) => {}
-            Err(errno) => return Err(errno.into()),
-        }
-    }
-}
-
-/// Whether the error means that the process of the mount is gone, or its connection was aborted.
-fn is_dead(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED))
 }
 
 fn mounts() -> Result<Vec<Mount>, MountPointError> {
@@ -429,8 +403,9 @@ mod tests {
         assert!(directory.path().metadata().is_err_and(|error| is_dead(&error)));
         let dead = MountPoint::find(directory.path(), Stacking::Refuse).unwrap();
         let (found, cleared) = dead.clear(Stacking::Refuse).unwrap();
-        assert_eq!(cleared, 2);
-        assert_eq!(found, free);
+        assert_eq!(cleared, 1);
+        let (mounted, _device) = found.mount("test", MsFlags::empty(), Access::Everyone).unwrap();
+        assert_eq!(mounted.unmount(Urgency::Detach).unwrap(), Unmounting::Done);
         assert!(directory.path().metadata().unwrap().is_dir());
     }
 

@@ -16,13 +16,20 @@ use quorumfs_runtime::tls::{IdentityFiles, TlsFiles};
 mod mount_options;
 mod spec;
 
-pub use mount_options::{Access, KERNEL_FLAGS, MountOptions, OptionError, Stacking, Unknown};
+pub use mount_options::{
+    Access, KERNEL_FLAGS, MountOptions, NO_TIMEOUT, OptionError, Restart, Stacking, Unknown,
+};
 pub use spec::{Spec, SpecError};
 
 /// Default size limit of the disk cache.
 pub const CACHE_BYTES_MAX: u64 = 10_000_000_000;
 /// Default for `mount-timeout` if `timeout` is not set either.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Earlier releases of `quorumfs join` wrote fstab lines with a token file in this directory and with this `mount-timeout`, the
+/// longest wait that systemd allows. Such a line now means `mount-timeout=none`.
+const JOINED_TOKENS: &str = "/etc/quorumfs/mounts";
+const JOINED_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// The settings of a mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +45,7 @@ pub struct MountRequest {
     /// The mount flags that a remount keeps if they are currently set. Empty for `mount.quorumfs`, because mount(8) passes all
     /// flags.
     pub kept_flags: MsFlags,
-    /// Maximum time to wait for the cluster while mounting.
+    /// Maximum time to wait for the cluster while mounting, or [`NO_TIMEOUT`].
     pub mount_timeout: Duration,
     /// Files for TLS, if it is used.
     pub tls: Option<TlsFiles>,
@@ -106,7 +113,8 @@ struct PlainArguments {
     /// The mount point
     directory: Option<PathBuf>,
     /// Comma-separated mount options: the generic ones (ro, remount, nodev, nosuid, noexec, noatime, …), timeout=SECONDS,
-    /// mount-timeout=SECONDS, durability=close|fsync, cache_ms=MILLISECONDS, cache-dir=DIRECTORY, cache-size=SIZE, allow_other,
+    /// mount-timeout=SECONDS|none, restart=never|safe|always, durability=close|fsync,
+    /// cache_ms=MILLISECONDS, cache-dir=DIRECTORY, cache-size=SIZE, allow_other,
     /// noallow_other, allow_idmap, claim-root, snapdir=NAME, nosnapdir, manage-snapshots, stack, fsname=NAME, tls-ca=FILE,
     /// tls-cert=FILE, tls-key=FILE, token-file=FILE, uid=N, gid=N, log-file=FILE, snapshot=NAME. With dirsync, directory changes are
     /// durable when the call returns; with sync, writes are too. Both override durability=fsync
@@ -232,6 +240,13 @@ impl HelperArguments {
         // An automounter may pass these to every filesystem.
         if self.sloppy && options.token_file.is_none() {
             (options.uid, options.gid) = (None, None);
+        }
+        let is_joined = options
+            .token_file
+            .as_ref()
+            .is_some_and(|file| file.starts_with(JOINED_TOKENS));
+        if is_joined && options.mount_timeout == Some(JOINED_TIMEOUT) {
+            options.mount_timeout = Some(NO_TIMEOUT);
         }
         let mut request = request_of(&self.spec, self.directory, options)?;
         request.dry_run = self.fake;

@@ -1,39 +1,35 @@
 //! Runs one mount from connecting to unmounting.
 //!
-//! 1. Connect to the cluster and resolve the root directory. Nothing is mounted until both have succeeded.
-//! 2. Mount, start fuser's threads, and report that the mount is ready.
+//! 1. Connect to the cluster and resolve the root directory ([`connect`]).
+//! 2. Mount, start fuser's threads, and report that the mount is ready ([`startup`]).
 //! 3. On SIGTERM, SIGINT or SIGHUP, flush everything and unmount. A busy mount is detached, and served for at most
 //!    [`STOP_TIMEOUT`] or until a second signal.
 //! 4. After an external unmount, keep running until everything is committed or a signal arrives.
 //!
 //! Invariant: no thread of this process ever waits for its own mount.
 
+mod connect;
+mod error;
+mod startup;
+
 use std::future::Future;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{FutureExt as _, TryFutureExt as _};
-use nix::mount::MsFlags;
-use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
-use quorumfs_proto::command::AttributeChanges;
-use quorumfs_proto::query::EntryDetail;
-use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
-use quorumfs_runtime::Tasks;
-use quorumfs_runtime::tls::Certificates;
+use futures::FutureExt as _;
+use quorumfs_proto::FsError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+pub use self::error::ServeError;
 use crate::contact::Contact;
-use crate::daemon::{Readiness, Report};
-use crate::fuse::{FuseAdapter, serve_kernel};
+use crate::daemon::Readiness;
 use crate::guard::Guard;
-use crate::mountpoint::{MountPoint, MountPointError, Mounted, Unmounting, Urgency};
-use crate::options::{Access, CACHE_BYTES_MAX, MountRequest};
-use quorumfs_fs::{AccessTime, Cluster, Durability, Filesystem, FsOptions, Synchronous, spawn_commit};
+use crate::mountpoint::{MountPoint, Mounted, Unmounting, Urgency};
+use crate::options::MountRequest;
+use quorumfs_fs::{Cluster, Filesystem, spawn_commit};
 
 /// Maximum time that a stopping mount keeps serving. This leaves time to flush before a service manager kills it after 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,71 +49,13 @@ const NAMED_FILES_MAX: usize = 16;
 /// prctl(2)'s flag for a process that serves a filesystem; the libc crate does not define it.
 const PR_SET_IO_FLUSHER: libc::c_int = 57;
 
-/// Why a mount failed to start or to stop cleanly. Each message includes its cause.
-#[derive(Debug, thiserror::Error)]
-pub enum ServeError {
-    /// Threads or signals could not be set up.
-    #[error("cannot {doing}: {error}")]
-    System {
-        /// The action that failed.
-        doing: &'static str,
-        /// The cause of the failure.
-        error: io::Error,
-    },
-    /// No cluster was found, or it refuses this mount.
-    #[error("cannot mount: {0}")]
-    Connect(ConnectError),
-    /// The cache on a local disk cannot be used.
-    #[error("cannot use the cache directory {}: {error}", directory.display())]
-    DiskCache {
-        /// The cache directory.
-        directory: PathBuf,
-        /// The cause of the failure.
-        error: io::Error,
-    },
-    /// A signal came before the mount was ready.
-    #[error("interrupted before the mount was ready")]
-    Interrupted,
-    /// The subdirectory cannot be mounted.
-    #[error("cannot mount the subdirectory /{path}: {error}")]
-    Subdirectory {
-        /// The path in the filesystem.
-        path: String,
-        /// The cause of the failure.
-        error: FsError,
-    },
-    /// The snapshot cannot be mounted.
-    #[error("cannot mount the snapshot `{0}`: {1}; `quorumfs snapshot list` shows the snapshots")]
-    Snapshot(Name, FsError),
-    /// The option `claim-root` could not be applied.
-    #[error("cannot take ownership of the root directory: {0}")]
-    ClaimRoot(FsError),
-    /// The option `uid` or `gid` has no owner to translate.
-    #[error("the options uid and gid need a mount token that was created with --owner")]
-    NoFixedOwner,
-    /// The token outlived its directory.
-    #[error("the directory of the mount token was deleted; create a new token")]
-    ScopeDeleted,
-    /// Mounting or unmounting failed.
-    #[error(transparent)]
-    MountPoint(#[from] MountPointError),
-    /// Some written data was not committed.
-    #[error("data written through this mount did not reach the cluster and is lost: {0}")]
-    Unflushed(FsError),
-}
-
-impl ServeError {
-    fn system(doing: &'static str) -> impl FnOnce(io::Error) -> ServeError {
-        move |error| ServeError::System { doing, error }
-    }
-}
-
 /// Mounts on `mount_point`, reports progress through `readiness`, and returns when the mount has ended. The caller must report
 /// errors, including those that occur after the mount was ready.
 pub fn serve(
     request: &MountRequest,
     mount_point: &MountPoint,
     contact: Contact,
+    guard: Guard,
     readiness: &mut Readiness,
 ) -> Result<(), ServeError> {
     // SAFETY: prctl with these arguments touches no memory.
@@ -140,20 +78,21 @@ pub fn serve(
     let runtime = runtime.map_err(ServeError::system("start the runtime"))?;
     let serving = async {
         let mut stop = stop_requests()?;
-        let (waits, mut waited_for) = mpsc::unbounded_channel();
-        let mut starting = std::pin::pin!(start(request, mount_point, contact, waits));
-        let (client, service) = loop {
-            tokio::select! {
-                ready = &mut starting => break ready?,
-                Some(reason) = waited_for.recv() => {
-                    tracing::warn!(reason, "waiting for the cluster");
-                    readiness.report(&Report::Waiting { reason });
-                }
-                _ = stop.recv() => return Err(ServeError::Interrupted),
+        let started = match startup::start(request, mount_point, contact, &guard, readiness, &mut stop).await
+        {
+            Ok(Some(started)) => started,
+            ended => {
+                guard.end();
+                return ended.map(drop);
             }
         };
-        tracing::info!(source = request.source, directory = %mount_point.path().display(), "mounted");
-        readiness.report(&Report::Ready);
+        let client = started.filesystem.cluster().clone();
+        let service = Service {
+            filesystem: started.filesystem,
+            mounted: started.mounted,
+            ended: started.ended,
+            guard: Some(guard),
+        };
         let flushed = service.run(&mut stop, STOP_TIMEOUT).await;
         if tokio::time::timeout(CLOSE_TIMEOUT, client.close()).await.is_err() {
             tracing::info!("the session was not closed in time; it will expire");
@@ -280,6 +219,9 @@ impl<C: Cluster> Service<C> {
     /// Flushes and unmounts, and returns the result of the flush. A busy mount is served until `deadline` or a second `stop`
     /// request, and is detached in any case.
     async fn stop(&mut self, stop: &mut mpsc::Receiver<()>, deadline: Instant) -> Result<(), FsError> {
+        if let Some(guard) = &self.guard {
+            guard.end_service();
+        }
         let mut flushed = Err(FsError::TimedOut);
         let stopping = async {
             flushed = until(deadline, self.filesystem.flush_all()).await;
@@ -325,246 +267,6 @@ impl<C: Cluster> Service<C> {
         {
             tracing::info!("the kernel is still writing back; unmounting without waiting for it");
         }
-    }
-}
-
-fn open_disk_cache(directory: &Path, bytes_max: Option<u64>) -> Result<DiskCache, ServeError> {
-    DiskCache::open(directory, bytes_max.unwrap_or(CACHE_BYTES_MAX)).map_err(|error| ServeError::DiskCache {
-        directory: directory.to_owned(),
-        error: match error.kind() {
-            io::ErrorKind::WouldBlock => io::Error::new(error.kind(), "another mount uses it"),
-            _ => error,
-        },
-    })
-}
-
-async fn start(
-    request: &MountRequest,
-    mount_point: &MountPoint,
-    contact: Contact,
-    waits: mpsc::UnboundedSender<String>,
-) -> Result<(Client, Service<Client>), ServeError> {
-    let tasks = Arc::new(Tasks::default());
-    if let Some(tls) = &contact.tls {
-        tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
-    }
-    let disk_cache = match &request.options.cache_directory {
-        Some(path) => Some(Arc::new(open_disk_cache(path, request.options.cache_bytes)?)),
-        None => None,
-    };
-    let client = Client::connect(ClientOptions {
-        addresses: contact.addresses,
-        description: description(mount_point),
-        call_timeout: request.options.call_timeout,
-        connect_timeout: request.mount_timeout,
-        waits: Some(waits),
-        tls: contact.tls,
-        token: contact.token,
-        disk_cache,
-        tasks: tasks.clone(),
-        ..ClientOptions::default()
-    })
-    .await
-    .map_err(ServeError::Connect)?;
-    let scope = client.scope();
-    let mut flags = request.options.flags;
-    if scope.is_some_and(|scope| scope.is_read_only) {
-        flags |= MsFlags::MS_RDONLY;
-    }
-    let top = scope.map_or(InodeNumber::ROOT, |scope| scope.root);
-    // A deleted directory remains without links until every mount has released it.
-    if scope.is_some()
-        && matches!(
-            client.ask(Query::attributes(top)).await.map(|found| found.links),
-            Ok(0) | Err(FsError::Stale)
-        )
-    {
-        return Err(ServeError::ScopeDeleted);
-    }
-    let top = match &request.options.snapshot {
-        Some(name) => resolve_snapshot(&client, top, name).await?,
-        None => top,
-    };
-    let root = resolve_root(&client, top, &request.spec.subdirectory).await?;
-    let durability = choose_durability(&client, request).await;
-    let filesystem = Filesystem::with_leases(
-        client.clone(),
-        filesystem_options(request, root, durability),
-        &tasks,
-    );
-
-    let mut adapter = FuseAdapter::new(
-        Arc::clone(&filesystem),
-        root,
-        request.options.kernel_cache,
-        tasks,
-        tokio::runtime::Handle::current(),
-    );
-    let (uid, gid) = (request.options.uid, request.options.gid);
-    match scope.and_then(|scope| scope.owner) {
-        Some(owner) => adapter.map_owner(owner, uid, gid),
-        None if uid.or(gid).is_some() => return Err(ServeError::NoFixedOwner),
-        None => {}
-    }
-    let (counted, statistics) = (Arc::downgrade(&filesystem), Arc::clone(&adapter.statistics));
-    client.set_statistics_source(move || {
-        let filesystem = counted.upgrade();
-        let filesystem = filesystem.as_ref();
-        statistics.report(
-            filesystem.map_or_else(Default::default, |fs| fs.cache_statistics()),
-            filesystem.map_or(0, |fs| fs.dirty_bytes()),
-        )
-    });
-    let access = request
-        .options
-        .access
-        .unwrap_or(if nix::unistd::geteuid().is_root() {
-            Access::Everyone
-        } else {
-            Access::Owner
-        });
-    let access_time = Arc::clone(&adapter.access_time);
-    if flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME) {
-        *access_time.lock() = AccessTime::Never;
-    } else if flags.contains(MsFlags::MS_STRICTATIME) {
-        *access_time.lock() = AccessTime::Strict;
-    }
-    let (mounted, device) = mount_point.mount(&request.source, flags, access)?;
-    // From here on, accesses to the directory wait for this process. The root is claimed before the kernel can cache its owner.
-    if request.options.claims_root
-        && !request.options.flags.contains(MsFlags::MS_RDONLY)
-        && let Err(error) = claim_root(&filesystem).await
-    {
-        drop(device);
-        unmount(&mounted, Urgency::Detach).await;
-        return Err(ServeError::ClaimRoot(error));
-    }
-    let ended = match serve_kernel(adapter, device, access) {
-        Ok(ended) => ended,
-        Err(error) => {
-            // The mount is not served, so it must not stay.
-            if let Err(error) = mounted.unmount(Urgency::Detach) {
-                tracing::error!(%error, "cannot remove a mount that is not served: unmount it with umount -l");
-            }
-            return Err(ServeError::system("serve the mount")(error));
-        }
-    };
-    let following = mounted.clone().follow_remounts(access_time);
-    quorumfs_runtime::spawn(following.inspect_err(|error| {
-        tracing::warn!(%error, "cannot watch the mount table; a remount will not affect access times");
-    }));
-    if let Err(error) = mounted.raise_read_ahead() {
-        tracing::info!(%error, "cannot raise the kernel's readahead; using its default");
-    }
-    let guard = match mounted.connection() {
-        Some(connection) => Guard::start(connection),
-        None => Err(io::Error::other("the mount has already been removed")),
-    };
-    let guard = guard
-        .inspect_err(|error| tracing::warn!(%error, "cannot start the guard process; applications may hang if this process is killed"))
-        .ok();
-    let service = Service {
-        filesystem,
-        mounted,
-        ended,
-        guard,
-    };
-    Ok((client, service))
-}
-
-/// Gives the root directory to this user if it is empty and owned by root. Otherwise only root could use a new filesystem.
-/// This grants nothing new: the cluster trusts every mount to check permissions itself.
-async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsError> {
-    let handle = fs.directories().open_directory(InodeNumber::ROOT).await?;
-    let entries = fs
-        .directories()
-        .read_directory(handle, 0, EntryDetail::Name, 4096)
-        .await?;
-    fs.directories().release_directory(handle)?;
-    let is_empty = entries
-        .iter()
-        .all(|entry| entry.name == "." || entry.name == "..");
-    if is_empty && fs.attributes(InodeNumber::ROOT, None).await?.uid == 0 {
-        let changes = AttributeChanges {
-            uid: Some(nix::unistd::geteuid().into()),
-            gid: Some(nix::unistd::getegid().into()),
-            ..AttributeChanges::default()
-        };
-        fs.set_attributes(InodeNumber::ROOT, None, changes).await?;
-    }
-    Ok(())
-}
-
-/// Returns the description of this mount that administrators see in the list of sessions.
-fn description(mount_point: &MountPoint) -> String {
-    let host = nix::sys::utsname::uname().map(|names| names.nodename().to_string_lossy().into_owned());
-    let host = host.unwrap_or_else(|_| "unknown host".to_owned());
-    let process = std::process::id();
-    format!(
-        "mount on {host}:{} (version {}, process {process})",
-        mount_point.path().display(),
-        env!("CARGO_PKG_VERSION")
-    )
-}
-
-/// Returns the directory `top` as it is in the snapshot `name`.
-async fn resolve_snapshot(client: &Client, top: InodeNumber, name: &Name) -> Result<InodeNumber, ServeError> {
-    let list = top.in_snapshot(SnapshotId::LIST);
-    let found = client.ask(Query::lookup(list, name.clone())).await;
-    found
-        .map(|root| root.inode)
-        .map_err(|error| ServeError::Snapshot(name.clone(), error))
-}
-
-/// Returns the inode of the mounted subdirectory of `top`.
-async fn resolve_root(client: &Client, top: InodeNumber, path: &[Name]) -> Result<InodeNumber, ServeError> {
-    if path.is_empty() {
-        return Ok(top);
-    }
-    let resolved = match client.ask(Query::resolve(top, path.to_vec())).await {
-        Ok(attributes) if attributes.kind == FileKind::Directory => Ok(attributes.inode),
-        Ok(_) => Err(FsError::NotDirectory),
-        Err(error) => Err(error),
-    };
-    resolved.map_err(|error| ServeError::Subdirectory {
-        path: path.iter().map(Name::to_string).collect::<Vec<_>>().join("/"),
-        error,
-    })
-}
-
-/// Returns the durability of the mount and logs it. `sync` and `dirsync` override `durability=fsync`.
-async fn choose_durability(client: &Client, request: &MountRequest) -> Durability {
-    let (durability, reason) = match (request.synchronous(), request.options.durability) {
-        (Synchronous::Everything, _) => (
-            Durability::Close,
-            ", sync: every change and write is durable on return",
-        ),
-        (Synchronous::Directories, _) => (
-            Durability::Close,
-            ", dirsync: every change of a directory is durable on return",
-        ),
-        (Synchronous::Nothing, Some(chosen)) => (chosen, ""),
-        // Older nodes do not have this setting. If the query fails, use the safer mode.
-        (Synchronous::Nothing, None) => (
-            client.ask(Query::durability()).await.unwrap_or(Durability::Close),
-            "",
-        ),
-    };
-    tracing::info!("durability={durability}{reason}");
-    durability
-}
-
-fn filesystem_options(request: &MountRequest, root: InodeNumber, durability: Durability) -> FsOptions {
-    FsOptions {
-        call_timeout: request.options.call_timeout,
-        durability,
-        synchronous: request.synchronous(),
-        // A remount can change `ro` and `noatime`, so the kernel and the adapter apply these options instead.
-        access_times: true,
-        root,
-        snapshots_name: request.options.snapshots_name.clone(),
-        manages_snapshots: request.options.manages_snapshots,
-        ..FsOptions::default()
     }
 }
 

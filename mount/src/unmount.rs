@@ -20,7 +20,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags};
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 
-use crate::mountpoint::FILESYSTEM_TYPE;
+use crate::mountpoint::{FILESYSTEM_TYPE, remove_dead_mounts};
 use crate::options::KERNEL_FLAGS;
 use quorumfs_runtime::mount_table::{self, topmost};
 
@@ -117,7 +117,9 @@ impl UnmountRequest {
         unmounted.map_err(|error| match error.raw_os_error() {
             Some(libc::EBUSY) => anyhow!("{path} is in use; `fuser -vm {path}` lists the processes"),
             _ => anyhow!("cannot unmount {path}: {error}"),
-        })
+        })?;
+        remove_dead_mounts(&self.directory);
+        Ok(())
     }
 }
 

@@ -15,6 +15,7 @@ use quorumfs_proto::command::Privileges;
 use quorumfs_proto::{FsError, InodeNumber};
 use tokio::sync::Notify;
 
+use crate::at_risk::{Mark, Risk};
 use crate::drain_limit::DrainLimit;
 use crate::handles::{InodeState, Scope, SharedInode};
 use crate::write_buffer::Pack;
@@ -75,6 +76,7 @@ impl<C: Cluster> DirtyData<C> {
         } else if state.charged_bytes == 0 {
             totals.nodes.insert(node.inode, Arc::clone(node));
         }
+        Mark::new(self.options.at_risk, Risk::DirtyData).set(!totals.nodes.is_empty());
         let freed = footprint_bytes < state.charged_bytes;
         state.charged_bytes = footprint_bytes;
         if freed {

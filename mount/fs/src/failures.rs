@@ -12,6 +12,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorumfs_proto::{FsError, InodeNumber};
 
+use crate::at_risk::Mark;
+
 /// Maximum number of remembered files: about 3 MiB. Beyond that, the closed file with the lowest number is forgotten; it was logged.
 const FILES_MAX: usize = 64 << 10;
 
@@ -39,6 +41,17 @@ pub(crate) struct Loss {
 struct Table {
     losses: BTreeMap<InodeNumber, Loss>,
     last_number: u64,
+    has_unsynced: Mark,
+}
+
+impl Table {
+    fn publish(&self) {
+        self.has_unsynced.set(
+            self.losses
+                .values()
+                .any(|loss| loss.reported_by < ReportedBy::Sync),
+        );
+    }
 }
 
 /// The losses of all files of a mount. Clones share the table.
@@ -46,6 +59,13 @@ struct Table {
 pub(crate) struct Failures(Arc<Mutex<Table>>);
 
 impl Failures {
+    pub(crate) fn new(has_unsynced: Mark) -> Failures {
+        Failures(Arc::new(Mutex::new(Table {
+            has_unsynced,
+            ..Table::default()
+        })))
+    }
+
     /// Records that data of `inode` was discarded. This must happen before the file counts as clean.
     pub(crate) fn record(&self, inode: InodeNumber, error: FsError) {
         self.record_as(inode, error, ReportedBy::Nothing);
@@ -62,6 +82,7 @@ impl Failures {
             reported_by: earlier.map_or(reported_by, |earlier| earlier.reported_by.min(reported_by)),
         };
         table.losses.insert(inode, loss);
+        table.publish();
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -76,7 +97,10 @@ impl Failures {
 
     /// Forgets the loss of a file whose data no longer matters.
     pub(crate) fn forget(&self, inode: InodeNumber) {
-        self.0.lock().losses.remove(&inode);
+        let mut table = self.0.lock();
+        if table.losses.remove(&inode).is_some() {
+            table.publish();
+        }
     }
 
     /// Records that `inode` has no handles left. `is_open` tells which other files have.
@@ -137,7 +161,9 @@ impl HandleFailures {
             return Ok(());
         };
         if loss.number > seen.by_sync && is_due(loss, seen) {
-            Err(loss.error)
+            let error = loss.error;
+            table.publish();
+            Err(error)
         } else {
             Ok(())
         }

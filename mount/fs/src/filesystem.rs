@@ -27,6 +27,7 @@ pub use self::namespace::{Detached, MovedDirectories};
 pub use self::open::{NewFile, Opened};
 pub use self::unnamed::{Destination, Stored};
 use crate::access_times::AccessTimes;
+use crate::at_risk::{Mark, Risk};
 use crate::commit::Committer;
 use crate::directory::Directories;
 use crate::dirty::DirtyData;
@@ -101,10 +102,16 @@ impl<C: Cluster> Filesystem<C> {
 
     fn start(cluster: C, options: FsOptions, tasks: &Arc<Tasks>, takes_leases: bool) -> Arc<Filesystem<C>> {
         let (cluster, options) = (Arc::new(cluster), Arc::new(options));
-        let (open, lock_table, unlinked, access_times) = Default::default();
+        let mark = |risk| Mark::new(options.at_risk, risk);
+        let open = Arc::new(OpenFiles::new(
+            mark(Risk::MappableFiles),
+            mark(Risk::UnreportedLoss),
+        ));
+        let lock_table = Arc::new(LockTable::new(mark(Risk::Locks)));
+        let (unlinked, access_times) = Default::default();
         let recent_lookups = Arc::new(RecentLookups::new(options.lookup_grace_ms));
         let dirty = DirtyData::new(&cluster, &options);
-        let leases = Leases::new(&cluster, takes_leases);
+        let leases = Leases::new(&cluster, takes_leases, mark(Risk::DeferredChanges));
         let sender = Sender::new(&cluster, &open, &lock_table, &unlinked, &dirty, &leases);
         let write_back = WriteBack::new(&cluster, &options, &open, &lock_table, &dirty, &leases, &sender);
         let committer = Committer::new(&options, &open, &dirty, &sender, &write_back);

@@ -15,6 +15,7 @@ use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, SessionId, Timestamp};
 use quorumfs_rules::attributes::without_privileges;
 
+use crate::at_risk::Mark;
 use crate::caches::extent_cache::{ExtentCache, ExtentCount};
 use crate::caches::page_tail::PageTail;
 use crate::caches::page_versions::{DropId, PageVersions};
@@ -332,6 +333,8 @@ struct Tables<Put> {
     inodes: HashMap<InodeNumber, Entry<Put>>,
     files: HashMap<Handle, Arc<OpenFile<Put>>>,
     last_handle: Handle,
+    /// The number of handles that allow a writable shared mapping.
+    mappable: usize,
 }
 
 /// All open files of a mount. The kernel's limits on file descriptors bound their number.
@@ -339,26 +342,27 @@ struct Tables<Put> {
 pub struct OpenFiles<Put> {
     tables: Mutex<Tables<Put>>,
     extents: ExtentCount,
+    has_mappable: Mark,
     pub(crate) page_versions: PageVersions,
     pub(crate) failures: Failures,
 }
 
-impl<Put> Default for OpenFiles<Put> {
-    fn default() -> OpenFiles<Put> {
+impl<Put> OpenFiles<Put> {
+    pub(crate) fn new(has_mappable: Mark, has_losses: Mark) -> OpenFiles<Put> {
         OpenFiles {
             tables: Mutex::new(Tables {
                 inodes: HashMap::new(),
                 files: HashMap::new(),
                 last_handle: 0,
+                mappable: 0,
             }),
             extents: ExtentCount::default(),
+            has_mappable,
             page_versions: PageVersions::default(),
-            failures: Failures::default(),
+            failures: Failures::new(has_losses),
         }
     }
-}
 
-impl<Put> OpenFiles<Put> {
     /// Counts a use of `inode`, before it is opened.
     pub fn acquire(&self, inode: InodeNumber) -> Arc<SharedInode<Put>> {
         let mut tables = self.tables.lock();
@@ -452,6 +456,8 @@ impl<Put> OpenFiles<Put> {
         node.state.lock().page_writers += u32::from(flags.writes_pages());
         let failures = self.failures.for_handle(node.inode);
         let mut tables = self.tables.lock();
+        tables.mappable += usize::from(flags.read && flags.write);
+        self.has_mappable.set(tables.mappable > 0);
         tables.last_handle += 1;
         let handle = tables.last_handle;
         let file = OpenFile {
@@ -472,7 +478,11 @@ impl<Put> OpenFiles<Put> {
 
     /// Removes a handle. Its inode stays acquired until [`OpenFiles::release`].
     pub fn remove(&self, handle: Handle) -> Result<Arc<OpenFile<Put>>, FsError> {
-        let file = self.tables.lock().files.remove(&handle).ok_or(FsError::Stale)?;
+        let mut tables = self.tables.lock();
+        let file = tables.files.remove(&handle).ok_or(FsError::Stale)?;
+        tables.mappable -= usize::from(file.flags.read && file.flags.write);
+        self.has_mappable.set(tables.mappable > 0);
+        drop(tables);
         file.node.state.lock().page_writers -= u32::from(file.flags.writes_pages());
         Ok(file)
     }

@@ -23,6 +23,7 @@ use quorumfs_proto::{
 };
 
 use self::effects::Effects;
+use crate::at_risk::Mark;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
 use crate::counted::Counted;
 use crate::queue::WriteBackQueue;
@@ -39,19 +40,17 @@ pub(crate) struct Leased<C: Cluster> {
     undecided: u64,
 }
 
-impl<C: Cluster> Default for Leased<C> {
-    fn default() -> Leased<C> {
+impl<C: Cluster> Leased<C> {
+    fn new(deferred: Mark) -> Leased<C> {
         Leased {
             view: LeaseView::default(),
-            queue: WriteBackQueue::default(),
+            queue: WriteBackQueue::new(deferred),
 
             changing: Changing::default(),
             undecided: 0,
         }
     }
-}
 
-impl<C: Cluster> Leased<C> {
     /// Whether `answer` shows an inode with queued changes. That happens if the query reached it by a name that was not cached.
     pub(crate) fn is_ahead_of(&self, answer: &Result<Reply, FsError>) -> bool {
         let mut found = answer.iter().flat_map(Reply::found);
@@ -89,11 +88,11 @@ pub struct Leases<C: Cluster> {
 }
 
 impl<C: Cluster> Leases<C> {
-    pub(crate) fn new(cluster: &Arc<C>, takes_leases: bool) -> Arc<Self> {
+    pub(crate) fn new(cluster: &Arc<C>, takes_leases: bool, deferred: Mark) -> Arc<Self> {
         Arc::new(Leases {
             cluster: Arc::clone(cluster),
             takes_leases,
-            leased: Mutex::default(),
+            leased: Mutex::new(Leased::new(deferred)),
             kernel: OnceLock::default(),
         })
     }

@@ -41,6 +41,7 @@
 //! unknown handle fail with [`FsError::Stale`]. `# Errors` sections list only further errors.
 
 mod access_times;
+mod at_risk;
 pub mod caches;
 mod call_time;
 mod commit;
@@ -88,6 +89,7 @@ use quorumfs_proto::{FsError, InodeNumber};
 
 use crate::handles::SharedInode;
 
+pub use self::at_risk::AtRisk;
 pub use self::caches::page_tail::{Order, Reader};
 pub use self::call_time::spawn_commit;
 pub use self::commit::may_be_first_part;
@@ -150,6 +152,8 @@ pub struct FsOptions {
     pub access_times: bool,
     /// Maximum time that a call waits for earlier changes, or `None` for no limit. The changes are still committed after a timeout.
     pub call_timeout: Option<Duration>,
+    /// Where the filesystem publishes what a crash would lose.
+    pub at_risk: Option<&'static AtRisk>,
 }
 
 impl Default for FsOptions {
@@ -166,6 +170,7 @@ impl Default for FsOptions {
             manages_snapshots: false,
             access_times: false,
             call_timeout: None,
+            at_risk: None,
         }
     }
 }

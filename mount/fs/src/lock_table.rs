@@ -8,6 +8,7 @@ use quorumfs_proto::lock::Locks;
 use quorumfs_proto::{FsError, InodeNumber, SessionId};
 use tokio::sync::{Notify, OwnedMutexGuard};
 
+use crate::at_risk::Mark;
 use crate::handles::{Handle, SharedInode};
 
 /// The number of tracked files at which those without locks are evicted.
@@ -82,9 +83,18 @@ pub struct LockTable {
     handles: Mutex<HashMap<Handle, (InodeNumber, SessionId)>>,
     /// For each file whose locks were reclaimed, the sessions that have held them in turn. Locked after `handles`.
     successions: Mutex<HashMap<InodeNumber, Vec<SessionId>>>,
+    /// Set while `handles` is not empty.
+    has_locks: Mark,
 }
 
 impl LockTable {
+    pub(crate) fn new(has_locks: Mark) -> LockTable {
+        LockTable {
+            has_locks,
+            ..LockTable::default()
+        }
+    }
+
     pub fn find(&self, inode: InodeNumber) -> Option<Arc<LockedFile>> {
         self.files.lock().get(&inode).cloned()
     }
@@ -121,17 +131,23 @@ impl LockTable {
 
     /// Records that a lock was taken through a handle. A handle that has lost a lock stays that way.
     pub fn taken(&self, handle: Handle, inode: InodeNumber, session: SessionId) {
-        self.handles.lock().entry(handle).or_insert((inode, session));
+        let mut handles = self.handles.lock();
+        handles.entry(handle).or_insert((inode, session));
+        self.has_locks.set(true);
     }
 
     /// Records that no application of `session` has a lock on the file any more.
     pub fn released(&self, inode: InodeNumber, session: SessionId) {
         let is_released = |(locked, taken_in)| locked == inode && self.survives(inode, taken_in, session);
-        self.handles.lock().retain(|_, held| !is_released(*held));
+        let mut handles = self.handles.lock();
+        handles.retain(|_, held| !is_released(*held));
+        self.has_locks.set(!handles.is_empty());
     }
 
     pub fn closed(&self, handle: Handle) {
-        self.handles.lock().remove(&handle);
+        let mut handles = self.handles.lock();
+        handles.remove(&handle);
+        self.has_locks.set(!handles.is_empty());
     }
 
     /// Whether the locks that were taken on a file in the session `taken_in` are still held in `session`.

@@ -10,6 +10,7 @@ use std::time::Instant;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::{Attributes, InodeNumber, Name, Operation, Outcome, Query, Timestamp};
 
+use crate::at_risk::Mark;
 use crate::caches::lease_view::LeaseView;
 use crate::counted::Counted;
 
@@ -98,10 +99,12 @@ pub(crate) struct WriteBackQueue<File> {
     clears: u64,
     /// Nothing is deferred until this time, because an unmount or the stop of a node is in progress.
     closed_until: Option<Instant>,
+    /// Set while there are entries.
+    mark: Mark,
 }
 
-impl<File> Default for WriteBackQueue<File> {
-    fn default() -> WriteBackQueue<File> {
+impl<File> WriteBackQueue<File> {
+    pub(crate) fn new(mark: Mark) -> WriteBackQueue<File> {
         WriteBackQueue {
             entries: VecDeque::new(),
             decided: 0,
@@ -119,11 +122,10 @@ impl<File> Default for WriteBackQueue<File> {
             last_at: Timestamp::default(),
             clears: 0,
             closed_until: None,
+            mark,
         }
     }
-}
 
-impl<File> WriteBackQueue<File> {
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -276,12 +278,14 @@ impl<File> WriteBackQueue<File> {
         }
         self.entries
             .push_back((Instant::now(), Entry::Change(Arc::new(change))));
+        self.mark.set(true);
     }
 
     pub(crate) fn append_content(&mut self, file: File, last: u64, bytes: u64) {
         self.content_bytes += bytes;
         self.entries
             .push_back((Instant::now(), Entry::Content { file, last, bytes }));
+        self.mark.set(true);
     }
 
     pub(crate) fn add_appending(&mut self, inode: InodeNumber, file: File, bytes: u64) {
@@ -340,6 +344,7 @@ impl<File> WriteBackQueue<File> {
                 Entry::Content { bytes, .. } => self.content_bytes -= bytes,
             }
         }
+        self.mark.set(!self.is_empty());
     }
 
     /// Whether queued entries may make the cluster's reply to `query` outdated. For a name that is not in `view`, the caller must

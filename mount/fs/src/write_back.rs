@@ -45,6 +45,7 @@ use self::numbers::Numbers;
 pub use self::recovery::RecoveryDirectory;
 use self::rejection::Incident;
 use self::reports::Reports;
+use crate::at_risk::{Mark, Risk};
 use crate::call_time::{Awaited, Uploads, spawn_commit};
 use crate::commit_lock::lock_after_append;
 use crate::dirty::DirtyData;
@@ -155,7 +156,10 @@ impl<C: Cluster> WriteBack<C> {
             turn: tokio::sync::Mutex::default(),
             is_stalled: AtomicBool::default(),
             rejections: AtomicU64::default(),
-            reports: Mutex::default(),
+            reports: Mutex::new(Reports::new(Mark::new(
+                options.at_risk,
+                Risk::UnreportedRejection,
+            ))),
             diverted: DivertedDirectories::default(),
             numbers: Mutex::default(),
             removed_at: Mutex::default(),

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -74,11 +74,24 @@ pub struct FuseAdapter<C: Cluster> {
     runtime: tokio::runtime::Handle,
     pub(crate) statistics: Arc<Statistics>,
     pub(super) callers: Arc<Callers>,
-    pub(super) access: Access,
     pub(super) lock_owners: Arc<LockOwners>,
     /// The access time option that the mount currently has; `ro` counts as `noatime`.
     pub(crate) access_time: Arc<Mutex<AccessTime>>,
     pub(super) payloads: WaitingPayloads,
+}
+
+/// The filesystem that fuser owns. INIT needs only `access`, so the adapter can follow once the cluster has been reached.
+pub(super) struct AdapterSlot<C: Cluster> {
+    pub(super) access: Access,
+    pub(super) adapter: Arc<OnceLock<FuseAdapter<C>>>,
+}
+
+impl<C: Cluster> std::ops::Deref for AdapterSlot<C> {
+    type Target = FuseAdapter<C>;
+
+    fn deref(&self) -> &FuseAdapter<C> {
+        self.adapter.wait()
+    }
 }
 
 /// The leases of the filesystem's session. The reference is weak because the filesystem refers back to the adapter.
@@ -156,7 +169,6 @@ impl<C: Cluster> FuseAdapter<C> {
                 caches: Arc::new(KernelCaches::new(leases, inodes, cache)),
             },
             callers: Arc::default(),
-            access: Access::Owner,
             lock_owners: Arc::default(),
             access_time: Arc::default(),
             runtime,

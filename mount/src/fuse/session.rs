@@ -2,53 +2,85 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use fuser::{Config, InitFlags, KernelConfig, Session, SessionACL};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use tokio::sync::oneshot;
 
-use super::FuseAdapter;
+use super::adapter::{AdapterSlot, FuseAdapter};
 use super::notifications::Notifications;
+use super::waiting;
 use crate::options::Access;
 use quorumfs_fs::Cluster;
 
 /// The threads only decode and copy, so a few are enough to keep up with the kernel.
 const THREADS_MAX: usize = 8;
 
-/// Replies to the INIT request in `device` and starts fuser's threads. The returned receiver resolves when the kernel has
-/// released the mount. After an error, nothing serves the mount.
-pub fn serve_kernel<C: Cluster>(
-    mut adapter: FuseAdapter<C>,
+/// A negotiated connection to the kernel that is not served yet.
+pub struct KernelSession<C: Cluster> {
+    session: Session<AdapterSlot<C>>,
+    adapter: Arc<OnceLock<FuseAdapter<C>>>,
     device: OwnedFd,
-    access: Access,
-) -> io::Result<oneshot::Receiver<io::Result<()>>> {
-    let acl = match access {
-        Access::Everyone | Access::Idmapped => SessionACL::All,
-        // The kernel keeps root out too, except for the attribute with which the unmount helper requests a commit.
-        Access::Owner => SessionACL::RootAndOwner,
-    };
-    let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
-    let mut config = Config::default();
-    config.acl = acl;
-    config.n_threads = Some(cores.clamp(2, THREADS_MAX));
-    config.clone_fd = true;
-    adapter.access = access;
-    let (filesystem, view) = (adapter.filesystem.clone(), adapter.view.clone());
-    let session = Session::from_fd(adapter, device.try_clone()?, acl, config)?;
-    let notifications = Notifications {
-        notifier: session.notifier(),
-        device: device.into(),
-        inodes: view.inodes,
-    };
-    FuseAdapter::attach_kernel(&filesystem, view, notifications);
-    let (sender, ended) = oneshot::channel();
-    std::thread::Builder::new()
-        .name("fuse".to_owned())
-        .spawn(move || {
-            // The receiver may be gone when the process is about to end.
-            let _ = sender.send(session.run());
-        })?;
-    Ok(ended)
+}
+
+impl<C: Cluster> KernelSession<C> {
+    /// Replies to the INIT request in `device`.
+    pub fn open(device: OwnedFd, access: Access) -> io::Result<Self> {
+        let acl = match access {
+            Access::Everyone | Access::Idmapped => SessionACL::All,
+            // The kernel keeps root out too, except for the attribute with which the unmount helper requests a commit.
+            Access::Owner => SessionACL::RootAndOwner,
+        };
+        let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
+        let mut config = Config::default();
+        config.acl = acl;
+        config.n_threads = Some(cores.clamp(2, THREADS_MAX));
+        config.clone_fd = true;
+        let adapter = Arc::default();
+        let slot = AdapterSlot {
+            access,
+            adapter: Arc::clone(&adapter),
+        };
+        let session = Session::from_fd(slot, device.try_clone()?, acl, config)?;
+        Ok(KernelSession {
+            session,
+            adapter,
+            device,
+        })
+    }
+
+    /// Lets applications wait, each for at most `call_timeout`, until `work` is done. Returns `None` if the mount has ended first.
+    pub async fn hold_calls<T>(
+        &self,
+        call_timeout: Option<Duration>,
+        work: impl Future<Output = T>,
+    ) -> io::Result<Option<T>> {
+        waiting::hold_calls(self.device.try_clone()?.into(), call_timeout, work).await
+    }
+
+    /// Starts fuser's threads. The returned receiver resolves when the kernel has released the mount. After an error, nothing serves
+    /// the mount.
+    pub fn serve(self, adapter: FuseAdapter<C>) -> io::Result<oneshot::Receiver<io::Result<()>>> {
+        let (session, device) = (self.session, self.device);
+        let (filesystem, view) = (adapter.filesystem.clone(), adapter.view.clone());
+        self.adapter.get_or_init(|| adapter);
+        let notifications = Notifications {
+            notifier: session.notifier(),
+            device: device.into(),
+            inodes: view.inodes,
+        };
+        FuseAdapter::attach_kernel(&filesystem, view, notifications);
+        let (sender, ended) = oneshot::channel();
+        std::thread::Builder::new()
+            .name("fuse".to_owned())
+            .spawn(move || {
+                // The receiver may be gone when the process is about to end.
+                let _ = sender.send(session.run());
+            })?;
+        Ok(ended)
+    }
 }
 
 /// Maximum number of background requests (readahead, write-back, release). This allows two per MiB of readahead on several files.

@@ -32,7 +32,7 @@ use quorumfs_proto::InodeNumber;
 use quorumfs_runtime::Tasks;
 use quorumfs_tests::environment::HANG;
 
-use super::{FuseAdapter, serve_kernel};
+use super::{FuseAdapter, KernelSession};
 use crate::mountpoint::{MountPoint, Mounted, Unmounting, Urgency};
 use crate::options::{Access, Stacking};
 use quorumfs_fs::{Durability, Filesystem, FsOptions};
@@ -119,7 +119,10 @@ fn mount_for(
     );
     let point = MountPoint::find(directory.path(), Stacking::Refuse).unwrap();
     let (mounted, device) = point.mount("test", flags, access).unwrap();
-    let ended = serve_kernel(adapter, device, access).unwrap();
+    let ended = KernelSession::open(device, access)
+        .unwrap()
+        .serve(adapter)
+        .unwrap();
     mounted.raise_read_ahead().unwrap();
     let (watchdog, called_off) = mpsc::channel();
     let path = directory.path().to_owned();

@@ -10,6 +10,20 @@ use bytesize::ByteSize;
 use nix::mount::MsFlags;
 use quorumfs_proto::{Durability, Name};
 
+/// The value of `mount-timeout=none`.
+pub const NO_TIMEOUT: Duration = Duration::MAX;
+
+/// When a mount whose process has crashed is restarted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Restart {
+    /// Never.
+    Never,
+    /// If the crash has lost nothing that applications rely on.
+    Safe,
+    /// Even after a loss.
+    Always,
+}
+
 /// The users who may access the mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
@@ -48,7 +62,7 @@ pub struct MountOptions {
     pub durability: Option<Durability>,
     /// `timeout=SECONDS`: maximum time that a call waits for a quorum. `None` waits forever (P6).
     pub call_timeout: Option<Duration>,
-    /// `mount-timeout=SECONDS`: maximum time to wait for the cluster while mounting. Defaults to `timeout` if that is set.
+    /// `mount-timeout=SECONDS|none`: maximum time to wait for the cluster while mounting. Defaults to `timeout` if that is set.
     pub mount_timeout: Option<Duration>,
     /// `allow_other`, `noallow_other` or `allow_idmap`. By default, root's mounts are open to everyone and others are private.
     pub access: Option<Access>,
@@ -83,6 +97,8 @@ pub struct MountOptions {
     pub manages_snapshots: bool,
     /// `claim-root`: gives the empty root directory of a new filesystem to the mounting user.
     pub claims_root: bool,
+    /// `restart=never|safe|always`
+    pub restart: Restart,
     /// `remount`
     pub remount: bool,
     /// `stack`
@@ -112,6 +128,7 @@ impl Default for MountOptions {
             snapshots_name: Some(Name::of_snapshots()),
             manages_snapshots: false,
             claims_root: false,
+            restart: Restart::Safe,
             remount: false,
             stacking: Stacking::Refuse,
         }
@@ -206,6 +223,17 @@ impl MountOptions {
             "durability" => {
                 let text = needed("close")?;
                 self.durability = Some(text.parse().map_err(|expected| bad(text, expected))?);
+            }
+            "restart" => {
+                self.restart = match needed("safe")? {
+                    "never" => Restart::Never,
+                    "safe" => Restart::Safe,
+                    "always" => Restart::Always,
+                    text => return Err(bad(text, "`never`, `safe` or `always`")),
+                }
+            }
+            "mount-timeout" | "mount_timeout" if value == Some("none") => {
+                self.mount_timeout = Some(NO_TIMEOUT)
             }
             "timeout" | "mount-timeout" | "mount_timeout" => {
                 let text = needed("SECONDS")?;

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use quorumfs_proto::limits::QUEUE_ENTRIES_MAX;
 use quorumfs_proto::{FsError, InodeNumber};
 
+use crate::at_risk::Mark;
+
 /// How long every sync of an affected inode fails. All syncs fail because the mount cannot know which application made the change.
 /// Afterwards a sync fails only if no earlier sync has reported the rejection, so that a directory does not stay unusable until the
 /// next mount.
@@ -19,9 +21,17 @@ pub(super) struct Reports {
     affected: HashMap<InodeNumber, (Instant, bool)>,
     /// Whether anything was rejected since the last unmount was attempted.
     is_due_at_unmount: bool,
+    has_unreported: Mark,
 }
 
 impl Reports {
+    pub(super) fn new(has_unreported: Mark) -> Reports {
+        Reports {
+            has_unreported,
+            ..Reports::default()
+        }
+    }
+
     pub(super) fn add(&mut self, inodes: impl IntoIterator<Item = InodeNumber>, now: Instant) {
         if self.affected.len() >= INODES_MAX {
             // The inodes of one rejection share a time, so the inode number breaks ties.
@@ -32,6 +42,7 @@ impl Reports {
         self.affected
             .extend(inodes.into_iter().map(|inode| (inode, (now, false))));
         self.is_due_at_unmount = true;
+        self.has_unreported.set(true);
     }
 
     /// Returns the result of a sync of `inode`.
@@ -44,6 +55,8 @@ impl Reports {
             }
             Some((_, is_reported)) => {
                 *is_reported = true;
+                self.has_unreported
+                    .set(self.affected.values().any(|(_, is_reported)| !is_reported));
                 Err(FsError::Io)
             }
         }

@@ -103,7 +103,10 @@ fn syncfs_and_the_sync_attribute_commit_open_files() {
         Arc::default(),
         runtime,
     );
-    let ended = serve_kernel(adapter, device.into(), Access::Everyone).unwrap();
+    let ended = KernelSession::open(device.into(), Access::Everyone)
+        .unwrap()
+        .serve(adapter)
+        .unwrap();
     let root = c_path(directory.path());
     let mut file = File::create(directory.path().join("file")).unwrap();
     file.write_all(b"one").unwrap();

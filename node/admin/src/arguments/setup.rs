@@ -67,6 +67,12 @@ pub struct JoinArgs {
     /// Where to mount the filesystem, if the invitation is for a mount.
     #[arg(conflicts_with_all = ["http_port", "s3_port", "zone"])]
     pub directory: Option<String>,
+    /// Honour setuid and setgid bits in the mount. Any client that can write to it can then become root on this machine.
+    #[arg(long, requires = "directory")]
+    pub suid: bool,
+    /// Honour device files in the mount, with the same risk.
+    #[arg(long, requires = "directory")]
+    pub dev: bool,
     #[command(flatten)]
     pub options: NodeOptions,
 }

@@ -41,7 +41,11 @@ pub fn run(arguments: &Arguments, wanted: &JoinArgs) -> anyhow::Result<()> {
             .directory
             .as_ref()
             .context("this invitation is for a mount; say where, as in `quorumfs join /mnt/shared`")?;
-        let directory = mount::set_up(&MountString::decode(&text)?, directory)?;
+        let flags = [
+            if wanted.suid { "suid" } else { "nosuid" },
+            if wanted.dev { "dev" } else { "nodev" },
+        ];
+        let directory = mount::set_up(&MountString::decode(&text)?, directory, &flags)?;
         if arguments.json {
             say!("{}", json!({"directory": directory}));
         } else {

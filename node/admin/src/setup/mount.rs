@@ -5,6 +5,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -18,10 +20,13 @@ const FSTAB: &str = "/etc/fstab";
 const TOKENS: &str = "/etc/quorumfs/mounts";
 const HELPER: &str = "/sbin/mount.quorumfs";
 /// The manual's page on mounting explains these options.
-const OPTIONS: &str = "_netdev,nofail,x-systemd.after=quorumfs-node.service";
+const OPTIONS: &str = "_netdev,nofail,x-systemd.after=quorumfs-node.service,mount-timeout=none";
 
-/// Mounts at `directory`, now and at each boot. Returns its absolute path.
-pub fn set_up(invitation: &MountString, directory: &str) -> anyhow::Result<String> {
+/// Maximum time that the command waits for the cluster. The mount itself would wait forever.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(80);
+
+/// Mounts at `directory`, now and at each boot. A new line of fstab gets the mount options `flags`. Returns its absolute path.
+pub fn set_up(invitation: &MountString, directory: &str, flags: &[&str]) -> anyhow::Result<String> {
     ensure!(
         Path::new(HELPER).exists(),
         "{HELPER} does not exist; install the package quorumfs-mount"
@@ -35,7 +40,7 @@ pub fn set_up(invitation: &MountString, directory: &str) -> anyhow::Result<Strin
     let file = token_file(directory);
     let (token, old_token) = (invitation.encode() + "\n", system::read(&file)?);
     let old_fstab = system::read(FSTAB)?;
-    let fstab = with_entry(&old_fstab, directory, &file)?;
+    let fstab = with_entry(&old_fstab, directory, &file, flags)?;
     match mount_table::topmost(&mount_table::read()?, &path) {
         Some(mount) if mount.kind == "autofs" && fstab.is_none() => {}
         Some(mount) => {
@@ -43,8 +48,7 @@ pub fn set_up(invitation: &MountString, directory: &str) -> anyhow::Result<Strin
                 mount.kind == "fuse.quorumfs" && token == old_token && fstab.is_none(),
                 "{directory} is already a mount point; unmount it first, or choose another directory"
             );
-            let listed = fs::read_dir(&path).and_then(|mut entries| entries.next().transpose());
-            listed.with_context(|| {
+            check_usable(&path).with_context(|| {
                 format!("the mount at {directory} does not work; unmount it, and repeat the command")
             })?;
             return Ok(directory.to_string());
@@ -63,7 +67,11 @@ pub fn set_up(invitation: &MountString, directory: &str) -> anyhow::Result<Strin
         if let Some(fstab) = &fstab {
             system::rewrite(FSTAB, fstab)?;
         }
-        mount(directory)
+        mount(directory)?;
+        check_usable(&path).map_err(|error| {
+            let _ = system::run("umount", &["--force", "--lazy", "--no-canonicalize", directory]);
+            error.context("the mount does not work; `journalctl -t quorumfs-mount` shows why")
+        })
     };
     let undo = || {
         // An edit that somebody made in the meantime is not reverted.
@@ -101,6 +109,25 @@ fn mount(directory: &str) -> anyhow::Result<()> {
         .map_err(|error| anyhow!("{error:#}\n{}", system::journal(&unit)))
 }
 
+/// Waits until the mount has reached its cluster.
+fn check_usable(path: &Path) -> anyhow::Result<()> {
+    let (path, (sender, listed)) = (path.to_owned(), mpsc::channel());
+    std::thread::spawn(move || {
+        sender.send(
+            fs::read_dir(path)
+                .and_then(|mut entries| entries.next().transpose())
+                .map(drop),
+        )
+    });
+    let silent = |_| {
+        anyhow!(
+            "the cluster has not responded within {} s",
+            CLUSTER_TIMEOUT.as_secs()
+        )
+    };
+    Ok(listed.recv_timeout(CLUSTER_TIMEOUT).map_err(silent)??)
+}
+
 /// Resolves the symbolic links in an absolute path whose end may not exist.
 fn resolved(path: &Path) -> anyhow::Result<PathBuf> {
     match (path.canonicalize(), path.parent().zip(path.file_name())) {
@@ -116,7 +143,7 @@ fn token_file(directory: &str) -> String {
 }
 
 /// Returns `fstab` with a line for `directory`, or `None` if it already has one that uses the token `file`.
-fn with_entry(fstab: &str, directory: &str, file: &str) -> anyhow::Result<Option<String>> {
+fn with_entry(fstab: &str, directory: &str, file: &str, flags: &[&str]) -> anyhow::Result<Option<String>> {
     let escaped = directory.replace('\\', "\\134").replace(' ', "\\040");
     let option = format!("token-file={file}");
     for line in fstab.lines() {
@@ -124,20 +151,28 @@ fn with_entry(fstab: &str, directory: &str, file: &str) -> anyhow::Result<Option
             && !source.starts_with('#')
             && Path::new(target) == Path::new(&escaped)
         {
-            ensure!(
+            let has = |option: &str| {
                 rest.get(1)
-                    .is_some_and(|options| options.split(',').any(|found| found == option)),
+                    .is_some_and(|options| options.split(',').any(|found| found == option))
+            };
+            ensure!(
+                has(&option),
                 "{FSTAB} already has another line for {directory}; remove it, or choose another directory"
             );
+            for flag in flags {
+                ensure!(
+                    !has(&format!("no{flag}")),
+                    "{FSTAB} already mounts {directory} with no{flag}; edit that line, and mount it again"
+                );
+            }
             return Ok(None);
         }
     }
-    // Without autofs, as in many containers, systemd would not mount an automount entry at all. The mount then waits for a cluster
-    // that boots at the same time.
+    // Without autofs, as in many containers, systemd would not mount an automount entry at all.
     let at_boot = if Path::new("/dev/autofs").exists() {
-        "x-systemd.automount"
+        ",x-systemd.automount"
     } else {
-        "mount-timeout=80"
+        ""
     };
     let separator = if fstab.is_empty() || fstab.ends_with('\n') {
         ""
@@ -145,7 +180,8 @@ fn with_entry(fstab: &str, directory: &str, file: &str) -> anyhow::Result<Option
         "\n"
     };
     Ok(Some(format!(
-        "{fstab}{separator}quorumfs {escaped} quorumfs {option},{OPTIONS},{at_boot} 0 0\n"
+        "{fstab}{separator}quorumfs {escaped} quorumfs {option},{},{OPTIONS}{at_boot} 0 0\n",
+        flags.join(",")
     )))
 }
 
@@ -156,10 +192,10 @@ mod tests {
     #[test]
     fn fstab_gets_one_line_and_keeps_the_others() {
         let old = "#x /mnt/a\\040b ext4\n/dev/sda /srv/ ext4 defaults";
-        let new = with_entry(old, "/mnt/a b", "/t").unwrap().unwrap();
+        let new = with_entry(old, "/mnt/a b", "/t", &["nosuid"]).unwrap().unwrap();
         assert!(new.starts_with(&format!("{old}\nquorumfs /mnt/a\\040b quorumfs token-file=/t,")));
-        assert_eq!(with_entry(&new, "/mnt/a b", "/t").unwrap(), None);
-        assert!(with_entry(&new, "/srv", "/t").is_err());
+        assert_eq!(with_entry(&new, "/mnt/a b", "/t", &["nosuid"]).unwrap(), None);
+        assert!(with_entry(&new, "/srv", "/t", &["nosuid"]).is_err());
     }
 
     #[test]

@@ -1,0 +1,135 @@
+//! Decides whether and when a crashed mount starts again.
+//!
+//! Invariants: by default, a mount that has lost something keeps failing, because a script could otherwise delete an original whose
+//! copy is gone. A mount that somebody has unmounted or replaced in the meantime never comes back.
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use nix::mount::MsFlags;
+use quorumfs_runtime::mount_table::{self, topmost};
+
+use crate::guard::Crash;
+use crate::mountpoint::{FILESYSTEM_TYPE, MountPoint};
+use crate::options::{KERNEL_FLAGS, MountRequest, NO_TIMEOUT, Restart};
+
+/// The pause before a restart. It doubles with each crash, until a process has lived for longer than the maximum.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// How often the mount table is checked during the pause.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The history of a mount's crashes.
+#[derive(Debug)]
+pub struct Restarts {
+    repair_command: String,
+    started: Instant,
+    pause: Duration,
+}
+
+impl Restarts {
+    /// Must be called before the process leaves its working directory.
+    pub fn new(mount_point: &MountPoint) -> Restarts {
+        Restarts {
+            repair_command: repair_command(mount_point.path()),
+            started: Instant::now(),
+            pause: Duration::ZERO,
+        }
+    }
+
+    /// Logs `crash`. If the mount is to start again, pauses and returns what to mount.
+    pub fn after(
+        &mut self,
+        crash: &Crash,
+        mut request: MountRequest,
+        mount_point: &MountPoint,
+    ) -> Option<(MountRequest, MountPoint)> {
+        let flags_if_mounted = || current_flags(mount_point.path(), crash.connection);
+        let lost = match &crash.lost[..] {
+            [] => "nothing was lost".to_owned(),
+            lost => format!("it had {}", lost.join(", ")),
+        };
+        tracing::error!(
+            "the mount process of {} has died; {lost}",
+            mount_point.path().display()
+        );
+        flags_if_mounted()?;
+        if let Some(obstacle) = obstacle(&request, crash) {
+            let command = &self.repair_command;
+            tracing::error!(
+                "the mount keeps failing, because {obstacle}. Stop its applications, then run `{command}`"
+            );
+            return None;
+        }
+        if self.started.elapsed() > PAUSE_MAX {
+            self.pause = Duration::ZERO;
+        }
+        self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+        tracing::warn!("restarting the mount in {} s", self.pause.as_secs());
+        self.started = Instant::now() + self.pause;
+        loop {
+            std::thread::sleep(POLL_INTERVAL);
+            request.options.flags = flags_if_mounted()?;
+            if Instant::now() >= self.started {
+                request.mount_timeout = NO_TIMEOUT;
+                return Some((request, mount_point.after_crash()));
+            }
+        }
+    }
+}
+
+fn obstacle(request: &MountRequest, crash: &Crash) -> Option<&'static str> {
+    match request.options.restart {
+        Restart::Never => Some("it has restart=never"),
+        Restart::Safe if !crash.lost.is_empty() => Some("applications might not notice the loss otherwise"),
+        // Whoever started the process has seen it exit, and may start another.
+        _ if request.foreground => Some("it ran with --foreground"),
+        _ if !nix::unistd::geteuid().is_root() => {
+            Some("only root can replace it without exposing the directory below")
+        }
+        _ => None,
+    }
+}
+
+/// Returns the flags of the mount, which a remount may have changed, if it is still the topmost one on `path`.
+fn current_flags(path: &Path, connection: u32) -> Option<MsFlags> {
+    let mounts = mount_table::read().ok()?;
+    let mount = topmost(&mounts, path)
+        .filter(|top| top.kind == FILESYSTEM_TYPE && top.device == format!("0:{connection}"))?;
+    let shown = KERNEL_FLAGS
+        .iter()
+        .filter(|(name, ..)| mount.option(name).is_some());
+    let mut flags = MsFlags::from_iter(shown.map(|(.., flag)| *flag));
+    // The table has no word for this one.
+    flags.set(
+        MsFlags::MS_STRICTATIME,
+        !flags.intersects(MsFlags::MS_RELATIME | MsFlags::MS_NOATIME),
+    );
+    Some(flags)
+}
+
+/// Returns a shell command that mounts on `path` as this process does.
+fn repair_command(path: &Path) -> String {
+    let words = Vec::from_iter(std::env::args_os().map(quoted));
+    let is_helper = words.first().is_some_and(|program| program.contains("/mount."));
+    let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+    let is_entry = |line: &str| {
+        !line.trim_start().starts_with('#') && line.split_whitespace().nth(1).map(Path::new) == Some(path)
+    };
+    if is_helper && nix::unistd::geteuid().is_root() && fstab.lines().any(is_entry) {
+        return format!("mount {}", quoted(path));
+    }
+    let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
+    format!("env -C {} {}", quoted(directory), words.join(" "))
+}
+
+fn quoted(word: impl AsRef<OsStr>) -> String {
+    let word = word.as_ref().to_string_lossy();
+    if !word.is_empty() && word.chars().all(|c| c.is_alphanumeric() || "/.,:=_-".contains(c)) {
+        word.into_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
+}

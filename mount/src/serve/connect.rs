@@ -1,0 +1,222 @@
+//! Connects to the cluster, resolves the root directory and builds the filesystem. This module never touches the mount point.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quorumfs_client::{Client, ClientOptions, DiskCache};
+use quorumfs_fs::{AtRisk, Cluster as _, Durability, Filesystem, FsOptions, Synchronous};
+use quorumfs_proto::command::AttributeChanges;
+use quorumfs_proto::query::EntryDetail;
+use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
+use quorumfs_runtime::Tasks;
+use quorumfs_runtime::tls::Certificates;
+use tokio::sync::mpsc;
+
+use super::error::ServeError;
+use crate::contact::Contact;
+use crate::fuse::FuseAdapter;
+use crate::mountpoint::MountPoint;
+use crate::options::{CACHE_BYTES_MAX, MountRequest};
+
+/// A filesystem that is ready to be served.
+pub(super) struct Connected {
+    pub(super) filesystem: Arc<Filesystem<Client>>,
+    pub(super) adapter: FuseAdapter<Client>,
+    /// Whether the token permits only reading.
+    pub(super) is_read_only: bool,
+}
+
+fn open_disk_cache(directory: &Path, bytes_max: Option<u64>) -> Result<DiskCache, ServeError> {
+    DiskCache::open(directory, bytes_max.unwrap_or(CACHE_BYTES_MAX)).map_err(|error| ServeError::DiskCache {
+        directory: directory.to_owned(),
+        error: match error.kind() {
+            io::ErrorKind::WouldBlock => io::Error::new(error.kind(), "another mount uses it"),
+            _ => error,
+        },
+    })
+}
+
+/// `waits` receives the reason if the cluster does not respond promptly.
+pub(super) async fn connect(
+    request: &MountRequest,
+    mount_point: &MountPoint,
+    contact: Contact,
+    address_file: Option<PathBuf>,
+    at_risk: &'static AtRisk,
+    waits: mpsc::UnboundedSender<String>,
+) -> Result<Connected, ServeError> {
+    let tasks = Arc::new(Tasks::default());
+    if let Some(tls) = &contact.tls {
+        tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
+    }
+    let disk_cache = match &request.options.cache_directory {
+        Some(path) => Some(Arc::new(open_disk_cache(path, request.options.cache_bytes)?)),
+        None => None,
+    };
+    let client = Client::connect(ClientOptions {
+        addresses: contact.addresses,
+        address_file,
+        description: description(mount_point),
+        call_timeout: request.options.call_timeout,
+        connect_timeout: request.mount_timeout,
+        waits: Some(waits),
+        tls: contact.tls,
+        token: contact.token,
+        disk_cache,
+        tasks: tasks.clone(),
+        ..ClientOptions::default()
+    })
+    .await
+    .map_err(ServeError::Connect)?;
+    let scope = client.scope();
+    let top = scope.map_or(InodeNumber::ROOT, |scope| scope.root);
+    // A deleted directory remains without links until every mount has released it.
+    if scope.is_some()
+        && matches!(
+            client.ask(Query::attributes(top)).await.map(|found| found.links),
+            Ok(0) | Err(FsError::Stale)
+        )
+    {
+        return Err(ServeError::ScopeDeleted);
+    }
+    let top = match &request.options.snapshot {
+        Some(name) => resolve_snapshot(&client, top, name).await?,
+        None => top,
+    };
+    let root = resolve_root(&client, top, &request.spec.subdirectory).await?;
+    let durability = choose_durability(&client, request).await;
+    let filesystem = Filesystem::with_leases(
+        client.clone(),
+        FsOptions {
+            at_risk: Some(at_risk),
+            ..filesystem_options(request, root, durability)
+        },
+        &tasks,
+    );
+
+    let mut adapter = FuseAdapter::new(
+        Arc::clone(&filesystem),
+        root,
+        request.options.kernel_cache,
+        tasks,
+        tokio::runtime::Handle::current(),
+    );
+    let (uid, gid) = (request.options.uid, request.options.gid);
+    match scope.and_then(|scope| scope.owner) {
+        Some(owner) => adapter.map_owner(owner, uid, gid),
+        None if uid.or(gid).is_some() => return Err(ServeError::NoFixedOwner),
+        None => {}
+    }
+    let (counted, statistics) = (Arc::downgrade(&filesystem), Arc::clone(&adapter.statistics));
+    client.set_statistics_source(move || {
+        let filesystem = counted.upgrade();
+        let filesystem = filesystem.as_ref();
+        statistics.report(
+            filesystem.map_or_else(Default::default, |fs| fs.cache_statistics()),
+            filesystem.map_or(0, |fs| fs.dirty_bytes()),
+        )
+    });
+    Ok(Connected {
+        filesystem,
+        adapter,
+        is_read_only: scope.is_some_and(|scope| scope.is_read_only),
+    })
+}
+
+/// Gives the root directory to this user if it is empty and owned by root. Otherwise only root could use a new filesystem.
+/// This grants nothing new: the cluster trusts every mount to check permissions itself.
+pub(super) async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsError> {
+    let handle = fs.directories().open_directory(InodeNumber::ROOT).await?;
+    let entries = fs
+        .directories()
+        .read_directory(handle, 0, EntryDetail::Name, 4096)
+        .await?;
+    fs.directories().release_directory(handle)?;
+    let is_empty = entries
+        .iter()
+        .all(|entry| entry.name == "." || entry.name == "..");
+    if is_empty && fs.attributes(InodeNumber::ROOT, None).await?.uid == 0 {
+        let changes = AttributeChanges {
+            uid: Some(nix::unistd::geteuid().into()),
+            gid: Some(nix::unistd::getegid().into()),
+            ..AttributeChanges::default()
+        };
+        fs.set_attributes(InodeNumber::ROOT, None, changes).await?;
+    }
+    Ok(())
+}
+
+/// Returns the description of this mount that administrators see in the list of sessions.
+fn description(mount_point: &MountPoint) -> String {
+    let host = nix::sys::utsname::uname().map(|names| names.nodename().to_string_lossy().into_owned());
+    let host = host.unwrap_or_else(|_| "unknown host".to_owned());
+    let process = std::process::id();
+    format!(
+        "mount on {host}:{} (version {}, process {process})",
+        mount_point.path().display(),
+        env!("CARGO_PKG_VERSION")
+    )
+}
+
+/// Returns the directory `top` as it is in the snapshot `name`.
+async fn resolve_snapshot(client: &Client, top: InodeNumber, name: &Name) -> Result<InodeNumber, ServeError> {
+    let list = top.in_snapshot(SnapshotId::LIST);
+    let found = client.ask(Query::lookup(list, name.clone())).await;
+    found
+        .map(|root| root.inode)
+        .map_err(|error| ServeError::Snapshot(name.clone(), error))
+}
+
+/// Returns the inode of the mounted subdirectory of `top`.
+async fn resolve_root(client: &Client, top: InodeNumber, path: &[Name]) -> Result<InodeNumber, ServeError> {
+    if path.is_empty() {
+        return Ok(top);
+    }
+    let resolved = match client.ask(Query::resolve(top, path.to_vec())).await {
+        Ok(attributes) if attributes.kind == FileKind::Directory => Ok(attributes.inode),
+        Ok(_) => Err(FsError::NotDirectory),
+        Err(error) => Err(error),
+    };
+    resolved.map_err(|error| ServeError::Subdirectory {
+        path: path.iter().map(Name::to_string).collect::<Vec<_>>().join("/"),
+        error,
+    })
+}
+
+/// Returns the durability of the mount and logs it. `sync` and `dirsync` override `durability=fsync`.
+async fn choose_durability(client: &Client, request: &MountRequest) -> Durability {
+    let (durability, reason) = match (request.synchronous(), request.options.durability) {
+        (Synchronous::Everything, _) => (
+            Durability::Close,
+            ", sync: every change and write is durable on return",
+        ),
+        (Synchronous::Directories, _) => (
+            Durability::Close,
+            ", dirsync: every change of a directory is durable on return",
+        ),
+        (Synchronous::Nothing, Some(chosen)) => (chosen, ""),
+        // Older nodes do not have this setting. If the query fails, use the safer mode.
+        (Synchronous::Nothing, None) => (
+            client.ask(Query::durability()).await.unwrap_or(Durability::Close),
+            "",
+        ),
+    };
+    tracing::info!("durability={durability}{reason}");
+    durability
+}
+
+fn filesystem_options(request: &MountRequest, root: InodeNumber, durability: Durability) -> FsOptions {
+    FsOptions {
+        call_timeout: request.options.call_timeout,
+        durability,
+        synchronous: request.synchronous(),
+        // A remount can change `ro` and `noatime`, so the kernel and the adapter apply these options instead.
+        access_times: true,
+        root,
+        snapshots_name: request.options.snapshots_name.clone(),
+        manages_snapshots: request.options.manages_snapshots,
+        ..FsOptions::default()
+    }
+}

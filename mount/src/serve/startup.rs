@@ -1,0 +1,219 @@
+//! Brings a mount into service.
+//!
+//! Normally nothing is mounted until the cluster has responded. A mount with `mount-timeout=none`, or one that replaces a dead mount,
+//! is made first instead, and applications wait in it.
+//!
+//! Invariant: a failure removes the mount only if the command reports that failure and the directory was bare before. Otherwise the
+//! mount stays and fails every call.
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::TryFutureExt as _;
+use nix::mount::MsFlags;
+use quorumfs_client::Client;
+use quorumfs_fs::{AccessTime, Filesystem};
+use tokio::sync::{mpsc, oneshot};
+
+use super::connect::{Connected, claim_root, connect};
+use super::error::ServeError;
+use crate::contact::Contact;
+use crate::daemon::{Readiness, Report};
+use crate::fuse::KernelSession;
+use crate::guard::Guard;
+use crate::mountpoint::{BareDirectory, MountPoint, Mounted, Urgency};
+use crate::options::{Access, MountRequest, NO_TIMEOUT};
+
+/// With `mount-timeout=none`, the command returns after this time. It is long enough for a running cluster to refuse the mount.
+const FOREGROUND_WAIT: Duration = Duration::from_secs(5);
+
+/// A mount whose requests reach the filesystem.
+pub(super) struct Started {
+    pub(super) filesystem: Arc<Filesystem<Client>>,
+    pub(super) mounted: Mounted,
+    /// Resolves when the kernel has released the mount.
+    pub(super) ended: oneshot::Receiver<io::Result<()>>,
+}
+
+struct Startup<'a> {
+    request: &'a MountRequest,
+    mount_point: &'a MountPoint,
+    guard: &'a Guard,
+    /// The mount, as soon as it exists.
+    mounted: Option<Mounted>,
+}
+
+/// Connects, mounts and reports that the mount is ready. Returns `None` if the mount was reported as ready, but was stopped or
+/// unmounted before the cluster responded.
+pub(super) async fn start(
+    request: &MountRequest,
+    mount_point: &MountPoint,
+    contact: Contact,
+    guard: &Guard,
+    readiness: &mut Readiness,
+    stop: &mut mpsc::Receiver<()>,
+) -> Result<Option<Started>, ServeError> {
+    let mut startup = Startup {
+        request,
+        mount_point,
+        guard,
+        mounted: None,
+    };
+    let (waits, mut waited_for) = mpsc::unbounded_channel();
+    let mut is_reported = false;
+    let result = {
+        let mut starting = pin!(startup.run(contact, waits));
+        let mut patience = pin!(tokio::time::sleep(FOREGROUND_WAIT));
+        loop {
+            tokio::select! {
+                // The first poll of `starting` makes the mount that is reported below.
+                biased;
+                result = &mut starting => break result,
+                _ = stop.recv() => break Err(ServeError::Interrupted),
+                Some(reason) = waited_for.recv() => {
+                    tracing::warn!(reason, "waiting for the cluster");
+                    readiness.report(&Report::Waiting { reason });
+                }
+                () = &mut patience, if request.mount_timeout == NO_TIMEOUT && !is_reported => {
+                    tracing::warn!(directory = %mount_point.path().display(), "applications wait until the cluster responds");
+                    readiness.report(&Report::Ready);
+                    is_reported = true;
+                }
+            }
+        }
+    };
+    let error = match result {
+        Ok(started) => {
+            tracing::info!(source = request.source, directory = %mount_point.path().display(), "mounted");
+            guard.begin_service();
+            readiness.report(&Report::Ready);
+            return Ok(Some(started));
+        }
+        Err(error) => error,
+    };
+    let is_stopped = matches!(error, ServeError::Interrupted) && request.mount_timeout == NO_TIMEOUT;
+    let must_stay = !is_stopped && (is_reported || mount_point.has_dead_mount());
+    if !must_stay
+        && let Some(mounted) = startup.mounted
+        && let Err(error) = mounted.unmount(Urgency::Detach)
+    {
+        tracing::error!(%error, "cannot remove a mount that is not served: unmount it with umount -l");
+    }
+    if is_stopped && is_reported {
+        Ok(None)
+    } else {
+        Err(error)
+    }
+}
+
+impl Startup<'_> {
+    async fn run(
+        &mut self,
+        contact: Contact,
+        waits: mpsc::UnboundedSender<String>,
+    ) -> Result<Started, ServeError> {
+        let (request, mount_point) = (self.request, self.mount_point);
+        let is_permanent = request.mount_timeout == NO_TIMEOUT;
+        // These two access the local disk, which must happen before the mount can be in the way.
+        let address_file = contact.address_file(mount_point.path());
+        let bare = is_permanent
+            .then(|| BareDirectory::open(mount_point.path()))
+            .flatten();
+        let connecting = connect(
+            request,
+            mount_point,
+            contact,
+            address_file,
+            self.guard.at_risk(),
+            waits,
+        );
+        let (connected, mounted, session);
+        if is_permanent || mount_point.has_dead_mount() {
+            (mounted, session) = self.mount(request.options.flags)?;
+            if is_permanent {
+                self.guard.begin_service();
+            }
+            let held = session.hold_calls(request.options.call_timeout, connecting).await;
+            connected = held
+                .map_err(ServeError::system("serve the mount"))?
+                .ok_or(ServeError::Interrupted)??;
+            if connected.is_read_only
+                && let Err(error) = mounted.set_flags(self.flags(&connected))
+            {
+                tracing::info!(%error, "the mount does not show as read-only, but the cluster rejects its changes");
+            }
+        } else {
+            connected = connecting.await?;
+            (mounted, session) = self.mount(self.flags(&connected))?;
+        }
+        // The root is claimed before the kernel can cache its owner.
+        if request.options.claims_root && !request.options.flags.contains(MsFlags::MS_RDONLY) {
+            claim_root(&connected.filesystem)
+                .await
+                .map_err(ServeError::ClaimRoot)?;
+        }
+        if let Some(Err(error)) = bare.map(BareDirectory::make_immutable) {
+            tracing::warn!(%error, "cannot make the directory below the mount immutable; it is writable while nothing is mounted");
+        }
+        self.serve(connected, mounted, session)
+    }
+
+    fn flags(&self, connected: &Connected) -> MsFlags {
+        let mut flags = self.request.options.flags;
+        if connected.is_read_only {
+            flags |= MsFlags::MS_RDONLY;
+        }
+        flags
+    }
+
+    /// Mounts. From here on, accesses to the directory wait for this process.
+    fn mount(&mut self, flags: MsFlags) -> Result<(Mounted, KernelSession<Client>), ServeError> {
+        let default = if nix::unistd::geteuid().is_root() {
+            Access::Everyone
+        } else {
+            Access::Owner
+        };
+        let access = self.request.options.access.unwrap_or(default);
+        let (mounted, device) = self.mount_point.mount(&self.request.source, flags, access)?;
+        self.mounted = Some(mounted.clone());
+        if let Some(Err(error)) = mounted
+            .connection()
+            .map(|connection| self.guard.watch(connection))
+        {
+            tracing::warn!(%error, "the guard process has ended; applications may hang if this process is killed");
+        }
+        let session = KernelSession::open(device, access).map_err(ServeError::system("serve the mount"))?;
+        Ok((mounted, session))
+    }
+
+    fn serve(
+        &self,
+        connected: Connected,
+        mounted: Mounted,
+        session: KernelSession<Client>,
+    ) -> Result<Started, ServeError> {
+        let (flags, access_time) = (self.flags(&connected), Arc::clone(&connected.adapter.access_time));
+        if flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME) {
+            *access_time.lock() = AccessTime::Never;
+        } else if flags.contains(MsFlags::MS_STRICTATIME) {
+            *access_time.lock() = AccessTime::Strict;
+        }
+        let ended = session
+            .serve(connected.adapter)
+            .map_err(ServeError::system("serve the mount"))?;
+        let following = mounted.clone().follow_remounts(access_time);
+        quorumfs_runtime::spawn(following.inspect_err(|error| {
+            tracing::warn!(%error, "cannot watch the mount table; a remount will not affect access times");
+        }));
+        if let Err(error) = mounted.raise_read_ahead() {
+            tracing::info!(%error, "cannot raise the kernel's readahead; using its default");
+        }
+        Ok(Started {
+            filesystem: connected.filesystem,
+            mounted,
+            ended,
+        })
+    }
+}
