@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{SigHandler, Signal};
 use quorumfs_node::server::{self, Listeners, StartAgain};
 use quorumfs_node_core::config::{Config, ConfigError, RecoverSettings, Settings};
 use quorumfs_node_core::logging::Limited;
@@ -50,6 +51,8 @@ fn keep_free_memory_longer() {
 
 fn main() -> ExitCode {
     keep_free_memory_longer();
+    // After a restart through /proc/self/exe, ps(1) and the journal would call the process "exe".
+    let _ = nix::sys::prctl::set_name(c"quorumfs-node");
     private_files::keep_new_files_private();
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
     if arguments.get(1).is_some_and(|first| first == RECOVER) {
@@ -81,7 +84,7 @@ fn main() -> ExitCode {
             error!("{again:#}");
             // Re-execute in the same process, so that no service manager is needed. The exec closes all open files.
             let mut command = std::process::Command::new("/proc/self/exe");
-            let failed = command.args(std::env::args_os().skip(1)).exec();
+            let failed = command.arg0(&arguments[0]).args(&arguments[1..]).exec();
             error!(%failed, "cannot restart");
             ExitCode::FAILURE
         }
@@ -99,6 +102,9 @@ fn main() -> ExitCode {
 
 /// Reads the settings, and waits until their names resolve and this machine has their addresses.
 fn wait_for_network(arguments: &[OsString]) -> Result<Config, ConfigError> {
+    // SIGHUP does not end a running node either.
+    // SAFETY: no handler is installed.
+    let _ = unsafe { nix::sys::signal::signal(Signal::SIGHUP, SigHandler::SigIgn) };
     let mut reported = String::new();
     loop {
         let reason = match parse::<Settings>(arguments.to_vec()).resolve() {
@@ -223,7 +229,8 @@ fn raise_open_files_limit() {
 }
 
 async fn run_until_told(config: Config) -> anyhow::Result<()> {
-    let listeners = Listeners::bind(&config).await?;
+    let (files_max, _) = getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the limit of open files")?;
+    let listeners = Listeners::bind(&config).await?.within(files_max);
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let mut hangup = signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?;

@@ -33,7 +33,15 @@ impl FatalError {
 
     /// Whether the node is intact and only has to start again.
     pub fn is_over_after_start(&self) -> bool {
-        self.source.is::<Rebuild>()
+        self.source.is::<Rebuild>() || self.lacks_descriptors()
+    }
+
+    /// Whether the process or the machine has too many open files. The stores and openraft pass on the cause only as text.
+    fn lacks_descriptors(&self) -> bool {
+        let text = self.source.to_string();
+        [libc::EMFILE, libc::ENFILE]
+            .into_iter()
+            .any(|errno| text.contains(&std::io::Error::from_raw_os_error(errno).to_string()))
     }
 }
 
@@ -44,7 +52,11 @@ pub struct Rebuild(pub String);
 
 impl fmt::Display for FatalError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot {}: {}", self.doing, self.source)
+        write!(f, "cannot {}: {}", self.doing, self.source)?;
+        if self.lacks_descriptors() {
+            f.write_str("; raise the limit of open files (LimitNOFILE, or the sysctl fs.file-max)")?;
+        }
+        Ok(())
     }
 }
 

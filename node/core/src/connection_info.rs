@@ -4,6 +4,8 @@
 //! who can send Raft messages can overwrite the log. A client without a certificate has no role, and loses its connection unless it
 //! soon presents a valid mount token.
 
+mod slots;
+
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,14 +21,15 @@ use parking_lot::Mutex;
 use quorumfs_flow::{Activity, Watched};
 use rustls::pki_types::pem::PemObject as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_rustls::server::TlsStream;
-use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::CertificateDer;
 use tonic::transport::server::{Connected, TlsConnectInfo};
 use tonic::{Extensions, Request, Status};
 use tracing::warn;
 
+use self::slots::{NEWCOMERS_MAX, Slot, Slots, User};
 use crate::logging::RecentMessages;
 use quorumfs_runtime::tls::{Certificates, IdentityFiles, Port, uris_of};
 use quorumfs_wire::calls::{ProgressReport, Reports, wants_notices};
@@ -36,15 +39,14 @@ const NODE_URI: &str = "quorumfs:node";
 /// The URI in the certificate of an administrator.
 const ADMINISTRATOR_URI: &str = "quorumfs:admin";
 
-/// Maximum time for a TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time for a TLS handshake, in which either side may be short of CPU time. Stalled ones make way for new ones sooner.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A connection is closed, and its resources are freed, after this much silence. The server pings idle clients every five seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Time within which a client without a certificate must present a valid mount token.
 const ANONYMOUS_TIME_MAX: Duration = Duration::from_secs(15);
-/// Maximum number of concurrent handshakes; further connections wait. The limit is high so that stalled handshakes do not lock out
-/// nodes and mounts.
-const HANDSHAKES_MAX: usize = 4096;
+/// Delay after a failed accept, for example without free file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The role that a certificate grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +95,7 @@ pub struct Connection {
     ended: Arc<AtomicBool>,
     has_token: Arc<AtomicBool>,
     arrivals: Activity,
+    slot: Arc<Slot>,
 }
 
 impl Connection {
@@ -109,6 +112,7 @@ impl Connection {
     /// Records that the client has presented a valid mount token.
     pub fn note_token(&self) {
         self.has_token.store(true, Ordering::Relaxed);
+        self.slot.note_user(User::Client);
     }
 
     /// Whether both are the same connection.
@@ -131,6 +135,7 @@ impl Connection {
         Connection {
             peer: None,
             ended,
+            slot: Slots::new(1).admit(Activity::default()),
             has_token: Arc::default(),
             arrivals: Activity::default(),
         }
@@ -168,6 +173,7 @@ pub fn role_of_client(extensions: &Extensions) -> Option<Role> {
 /// Rejects a TLS request unless the client has a node certificate.
 pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     if role_of_client(request.extensions()) == Some(Role::Node) {
+        note_user(&request, User::Peer);
         Ok(request)
     } else {
         Err(Status::permission_denied(format!(
@@ -176,23 +182,62 @@ pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     }
 }
 
-/// The connections that arrive at `listener`.
-pub fn incoming(listener: TcpListener) -> impl Stream<Item = io::Result<Incoming>> {
-    TcpListenerStream::new(listener).map(|accepted| {
-        let stream = accepted?;
-        let connection = Connection {
-            peer: stream.peer_addr().ok(),
-            ended: Arc::default(),
-            has_token: Arc::default(),
-            arrivals: Activity::default(),
-        };
-        let stream = Watched::new(stream, SILENCE_MAX, connection.arrivals.clone());
-        Ok(Incoming {
-            stream,
-            connection,
-            token_due: None,
-        })
-    })
+/// Protects the connection of a client with a role from eviction by anonymous ones. Rejects nothing.
+pub fn note_client(request: Request<()>) -> Result<Request<()>, Status> {
+    if role_of_client(request.extensions()).is_some() {
+        note_user(&request, User::Client);
+    }
+    Ok(request)
+}
+
+fn note_user(request: &Request<()>, user: User) {
+    if let Some(connection) = connection_of(request.extensions()) {
+        connection.slot.note_user(user);
+    }
+}
+
+/// The connections that arrive at `listener`, of which at most `connections_max` stay open.
+pub fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<Item = io::Result<Incoming>> {
+    futures::stream::unfold(
+        (listener, Slots::new(connections_max)),
+        |(listener, slots)| async move {
+            let socket = slots.socket().await;
+            let stream = accept(&listener).await;
+            let arrivals = Activity::default();
+            let connection = Connection {
+                peer: stream.peer_addr().ok(),
+                ended: Arc::default(),
+                has_token: Arc::default(),
+                arrivals: arrivals.clone(),
+                slot: slots.admit(arrivals.clone()),
+            };
+            let incoming = Incoming {
+                stream: Watched::new(stream, SILENCE_MAX, arrivals),
+                connection,
+                token_due: None,
+                _socket: socket,
+            };
+            Some((Ok(incoming), (listener, slots)))
+        },
+    )
+    .boxed()
+}
+
+/// Waits for a connection. No failure is permanent, and tonic would retry without a pause.
+async fn accept(listener: &TcpListener) -> TcpStream {
+    let mut failures = RecentMessages::default();
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+            Err(error) => {
+                if failures.is_new(&error.to_string()) {
+                    warn!(%error, "cannot accept gRPC connections");
+                }
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
 }
 
 /// Performs the TLS handshakes of `incoming` concurrently. Failures are logged, at most once a minute per peer and reason, because
@@ -232,7 +277,7 @@ pub fn protected(
     };
     incoming
         .map(accept)
-        .buffer_unordered(HANDSHAKES_MAX)
+        .buffer_unordered(NEWCOMERS_MAX + 1)
         .filter_map(std::future::ready)
 }
 
@@ -243,6 +288,13 @@ pub struct Incoming {
     connection: Connection,
     /// The deadline for a client without a certificate. It needs no timer, because the replies to pings cause reads.
     token_due: Option<Instant>,
+    _socket: OwnedSemaphorePermit,
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        self.connection.slot.release();
+    }
 }
 
 impl Incoming {
@@ -274,6 +326,7 @@ impl AsyncRead for Incoming {
         {
             return Poll::Ready(Err(io::ErrorKind::PermissionDenied.into()));
         }
+        self.connection.slot.check(context)?;
         let (before, room) = (buffer.filled().len(), buffer.remaining());
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         match &read {
@@ -297,6 +350,7 @@ impl AsyncWrite for Incoming {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.connection.slot.check(context)?;
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
         Poll::Ready(written.inspect_err(|error| self.note(error)))
     }
@@ -318,13 +372,12 @@ impl AsyncWrite for Incoming {
 mod tests {
     use super::*;
     use tokio::io::AsyncReadExt as _;
-    use tokio::net::TcpStream;
 
     #[tokio::test]
     async fn a_connection_that_its_other_end_closes_is_noted() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut arriving = Box::pin(incoming(listener));
+        let mut arriving = Box::pin(incoming(listener, 4));
         let client = TcpStream::connect(address).await.unwrap();
         let own = client.local_addr().unwrap().to_string();
         let mut accepted = arriving.next().await.unwrap().unwrap();
@@ -341,7 +394,7 @@ mod tests {
     async fn a_connection_without_a_certificate_lasts_only_with_a_token() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         drop(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
-        let mut accepted = Box::pin(incoming(listener)).next().await.unwrap().unwrap();
+        let mut accepted = Box::pin(incoming(listener, 4)).next().await.unwrap().unwrap();
         accepted.token_due = Some(Instant::now());
         assert!(accepted.read(&mut [0; 8]).await.is_err());
         accepted.connect_info().note_token();

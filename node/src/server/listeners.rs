@@ -1,6 +1,8 @@
 //! The node's listeners: gRPC for nodes and mounts, optionally S3, and HTTP for all other clients.
 //!
 //! All start before the node knows its cluster, and report that the node is starting until then.
+//!
+//! Invariant: their connections together get half of the file descriptors. The rest is for storage and outgoing connections.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -27,7 +29,7 @@ use crate::api::http::metrics::{with_request_metrics, with_s3_metrics};
 use crate::api::http::stopping::until_stopping;
 use crate::api::http::{admin, aliases, pages, status};
 use quorumfs_node_core::config::Config;
-use quorumfs_node_core::connection_info::{incoming, only_from_nodes, protected, role_of};
+use quorumfs_node_core::connection_info::{incoming, note_client, only_from_nodes, protected, role_of};
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::connections::{self, Limits, Tls};
 use quorumfs_node_gateway::files::error::ApiError;
@@ -45,14 +47,44 @@ const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// does not soon follow the last byte. A buffer that grew automatically would accept whole parts long before a slow cluster stores them.
 const S3_RECEIVE_BUFFER_BYTES: usize = 192 << 10;
 
+/// The number of connections of a port that no limit of open files restricts.
+const CONNECTIONS_MAX: usize = 1 << 20;
+
 /// The open ports of a node.
 pub struct Listeners {
-    pub(super) grpc: TcpListener,
-    pub(super) http: TcpListener,
-    pub(super) s3: Option<TcpListener>,
+    pub(super) grpc: Port,
+    pub(super) http: Port,
+    pub(super) s3: Option<Port>,
+}
+
+/// An open port and its share of the file descriptors.
+pub struct Port {
+    listener: TcpListener,
+    connections_max: usize,
+}
+
+impl From<TcpListener> for Port {
+    fn from(listener: TcpListener) -> Port {
+        Port {
+            listener,
+            connections_max: CONNECTIONS_MAX,
+        }
+    }
 }
 
 impl Listeners {
+    /// Fits the connections into a process that runs only this node and may open `files_max` files. Each port has a fixed share, so
+    /// that HTTP clients cannot displace peers and mounts.
+    pub fn within(mut self, files_max: u64) -> Listeners {
+        let quarter = (files_max / 4).clamp(4, CONNECTIONS_MAX as u64) as usize;
+        self.grpc.connections_max = quarter;
+        self.http.connections_max = quarter;
+        if let Some(s3) = &mut self.s3 {
+            (self.http.connections_max, s3.connections_max) = (quarter / 2, quarter / 2);
+        }
+        self
+    }
+
     /// Returns an address in `config` that this machine does not have, as before DHCP has assigned it.
     pub fn missing_address(config: &Config) -> Option<IpAddr> {
         let s3 = config.s3.iter().map(|s3| s3.listen);
@@ -80,17 +112,18 @@ impl Listeners {
     }
 }
 
-async fn bind(address: SocketAddr, what: &str) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address)
+async fn bind(address: SocketAddr, what: &str) -> anyhow::Result<Port> {
+    let listener = TcpListener::bind(address)
         .await
-        .with_context(|| format!("cannot listen for {what} on {address}"))
+        .with_context(|| format!("cannot listen for {what} on {address}"))?;
+    Ok(listener.into())
 }
 
-async fn bind_s3(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    let listener = bind(address, "S3").await?;
-    setsockopt(&listener, sockopt::RcvBuf, &S3_RECEIVE_BUFFER_BYTES)
+async fn bind_s3(address: SocketAddr) -> anyhow::Result<Port> {
+    let port = bind(address, "S3").await?;
+    setsockopt(&port.listener, sockopt::RcvBuf, &S3_RECEIVE_BUFFER_BYTES)
         .context("cannot set the receive buffer of the S3 port")?;
-    Ok(listener)
+    Ok(port)
 }
 
 /// Serves nodes and mounts until `stopped` is true.
@@ -98,7 +131,7 @@ pub async fn serve_grpc(
     config: Config,
     tls: Option<Arc<Certificates>>,
     node: Arc<Node>,
-    listener: TcpListener,
+    port: Port,
     stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     let mut server = Server::builder()
@@ -116,7 +149,8 @@ pub async fn serve_grpc(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let peer = InterceptedService::new(peer, only_from_nodes);
-    let incoming = incoming(listener);
+    let filesystem = InterceptedService::new(filesystem, note_client);
+    let incoming = incoming(port.listener, port.connections_max);
     let stop = becomes_true(stopped);
     let router = server.add_service(filesystem).add_service(peer);
     match tls {
@@ -134,13 +168,13 @@ pub async fn serve_http(
     config: Config,
     tls: Option<Arc<Certificates>>,
     node: Arc<Node>,
-    (listener, s3_listener): (TcpListener, Option<TcpListener>),
+    (port, s3_port): (Port, Option<Port>),
     client: watch::Receiver<ClientHandle>,
     stopping: watch::Receiver<bool>,
     stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     let tls = tls.map(https);
-    let limits = Limits::default();
+    let limits = Limits::within(port.connections_max);
     let (for_status, for_level, for_purge) = (node.clone(), node.clone(), node.clone());
     let scheme = if tls.is_some() { "https" } else { "http" };
     let urls = admin::Urls {
@@ -194,9 +228,10 @@ pub async fn serve_http(
     }
     let router = with_request_metrics(until_stopping::<ApiError>(router, stopping.clone()), &node);
     let stop = becomes_true(stopped.clone());
-    let http = connections::serve_isolated(listener, tls.clone(), router, "/healthz", limits, stop);
+    let http = connections::serve_isolated(port.listener, tls.clone(), router, "/healthz", limits, stop);
     let s3 = async move {
-        if let (Some(listener), Some(s3)) = (s3_listener, config.s3) {
+        if let (Some(port), Some(s3)) = (s3_port, config.s3) {
+            let limits = Limits::within(port.connections_max);
             let router = gateway.s3(S3Options {
                 credentials: authorizer,
                 address: s3.address,
@@ -204,7 +239,7 @@ pub async fn serve_http(
             });
             let router = with_s3_metrics(until_stopping::<S3Error>(router, stopping), &node);
             // This port has no liveness probe to isolate, so its requests need not change threads.
-            connections::serve(listener, tls, router, limits, becomes_true(stopped)).await;
+            connections::serve(port.listener, tls, router, limits, becomes_true(stopped)).await;
         }
         std::io::Result::Ok(())
     };

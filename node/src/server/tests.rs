@@ -109,7 +109,11 @@ async fn p7_every_loop_that_panics_is_named_and_at_work_again() {
     };
     let node = tokio::spawn(serve_with(
         config,
-        Listeners { grpc, http, s3: None },
+        Listeners {
+            grpc: grpc.into(),
+            http: http.into(),
+            s3: None,
+        },
         tasks.clone(),
         Box::pin(shutdown),
     ));
@@ -177,7 +181,11 @@ async fn reports_have_both_the_standard_and_the_released_names() {
     let shutdown = Box::pin(async { stopped.await.unwrap() });
     let node = tokio::spawn(serve_with(
         config,
-        Listeners { grpc, http, s3: None },
+        Listeners {
+            grpc: grpc.into(),
+            http: http.into(),
+            s3: None,
+        },
         Arc::default(),
         shutdown,
     ));

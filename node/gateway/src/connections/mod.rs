@@ -83,6 +83,18 @@ impl Default for Limits {
     }
 }
 
+impl Limits {
+    /// Returns the default limits, reduced if the port may use only this many file `descriptors`.
+    pub fn within(descriptors: usize) -> Limits {
+        let usual = Limits::default();
+        Limits {
+            connections_max: usual.connections_max.min(descriptors),
+            per_client_max: usual.per_client_max.min(descriptors / 2),
+            ..usual
+        }
+    }
+}
+
 /// Serves `router` on `listener`, over HTTPS if `tls` is given. Returns once `stop` has completed and the requests in progress have
 /// ended.
 pub async fn serve(
@@ -104,7 +116,8 @@ pub async fn serve(
         let accepted = tokio::select! {
             () = &mut stop => break,
             Some(_) = connections.join_next() => continue,
-            accepted = listener.accept() => accepted,
+            // An evicted connection keeps its descriptor until its task has ended.
+            accepted = listener.accept(), if connections.len() <= limits.connections_max => accepted,
         };
         match accepted {
             Ok((stream, address)) => match slots.admit(address.ip()) {
