@@ -39,8 +39,6 @@ use crate::sources::{self, Health};
 const ATTEMPT_SILENCE_MS_MAX: u64 = 2_000;
 /// Maximum time for a response while the node keeps responding to later requests.
 const ATTEMPT_MS_MAX: u64 = 10_000;
-/// Maximum time for a failed node to respond to a probe.
-const PROBE_TIMEOUT_MS: u64 = 1_000;
 /// Time for which replicas that are missing or corrupt are tolerated while other nodes cannot be reached: enough for a restart,
 /// and for a repair from another replica.
 const RETRY_MS_MAX: u64 = 5_000;
@@ -320,12 +318,25 @@ impl NodeReader {
         let connector = cluster.connector();
         let (at, connect) = (address.to_string(), connector.clone());
         let arrivals = cluster.read_progress.part();
+        // A read soon gives up on a slow node. The next one continues its handshake, which might otherwise never end.
+        let unfinished = Arc::new(Mutex::new(None::<(_, Instant)>));
         let calls = NodeCalls::new(LIMITS, arrivals.clone(), move |requests| {
-            let client = connect.watched_client(&at, Purpose::Bulk, arrivals.clone());
+            let (now, unfinished) = (Instant::now(), unfinished.clone());
+            let earlier = unfinished.lock().take().filter(|(_, expiry)| now < *expiry);
+            let connection = match earlier {
+                Some(earlier) => Ok(earlier),
+                None => connect
+                    .watched_client(&at, Purpose::Bulk, arrivals.clone())
+                    .map(|client| (client, now + Duration::from_millis(ATTEMPT_MS_MAX))),
+            };
             let request = connect.with_token(Request::new(requests));
             async move {
-                let mut client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
-                client.get_chunks(request).await
+                let (mut client, expiry) =
+                    connection.map_err(|error| Status::invalid_argument(error.to_string()))?;
+                *unfinished.lock() = Some((client.clone(), expiry));
+                let opened = client.get_chunks(request).await;
+                *unfinished.lock() = None;
+                opened
             }
         });
         Arc::new(NodeReader {
@@ -465,7 +476,7 @@ impl NodeReader {
         quorumfs_runtime::spawn(async move {
             let back = match reader.connector.client(&reader.address, Purpose::Control) {
                 Ok(mut client) => {
-                    let limit = Duration::from_millis(PROBE_TIMEOUT_MS);
+                    let limit = Duration::from_millis(ATTEMPT_MS_MAX);
                     let request = reader.connector.with_token(Request::new(DiscoverRequest {}));
                     let answer = timeout(limit, client.discover(request)).await;
                     matches!(answer, Ok(Ok(_)))

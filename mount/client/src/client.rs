@@ -98,6 +98,9 @@ impl Client {
         let closing = CancellationToken::new();
         let guard = closing.clone().drop_guard();
         let cluster = Cluster::new(options.addresses, connector, closing.clone());
+        if let Some(id) = options.cluster {
+            cluster.nodes(|nodes| nodes.pin(id));
+        }
         if let Some(path) = &options.address_file {
             cluster.nodes(|nodes| crate::remembered::recall(path, nodes));
         }

@@ -33,6 +33,8 @@ use crate::retired::{RetiredSockets, Socket};
 /// node or a cut cable.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// The longest round trip with which pings keep a connection open.
+const ROUND_TRIP_MAX: Duration = SILENCE_MAX.saturating_sub(PING_INTERVAL);
 /// Maximum number of remembered local addresses. The newest alone is not enough, because an abandoned connection attempt may
 /// complete after the attempt that replaced it.
 const LOCAL_ADDRESSES_MAX: usize = 8;
@@ -142,14 +144,20 @@ impl Connector {
             async move {
                 let host = uri.host().unwrap_or_default();
                 let default_port = if tls.is_some() { 443 } else { 80 };
-                let stream = quorumfs_flow::connect(host, uri.port_u16().unwrap_or(default_port)).await?;
+                let port = uri.port_u16().unwrap_or(default_port);
+                let stream = quorumfs_flow::connect_within(host, port, ROUND_TRIP_MAX).await?;
+                let address = stream.peer_addr()?.ip();
                 if purpose == Purpose::Calls {
                     let mut local = local.lock();
                     local.push_front(stream.local_addr()?);
                     local.truncate(LOCAL_ADDRESSES_MAX);
                 }
                 let socket = |stream| Socket::new(stream, (purpose == Purpose::Calls).then_some(retired));
-                let stream = Watched::wrapping(stream, socket, SILENCE_MAX, arrivals);
+                let mut stream = Watched::wrapping(stream, socket, SILENCE_MAX, arrivals);
+                // Discovery must hear from the node that a new connection to the same name would reach.
+                if purpose == Purpose::Control {
+                    stream = stream.for_host(host, address);
+                }
                 std::io::Result::Ok(TokioIo::new(match tls {
                     Some(tls) => Either::Left(tls.connect(host, stream).await?),
                     None => Either::Right(stream),

@@ -34,8 +34,6 @@ const CHECK_INTERVAL_MS: u64 = 150;
 const SILENCE_MS_MAX: u64 = 600;
 /// Silence after which a new stream is opened even if no node names another leader.
 const SILENCE_BREAK_MS: u64 = 10_000;
-/// Time for a node to accept a stream; a stopped process still accepts TCP connections.
-const OPEN_TIMEOUT_MS: u64 = 1_500;
 /// A stream that ends sooner counts as failed, even if responses arrived on it.
 const STREAM_LIFETIME_MS_MIN: u64 = 100;
 /// Maximum time between two transmissions of a request on one stream.
@@ -302,45 +300,51 @@ impl<P: Protocol> Stream<'_, P> {
             Ok(client) => client,
             Err(error) => return End::Broken(error.to_string()),
         };
-        let open = P::open(&mut client, calls.attach(), cluster);
-        let mut answers = match tokio::time::timeout(Duration::from_millis(OPEN_TIMEOUT_MS), open).await {
-            Ok(Ok(answers)) => answers.into_inner(),
-            Ok(Err(status)) => return End::Broken(cluster.note_refusal(address, &status)),
-            Err(_) => {
-                return End::Broken(format!(
-                    "the node did not accept a stream in {OPEN_TIMEOUT_MS} ms"
-                ));
-            }
-        };
+        let mut open = std::pin::pin!(P::open(&mut client, calls.attach(), cluster));
         let mut ticks = tokio::time::interval(Duration::from_millis(CHECK_INTERVAL_MS));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // A new attempt would repeat the handshake, so a slow opening is treated like a slow response.
+        let mut answers = loop {
+            let end = tokio::select! {
+                biased;
+                opened = &mut open => match opened {
+                    Ok(answers) => break answers.into_inner(),
+                    Err(status) => Some(End::Broken(cluster.note_refusal(address, &status))),
+                },
+                end = self.follow_view(address, leader_views) => end,
+                _ = ticks.tick() => self.check_silence(),
+            };
+            if let Some(end) = end {
+                return end;
+            }
+        };
         calls.opened();
         loop {
-            tokio::select! {
+            let end = tokio::select! {
                 answer = next_reply(&mut answers) => match answer {
-                    Ok(answer) => {
-                        if let Some(end) = self.handle_reply(answer) {
-                            return end;
-                        }
-                    }
-                    Err(error) => return End::Broken(error.to_string()),
+                    Ok(answer) => self.handle_reply(answer),
+                    Err(error) => Some(End::Broken(error.to_string())),
                 },
-                changed = leader_views.changed() => {
-                    let view = leader_views.borrow_and_update().clone();
-                    if changed.is_err() || view.address.as_deref().is_some_and(|new| new != address) {
-                        return End::Moved;
-                    }
-                    // The same leader was found again, or was reported over another connection; this stream works.
-                    self.view.version = view.version;
-                    self.confirmed = false;
-                },
-                _ = ticks.tick() => {
-                    if let Some(end) = self.check_silence() {
-                        return end;
-                    }
-                }
+                end = self.follow_view(address, leader_views) => end,
+                _ = ticks.tick() => self.check_silence(),
+            };
+            if let Some(end) = end {
+                return end;
             }
         }
+    }
+
+    /// Waits for the next view, and ends the stream if that names another leader than `address`.
+    async fn follow_view(&mut self, address: &str, views: &mut watch::Receiver<LeaderView>) -> Option<End> {
+        let changed = views.changed().await;
+        let view = views.borrow_and_update();
+        if changed.is_err() || view.address.as_deref().is_some_and(|new| new != address) {
+            return Some(End::Moved);
+        }
+        // The same leader was found again, or was reported over another connection; this stream works.
+        self.view.version = view.version;
+        self.confirmed = false;
+        None
     }
 
     /// Processes a response and delivers it to its caller.

@@ -26,6 +26,8 @@ pub(crate) struct NodeAddresses {
     /// The ID and the members that an earlier client knew. They count until a node has responded.
     earlier_cluster: Option<String>,
     earlier_members: Vec<String>,
+    /// Whether the ID and the members are stored for a later client.
+    pub(crate) is_remembered: bool,
     /// The address at which each node has responded, preferably a configured one. It may differ from the address in the membership.
     reached: HashMap<NodeId, String>,
     /// The placement that a leader last reported. It is a hint: any node serves any chunk.
@@ -52,6 +54,11 @@ impl NodeAddresses {
     /// Returns the id of the cluster; `None` before one of its nodes has responded.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.cluster
+    }
+
+    /// Ignores the nodes of all other clusters.
+    pub(crate) fn pin(&mut self, cluster: ClusterId) {
+        self.cluster = Some(cluster);
     }
 
     /// Adds the knowledge of an earlier client.

@@ -25,6 +25,8 @@ pub struct ClientOptions {
     pub addresses: Vec<String>,
     /// The file that keeps the members and their IP addresses for later clients with the same `token`. A process has at most one.
     pub address_file: Option<PathBuf>,
+    /// The only cluster to accept. Without it, the responses of the nodes decide.
+    pub cluster: Option<quorumfs_proto::ClusterId>,
     /// Description for administrators: host, process, mount point.
     pub description: String,
     /// Maximum time of a call, after which it fails with [`quorumfs_proto::FsError::TimedOut`]; `None` means no limit (P6). For the transfer of a
@@ -52,6 +54,7 @@ impl Default for ClientOptions {
         ClientOptions {
             addresses: Vec::new(),
             address_file: None,
+            cluster: None,
             description: String::new(),
             call_timeout: None,
             connect_timeout: Duration::from_millis(CONNECT_TIMEOUT_MS),

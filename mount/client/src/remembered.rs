@@ -16,15 +16,18 @@ pub(crate) fn recall(path: &Path, nodes: &mut NodeAddresses) {
     RESOLVER.load(path);
     RESOLVER.store_at(path);
     let file = RESOLVER.file();
+    nodes.is_remembered = true;
     nodes.recall(file.get(CLUSTER).pop_first(), Vec::from_iter(file.get(MEMBERS)));
 }
 
-/// Records the present members, and looks up the names of new ones.
+/// Records the present members, and looks up their names while the name server works.
 pub(crate) fn update(nodes: &NodeAddresses) {
     let (file, members) = (RESOLVER.file(), nodes.member_addresses());
-    for address in members.difference(&file.get(MEMBERS)) {
+    for address in &members {
         RESOLVER.prefetch(address.rsplit_once(':').map_or(address, |(host, _)| host));
     }
-    file.set(CLUSTER, nodes.cluster().iter().map(ToString::to_string).collect());
-    file.set(MEMBERS, members);
+    if nodes.is_remembered {
+        file.set(CLUSTER, nodes.cluster().iter().map(ToString::to_string).collect());
+        file.set(MEMBERS, members);
+    }
 }

@@ -1,6 +1,9 @@
 //! The HTTP client: sends each request to the first reachable node, and turns error responses into messages.
 
+mod names;
+
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -10,6 +13,7 @@ use reqwest::{Certificate, Method, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use self::names::Names;
 use crate::arguments::{Arguments, Identity};
 use crate::output::complain;
 use crate::settings::{DEFAULT_FILE, Settings};
@@ -79,6 +83,7 @@ impl std::fmt::Display for NoResponse {
 #[derive(Clone)]
 pub struct Node {
     client: Client,
+    names: Arc<Names>,
     scheme: &'static str,
     addresses: Vec<String>,
     token: Option<String>,
@@ -132,9 +137,11 @@ impl Node {
     /// Creates a client for these HTTP addresses. With `is_local`, it bypasses proxies.
     pub fn new(addresses: &[String], identity: &Identity, is_local: bool) -> anyhow::Result<Node> {
         quorumfs_runtime::tls::install_crypto_provider();
+        let names = Arc::new(Names::default());
         // Only the cluster's CA is trusted, never the system's.
         let mut client = Client::builder()
             .tls_certs_only([])
+            .dns_resolver(names.clone())
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(None);
         if is_local {
@@ -172,6 +179,7 @@ impl Node {
         };
         Ok(Node {
             client: client.build().context("cannot create the HTTP client")?,
+            names,
             scheme,
             addresses: addresses.to_vec(),
             ca_file: identity.tls_ca.clone(),
@@ -205,6 +213,7 @@ impl Node {
     }
 
     fn request(&self, method: &Method, address: &str, path: &str) -> RequestBuilder {
+        self.names.prepare(address);
         let request = self
             .client
             .request(method.clone(), format!("{}://{address}{path}", self.scheme));

@@ -24,19 +24,22 @@ const ATTEMPTS: u32 = 4;
 /// # Errors
 /// The error of the name lookup or of the first attempt that fails, or [`io::ErrorKind::TimedOut`].
 pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
+    connect_within(host, port, TIMEOUT).await
+}
+
+/// Like [`connect()`], for a link whose round trip may take up to `time_max`.
+pub async fn connect_within(host: &str, port: u16, time_max: Duration) -> io::Result<TcpStream> {
     // An address with a zone, such as [fe80::1%2], is more than an IP address.
     let addresses = match format!("{host}:{port}").parse() {
         Ok(address) => vec![address],
-        Err(_) => Vec::from_iter(
-            RESOLVER
-                .resolve(host)
-                .await?
-                .into_iter()
-                .map(|ip| SocketAddr::new(ip, port)),
-        ),
+        Err(_) => {
+            RESOLVER.prefetch(host);
+            let found = RESOLVER.resolve(host).await?;
+            Vec::from_iter(found.into_iter().map(|ip| SocketAddr::new(ip, port)))
+        }
     };
     let attempts = (0..ATTEMPTS).map(|number| Box::pin(attempt(addresses.clone(), number)));
-    timeout(TIMEOUT, select_all(attempts)).await?.0
+    timeout(time_max, select_all(attempts)).await?.0
 }
 
 async fn attempt(mut addresses: Vec<SocketAddr>, number: u32) -> io::Result<TcpStream> {

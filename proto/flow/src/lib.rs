@@ -26,7 +26,7 @@ mod window;
 
 pub use activity::Activity;
 pub use address_file::AddressFile;
-pub use connect::connect;
+pub use connect::{connect, connect_within};
 pub use meter::{LinkMeter, Transfer};
 pub use resolver::{RESOLVER, Resolver};
 pub use watched::Watched;

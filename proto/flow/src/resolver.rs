@@ -34,8 +34,8 @@ pub struct Resolver {
 #[derive(Debug, Default)]
 struct Name {
     addresses: Vec<IpAddr>,
-    /// When the latest successful lookup began.
-    confirmed: Option<Instant>,
+    /// Whether the addresses belong in the file. Those of a pool of time servers would rewrite it at every lookup.
+    is_stored: bool,
     error: String,
     is_looking: bool,
     due: Option<Instant>,
@@ -68,7 +68,7 @@ impl Resolver {
         self.file.load(path);
     }
 
-    /// Stores all addresses at `path`, now and whenever they change.
+    /// Stores the addresses of the prefetched names at `path`, now and whenever they change.
     pub fn store_at(&'static self, path: &Path) {
         self.file.store_at(path);
     }
@@ -87,26 +87,28 @@ impl Resolver {
             .await
     }
 
-    /// Like [`Resolver::resolve`], but waits for the lookup if one is due.
+    /// Like [`Resolver::resolve`], but prefetches the name and waits for that lookup.
     pub async fn resolve_anew(&'static self, host: &str) -> io::Result<Vec<IpAddr>> {
+        self.prefetch(host);
         self.wait(host, |name| !name.is_looking).await
     }
 
-    /// Starts to look up `host` if that is due, so that its address is known before the name server fails.
+    /// Starts to look up `host` if that is due, so that its address is known and stored before the name server fails.
     pub fn prefetch(&'static self, host: &str) {
         if literal(host).is_none() {
+            self.entry(host).send_modify(|name| name.is_stored = true);
             self.refresh(host);
         }
     }
 
-    /// Whether `host` has `address` according to a lookup that began after `since`; `None` until one has succeeded.
-    pub(crate) fn confirms(&'static self, host: &str, address: IpAddr, since: Instant) -> Option<bool> {
+    /// Whether another address has replaced `address` as that of `host`. A lookup may succeed for only one of IPv4 and IPv6, which says
+    /// nothing about the other.
+    pub(crate) fn has_moved(&'static self, host: &str, address: IpAddr) -> bool {
         if literal(host).is_some() {
-            return Some(true);
+            return false;
         }
-        let name = self.refresh(host);
-        let name = name.borrow();
-        (name.confirmed > Some(since)).then(|| name.addresses.contains(&address))
+        let known = self.refresh(host).borrow().addresses.clone();
+        !known.contains(&address) && known.iter().any(|other| other.is_ipv4() == address.is_ipv4())
     }
 
     async fn wait(&'static self, host: &str, is_ready: fn(&Name) -> bool) -> io::Result<Vec<IpAddr>> {
@@ -118,8 +120,7 @@ impl Resolver {
         name.result(host)
     }
 
-    /// Returns the entry of `host`, and starts a lookup if one is due.
-    fn refresh(&'static self, host: &str) -> watch::Sender<Name> {
+    fn entry(&self, host: &str) -> watch::Sender<Name> {
         let stored = || {
             let addresses = self
                 .file
@@ -132,40 +133,39 @@ impl Resolver {
                 ..Name::default()
             })
         };
-        let name = self
-            .names
+        self.names
             .lock()
             .entry(host.to_owned())
             .or_insert_with(stored)
-            .clone();
-        let began = Instant::now();
-        if name.send_if_modified(|name| {
-            name.due <= Some(began) && !std::mem::replace(&mut name.is_looking, true)
-        }) {
+            .clone()
+    }
+
+    /// Returns the entry of `host`, and starts a lookup if one is due.
+    fn refresh(&'static self, host: &str) -> watch::Sender<Name> {
+        let name = self.entry(host);
+        let now = Instant::now();
+        if name
+            .send_if_modified(|name| name.due <= Some(now) && !std::mem::replace(&mut name.is_looking, true))
+        {
             let (entry, wanted) = (name.clone(), host.to_owned());
-            let look = move || self.record(&wanted, &entry, began, (self.ask)(&wanted));
+            let look = move || self.record(&wanted, &entry, (self.ask)(&wanted));
             if let Err(error) = std::thread::Builder::new().name("resolver".into()).spawn(look) {
-                self.record(host, &name, began, Err(error));
+                self.record(host, &name, Err(error));
             }
         }
         name
     }
 
-    fn record(
-        &'static self,
-        host: &str,
-        name: &watch::Sender<Name>,
-        began: Instant,
-        found: io::Result<Vec<IpAddr>>,
-    ) {
-        if let Ok(addresses) = &found {
+    fn record(&'static self, host: &str, name: &watch::Sender<Name>, found: io::Result<Vec<IpAddr>>) {
+        let is_stored = name.borrow().is_stored;
+        if is_stored && let Ok(addresses) = &found {
             self.file
                 .set(host, addresses.iter().map(IpAddr::to_string).collect());
         }
         name.send_modify(|name| {
             name.pause = (name.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
             match found {
-                Ok(addresses) => (name.addresses, name.confirmed) = (addresses, Some(began)),
+                Ok(addresses) => name.addresses = addresses,
                 Err(error) => name.error = error.to_string(),
             }
             (name.is_looking, name.due) = (false, Some(Instant::now() + name.pause));
@@ -179,8 +179,8 @@ fn literal(host: &str) -> Option<IpAddr> {
 
 fn ask_system(host: &str) -> io::Result<Vec<IpAddr>> {
     let found = (host, 0).to_socket_addrs()?.map(|address| address.ip());
-    // A name server that blocks a name returns 0.0.0.0.
-    let addresses = Vec::from_iter(found.filter(|address| !address.is_unspecified()));
+    // A name server that blocks a name returns 0.0.0.0, for which "0" is short.
+    let addresses = Vec::from_iter(found.filter(|address| !address.is_unspecified() || host == "0"));
     if addresses.is_empty() {
         return Err(io::Error::other("it has no address"));
     }
@@ -233,14 +233,16 @@ mod tests {
             std::thread::sleep(Duration::from_secs(5));
             Ok(address(2))
         });
-        let (path, since) = (std::env::temp_dir().join("addresses"), Instant::now());
+        let path = std::env::temp_dir().join("addresses");
         FIRST.store_at(&path);
-        FIRST.resolve("a").await.unwrap();
+        FIRST.resolve_anew("a").await.unwrap();
+        FIRST.resolve("pool").await.unwrap();
         sleep(Duration::from_secs(1)).await;
         SECOND.load(&path);
+        assert!(SECOND.file().get("pool").is_empty());
         assert_eq!(SECOND.resolve("a").await.unwrap(), address(1));
-        assert_eq!(SECOND.confirms("a", address(1)[0], since), None);
+        assert!(!SECOND.has_moved("a", address(1)[0]));
         assert_eq!(SECOND.resolve_anew("a").await.unwrap(), address(2));
-        assert_eq!(SECOND.confirms("a", address(1)[0], since), Some(false));
+        assert!(SECOND.has_moved("a", address(1)[0]));
     }
 }

@@ -38,7 +38,7 @@ pub struct Watched<S = TcpStream> {
     silent_periods: u32,
     has_arrival: bool,
     /// See [`Watched::for_host`].
-    unconfirmed: Option<(String, IpAddr, std::time::Instant)>,
+    host: Option<(String, IpAddr)>,
 }
 
 impl Watched {
@@ -49,16 +49,16 @@ impl Watched {
     pub fn new(stream: TcpStream, silence_max: Duration, arrivals: Activity) -> Watched {
         Watched::wrapping(stream, |stream| stream, silence_max, arrivals)
     }
-
-    /// Ends the connection if the next lookup shows that `host` no longer has the cached `address`. Machines may have exchanged their
-    /// addresses, and a connection to the wrong one would otherwise last.
-    pub fn for_host(mut self, host: &str, address: IpAddr) -> Watched {
-        self.unconfirmed = Some((host.to_owned(), address, std::time::Instant::now()));
-        self
-    }
 }
 
 impl<S> Watched<S> {
+    /// Ends the connection once `host` has another address than `address`. Machines may have exchanged their addresses before the name
+    /// server knew it, and a connection to the wrong one would otherwise last.
+    pub fn for_host(mut self, host: &str, address: IpAddr) -> Watched<S> {
+        self.host = Some((host.to_owned(), address));
+        self
+    }
+
     /// Like [`Watched::new`], for a connection that is used through the result of `wrap`, which keeps it open.
     pub fn wrapping(
         stream: TcpStream,
@@ -84,19 +84,17 @@ impl<S> Watched<S> {
             timer: Box::pin(tokio::time::sleep(period)),
             silent_periods: 0,
             has_arrival: false,
-            unconfirmed: None,
+            host: None,
         }
     }
 
     fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         while self.timer.as_mut().poll(context).is_ready() {
             self.timer.as_mut().reset(Instant::now() + self.period);
-            if let Some((host, address, since)) = &self.unconfirmed {
-                match RESOLVER.confirms(host, *address, *since) {
-                    Some(true) => self.unconfirmed = None,
-                    Some(false) => return Poll::Ready(io::Error::other(format!("{host} has a new address"))),
-                    None => {}
-                }
+            if let Some((host, address)) = &self.host
+                && RESOLVER.has_moved(host, *address)
+            {
+                return Poll::Ready(io::Error::other(format!("{host} has a new address")));
             }
             self.silent_periods = if std::mem::take(&mut self.has_arrival) | self.stream.take_has_drained() {
                 0

@@ -160,6 +160,7 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
         consensus: None,
         why: &StateDiscarded::Superseded,
     };
+    futures::future::join_all(config.members.iter().map(|address| look_up(address))).await;
     if let Err(refusal) = rejoining.ask().await {
         bail!(
             "no node was found that has recovered cluster {} ({refusal}); nothing was changed. Start the node on which you \
@@ -199,8 +200,17 @@ fn position_if_intact(path: &std::path::Path) -> anyhow::Result<Position> {
     }
 }
 
+/// Waits for the lookup of `address`, so that a slow name server does not make a running node look lost.
+async fn look_up(address: &str) {
+    if let Some((host, _)) = address.rsplit_once(':') {
+        // The request that follows reports a failure.
+        let _ = quorumfs_flow::RESOLVER.resolve_anew(host).await;
+    }
+}
+
 /// Checks that `member` is alive with the same incarnation in the same cluster, and reports no problem with its state.
 async fn ask(transport: &Transport, member: &Member, cluster: ClusterId) -> Result<(), String> {
+    look_up(&member.addresses.grpc).await;
     let peer = transport.peer_at(&member.addresses.grpc, Purpose::Control);
     let answer = rpc::call(peer, REPLY_TIMEOUT, |mut peer| async move {
         peer.hello(wire::HelloRequest::default()).await
