@@ -70,6 +70,8 @@ for attempt in 1 2 3 4 5; do
   awk -v folder="$1/" 'index($5, folder) == 1 { print $5 }' /proc/self/mountinfo | sort -r |
     while read -r place; do umount -l "$place" 2>/dev/null; done
   rm -rf --one-file-system "$1" 2>/dev/null && break
+  # `quorumfs join` leaves its mount points immutable.
+  find "$1" -xdev -type d -exec chattr -i {} + 2>/dev/null
   sleep 0.3
 done
 "#;

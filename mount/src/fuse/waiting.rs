@@ -4,7 +4,7 @@
 //! calls wait, as in any outage. They finally get ESTALE, on which the kernel repeats them, now to the real filesystem. fuser cannot
 //! pass requests on, so this module reads the device itself; the layouts are those of `linux/fuse.h`.
 //!
-//! Invariant: the kernel caches no provisional reply, and none grants access to another user.
+//! Invariant: the kernel caches no provisional reply, and none grants access to an ordinary user.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -32,7 +32,10 @@ const REPLY_HEADER_BYTES: usize = 16;
 /// The kernel demands a buffer that could hold the largest write with its headers.
 const BUFFER_BYTES: usize = CHUNK_BYTES_MAX as usize + 4096;
 
-/// Because of the group bit, the kernel requests the ACL before it decides about another user, who therefore waits too.
+/// With a group bit, and an owner that is reserved and thus never the caller, the kernel requests the ACL before it enters the root.
+/// That is the place to wait: the caller holds no lock, and the kernel always repeats that part of a path walk. It would not repeat
+/// the LOOKUP of a `mkdir`.
+const ROOT_OWNER: u32 = 65535;
 const ROOT_MODE: u32 = libc::S_IFDIR | 0o710;
 
 /// Serves `device` until `work` is done. Returns `None` if the mount has ended first.
@@ -89,14 +92,19 @@ fn reply_or_hold(device: &File, buffer: &[u8], callers: &Callers) -> Option<Call
     );
     let arguments = &buffer[REQUEST_HEADER_BYTES..];
     let (inode, links) = (1u64.to_ne_bytes(), 2u32.to_ne_bytes());
-    let uid = nix::unistd::geteuid().as_raw().to_ne_bytes();
-    let gid = nix::unistd::getegid().as_raw().to_ne_bytes();
+    let owner = ROOT_OWNER.to_ne_bytes();
     let body = match opcode {
         GETATTR => {
             let mode = ROOT_MODE.to_ne_bytes();
             structure(
                 104,
-                &[(16, &inode), (76, &mode), (80, &links), (84, &uid), (88, &gid)],
+                &[
+                    (16, &inode),
+                    (76, &mode),
+                    (80, &links),
+                    (84, &owner),
+                    (88, &owner),
+                ],
             )
         }
         STATX => {
@@ -106,8 +114,8 @@ fn reply_or_hold(device: &File, buffer: &[u8], callers: &Callers) -> Option<Call
                 &[
                     (32, &basic_fields),
                     (48, &links),
-                    (52, &uid),
-                    (56, &gid),
+                    (52, &owner),
+                    (56, &owner),
                     (60, &mode),
                     (64, &inode),
                 ],

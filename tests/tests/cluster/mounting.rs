@@ -27,7 +27,7 @@ process() { pgrep -o -f "mount.* $m( |\$)"; }
 m=/run/home/m sample=/run/home/state/mnt nodes=127.0.0.1:3030,localhost:3030
 "#;
 
-fn run_isolated(name: &str, script: &str) {
+pub(crate) fn run_isolated(name: &str, script: &str) {
     let sandbox = Sandbox::light(name);
     let file = sandbox.path("script");
     std::fs::write(&file, [FAILS, SETUP, script].join("\n")).expect("write the script");
@@ -44,7 +44,7 @@ fn run_isolated(name: &str, script: &str) {
 fn umount_needs_no_cluster_if_nothing_is_pending() {
     let script = r#"
         scripts/cluster.sh up --nodes 1
-        mount -t quorumfs $nodes $m
+        mount -t quorumfs -o restart=never $nodes $m
         exec 3<$m
         umount -r $m
         grep " $m fuse.quorumfs ro," /proc/mounts
@@ -89,7 +89,7 @@ fn a_remount_switches_between_read_only_and_writable_and_commits_first() {
     let script = r#"
         scripts/cluster.sh up --nodes 1
         fails 'not a QuorumFS mount' quorumfs-mount -o remount,ro $nodes /run/home
-        mount -t quorumfs -o ro,durability=fsync,fsname=named $nodes $m
+        mount -t quorumfs -o ro,durability=fsync,fsname=named,restart=never $nodes $m
         fails Read-only mkdir $m/directory
         quorumfs-mount -o remount,nosuid,noexec,noatime $nodes $m
         grep " $m fuse.quorumfs ro,nosuid,noexec,noatime," /proc/mounts

@@ -10,7 +10,7 @@ use super::support::{
     without_commits_by_age, write,
 };
 use crate::interrupt::run_interrupted;
-use crate::{Durability, Filesystem, FsOptions, Handle, Order, WritePosition};
+use crate::{AtRisk, Durability, Filesystem, FsOptions, Handle, Order, WritePosition};
 use quorumfs_memory::{Connection, MemoryCluster};
 
 #[tokio::test]
@@ -191,4 +191,33 @@ async fn a_late_commit_of_an_earlier_open_does_not_hide_new_bytes() {
     fs.flush_all().await.unwrap();
     assert_eq!(fs.dirty_bytes(), 0, "writers would wait for this room for ever");
     assert_eq!(cluster.extents_of(inode).len(), 1);
+}
+
+#[tokio::test]
+async fn risks_last_until_a_sync() {
+    for (durability, risk, synced) in [
+        (
+            Durability::Close,
+            "unreported write errors",
+            Err(FsError::NoSpace),
+        ),
+        (Durability::Fsync, "deferred changes", Ok(())),
+    ] {
+        let (cluster, at_risk): (_, &AtRisk) = (MemoryCluster::new(), Box::leak(Box::default()));
+        let options = FsOptions {
+            durability,
+            at_risk: Some(at_risk),
+            ..without_commits_by_age()
+        };
+        let fs = mount_with(&cluster, 1, options);
+        let (_, handle) = create_with(&fs, "file", b"old").await;
+        *cluster.put_fault.lock() = synced.err();
+        write(&fs, handle, 0, &pattern(100_000, 1)).await;
+        assert!(at_risk.describe().contains(&"uncommitted writes"));
+        assert_eq!(fs.flush(handle).await, synced);
+        assert!(at_risk.describe().contains(&risk));
+        assert_eq!(fs.fsync(handle).await, synced);
+        fs.release(handle).await.unwrap();
+        assert!(at_risk.describe().is_empty());
+    }
 }
