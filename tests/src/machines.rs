@@ -3,6 +3,8 @@
 //! A host is a set of namespaces (network_namespaces(7), mount_namespaces(7), pid_namespaces(7)) owned by one process. That process
 //! ends with the test, which removes the host's processes, network and mounts.
 
+use std::net::UdpSocket;
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -106,6 +108,17 @@ impl Machine {
     /// The directory in which its scripts begin.
     pub fn home(&self) -> &Path {
         &self.home
+    }
+
+    /// Opens a UDP port of this machine, for a server that runs in the test.
+    pub fn bind_udp(&self, address: &str) -> UdpSocket {
+        let network = std::fs::File::open(format!("/proc/{}/ns/net", self.id)).expect("the machine runs");
+        let bind = || {
+            // SAFETY: the descriptor is open, and only this short-lived thread changes its namespace.
+            assert_eq!(unsafe { libc::setns(network.as_raw_fd(), libc::CLONE_NEWNET) }, 0);
+            UdpSocket::bind(address).expect("open a UDP port")
+        };
+        std::thread::scope(|scope| scope.spawn(bind).join()).expect("enter the machine's network")
     }
 
     /// Runs a script as a user logged in to the machine.
