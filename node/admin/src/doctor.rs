@@ -89,9 +89,29 @@ pub fn before_start(file: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Checks that this machine has the addresses of the node with the settings in `file`. Without them, a running node only waits.
+pub fn require_addresses(file: &Path) -> anyhow::Result<()> {
+    let mut found = Examination::default();
+    ports(&mut found, &Settings::read(file)?.unwrap_or_default());
+    if let Some(finding) = found.0.iter().find(|finding| finding.verdict == Problem) {
+        anyhow::bail!(
+            "the node waits for its address; check the network and {}:\n  {}: {}",
+            file.display(),
+            finding.subject,
+            finding.text
+        );
+    }
+    Ok(())
+}
+
 /// Checks that this user can mount, and that one of the nodes at `addresses` is reachable.
 pub fn before_mount(addresses: &[String]) -> anyhow::Result<()> {
     fuse::check()?;
+    require_reachable(addresses)
+}
+
+/// Checks that one of the nodes at `addresses` accepts connections.
+pub fn require_reachable(addresses: &[String]) -> anyhow::Result<()> {
     let mut problems = Vec::new();
     for address in addresses {
         let connects = |found: &SocketAddr| TcpStream::connect_timeout(found, CONNECT_TIMEOUT).is_ok();
@@ -190,8 +210,7 @@ fn node_config_error(file: &Path) -> Option<String> {
     Some(said.strip_prefix("quorumfs-node: ")?.trim().to_string())
 }
 
-fn node(found: &mut Examination, settings: &Settings) {
-    names(found, settings);
+fn ports(found: &mut Examination, settings: &Settings) {
     let own = settings.own();
     let listened = [
         ("gRPC", settings.listen_grpc.as_deref().or(own)),
@@ -213,6 +232,12 @@ fn node(found: &mut Examination, settings: &Settings) {
     if let Some(address) = settings.listen_s3.as_ref().or(settings.s3.as_ref()) {
         port(found, "S3", address);
     }
+}
+
+fn node(found: &mut Examination, settings: &Settings) {
+    names(found, settings);
+    ports(found, settings);
+    let own = settings.own();
     for member in settings.nodes().filter(|member| Some(member.as_str()) != own) {
         let address = resolved(member)
             .ok()

@@ -139,8 +139,22 @@ fn six_commands_of_the_readme_give_three_nodes_and_a_mount() {
     assert_eq!(run(a, "quorumfs get greeting"), "hello\n");
     wait_for("the first node votes again", HANG, has_three_voters);
 
+    // It also does so if a purge has removed its settings, with or without its data.
+    for loss in ["", "rm -r /var/lib/quorumfs/*"] {
+        a.kill("quorumfs-node");
+        run(a, &format!("cp node.toml /etc/quorumfs; {loss}\nquorumfs init"));
+        assert_eq!(run(a, "quorumfs get greeting"), "hello\n");
+        wait_for("the purged node votes again", HANG, has_three_voters);
+    }
+
     c.kill("quorumfs-node");
-    run(c, "rm -r /var/lib/quorumfs/*; cp node.toml /etc/quorumfs");
+    run(c, "cp node.toml /etc/quorumfs; quorumfs join <invitation");
+
+    c.kill("quorumfs-node");
+    run(
+        c,
+        "rm -r /var/lib/quorumfs/*; cp node.toml /etc/quorumfs; fails 'already belongs' quorumfs init",
+    );
     wait_for("a used invitation is refused", HANG, || {
         let refused = c.run("/run/bin/quorumfs join <invitation");
         assert!(!refused.status.success());
@@ -155,5 +169,27 @@ fn six_commands_of_the_readme_give_three_nodes_and_a_mount() {
         desk,
         "fails 'was undone' quorumfs join /mnt/other <invitation; cmp before /etc/fstab
         test ! -e /mnt/other; test ! -e /etc/quorumfs/mounts/mnt-other.token",
+    );
+}
+
+#[test]
+fn init_restores_a_purged_node() {
+    let sandbox = Sandbox::light("setup-purge");
+    let [a] = &machines(&sandbox, &programs(), ["a"]);
+    a.run_checked(INSTALL);
+    run(
+        a,
+        "quorumfs init 10.99.0.1 --grpc-port 4040; quorumfs put hosts kept; cp /etc/quorumfs/node.toml before",
+    );
+    a.kill("quorumfs-node");
+    run(
+        a,
+        "cp node.toml /etc/quorumfs; mv /var/lib/quorumfs /var/lib/away
+        fails 'existing cluster' quorumfs init 10.99.0.1
+        mv -T /var/lib/away /var/lib/quorumfs
+        fails 'was undone' quorumfs init --zone ''
+        quorumfs init; quorumfs get kept | cmp hosts; cmp before /etc/quorumfs/node.toml
+        sed -i s/10.99.0.1/10.99.0.77/ /etc/quorumfs/node.toml
+        fails 'not an address of this machine' quorumfs init",
     );
 }

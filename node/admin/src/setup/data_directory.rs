@@ -11,7 +11,8 @@ use crate::settings::{DEFAULT_FILE, Settings};
 
 pub const DEFAULT: &str = "/var/lib/quorumfs";
 /// The files that a node creates before it has a cluster. The identity comes last, because a node refuses the others without it.
-const FIRST_FILES: [&str; 7] = [
+const FIRST_FILES: [&str; 8] = [
+    "addresses",
     "admin-token",
     "begins-table",
     "history.json",
@@ -28,12 +29,22 @@ fn first_files() -> impl Iterator<Item = String> {
         .flat_map(|name| [format!("{name}.new"), name.to_string()])
 }
 
-/// The subset of identity.toml that setup uses. All fields are `None` before the node's first start.
+/// The subset of identity.toml that setup uses. All fields are empty before the node's first start.
 #[derive(Deserialize)]
 pub struct Identity {
     pub slot: Option<u16>,
     pub incarnation: Option<String>,
     pub cluster: Option<String>,
+    /// The initial members, if this node is one of them.
+    #[serde(default)]
+    pub members: Vec<InitialMember>,
+}
+
+#[derive(Deserialize)]
+pub struct InitialMember {
+    pub slot: u16,
+    pub grpc: String,
+    pub http: String,
 }
 
 pub struct DataDirectory(pub PathBuf);

@@ -1,6 +1,6 @@
 //! `quorumfs init`: creates the CA and a cluster of one node, and invites the other nodes.
 //!
-//! Invariant: a machine that has had peers never bootstraps another cluster, even if its data directory is empty.
+//! Invariant: a machine that has belonged to a cluster never bootstraps another, even if its settings and its data are gone.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::invite::{self, Guest};
 use super::local_node::{self, LocalNode, Status, query};
-use super::{hosts, system};
+use super::{hosts, reinstall, system};
 use crate::arguments::{Arguments, InitArgs};
 use crate::output::{complain, say};
 use crate::settings::{CA_DIRECTORY, DEFAULT_FILE};
@@ -22,6 +22,7 @@ pub fn run(arguments: &Arguments, wanted: &InitArgs) -> anyhow::Result<()> {
     let _lock = system::lock()?;
     let mut local = LocalNode::find()?;
     let (named, mut guests) = sort_hosts(wanted)?;
+    let had_settings = local.address().is_some();
     let exists = local.data.identity()?.cluster.is_some() || local.file.generated.contains_key("join");
     if let Some(address) = local.address().filter(|_| exists) {
         ensure!(
@@ -31,10 +32,13 @@ pub fn run(arguments: &Arguments, wanted: &InitArgs) -> anyhow::Result<()> {
         complain!("this machine is already the node {address}, and keeps its settings in {DEFAULT_FILE}");
         if local.data.identity()?.cluster.is_none() {
             complain!(
-                "its data directory is empty, so it rejoins its peers; for a new cluster, stop the node and delete the generated settings"
+                "its data directory is empty, so it rejoins its peers. {}",
+                reinstall::how_to_start_over(&local)
             );
         }
         local.start()?;
+    } else if reinstall::has_had_cluster(&local)? {
+        reinstall::run(&mut local, named, &guests, wanted)?;
     } else {
         let peer = guests.first().map(|guest| guest.host.as_str());
         let own = named.map_or_else(|| hosts::own_name(peer), Ok)?;
@@ -44,6 +48,11 @@ pub fn run(arguments: &Arguments, wanted: &InitArgs) -> anyhow::Result<()> {
         bootstrap(&mut local, &own, peer, wanted)?;
     }
     let status: Status = query(&local_node::client()?, "/status")?;
+    reinstall::record_cluster()?;
+    if status.members.len() > 1 && !had_settings {
+        // Members may have joined without an invitation from this machine.
+        invite::record_peers(&status, Vec::new())?;
+    }
     guests.retain(|guest| guest.slot_in(&status).is_none());
     let invitations = invite::nodes(CA_DIRECTORY.as_ref(), &guests)?;
     local.service.warn_if_unmanaged();

@@ -19,7 +19,8 @@ use crate::node::{Node, encoded, has_error_code};
 use crate::output::{complain, say};
 use crate::{files, tls, token};
 
-const SLOTS_FILE: &str = "slots.toml";
+/// The slots of the invited hosts. The file exists, even if it is empty, once the CA has a cluster.
+pub const SLOTS_FILE: &str = "slots.toml";
 const SLOT_MAX: u16 = 255;
 /// Maximum length of each list of addresses in an invitation. A terminal accepts lines of only 4,095 bytes.
 const ADDRESSES_MAX: usize = 8;
@@ -112,7 +113,7 @@ pub fn nodes(ca: &Path, guests: &[Guest]) -> anyhow::Result<Vec<String>> {
     let invited = Vec::from_iter(guests.iter().map(|guest| hosts::address(&guest.host, port)));
     let taken = BTreeSet::from_iter(status.members.iter().map(|member| member.slot));
     let file = ca.join(SLOTS_FILE);
-    let mut slots = toml::from_str(&system::read(&file)?).with_context(|| file.display().to_string())?;
+    let mut slots = reserved_slots(ca)?;
     let mut invitations = Vec::new();
     for (guest, address) in guests.iter().zip(&invited) {
         if let Some(slot) = guest.slot_in(&status) {
@@ -161,6 +162,12 @@ pub fn nodes(ca: &Path, guests: &[Guest]) -> anyhow::Result<Vec<String>> {
     Ok(invitations)
 }
 
+/// Returns the slot of each host that was ever invited.
+pub fn reserved_slots(ca: &Path) -> anyhow::Result<BTreeMap<String, u16>> {
+    let file = ca.join(SLOTS_FILE);
+    toml::from_str(&system::read(&file)?).with_context(|| file.display().to_string())
+}
+
 /// Returns the slot of an earlier invitation for `host` if no member has it, and otherwise reserves a new one.
 fn reserve(slots: &mut BTreeMap<String, u16>, taken: &BTreeSet<u16>, host: &str) -> Option<u16> {
     let unreserved = (1..=SLOT_MAX).filter(|slot| !slots.values().any(|reserved| reserved == slot));
@@ -202,7 +209,7 @@ pub fn credentials(ca: &Path, host: &str) -> anyhow::Result<Credentials> {
 
 /// Adds the peers to the generated settings. A node whose settings name only itself would bootstrap a second cluster after the loss
 /// of its disk, and would not repair itself from the others.
-fn record_peers(status: &Status, invited: Vec<String>) -> anyhow::Result<()> {
+pub fn record_peers(status: &Status, invited: Vec<String>) -> anyhow::Result<()> {
     let mut file = SettingsFile::read()?;
     let was_alone = file.generated.remove("members").is_some();
     let mut peers: BTreeSet<String> = match file.generated.remove("join") {

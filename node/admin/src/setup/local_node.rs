@@ -23,7 +23,7 @@ use crate::node::Node;
 use crate::output::complain;
 use crate::settings::{DEFAULT_FILE, Settings};
 
-const TLS_DIRECTORY: &str = "/etc/quorumfs/node-tls";
+pub const TLS_DIRECTORY: &str = "/etc/quorumfs/node-tls";
 /// Each TLS setting with its file, in the order of [`Credentials`].
 const TLS_FILES: [(&str, &str); 3] = [
     ("tls-ca", "ca.pem"),
@@ -91,6 +91,14 @@ pub fn client_with(addresses: &[String], credentials: &Credentials) -> anyhow::R
         .tempdir_in("/run")?;
     let identity = write_credentials(files.path(), credentials, 0)?;
     Node::new(addresses, &identity, true)
+}
+
+/// Returns the node's TLS files, if all exist.
+pub fn installed_credentials() -> anyhow::Result<Option<Credentials>> {
+    let [ca, certificate, key] = TLS_FILES.map(|(_, name)| system::read(Path::new(TLS_DIRECTORY).join(name)));
+    let (ca, certificate, key) = (ca?, certificate?, key?);
+    let is_complete = [&ca, &certificate, &key].iter().all(|text| !text.is_empty());
+    Ok(is_complete.then_some(Credentials { ca, certificate, key }))
 }
 
 /// Writes the TLS files into `directory`, readable by `group`.
@@ -221,11 +229,24 @@ impl LocalNode {
 
     /// Checks the machine and starts the node, unless it is running. Returns when it serves requests.
     pub fn start(&self) -> anyhow::Result<()> {
-        if !self.service.is_running() {
+        if self.service.is_running() {
+            doctor::require_addresses(DEFAULT_FILE.as_ref())?;
+        } else {
             doctor::before_start(DEFAULT_FILE.as_ref())?;
         }
         self.service.start()?;
         wait_until_ready(&self.service)
+    }
+
+    /// Removes the generated settings of a stopped node.
+    pub fn remove_settings(&mut self) -> anyhow::Result<()> {
+        self.service.disable()?;
+        self.file = SettingsFile::read()?;
+        if !self.file.generated.is_empty() {
+            self.file.dissolve_block(is_generated);
+            self.file.write()?;
+        }
+        Ok(())
     }
 
     /// Removes what an attempt has left. Fails, and leaves the node running, if it belongs to a cluster or `may_undo` objects.
@@ -240,12 +261,7 @@ impl LocalNode {
             }
             return Err(error);
         }
-        self.service.disable()?;
-        self.file = SettingsFile::read()?;
-        if !self.file.generated.is_empty() {
-            self.file.dissolve_block(is_generated);
-            self.file.write()?;
-        }
+        self.remove_settings()?;
         for (_, name) in TLS_FILES {
             system::remove(&Path::new(TLS_DIRECTORY).join(name))?;
         }
@@ -274,7 +290,9 @@ pub fn wait_until_ready(service: &Service) -> anyhow::Result<()> {
             complain!("waiting for the node: {reason}");
         }
         if since.elapsed() > SILENCE_TIMEOUT {
-            let address = status.map_or("this node".into(), |status| status.node.grpc_address);
+            let status = status
+                .with_context(|| format!("the node does not respond: {reason}\n{}", service.last_lines()))?;
+            let address = status.node.grpc_address;
             bail!(
                 "the node is not ready yet: {reason}\nCheck that the other nodes can resolve and reach {address}, and that it \
                  can reach them. In a large cluster, it may still be receiving the metadata."
