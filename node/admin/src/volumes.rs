@@ -1,18 +1,20 @@
 //! `quorumfs volume-plugin`: serves Docker's volume plugin protocol, which Podman also uses, on a Unix socket.
 //!
 //! The cluster knows which volumes exist (`catalog`), and the kernel and the state directory know which are mounted here (`host`).
-//! This process remembers nothing and serves no file, so it may be killed at any moment. Changes to one volume take turns; a
-//! volume that waits for the cluster does not delay the others.
+//! A stored copy of the names (`known`) bridges outages. This process serves no file, so it may be killed at any moment. Changes to
+//! one volume take turns; a volume that waits for the cluster does not delay the others.
 
 mod catalog;
 mod host;
+mod known;
 mod request;
 
 use std::collections::HashMap;
 use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Weak, mpsc};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use axum::body::Bytes;
@@ -26,16 +28,26 @@ use serde_json::{Value, json};
 use crate::arguments::{Arguments, VolumePluginArgs};
 use crate::node::Node;
 use crate::output::complain;
-use catalog::Catalog;
+use catalog::{Catalog, QUORUM_TIMEOUT};
 use host::Host;
+use known::{KnownVolumes, Names};
 use request::{Request, VolumeName};
 
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1+json";
+/// Interval at which the names are fetched, so that the volumes of other machines are known before an outage.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
+/// Time after which a remembered response is given. It allows for one dead node, and is below Podman's default timeout.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Exit code for a failure that may end by itself. The usual code 2 tells systemd not to restart the plugin.
+const EXIT_TEMPORARY: i32 = 1;
 
 struct Plugin {
     arguments: &'static Arguments,
     directory: &'static str,
     host: Host,
+    known: Mutex<KnownVolumes>,
+    /// When the queries to the cluster began to fail.
+    outage: Mutex<Option<Instant>>,
     /// A lock for each volume that is being changed.
     turns: Mutex<HashMap<VolumeName, Weak<Mutex<()>>>>,
 }
@@ -51,8 +63,25 @@ pub fn run(arguments: &'static Arguments, options: &'static VolumePluginArgs) ->
         nix::unistd::geteuid().is_root(),
         "the volume plugin mounts filesystems; run it as root"
     );
-    // Report unusable credential files now, instead of with the first request.
-    Node::of(arguments)?;
+    host::check_state(&options.state)?;
+    // Report unusable credentials now, instead of with the first request. A file that cannot be read may be on a late disk.
+    if let Err(error) = Node::of(arguments)
+        && !error.is::<std::io::Error>()
+    {
+        return Err(error);
+    }
+    if let Err(error) = serve(arguments, options, directory) {
+        complain!("{error:#}");
+        std::process::exit(EXIT_TEMPORARY);
+    }
+    Ok(())
+}
+
+fn serve(
+    arguments: &'static Arguments,
+    options: &VolumePluginArgs,
+    directory: &'static str,
+) -> anyhow::Result<()> {
     // Only root may reach the socket, the tokens and the volumes.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let host = Host::open(&options.state, options.mount_options.clone())?;
@@ -62,8 +91,18 @@ pub fn run(arguments: &'static Arguments, options: &'static VolumePluginArgs) ->
         arguments,
         directory,
         host,
+        known: Mutex::new(KnownVolumes::load(&options.state, directory)),
+        outage: Mutex::default(),
         turns: Mutex::default(),
     });
+    let refreshed = plugin.clone();
+    std::thread::Builder::new().spawn(move || {
+        loop {
+            // `query` logs the start of an outage.
+            let _ = refreshed.query(Duration::ZERO, Plugin::fetch_names);
+            std::thread::sleep(REFRESH_INTERVAL);
+        }
+    })?;
     let router = axum::Router::new().fallback(respond).with_state(plugin);
     sd_notify::notify(&[sd_notify::NotifyState::Ready]).context("cannot notify systemd")?;
     complain!(
@@ -109,7 +148,7 @@ async fn respond(State(plugin): State<Arc<Plugin>>, uri: Uri, body: Bytes) -> im
 }
 
 impl Plugin {
-    fn call(&self, method: &str, body: &[u8]) -> anyhow::Result<Value> {
+    fn call(self: &Arc<Self>, method: &str, body: &[u8]) -> anyhow::Result<Value> {
         let change = match method {
             "/Plugin.Activate" => return Ok(json!({"Implements": ["VolumeDriver"]})),
             "/VolumeDriver.Capabilities" => return Ok(json!({"Capabilities": {"Scope": "global"}})),
@@ -138,8 +177,65 @@ impl Plugin {
     }
 
     /// Reads the credentials again, because they may have been renewed, or created after this process started.
-    fn catalog(&self) -> anyhow::Result<Catalog<'static>> {
-        Catalog::connect(&Node::of(self.arguments)?, self.directory)
+    fn catalog(&self, timeout: Duration) -> anyhow::Result<Catalog<'static>> {
+        Catalog::connect(&Node::of(self.arguments)?, self.directory, timeout)
+    }
+
+    /// Runs `query`, waiting up to `timeout` for a quorum. A query that takes too long continues in the background.
+    fn query<T: Send + 'static>(
+        self: &Arc<Self>,
+        timeout: Duration,
+        query: impl FnOnce(&Plugin, &Catalog<'_>) -> anyhow::Result<T> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let (plugin, (sender, receiver)) = (self.clone(), mpsc::channel());
+        // An outage that is longer than an election gets one attempt, because Docker's local volumes wait for this too.
+        let retry_for =
+            timeout.saturating_sub(self.outage.lock().map_or(Duration::ZERO, |since| since.elapsed()));
+        std::thread::Builder::new().spawn(move || {
+            let result = plugin
+                .catalog(retry_for)
+                .and_then(|catalog| query(&plugin, &catalog));
+            let mut outage = plugin.outage.lock();
+            match &result {
+                Ok(_) => *outage = None,
+                Err(error) if outage.is_none() => {
+                    complain!("reporting the last known volumes until this is resolved: {error:#}");
+                    *outage = Some(Instant::now());
+                }
+                Err(_) => {}
+            }
+            let _ = sender.send(result);
+        })?;
+        receiver
+            .recv_timeout(timeout + REPLY_TIMEOUT)
+            .ok()
+            .context("the cluster does not respond; check QUORUMFS_NODE and `quorumfs status`")?
+    }
+
+    fn fetch_names(&self, catalog: &Catalog<'_>) -> anyhow::Result<Names> {
+        let version = self.known.lock().version();
+        let names = Names::from_iter(catalog.names()?);
+        self.known
+            .lock()
+            .update(version, |known| known.clone_from(&names));
+        Ok(names)
+    }
+
+    fn fetch_existence(&self, catalog: &Catalog<'_>, name: &VolumeName) -> anyhow::Result<bool> {
+        let version = self.known.lock().version();
+        let exists = catalog.exists(name)?;
+        if exists {
+            self.known.lock().add(name);
+        } else {
+            self.forget(version, name);
+        }
+        Ok(exists)
+    }
+
+    fn forget(&self, version: u64, name: &VolumeName) {
+        self.known
+            .lock()
+            .update(version, |known| known.retain(|other| other != name));
     }
 
     fn describe(&self, name: &VolumeName) -> anyhow::Result<Value> {
@@ -147,23 +243,45 @@ impl Plugin {
         Ok(json!({"Name": name, "Mountpoint": path.to_string_lossy()}))
     }
 
-    fn list(&self) -> anyhow::Result<Value> {
-        let names = self.catalog()?.names()?;
+    fn list(self: &Arc<Self>) -> anyhow::Result<Value> {
+        let known = self.known.lock().names().cloned();
+        let names = match known {
+            Some(known) => self.query(Duration::ZERO, Plugin::fetch_names).unwrap_or(known),
+            None => self.query(QUORUM_TIMEOUT, Plugin::fetch_names)?,
+        };
         let volumes: anyhow::Result<Vec<Value>> = names.iter().map(|name| self.describe(name)).collect();
         Ok(json!({"Volumes": volumes?}))
     }
 
-    fn get(&self, name: &VolumeName) -> anyhow::Result<Value> {
-        // The engines take any error to mean that the volume is gone, so a mounted one is reported without the cluster.
-        if self.host.mounted_at(name)?.is_none() {
-            self.catalog()?.require(name)?;
-        }
+    fn get(self: &Arc<Self>, name: &VolumeName) -> anyhow::Result<Value> {
+        let is_known = self
+            .known
+            .lock()
+            .names()
+            .is_some_and(|names| names.contains(name));
+        let wanted = name.clone();
+        let fetch = move |plugin: &Plugin, catalog: &Catalog<'_>| plugin.fetch_existence(catalog, &wanted);
+        // The engines take any error to mean that the volume is gone.
+        let exists = if self.host.mounted_at(name)?.is_some() {
+            true
+        } else if is_known {
+            self.query(Duration::ZERO, fetch).unwrap_or(true)
+        } else {
+            self.query(QUORUM_TIMEOUT, fetch)?
+        };
+        ensure!(
+            exists,
+            "no such volume: the cluster has no directory /{}/{name}",
+            self.directory
+        );
         Ok(json!({"Volume": self.describe(name)?}))
     }
 
     fn create(&self, request: &Request) -> anyhow::Result<()> {
         let limits = request.limits()?;
-        self.catalog()?.create(&request.name, limits)
+        self.catalog(QUORUM_TIMEOUT)?.create(&request.name, limits)?;
+        self.known.lock().add(&request.name);
+        Ok(())
     }
 
     fn remove(&self, request: &Request) -> anyhow::Result<()> {
@@ -175,13 +293,17 @@ impl Plugin {
                 path.display()
             );
         }
-        self.catalog()?.remove(name)
+        let version = self.known.lock().version();
+        self.catalog(QUORUM_TIMEOUT)?.remove(name)?;
+        self.forget(version, name);
+        Ok(())
     }
 
     fn mount(&self, request: &Request) -> anyhow::Result<()> {
         self.host.acquire(&request.name, &request.user, || {
-            let catalog = self.catalog()?;
+            let catalog = self.catalog(QUORUM_TIMEOUT)?;
             catalog.require(&request.name)?;
+            self.known.lock().add(&request.name);
             catalog.renew_token(&request.name)
         })
     }

@@ -36,6 +36,21 @@ fn run(machine: &Machine, script: &str) -> String {
     ))
 }
 
+fn start_node(sandbox: &Sandbox, machine: &Machine) {
+    machine.start(
+        sandbox,
+        "node",
+        "env QUORUMFS_NTP=none sh -c 'echo $$ >node.pid; exec quorumfs-node --slot 1 --members 10.99.0.1:3030 --http 10.99.0.1:8081 --data node --insecure-plaintext'",
+    );
+    wait_until("the node creates mount tokens", HANG, || {
+        machine
+            .run(&format!("{ENVIRONMENT} quorumfs token create probe --mount"))
+            .status
+            .success()
+            .then_some(())
+    });
+}
+
 fn start_plugin(sandbox: &Sandbox, machine: &Machine) {
     let command = format!("env {ENVIRONMENT} sh -c 'echo $$ >plugin.pid; exec quorumfs volume-plugin'");
     machine.start(sandbox, "plugin", &command);
@@ -56,17 +71,7 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
     let sandbox = Sandbox::light("volumes");
     let program = binary("quorumfs");
     let [a, b] = &machines(&sandbox, program.parent().expect("a directory"), ["a", "b"]);
-    a.start(
-        &sandbox,
-        "node",
-        "env QUORUMFS_NTP=none quorumfs-node --slot 1 --members 10.99.0.1:3030 --http 10.99.0.1:8081 --data node --insecure-plaintext",
-    );
-    wait_until("the node creates mount tokens", HANG, || {
-        a.run(&format!("{ENVIRONMENT} quorumfs token create probe --mount"))
-            .status
-            .success()
-            .then_some(())
-    });
+    start_node(&sandbox, a);
     let settings = workspace_directory().join("node/admin/package/podman.conf");
     for machine in [a, b] {
         machine.run_checked(&format!(
@@ -132,5 +137,38 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
     assert_eq!(
         run(a, "quorumfs ls; quorumfs token list | sed -n '/volume on/p'"),
         "volumes/\n"
+    );
+}
+
+#[test]
+fn volumes_exist_during_an_outage() {
+    let sandbox = Sandbox::light("volumes-outage");
+    let program = binary("quorumfs");
+    let [a] = &machines(&sandbox, program.parent().expect("a directory"), ["a"]);
+    start_node(&sandbox, a);
+    a.run_checked(ISOLATE);
+    run(a, "quorumfs put node.pid volumes/foreign/file");
+    start_plugin(&sandbox, a);
+    run(
+        a,
+        "call Create data; call Create removed; call Remove removed
+        status=0; quorumfs volume-plugin || status=$?; test $status = 1
+        kill -STOP $(cat node.pid); call Get data",
+    );
+
+    // After a reboot, even the disk with the token is missing.
+    a.kill("quorumfs-node");
+    run(
+        a,
+        "kill -9 $(cat plugin.pid); flock /run/quorumfs-volumes true; rm -r /run/quorumfs-volumes /run/docker node/admin-token",
+    );
+    start_plugin(&sandbox, a);
+    run(
+        a,
+        "call Get data; call Get foreign; call Path data; fails admin-token call Get removed; fails admin-token call Mount data",
+    );
+    assert_eq!(
+        run(a, "call List | grep -oE 'data|foreign|removed'"),
+        "data\nforeign\n"
     );
 }

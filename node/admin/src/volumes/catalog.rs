@@ -16,10 +16,12 @@ use crate::output::complain;
 use crate::{files, listing, token};
 
 /// Time to wait for a quorum. It covers an election, and ends well before an engine gives up without showing the reason.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
+pub const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to wait for the session of a volume that was just unmounted to end.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause between attempts doubles, because each may query the name server.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The name of a token that a plugin created is this prefix and the host name.
 const TOKEN_PREFIX: &str = "volume on ";
@@ -44,9 +46,9 @@ pub struct Catalog<'a> {
 }
 
 impl<'a> Catalog<'a> {
-    /// Chooses one of `nodes` that has a quorum.
-    pub fn connect(nodes: &Node, directory: &'a str) -> anyhow::Result<Catalog<'a>> {
-        let node = retry(QUORUM_TIMEOUT, || nodes.first_ready())?;
+    /// Chooses one of `nodes` that has a quorum. Tries again until `timeout` has passed.
+    pub fn connect(nodes: &Node, directory: &'a str, timeout: Duration) -> anyhow::Result<Catalog<'a>> {
+        let node = retry(timeout, || nodes.first_ready())?;
         Ok(Catalog { node, directory })
     }
 
@@ -64,7 +66,7 @@ impl<'a> Catalog<'a> {
             .collect())
     }
 
-    fn exists(&self, name: &VolumeName) -> anyhow::Result<bool> {
+    pub fn exists(&self, name: &VolumeName) -> anyhow::Result<bool> {
         let url = format!("/files?kind=all&limit=1&dir={}", encoded(self.path(name)));
         Ok(unless("not_found", self.node.send(&Method::GET, &url))?.is_some())
     }
@@ -238,11 +240,12 @@ fn unless<T>(code: &str, result: anyhow::Result<T>) -> anyhow::Result<Option<T>>
 }
 
 fn retry<T>(timeout: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let start = Instant::now();
+    let (start, mut pause) = (Instant::now(), PAUSE_MIN);
     loop {
         match attempt() {
-            Err(_) if start.elapsed() < timeout => std::thread::sleep(POLL_INTERVAL),
+            Err(_) if start.elapsed() < timeout => std::thread::sleep(pause),
             result => return result,
         }
+        pause = PAUSE_MAX.min(2 * pause);
     }
 }

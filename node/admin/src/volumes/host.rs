@@ -54,10 +54,7 @@ impl Host {
         let state = fs::create_dir_all(state)
             .and_then(|()| state.canonicalize())
             .with_context(|| format!("cannot create {}", state.display()))?;
-        ensure!(
-            state.to_str().is_some_and(|path| !path.contains(',')),
-            "--state becomes part of a mount option, so it must be UTF-8 without commas"
-        );
+        check_state(&state)?;
         let lock = File::open(&state)?;
         lock.try_lock().with_context(|| {
             format!(
@@ -179,6 +176,15 @@ impl Host {
             .and_then(|()| fs::rename(&new, &file))
             .with_context(|| format!("cannot write {}", file.display()))
     }
+}
+
+/// Checks the path of the state directory.
+pub fn check_state(state: &Path) -> anyhow::Result<()> {
+    ensure!(
+        state.to_str().is_some_and(|path| !path.contains(',')),
+        "--state becomes part of a mount option, so it must be UTF-8 without commas"
+    );
+    Ok(())
 }
 
 /// Runs a command without the plugin's environment, which may contain an administrator's token.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 const NAME_BYTES_MAX: usize = 255;
 
 /// The name of a volume. It is safe without escaping as a file name, in a URL and in a mount option.
-#[derive(Clone, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
+#[derive(Clone, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(try_from = "String")]
 pub struct VolumeName(String);
 
