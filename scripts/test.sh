@@ -107,6 +107,8 @@ install_tools() {
     mount.davfs:davfs2 rclone:rclone fusermount3:fuse3 cadaver:cadaver gio:libglib2.0-bin dbus-run-session:dbus-daemon \
     /usr/libexec/gvfsd-dav:gvfs-backends restic:restic borg:borgbackup podman:podman \
     chromium:chromium chromedriver:chromium-driver
+  install_missing /lib/systemd/systemd:systemd dnsmasq:dnsmasq-base adduser:adduser
+  [ -d /usr/share/debhelper/autoscripts ] || ! command -v apt-get >/dev/null || step "installing libdebhelper-perl" apt_install libdebhelper-perl
   [ -e /usr/share/zoneinfo/Asia/Kolkata ] || install_missing /usr/share/zoneinfo/Asia/Kolkata:tzdata
   if [ ! -d /usr/lib/postgresql ]; then
     # Install only the binaries. Without a default database, no service starts.
@@ -198,6 +200,13 @@ build_all_earlier() { left_out='none()'; build_earlier "${older[@]}" "$previous"
 # Runs the tests that the filter $1 selects, as the step $2. Cluster tests limit their own concurrency (tests/src/sandbox.rs).
 run() { step "$2" cargo tests --cargo-quiet --test-threads 6 -E "($1) and not $left_out" "${@:3}"; }
 
+# Tests the packages on machines with systemd (tests/systemd). The arguments are options of run.py.
+test_packages() {
+  local earlier=()
+  ! git cat-file -e "$previous" 2>/dev/null || earlier=(--earlier "$target/earlier/$previous")
+  step "packages under systemd${*:+: $*}" python3 -B tests/systemd/run.py "$QUORUMFS_BIN_DIR" --logs "$target/test-logs/systemd" "${earlier[@]}" "$@"
+}
+
 # Runs the randomized simulation (tests/sim).
 simulate() { step "simulation runs: $*" "$QUORUMFS_BIN_DIR/quorumfs-sim" "$@"; }
 
@@ -227,7 +236,10 @@ rest() {
   meanwhile simulations 19
   run "$units and not ($first_tests)" "all other unit tests"
   run "binary(cluster) and not ($first_tests)" "all other cluster tests"
+  # This test mostly waits, and the scenarios do not depend on real time.
+  meanwhile test_packages 0
   step "simulated scenarios" cargo scenarios --cargo-quiet
+  finish test_packages
   finish simulations
 }
 
@@ -259,6 +271,7 @@ case $part in
       export QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed
       run "all()" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed" --run-ignored all
       step "simulated scenarios" cargo scenarios --cargo-quiet --run-ignored all
+      test_packages --seed "$seed" --cuts 20 --delay 30
       simulate --seed "$seed" --count 1000
       simulate --hardware --seed "$seed" --count 1000
     done

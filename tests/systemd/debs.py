@@ -1,0 +1,77 @@
+"""Makes Debian packages from programs that are already built, in seconds.
+
+cargo-deb, which makes the released packages, takes minutes to build. This module reads the same `package.metadata.deb` tables, and
+inserts the debhelper fragments of which cargo-deb has copies. It leaves out /usr/share and the library dependencies.
+"""
+
+import re
+import shutil
+import subprocess
+import tomllib
+from pathlib import Path
+from typing import Any
+
+FRAGMENTS = Path("/usr/share/debhelper/autoscripts")
+CRATES = ("node", "mount", "node/admin")
+# The fragments for a unit with these options.
+UNIT_OPTIONS = {"enable": False, "start": False, "restart-after-upgrade": True}
+SCRIPTS = {
+    "preinst": [],
+    "postinst": ["postinst-systemd-dont-enable", "postinst-systemd-restartnostart"],
+    "prerm": ["prerm-systemd-restart"],
+    "postrm": ["postrm-systemd-reload-only", "postrm-systemd"],
+}
+
+
+def build(source: Path, programs: list[Path], output: Path) -> None:
+    """Packs the tree `source`. Each program comes from the first directory in `programs` that has it."""
+    version = tomllib.loads((source / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    for crate in (source / name for name in CRATES):
+        package = tomllib.loads((crate / "Cargo.toml").read_text())["package"]
+        table = package["metadata"]["deb"]
+        name = table.get("name", package["name"])
+        tree = output / name
+        control = tree / "DEBIAN"
+        control.mkdir(parents=True)
+        (control / "control").write_text(
+            f"Package: {name}\nVersion: {version}\nArchitecture: all\nMaintainer: {table['maintainer']}\nDescription: {name}\n"
+        )
+        (control / "conffiles").write_text("".join(f"{file}\n" for file in table.get("conf-files", [])))
+        add_assets(crate, table["assets"], programs, tree)
+        if "maintainer-scripts" in table:
+            add_service(crate / table["maintainer-scripts"], table["systemd-units"], tree)
+        subprocess.run(["dpkg-deb", "-Znone", "--build", tree, output], check=True, stdout=subprocess.DEVNULL)
+        shutil.rmtree(tree)
+
+
+def add_assets(crate: Path, assets: list[list[str]], programs: list[Path], tree: Path) -> None:
+    for origin, place, mode in assets:
+        if place.startswith("usr/share/"):
+            continue
+        name = Path(origin).name
+        file = tree / place / name if place.endswith("/") else tree / place
+        file.parent.mkdir(parents=True, exist_ok=True)
+        if "target/package/" in origin:
+            file.symlink_to("../bin/quorumfs-mount")
+            continue
+        if origin.startswith("target/release/"):
+            directory = next((each for each in programs if (each / name).exists()), programs[0])
+            subprocess.run(["strip", "-o", file, directory / name], check=True)
+        else:
+            shutil.copyfile(crate / origin, file)
+        file.chmod(int(mode, 8))
+
+
+def add_service(directory: Path, options: dict[str, Any], tree: Path) -> None:
+    unit = f"{options.pop('unit-name')}.service"
+    assert options == UNIT_OPTIONS, f"{unit} has new options; choose their fragments in {__file__}"
+    units = tree / "lib/systemd/system"
+    units.mkdir(parents=True)
+    shutil.copyfile(directory / unit, units / unit)
+    for name, fragments in SCRIPTS.items():
+        own, script = directory / name, tree / "DEBIAN" / name
+        text = own.read_text() if own.exists() else "#!/bin/sh\nset -e\n#DEBHELPER#\n"
+        inserted = "".join((FRAGMENTS / fragment).read_text() for fragment in fragments)
+        inserted = re.sub("#UNITFILES?#", unit, inserted).replace("#RESTART_ACTION#", "try-restart")
+        script.write_text(text.replace("#DEBHELPER#", inserted))
+        script.chmod(0o755)

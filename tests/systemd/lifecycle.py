@@ -1,0 +1,166 @@
+"""The life of three nodes and a client: installation, upgrade, restarts, purge and power cuts. Each step builds on the one before.
+
+Invariant: after a fault, no step repairs anything. It only waits and reads.
+"""
+
+import json
+import random
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from machines import SUBNET, Machine, Network
+
+SHARED = "/mnt/shared"
+SETTINGS = "/etc/quorumfs/node.toml"
+# The line that `quorumfs join` of 458bb50 writes.
+OLD_FSTAB = "quorumfs /mnt/old quorumfs token-file=/etc/old.token,_netdev,nofail,x-systemd.after=quorumfs-node.service,mount-timeout=80 0 0"
+NODE_PROCESS = "$(systemctl show --value --property MainPID quorumfs-node)"
+# Writes a file, and records its checksum outside the cluster once it is synced.
+WRITE = f"""
+file={SHARED}/$(cat /proc/sys/kernel/random/uuid)
+sum=$(head -c $((RANDOM * 8)) /dev/urandom | tee $file | sha256sum)
+sync $file {SHARED}
+echo "${{sum%-}}$file" >>/synced
+"""
+VOLUME = """curl -sS --fail-with-body --unix-socket /run/docker/plugins/quorumfs.sock -d '{"Name": "data"}' http://plugin/VolumeDriver"""
+
+
+class Lifecycle:
+    def __init__(self, machines: list[Machine], seed: int, delay_s_max: float) -> None:
+        self.machines = machines
+        self.a, self.b, self.c, self.desk = machines
+        self.nodes = machines[:3]
+        self.network = Network(machines)
+        self.random = random.Random(seed)
+        self.delay_s_max = delay_s_max
+
+    def install(self, machine: Machine, release: str) -> None:
+        # There is no input, so a question about a configuration file fails, as it stops an unattended upgrade.
+        machine.run(f"dpkg --force-depends --install /packages/{release}/*.deb")
+
+    def invite_mount(self, name: str) -> str:
+        return self.a.run(f"quorumfs invite {name} --mount 2>/dev/null")
+
+    def wait_for_nodes(self) -> None:
+        for node in self.nodes:
+            node.wait_for("""quorumfs --json members | grep '"failures_tolerated":1'; quorumfs ls""")
+
+    def check_data(self) -> None:
+        self.desk.wait_for(f"cat {SHARED}/first")
+        self.desk.run(f"{WRITE} sha256sum --check --strict --quiet /synced")
+        self.a.wait_for("cat /home/first")
+        self.wait_for_nodes()
+
+    def set_up(self, release: str) -> None:
+        self.network.start_name_server()
+        for machine in self.machines:
+            machine.boot()
+            machine.connect()
+            self.install(machine, release)
+        self.c.run("install -d -o quorumfs /disk; mount --bind /disk /var/lib/quorumfs")
+        self.c.run("echo '/disk /var/lib/quorumfs none bind,nofail 0 0' >>/etc/fstab")
+        self.b.run(f"echo 'leader-priority = 40' >>{SETTINGS}")
+        invitations = json.loads(self.a.run("quorumfs --json init a b c").splitlines()[-1])["invitations"]
+        for node in (self.b, self.c):
+            node.run("quorumfs join", invitations[node.name])
+        self.wait_for_nodes()
+        self.b.run(f"systemctl enable --now quorumfs-volumes; {VOLUME}.Create")
+        self.desk.run("umask 077; cat >/etc/old.token", self.invite_mount("old"))
+        self.desk.run(f"echo '{OLD_FSTAB}' >>/etc/fstab; systemctl daemon-reload; systemctl start /mnt/old")
+        self.desk.run("echo first >/mnt/old/first; sync /mnt/old/first")
+
+    def upgrade(self, source: Path) -> None:
+        for node in self.nodes:
+            settings = node.run(f"cat {SETTINGS}")
+            self.install(node, "new")
+            assert node.run(f"cat {SETTINGS}") == settings, "the upgrade has changed the settings"
+            node.run(f"test /proc/{NODE_PROCESS}/exe -ef /usr/bin/quorumfs-node; systemctl is-enabled quorumfs-node")
+            self.wait_for_nodes()
+        for unit in (source / "node/package/scripts/quorumfs-node.service", source / "node/admin/package/quorumfs-volumes.service"):
+            assert unit.read_text().strip() in self.b.run(f"systemctl cat {unit.name}"), f"{unit.name} is old"
+            self.b.run(f"systemctl is-active {unit.name}; systemctl show {unit.name} | grep -x StartLimitIntervalUSec=0")
+        self.install(self.desk, "new")
+        self.desk.run("echo upgraded >>/mnt/old/first; sync /mnt/old/first")
+
+    def join_clients(self) -> None:
+        self.desk.run(f"quorumfs join {SHARED}", self.invite_mount("desk"))
+        self.a.run("quorumfs join /home", self.invite_mount("a"))
+        self.check_data()
+
+    def start_beside_own_mounts(self) -> None:
+        """The node starts while its machine's mounts do not respond. Elsewhere, its sandbox is complete."""
+        self.b.run(f"touch /home/private; root=/proc/{NODE_PROCESS}/root; test ! -e $root/home/private; test ! -w $root/var/lib")
+        places = "/srv /mnt /media /opt /var/www"
+        self.a.run(f"mkdir -p /home/inner {places}; for place in {places}; do mount --bind /home $place; done")
+        self.a.run("mount -t tmpfs tmpfs /home/inner")
+        # After this change, the kernel must query the mount for the attributes of its root.
+        self.a.run("rmdir $(mktemp -d -p /home); sync /home/first; kill -STOP $(cat /sys/fs/cgroup/system.slice/home.mount/cgroup.procs)")
+        self.a.run("systemctl restart quorumfs-node")
+        self.a.run(f"kill -CONT $(cat /sys/fs/cgroup/system.slice/home.mount/cgroup.procs); umount -i /home/inner {places}")
+        self.check_data()
+
+    def kill_mount(self) -> None:
+        # Of the processes that have the FUSE device, the newest serves the mount.
+        server = self.desk.run("""for process in $(sort -rn /sys/fs/cgroup/system.slice/mnt-shared.mount/cgroup.procs); do
+            if [ "$(find /proc/$process/fd -lname /dev/fuse 2>/dev/null)" ]; then echo $process; break; fi
+        done""")
+        self.desk.run(f"kill -9 {server}")
+        self.desk.wait_for(f"test ! -e /proc/{server}/fd/0")
+        self.check_data()
+
+    def purge(self) -> None:
+        self.a.run("cp /var/lib/quorumfs/identity.toml /identity; dpkg --purge quorumfs quorumfs-node")
+        self.a.run(f"test ! -e {SETTINGS}; test ! -e /sys/fs/cgroup/system.slice/quorumfs-node.service")
+        self.install(self.a, "new")
+        self.a.run("quorumfs init a b c; cmp /identity /var/lib/quorumfs/identity.toml")
+        self.check_data()
+
+    def shut_down_and_boot(self) -> None:
+        """A shutdown commits what was not synced. Afterwards, everything boots before what it needs."""
+        self.c.run("sed -i s,^/disk,/late/disk, /etc/fstab; touch /late")
+        self.desk.run(f"head -c 4M /dev/urandom >/unsynced; sha256sum /unsynced | sed s,/,{SHARED}/, >>/synced; cp /unsynced {SHARED}")
+        # The mount on a has lost its cluster when its turn comes.
+        for machine in reversed(self.machines):
+            machine.shut_down()
+            assert "timed out. " not in machine.journal(), f"systemd had to kill a unit on {machine.name}"
+        self.network.stop_name_server()
+        for machine in reversed(self.machines):
+            machine.boot()
+        self.b.wait_for("systemctl is-active quorumfs-volumes")
+        self.b.run(f"{VOLUME}.Get")
+        for machine in self.machines:
+            machine.connect()
+        self.network.start_name_server()
+        self.c.wait_for("journalctl | grep 'waiting for the disk'")
+        self.c.run('test -z "$(ls /var/lib/quorumfs)"; ln -sf / /late.new; mv -T /late.new /late')
+        self.check_data()
+        self.desk.wait_for("cat /mnt/old/first")
+
+    def cut_power(self, number: int) -> None:
+        """Kills everything during writes. Of three cuts, the first exchanges the addresses, and the second assigns new ones."""
+        written = int(self.desk.run("wc -l </synced"))
+        self.desk.run(f"while :; do {WRITE} sleep 0.05; done >/dev/null 2>&1 &")
+        self.desk.wait_for(f"test $(wc -l </synced) -gt {written + self.random.randint(1, 8)}")
+        self.network.cut_power()
+        addresses = [machine.address for machine in self.machines]
+        if number % 3 == 1:
+            shift = self.random.randrange(1, len(addresses))
+            addresses = addresses[shift:] + addresses[:shift]
+        elif number % 3 == 2:
+            unused = [address for host in range(1, 250) if (address := f"{SUBNET}.{host}") not in addresses]
+            for index, address in enumerate(self.random.sample(unused, self.random.randint(1, len(addresses)))):
+                addresses[(number + index) % len(addresses)] = address
+        pending: list[list[tuple[str, Callable[[], None]]]] = [[("name server", self.network.start_name_server)]]
+        for machine, address in zip(self.machines, addresses, strict=True):
+            machine.address = address
+            pending.append([(machine.name, machine.boot), (f"{machine.name}={address}", machine.connect)])
+        while pending := [events for events in pending if events]:
+            name, event = self.random.choice(pending).pop(0)
+            # Most delays are short, and a few are long.
+            time.sleep(self.delay_s_max * self.random.random() ** 4)
+            print(name, end=", ", flush=True)
+            event()
+        began = time.monotonic()
+        self.check_data()
+        print(f"all back after {time.monotonic() - began:.0f} s", end=", ")

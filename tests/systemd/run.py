@@ -1,0 +1,126 @@
+#!/usr/bin/env python3
+"""Tests the Debian packages under systemd, on four machines in namespaces. Needs root, and changes nothing on the host."""
+
+import argparse
+import functools
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import debs
+from lifecycle import Lifecycle
+from machines import ENVIRONMENT, Machine, call, remove_group
+
+SOURCE = Path(__file__).resolve().parents[2]
+TOOLS = ("/lib/systemd/systemd", "adduser", "curl", "deb-systemd-helper", "dnsmasq", "dpkg-deb", "ip", "setpriv", "strip", "unshare")
+ISOLATE = ("unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc")
+PROBE = """
+mount -t tmpfs tmpfs /mnt; cd /mnt; mkdir root upper work
+mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work overlay root
+ip link add switch type bridge; ip link add type veth
+unshare --cgroup --uts --ipc mknod null c 1 3
+ls root/lib/systemd/systemd /dev/fuse /proc/1/task/1/children
+"""
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("programs", type=Path, help="directory with the three programs")
+    parser.add_argument("--packages", type=Path, help="test the packages in this directory, instead of packing the programs")
+    parser.add_argument("--earlier", type=Path, help="upgrade from the programs in this directory, which is named after their commit")
+    parser.add_argument("--cuts", type=int, default=1, help="number of power cuts")
+    parser.add_argument("--seed", type=int, default=1, help="chooses boot orders, delays and addresses")
+    parser.add_argument("--delay", type=float, default=2, help="maximum number of seconds between two events of a boot")
+    parser.add_argument("--logs", type=Path, default=SOURCE / "target/test-logs/systemd", help="where a failure leaves the journals")
+    parser.add_argument("--inside", type=Path, nargs=2, help=argparse.SUPPRESS)
+    return parser.parse_args()
+
+
+def prepare_host() -> Path:
+    """Returns a new control group. Raises OSError if this host cannot run the machines."""
+    missing = [tool for tool in TOOLS if not shutil.which(tool, path=ENVIRONMENT["PATH"])]
+    if not debs.FRAGMENTS.exists():
+        missing.append("libdebhelper-perl")
+    if missing:
+        raise OSError(f"install {', '.join(missing)}")
+    probe = subprocess.run([*ISOLATE, "sh", "-ec", PROBE], env=ENVIRONMENT, capture_output=True, text=True, check=False)
+    if probe.returncode:
+        raise OSError(probe.stderr.strip())
+    for line in Path("/proc/mounts").read_text().splitlines():
+        _, place, kind, *_ = line.split()
+        if kind == "cgroup2":
+            return Path(tempfile.mkdtemp(prefix="quorumfs-test-", dir=place))
+    raise OSError("cgroup2 is not mounted")
+
+
+def isolate() -> int:
+    """Runs this program again in namespaces, with which all its processes and mounts end."""
+    try:
+        groups = prepare_host()
+    except OSError as error:
+        print(f"NOT TESTED: the packages under systemd: {error}")
+        return 0
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with tempfile.TemporaryDirectory(prefix="quorumfs-systemd-") as scratch:
+            return subprocess.call([*ISOLATE, sys.executable, "-B", *sys.argv, "--inside", scratch, groups])
+    finally:
+        remove_group(groups)
+
+
+def make_packages(options: argparse.Namespace, scratch: Path) -> None:
+    if options.packages:
+        shutil.copytree(options.packages, scratch / "packages/new")
+    else:
+        debs.build(SOURCE, [options.programs], scratch / "packages/new")
+    if options.earlier:
+        archive = scratch / "earlier.tar"
+        subprocess.run(["git", "-C", SOURCE, "archive", "-o", archive, options.earlier.name, "*Cargo.toml", "*/package/*"], check=True)
+        call("tar", "-xf", archive, "-C", scratch, "--one-top-level=earlier")
+        # scripts/earlier.sh does not build the `quorumfs` command.
+        debs.build(scratch / "earlier", [options.earlier, options.programs], scratch / "packages/old")
+
+
+def step(name: str, action: Callable[[], None]) -> None:
+    print(f"{name}: ", end="", flush=True)
+    began = time.monotonic()
+    action()
+    print(f"passed in {time.monotonic() - began:.0f} s", flush=True)
+
+
+def test(options: argparse.Namespace, scratch: Path, groups: Path) -> None:
+    assert os.getpid() == 1, "--inside is not for users"
+    os.umask(0o022)
+    call("mount", "-t", "tmpfs", "tmpfs", scratch)
+    step("packing", lambda: make_packages(options, scratch))
+    machines = [Machine(name, number, scratch, groups) for number, name in enumerate(("a", "b", "c", "desk"), 1)]
+    life = Lifecycle(machines, options.seed, options.delay)
+    try:
+        step("installation", lambda: life.set_up("old" if options.earlier else "new"))
+        step("upgrade" if options.earlier else "reinstallation", lambda: life.upgrade(SOURCE))
+        step("clients", life.join_clients)
+        step("start beside own mounts", life.start_beside_own_mounts)
+        step("killed mount", life.kill_mount)
+        step("purge", life.purge)
+        step("shutdown and boot", life.shut_down_and_boot)
+        for number in range(1, options.cuts + 1):
+            step(f"power cut {number}", functools.partial(life.cut_power, number))
+    except Exception:
+        options.logs.mkdir(parents=True, exist_ok=True)
+        for machine in machines:
+            (options.logs / f"{machine.name}.log").write_text(machine.journal())
+        print(f"FAILED with --seed {options.seed}; the journals are in {options.logs}", flush=True)
+        raise
+
+
+if __name__ == "__main__":
+    arguments = parse()
+    if not arguments.inside:
+        sys.exit(isolate())
+    test(arguments, *arguments.inside)
