@@ -26,6 +26,8 @@ pub struct Fault {
     failed: Latch,
     /// The file for [`Fault::detect_read_only`]; `None` if the store is useless without writes.
     marker: Option<PathBuf>,
+    /// Keeps the marker's inode and path in the kernel's memory, so that opening it never wakes a sleeping disk.
+    _pinned_marker: Option<File>,
     is_read_only: AtomicBool,
     /// Whether the I/O thread has work.
     pub is_writing: AtomicBool,
@@ -39,6 +41,7 @@ impl Fault {
     pub fn new(marker: Option<&Path>) -> Fault {
         Fault {
             marker: marker.map(Path::to_path_buf),
+            _pinned_marker: marker.and_then(|marker| File::open(marker).ok()),
             is_read_only: AtomicBool::new(false),
             first: OnceLock::new(),
             failed: Latch::new(1),

@@ -362,7 +362,7 @@ impl Disks {
             .iter()
             .filter(|store| !store.is_retiring() && !store.is_stalled())
         {
-            match store.change(move |content| content.rewrite_sparse(budget_bytes, activity)) {
+            match store.rewrite_sparse(budget_bytes, activity) {
                 Ok(done) => {
                     all.segments += done.segments;
                     all.moved_bytes += done.moved_bytes;

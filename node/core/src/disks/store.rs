@@ -9,10 +9,10 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
-use quorumfs_content::{ContentError, ContentStore, Space};
+use quorumfs_content::{Activity, ContentError, ContentStore, Rewritten, Space};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{Chunk, ChunkId};
 use tokio::sync::watch;
@@ -66,6 +66,10 @@ pub(super) struct Observed {
     pub drain_problem: Option<String>,
     /// When the drain last worked on the disk.
     pub drained_at: Option<Instant>,
+    /// The modification time of the store's directory and the number of operations, when its files were last checked.
+    pub files_checked: Option<(SystemTime, u64)>,
+    /// The inputs with which a thorough search last found no segment to rewrite.
+    nothing_to_rewrite: Option<[u64; 4]>,
     rejected_at: Option<Instant>,
 }
 
@@ -268,6 +272,29 @@ impl Store {
         change: impl FnOnce(&ContentStore) -> Result<T, ContentError> + Send + 'static,
     ) -> Result<T, ContentError> {
         self.wait_for(move |store| store.changes.count(|| change(&store.content)))
+    }
+
+    /// Rewrites sparse segments. The search for them reads inodes, so an added disk is spared until the result may differ. Blocking.
+    pub(super) fn rewrite_sparse(
+        self: &Arc<Self>,
+        budget_bytes: u64,
+        activity: Activity,
+    ) -> Result<Rewritten, ContentError> {
+        let (content, space_bytes) = (&self.content, self.observed.lock().space.space_bytes);
+        let inputs = [
+            content.turnover_bytes(),
+            content.write_steps(),
+            content.quarantined_count() as u64,
+            space_bytes,
+        ];
+        if self.observed.lock().nothing_to_rewrite == Some(inputs) {
+            return Ok(Rewritten::default());
+        }
+        let done = self.change(move |content| content.rewrite_sparse(budget_bytes, activity))?;
+        if !self.is_home && activity == Activity::Quiet && done == Rewritten::default() {
+            self.observed.lock().nothing_to_rewrite = Some(inputs);
+        }
+        Ok(done)
     }
 
     /// Discards chunks, but does not wait for a silent disk, because callers hold locks that the whole node needs. Chunks that are

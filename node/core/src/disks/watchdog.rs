@@ -1,10 +1,11 @@
 //! Takes a disk out of service when it hangs, or when its files vanish.
 //!
 //! Invariants: a slow disk stays in service for as long as it makes progress. Silence is counted in ticks and not by the clock,
-//! so a paused process does not blame its disks. The checks write nothing, and are served from the kernel's caches unless the disk
-//! is read-only.
+//! so a paused process does not blame its disks. The checks write nothing. While a working disk is unused, they look only at inodes
+//! that the store keeps open, so they let it sleep even if the kernel has dropped its caches.
 
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ pub(super) const TICK: Duration = Duration::from_secs(1);
 pub(super) const HUNG_TICKS: u64 = 60;
 /// Ticks between the checks of an idle disk's marker and free space.
 pub(super) const CHECK_TICKS: u64 = 5;
-/// Ticks between the checks of all its files.
+/// Ticks between the checks of all files of a disk that is in use.
 const FILES_TICKS: u64 = 30;
 
 /// Counts the consecutive ticks in which work has waited without progress.
@@ -98,7 +99,7 @@ impl Watchdog {
 /// Checks the disk and measures its space. An error that says nothing about the disk, such as a lack of memory, is ignored.
 fn check(store: &Store, all_files: bool) -> Result<(), String> {
     store.content.detect_read_only();
-    match std::fs::read(store.path.join(MARKER_FILE)) {
+    match check_marker(store) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             return Err(format!(
                 "the disk was unmounted, or its {MARKER_FILE} was removed"
@@ -108,7 +109,7 @@ fn check(store: &Store, all_files: bool) -> Result<(), String> {
         _ => {}
     }
     if all_files {
-        store.content.check_files().map_err(|error| error.to_string())?;
+        check_files(store)?;
         // Files are quarantined only when the store is opened, but the administrator may have deleted some.
         let mut files = store.observed.lock().quarantined_files.clone();
         files.retain(|file| file.exists());
@@ -118,4 +119,31 @@ fn check(store: &Store, all_files: bool) -> Result<(), String> {
         Err(error) if error.is_corruption() => Err(error.to_string()),
         _ => Ok(()),
     }
+}
+
+fn check_marker(store: &Store) -> io::Result<()> {
+    let marker = store.path.join(MARKER_FILE);
+    // Only a read tells a read-only disk from one that is gone. On other disks, it would write the access time.
+    if store.content.is_read_only() {
+        std::fs::read(marker).map(drop)
+    } else {
+        File::open(marker).map(drop)
+    }
+}
+
+/// Checks that the store's files exist, if the disk was used or their directory has changed since the last check.
+fn check_files(store: &Store) -> Result<(), String> {
+    let modified = store
+        .content
+        .directory()
+        .metadata()
+        .and_then(|directory| directory.modified());
+    let seen = modified
+        .ok()
+        .map(|time| (time, store.content.write_steps() + store.reads.ended()));
+    let before = std::mem::replace(&mut store.observed.lock().files_checked, seen);
+    if seen.is_some() && seen == before {
+        return Ok(());
+    }
+    store.content.check_files().map_err(|error| error.to_string())
 }
