@@ -63,7 +63,7 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
     ));
     tree::assert_equal(&sandbox.path("changed"), &mount.path("tree"));
     run(
-        r#"touch newer; for path in . ./ '' .snapshots/first; do (cd a; fails 'current directory' quorumfs restore "$path"); done
+        r#"touch newer; for path in . ./ .snapshots/first; do (cd a; fails 'current directory' quorumfs restore "$path"); done
         (cd a; fails 'current directory' quorumfs restore . --at first)
         echo no | timeout 60 script -qc 'quorumfs restore / --at first' /dev/null | grep -q 'nothing was restored'; test -e newer"#,
     );
@@ -205,7 +205,7 @@ fn a_token_for_a_folder_undoes_there_in_a_browser_and_nowhere_else() {
             .expect("a token")
             .to_string()
     };
-    let (token, everywhere) = (token_for("anna"), token_for(""));
+    let (token, everywhere) = (token_for("anna"), token_for("/"));
     for (token, method, path, body) in [
         (&token, "GET", "/download/.snapshots/yesterday/other", ""),
         (&token, "GET", "/versions/other", ""),
