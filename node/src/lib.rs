@@ -53,6 +53,7 @@
 //! - `membership-promotions`: chooses the voters, and removes members. Also listed as `membership-removals`.
 //! - `metadata-check`: verifies all metadata blocks.
 //! - `metrics-samples`, `metrics-summary`: compute current rates, and log a periodic summary.
+//! - `notifications`: sends changes of health to the webhook, if there is one.
 //! - `own-session`†: opens the session of the HTTP gateway.
 //! - `disks`, `recovery-disks`: watch the node's further disks, and start recovery when one leaves or enters service.
 //! - `disks-mover`: drains disks, relieves the home store and removes duplicate chunks.

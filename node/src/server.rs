@@ -147,7 +147,8 @@ async fn serve_with(
         tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
     }
     let transport = Arc::new(Transport::new(tls.clone()));
-    let node = Arc::new(Node::new(own, &config.profile, directory, tasks));
+    let node = Arc::new(Node::new(own, &config, directory, tasks));
+    node.start_notifier();
 
     let summary_interval = Duration::from_secs(config.metrics_summary_s);
     node.tasks()
@@ -358,8 +359,7 @@ async fn run_parts(
             transport: transport.clone(),
         },
         RepairOptions {
-            bytes_per_s: config.scrub_bytes_per_s,
-            interval: Duration::from_secs(config.scrub_interval_s),
+            policy: config.scrub,
             cursor_file: config.data.join("scrub"),
         },
     );

@@ -13,6 +13,8 @@ mod number;
 mod profile;
 mod recover;
 mod s3;
+mod scrub;
+mod webhook;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -33,6 +35,8 @@ use quorumfs_transport::ClusterSecret;
 pub use self::profile::{Profile, check_weight, check_zone};
 pub use self::recover::RecoverSettings;
 pub use self::s3::S3Config;
+pub use self::scrub::ScrubPolicy;
+pub use self::webhook::{Webhook, WebhookFormat};
 
 /// Maximum number of members. The leader sends its log to each, and each polls all others.
 pub const MEMBERS_MAX: usize = 64;
@@ -141,13 +145,12 @@ pub struct Settings {
     /// Time that an HTTP request waits for a quorum before it fails with 503, in milliseconds (default: 10000)
     #[arg(long, env = "QUORUMFS_REQUEST_TIMEOUT_MS", value_name = "MS")]
     request_timeout_ms: Option<Number<10_000, 100, 600_000>>,
-    /// Rate limit of the scrub, which verifies stored data, in MiB per second (default: 16)
+    /// Rate limit of the scrub, which verifies stored data, in MiB per second (default: 16, or enough for a pass in a week)
     #[arg(long, env = "QUORUMFS_SCRUB_MIB_PER_S", value_name = "MIB")]
-    // The default scrubs 1 TiB within a day, using a thirtieth of a CPU core.
-    scrub_mib_per_s: Option<Number<16, 1, 100_000>>,
-    /// Minimum time between the starts of two scrub passes, in seconds (default: 60)
+    scrub_mib_per_s: Option<Number<{ scrub::MIB_PER_S_DEFAULT }, 1, 100_000>>,
+    /// Minimum time between the starts of two scrub passes, in seconds (default: 60, growing with the data to 30 days)
     #[arg(long, env = "QUORUMFS_SCRUB_INTERVAL_S", value_name = "S")]
-    scrub_interval_s: Option<Number<60, 1, DAY_S>>,
+    scrub_interval_s: Option<Number<60, 1, { YEAR_S + DAY_S }>>,
     /// Interval between sweeps, which free unreferenced data, in seconds (default: 60)
     #[arg(long, env = "QUORUMFS_SWEEP_INTERVAL_S", value_name = "S")]
     sweep_interval_s: Option<Number<60, 1, DAY_S>>,
@@ -189,6 +192,15 @@ pub struct Settings {
     /// File with the cluster's secret, the same for every node; it is required for /replicate and /delete-content
     #[arg(long, env = "QUORUMFS_SECRET_FILE", value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// Send changes of the cluster's health to this URL, or to the one in the file at this absolute path. A prefix of ntfy+,
+    /// slack+ or json+ selects the format
+    #[arg(
+        long,
+        env = "QUORUMFS_WEBHOOK",
+        value_name = "URL|FILE",
+        hide_env_values = true
+    )]
+    webhook: Option<String>,
     /// Interval between activity summaries in the log, in seconds; idle intervals are not logged (default: 300)
     #[arg(long, env = "QUORUMFS_METRICS_SUMMARY_S", value_name = "S")]
     metrics_summary_s: Option<Number<300, 1, DAY_S>>,
@@ -270,10 +282,10 @@ pub struct Config {
     pub log: String,
     /// Maximum time that a REST request waits for a quorum, in milliseconds.
     pub request_timeout_ms: u64,
-    /// Maximum number of bytes verified per second.
-    pub scrub_bytes_per_s: u64,
-    /// Minimum time between the starts of two scrub passes, in seconds.
-    pub scrub_interval_s: u64,
+    /// The rate and the interval of the scrub.
+    pub scrub: ScrubPolicy,
+    /// The receiver of notifications.
+    pub webhook: Option<Webhook>,
     /// Interval between sweeps, in seconds.
     pub sweep_interval_s: u64,
     /// Interval between audits, in seconds.
@@ -326,7 +338,7 @@ each_setting!(
     insecure_plaintext open log request_timeout_ms scrub_mib_per_s scrub_interval_s sweep_interval_s
     audit_interval_s recovery_mib_per_s ntp ntp_interval_ms probe_interval_ms election_ms secret_file
     metrics_summary_s usual_schedule leader_priority data_through_leader zone weight witness layout
-    s3 listen_s3 s3_domain
+    s3 listen_s3 s3_domain webhook
 );
 
 impl Settings {
@@ -352,7 +364,7 @@ impl Settings {
                         .for_each(|name| drop(table.remove(&name)));
                     table.try_into().map_err(|_| error)
                 });
-                let file: Settings = file.map_err(|error| fail(error.to_string()))?;
+                let file: Settings = file.map_err(|error| fail(webhook::without_urls(&error.to_string())))?;
                 self.or(file)
             }
         };
@@ -379,7 +391,8 @@ impl Settings {
         if slot == 0 || slot > SLOT_MAX {
             return Err(invalid("slot", format!("{slot} is not from 1 to {SLOT_MAX}")));
         }
-        let data = self.data.ok_or(ConfigError::Missing("data", "QUORUMFS_DATA"))?;
+        let data = self.data.filter(|data| !data.as_os_str().is_empty());
+        let data = data.ok_or(ConfigError::Missing("data", "QUORUMFS_DATA"))?;
         let http = self.http.ok_or(ConfigError::Missing("http", "QUORUMFS_HTTP"))?;
         check_address("http", &http)?;
         quorumfs_flow::RESOLVER.load(&data.join(ADDRESS_FILE));
@@ -440,6 +453,7 @@ impl Settings {
         }
         let ntp = ntp_servers(self.ntp.unwrap_or_else(|| vec![NTP_DEFAULT.to_string()]))?;
         let secret = self.secret_file.as_deref().map(read_secret).transpose()?;
+        let webhook = self.webhook.as_deref().map(Webhook::parse).transpose();
         let log = self.log.unwrap_or_else(|| LOG_DEFAULT.to_string());
         check_log_filter(&log).map_err(|reason| invalid("log", reason))?;
         if let Some(zone) = &self.zone {
@@ -472,8 +486,11 @@ impl Settings {
             open,
             log,
             request_timeout_ms: Number::of(self.request_timeout_ms),
-            scrub_bytes_per_s: Number::of(self.scrub_mib_per_s) << 20,
-            scrub_interval_s: Number::of(self.scrub_interval_s),
+            scrub: ScrubPolicy {
+                bytes_per_s: self.scrub_mib_per_s.map(|Number(mib)| mib << 20),
+                interval_s: self.scrub_interval_s.map(|Number(seconds)| seconds),
+            },
+            webhook: webhook.map_err(|reason| invalid("webhook", reason))?,
             sweep_interval_s: Number::of(self.sweep_interval_s),
             audit_interval_s: Number::of(self.audit_interval_s),
             recovery_bytes_per_s: Number::of(self.recovery_mib_per_s) << 20,

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
 
-use crate::config::Profile;
+use crate::config::Config;
 use crate::disks::{DiskManager, Disks};
 use crate::integrity::audit::Auditor;
 use crate::integrity::repair::Repair;
@@ -34,6 +34,7 @@ use crate::observe::health::{HealthMonitor, POLLING_TASK};
 use crate::observe::history::History;
 use crate::observe::metrics::Metrics;
 use crate::observe::metrics::report::{ClusterIndicators, MetricsReport, Sources};
+use crate::observe::notifier::{Notifier, Observation};
 use crate::replication::lost::LostChunks;
 use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
@@ -59,6 +60,7 @@ pub struct Node {
     invitation: Invitation,
     metrics: Arc<Metrics>,
     history: History,
+    notifier: Option<Arc<Notifier>>,
     tasks: Arc<Tasks>,
     parts: OnceLock<Components>,
     /// Set instead of the components if the metadata is lost but the log is intact. The node then only votes.
@@ -162,10 +164,11 @@ impl Components {
 
 impl Node {
     /// Creates a node that does not know its cluster yet.
-    pub fn new(own: Member, profile: &Profile, directory: DataDirectory, tasks: Arc<Tasks>) -> Node {
+    pub fn new(own: Member, config: &Config, directory: DataDirectory, tasks: Arc<Tasks>) -> Node {
         Node {
             own,
-            profile: OwnProfile::new(profile, &directory),
+            profile: OwnProfile::new(&config.profile, &directory),
+            notifier: Notifier::of(config),
             history: History::open(directory.path()),
             directory,
             waiting_for: WaitReason::default(),
@@ -233,16 +236,47 @@ impl Node {
             recovered_incidents: parts.recovered_incidents(),
             warnings: of_members.into_iter().chain(health.partitions).collect(),
             clock_problems: health.clock_problems,
+            space_advice: self.space_advice(),
             notices: open
                 .into_iter()
                 .chain(self.snapshot_recommendation())
                 .chain(parts.rebalancer.notices())
-                .chain(self.space_advice())
+                .chain(self.notifier().and_then(Notifier::notice))
                 .chain(parts.snapshots.why_paused())
                 .chain(parts.snapshots.why_over_cap())
                 .chain(parts.omissions.purge_obstacle())
                 .collect(),
         })
+    }
+
+    /// Returns the notifier, if the node has a webhook.
+    pub fn notifier(&self) -> Option<&Notifier> {
+        self.notifier.as_deref()
+    }
+
+    /// Returns the input of the notifier.
+    pub fn observation(&self) -> Observation {
+        Observation {
+            cluster: self.membership().map(|known| known.cluster),
+            health: self.health(),
+            monitor: self.parts().map(|parts| parts.health.clone()),
+        }
+    }
+
+    /// Starts to send notifications, if the node has a webhook.
+    pub fn start_notifier(self: &Arc<Self>) {
+        let Some(notifier) = self.notifier.clone() else {
+            return;
+        };
+        let shared = (notifier, Arc::downgrade(self));
+        self.tasks.supervise("notifications", shared, |(notifier, node)| {
+            notifier.run(move || {
+                let node = node.upgrade()?;
+                // A node that is starting or was removed knows nothing about the cluster.
+                let is_outside = matches!(node.obstacle(), Some(Obstacle::Starting(_) | Obstacle::Removed));
+                (!is_outside).then(|| node.observation())
+            })
+        });
     }
 
     /// Recommends protecting snapshots from mounts, once all nodes support that.

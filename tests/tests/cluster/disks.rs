@@ -11,16 +11,16 @@ use serde_json::Value;
 const SILENCE: Duration = Duration::from_secs(60);
 
 /// An ext4 filesystem on a loop device, and the directory at which it is mounted.
-struct LoopDisk(String);
+pub(super) struct LoopDisk(String);
 
 impl LoopDisk {
-    fn new(sandbox: &Sandbox, name: &str) -> LoopDisk {
+    pub(super) fn new(sandbox: &Sandbox, name: &str) -> LoopDisk {
         let disk = LoopDisk(sandbox.make_directory(name).display().to_string());
         disk.run("truncate -s 512M $disk.img; mkfs.ext4 -q $disk.img; mount -o loop $disk.img $disk");
         disk
     }
 
-    fn run(&self, script: &str) -> String {
+    pub(super) fn run(&self, script: &str) -> String {
         shell(&format!("disk='{}'; {script}", self.0))
     }
 
@@ -35,7 +35,7 @@ impl LoopDisk {
     }
 
     #[track_caller]
-    fn wait(&self, cluster: &Cluster, state: &str) {
+    pub(super) fn wait(&self, cluster: &Cluster, state: &str) {
         wait_for(&format!("{} is {state}", self.0), SILENCE + HANG, || {
             self.status(cluster)["state"] == state
         });

@@ -163,7 +163,7 @@ fn flags_are_stronger_than_the_file_and_unknown_fields_are_refused() {
     std::fs::write(&file, "scrub-mib-per-s = 0\nlog = 7\n").unwrap();
     let flags = ["--scrub-mib-per-s", "5", "--log", "warn", "--config", file_name];
     let args: Vec<&str> = GOOD.into_iter().chain(flags).collect();
-    assert_eq!(resolve(&args).unwrap().scrub_bytes_per_s, 5 << 20);
+    assert_eq!(resolve(&args).unwrap().scrub.bytes_per_s(0), 5 << 20);
     for (text, wrong) in [
         ("slott = 1\n", "slott"),
         ("slot = 1\nscrub-mib-per-s = 0\n", "0 is not from 1 to 100000"),

@@ -1,29 +1,30 @@
 //! Assesses cluster health: a state, a one-sentence summary, and the reasons.
 //!
 //! [`assess`] is the only function that determines the state. `/status`, `/health/status`, `/readyz`, the metrics, the history, the
-//! dashboard and `quorumfs status` all show its result, so they cannot disagree.
+//! dashboard, the webhook and `quorumfs status` all show its result, so they cannot disagree.
 //!
 //! This module does no I/O: the caller collects the [`Facts`].
 
 mod hardware;
+mod problem;
 
 use bytesize::ByteSize;
 use quorumfs_proto::NodeId;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::health::{DiskSummary, NodeSummary, NodeView};
-use crate::replication::rpc::without_errno;
 use quorumfs_consensus::VoterSets;
 
 pub use self::hardware::{Hardware, Survival};
+pub use self::problem::Problem;
 
 const NO_MAJORITY_REMEDY: &str = "there is no majority: start the unreachable nodes or repair the network; \
     if a majority is permanently lost, see `quorumfs-node recover --help`";
 
 /// The state of the cluster, as seen by one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = ClusterHealthState)]
 pub enum ClusterState {
@@ -52,6 +53,12 @@ pub struct ClusterHealth {
     pub survives: Survival,
     /// Whether this node was removed, in which case its view of the cluster is out of date.
     pub removed: bool,
+    /// The reasons, and the other conditions about which an administrator is notified.
+    #[serde(skip)]
+    pub problems: Vec<Problem>,
+    /// Whether this node follows a leader with a majority, so that its view is that of the cluster.
+    #[serde(skip)]
+    pub is_informed: bool,
 }
 
 /// Why nothing can be written through a node.
@@ -80,6 +87,8 @@ pub struct Facts {
     pub voters: VoterSets,
     /// The layout and the space; `None` while the node is starting.
     pub hardware: Option<Hardware>,
+    /// How to free space, if the cluster is short of it.
+    pub space_advice: Option<String>,
     /// Chunks of which no node has an intact replica.
     pub lost_chunks: u64,
     /// Entries of the recovery directory: one for each incident in which a mount stored files there.
@@ -114,10 +123,8 @@ pub fn assess(mut facts: Facts) -> ClusterHealth {
         };
     }
     facts.members.retain(|member| !member.replaced);
-    let working: &[NodeView] = match facts.obstacle {
-        None | Some(Obstacle::Full(_)) => &facts.members,
-        Some(_) => &[],
-    };
+    let is_informed = matches!(facts.obstacle, None | Some(Obstacle::Full(_)));
+    let working: &[NodeView] = if is_informed { &facts.members } else { &[] };
     let survives = facts
         .hardware
         .as_ref()
@@ -130,10 +137,17 @@ pub fn assess(mut facts: Facts) -> ClusterHealth {
         (None, false) => ClusterState::Degraded,
         (None, true) => ClusterState::Healthy,
     };
+    let hardware = facts.hardware.as_ref().filter(|_| is_informed);
+    let low_space =
+        hardware.and_then(|hardware| hardware.low_space(&facts.members, facts.space_advice.as_deref()));
+    let recovered =
+        recovered_files(facts.recovered_incidents).map(|text| Problem::new("recovered files", text));
     ClusterHealth {
         state,
         sentence: format!("{state:?}: {}.", facts.summary(may_fail)),
-        reasons: reasons.iter().map(|reason| without_errno(reason)).collect(),
+        reasons: reasons.iter().map(|reason| reason.text.clone()).collect(),
+        problems: reasons.into_iter().chain(low_space).chain(recovered).collect(),
+        is_informed,
         notices: facts.notices(),
         may_fail,
         survives,
@@ -199,14 +213,17 @@ impl Facts {
         }
     }
 
-    fn reasons(&self) -> Vec<String> {
+    fn reasons(&self) -> Vec<Problem> {
         let mut reasons = Vec::new();
         reasons.extend(self.obstacle.as_ref().map(|obstacle| match obstacle {
-            Obstacle::Removed => "stop this node; its data directory is no longer needed".to_string(),
-            Obstacle::Starting(why)
-            | Obstacle::Corrupt(why)
-            | Obstacle::NoLeader(why)
-            | Obstacle::Full(why) => why.clone(),
+            Obstacle::Removed => Problem::new(
+                "removed",
+                "stop this node; its data directory is no longer needed",
+            ),
+            Obstacle::Starting(why) | Obstacle::Corrupt(why) | Obstacle::NoLeader(why) => {
+                Problem::new("unavailable", why)
+            }
+            Obstacle::Full(why) => Problem::new("full", why),
         }));
         let awaited = self
             .hardware
@@ -215,9 +232,11 @@ impl Facts {
         let awaited = Vec::from_iter(awaited.map(|slot| slot.to_string())).join(" ");
         // A node that is still reading the log may have an old table.
         if !awaited.is_empty() && matches!(self.obstacle, None | Some(Obstacle::Full(_))) {
-            reasons.push(format!(
+            let text = format!(
                 "the disaster recovery is unfinished, so no replica or snapshot is deleted: let the earlier members rejoin, or give \
-                 them up with `quorumfs members remove --accept-loss {awaited}`"));
+                 them up with `quorumfs members remove --accept-loss {awaited}`"
+            );
+            reasons.push(Problem::new("disaster recovery", text));
         }
         if self.lost_chunks > 0 {
             let reports = self.members.iter().flat_map(|member| &member.report);
@@ -228,14 +247,18 @@ impl Facts {
             } else {
                 ""
             };
-            reasons.push(format!(
+            let text = format!(
                 "no node has an intact replica of {}: {first_remedy}restore the files from a backup",
                 chunks(self.lost_chunks)
-            ));
+            );
+            reasons.push(Problem::new("lost data", text));
         }
-        reasons.extend(self.warnings.iter().cloned());
+        reasons.extend(self.warnings.iter().map(|text| Problem::warning(text)));
         if self.voters.iter().count() == 1 && self.members.len() > 1 && !self.is_pair() {
-            reasons.push("only one node is a voter: three are needed to tolerate a failure".to_string());
+            reasons.push(Problem::new(
+                "one voter",
+                "only one node is a voter: three are needed to tolerate a failure",
+            ));
         }
         // Without a leader no node participates, and the first reason already says so.
         let has_leader = !matches!(self.obstacle, Some(Obstacle::NoLeader(_)));
@@ -247,11 +270,9 @@ impl Facts {
             ..
         } in &self.members
         {
-            reasons.extend(
-                problem
-                    .iter()
-                    .map(|problem| format!("node {slot} is unreachable: {problem}")),
-            );
+            reasons.extend(problem.iter().map(|problem| {
+                Problem::of_node(*slot, "absent", format!("node {slot} is unreachable: {problem}"))
+            }));
             let Some(report) = report else { continue };
             let is_full_member = *voter || self.is_layout_enabled();
             if let Some(why) = report
@@ -259,32 +280,39 @@ impl Facts {
                 .as_ref()
                 .filter(|_| is_full_member && has_leader)
             {
-                reasons.push(format!("node {slot} is not participating: {why}"));
+                let text = format!("node {slot} is not participating: {why}");
+                reasons.push(Problem::of_node(*slot, "absent", text));
             }
             let lacks_chunks = report.is_healing() || (!is_full_member && report.chunks_missing > 0);
             if lacks_chunks && !report.is_too_full_to_heal() && !self.lacks_only_lost_chunks(report) {
-                reasons.push(format!("node {slot} {}", healing(report)));
+                let text = format!("node {slot} {}", healing(report));
+                reasons.push(Problem::of_node(*slot, "healing", text));
             }
             if !voter && self.voters.iter().any(|earlier| earlier.slot == *slot) {
-                reasons.push(format!(
-                    "node {slot} is being rebuilt, and becomes a voter once it has fetched its data"
-                ));
+                let text =
+                    format!("node {slot} is being rebuilt, and becomes a voter once it has fetched its data");
+                reasons.push(Problem::of_node(*slot, "healing", text));
             }
-            reasons.extend(report.expiring_certificates.iter().cloned());
+            let certificates = report.expiring_certificates.iter();
+            reasons.extend(certificates.map(|text| Problem::certificate(*slot, text)));
             reasons.extend(hardware::disk_problems(*slot, report));
         }
         // A shortage only explains the full or unreachable nodes above.
         if let (None, Some(hardware), false) = (&self.obstacle, &self.hardware, reasons.is_empty()) {
-            reasons.extend(hardware.shortage(&self.members));
+            let shortage = hardware.shortage(&self.members);
+            reasons.extend(shortage.map(|text| Problem::new("shortage", text)));
         }
-        reasons.extend(self.lacks_majority().then(|| NO_MAJORITY_REMEDY.to_string()));
+        reasons.extend(
+            self.lacks_majority()
+                .then(|| Problem::new("unavailable", NO_MAJORITY_REMEDY)),
+        );
         reasons
     }
 
     fn notices(&self) -> Vec<String> {
         // Recovered files must not degrade the state: the cluster works, and a rolling upgrade waits until it is healthy.
         let mut notices = Vec::from_iter(recovered_files(self.recovered_incidents));
-        notices.extend(self.notices.iter().cloned());
+        notices.extend(self.notices.iter().chain(&self.space_advice).cloned());
         notices.extend(
             self.hardware
                 .iter()
@@ -347,230 +375,4 @@ fn chunks(count: u64) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use quorumfs_planner::quorum::ContentQuorum;
-    use quorumfs_planner::spread::Spread;
-
-    use super::*;
-    use crate::numbered::node;
-
-    /// Creates one voter per letter: `p` participates, `a` responds but does not participate, and `s` is silent.
-    fn facts(letters: &str) -> Facts {
-        let member = |(slot, letter)| NodeView {
-            id: node(slot),
-            slot,
-            http_address: String::new(),
-            voter: true,
-            leader: slot == 1,
-            replaced: false,
-            report: (letter != 's').then(|| NodeSummary {
-                has_space: true,
-                has_content_space: true,
-                usable_bytes: 1000,
-                not_participating: (letter == 'a').then(|| "damaged".to_string()),
-                ..NodeSummary::default()
-            }),
-            problem: (letter == 's').then(|| "refused".to_string()),
-        };
-        let members: Vec<NodeView> = (1..).zip(letters.chars()).map(member).collect();
-        let ids = || members.iter().map(|member| member.id);
-        Facts {
-            hardware: Some(Hardware {
-                quorum: ContentQuorum {
-                    voter_sets: vec![ids().collect()],
-                    members: ids().collect(),
-                    table: None,
-                },
-                spread: Arc::new(Spread::hashed(ids().map(|id| id.slot), 3)),
-                space: Default::default(),
-                supports_table: true,
-            }),
-            voters: [members.iter().map(|member| member.id).collect()]
-                .into_iter()
-                .collect(),
-            members,
-            ..Facts::default()
-        }
-    }
-
-    #[test]
-    fn only_nodes_that_take_part_may_fail() {
-        for (letters, state, sentence) in [
-            (
-                "ppp",
-                ClusterState::Healthy,
-                "Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node.",
-            ),
-            (
-                "psp",
-                ClusterState::Degraded,
-                "Degraded: 2 of 3 nodes are reachable; the cluster cannot lose a node.",
-            ),
-            (
-                "pap",
-                ClusterState::Degraded,
-                "Degraded: 3 of 3 nodes are reachable; the cluster cannot lose a node.",
-            ),
-            (
-                "ppppp",
-                ClusterState::Healthy,
-                "Healthy: 5 of 5 nodes are reachable; the cluster can lose 2 nodes.",
-            ),
-        ] {
-            let health = assess(facts(letters));
-            assert_eq!((health.state, health.sentence.as_str()), (state, sentence));
-        }
-    }
-
-    #[test]
-    fn a_node_that_is_rebuilt_counts_once_and_not_yet() {
-        let mut facts = facts("ppsp");
-        facts.voters = self::facts("pps").voters;
-        facts.hardware = self::facts("pps").hardware;
-        facts.members[2].replaced = true;
-        (facts.members[3].slot, facts.members[3].voter) = (3, false);
-        let health = assess(facts);
-        assert_eq!(
-            health.sentence,
-            "Degraded: 3 of 3 nodes are reachable; the cluster cannot lose a node."
-        );
-        assert!(
-            matches!(&health.reasons[..], [one] if one.contains("rebuilt")),
-            "{health:?}"
-        );
-    }
-
-    #[test]
-    fn an_obstacle_stops_whoever_answers() {
-        let undecided = || Obstacle::NoLeader("no quorum".to_string());
-        for (letters, obstacle, words) in [
-            (
-                "ppsss",
-                undecided(),
-                "Unavailable: 2 of 5 nodes are reachable, which is not a majority. Applications wait",
-            ),
-            ("aaa", undecided(), "Unavailable: this node cannot find a leader"),
-            ("ppppp", Obstacle::Removed, "Unavailable: this node was removed"),
-        ] {
-            let health = assess(Facts {
-                obstacle: Some(obstacle),
-                ..facts(letters)
-            });
-            assert_eq!((health.state, health.may_fail), (ClusterState::Unavailable, 0));
-            assert!(health.sentence.starts_with(words), "{health:?}");
-        }
-    }
-
-    #[test]
-    fn a_lost_majority_is_reported_with_its_remedy() {
-        let reasons = |letters| {
-            let obstacle = Some(Obstacle::NoLeader("Broken pipe (os error 32)".to_string()));
-            assess(Facts {
-                obstacle,
-                ..facts(letters)
-            })
-            .reasons
-        };
-        assert_eq!(
-            reasons("pss"),
-            [
-                "broken pipe",
-                "node 2 is unreachable: refused",
-                "node 3 is unreachable: refused",
-                NO_MAJORITY_REMEDY
-            ]
-        );
-        assert_eq!(reasons("aaa"), ["broken pipe"], "an election needs no remedy");
-    }
-
-    #[test]
-    fn what_is_on_its_way_to_a_node_is_no_reason() {
-        for (seconds, state) in [(0, ClusterState::Healthy), (6, ClusterState::Degraded)] {
-            let mut facts = facts("ppp");
-            let report = facts.members[1].report.as_mut().unwrap();
-            report.chunks_missing = 3;
-            report.lacks_since = Some(std::time::Instant::now() - std::time::Duration::from_secs(seconds));
-            assert_eq!(assess(facts).state, state);
-        }
-    }
-
-    #[test]
-    fn recovered_files_are_reported_and_leave_the_cluster_well() {
-        assert!(assess(facts("ppp")).notices.is_empty());
-        let health = assess(Facts {
-            recovered_incidents: 2,
-            ..facts("ppp")
-        });
-        assert_eq!(health.state, ClusterState::Healthy);
-        assert!(
-            matches!(&health.notices[..], [one] if one.contains("/quorumfs-recovered") && one.contains("2 incidents")),
-            "{health:?}"
-        );
-    }
-
-    #[test]
-    fn a_full_node_is_not_healing_and_a_table_is_recommended() {
-        let mut facts = facts("ppppp");
-        facts.members[1].report = Some(NodeSummary {
-            usable_bytes: 300,
-            chunks_missing: 3,
-            bytes_missing: 3 << 20,
-            catches_up_since: Some(std::time::Instant::now()),
-            ..NodeSummary::default()
-        });
-        let health = assess(facts);
-        assert_eq!(
-            health.reasons,
-            [
-                "the disk of node 2 is full, so 3.0 MiB of its data stay on other nodes until it has more space"
-            ]
-        );
-        assert_eq!(health.may_fail, 1);
-        assert!(health.notices[0].contains("unequal disks"), "{health:?}");
-    }
-
-    #[test]
-    fn a_lost_disk_is_named() {
-        let mut facts = facts("ppp");
-        let lost = DiskSummary {
-            path: "/b".into(),
-            state: "missing".into(),
-            problem: Some("mount it".into()),
-            ..DiskSummary::default()
-        };
-        facts.members[1].report.as_mut().unwrap().disks = vec![DiskSummary::default(), lost];
-        let with_loss = assess(Facts {
-            lost_chunks: 1,
-            ..facts.clone()
-        });
-        assert!(with_loss.reasons[0].contains("bring back"), "{with_loss:?}");
-        let health = assess(facts);
-        assert_eq!(health.reasons, ["the disk /b of node 2 is missing: mount it"]);
-        assert_eq!(health.survives.added_disks, Some(1));
-    }
-
-    #[test]
-    fn a_node_that_lacks_only_lost_chunks_is_not_healing() {
-        for (missing, is_healing) in [(2, false), (3, true)] {
-            let mut facts = facts("ppp");
-            facts.lost_chunks = 2;
-            let report = facts.members[2].report.as_mut().unwrap();
-            report.chunks_missing = missing;
-            report.catches_up_since = Some(std::time::Instant::now());
-            assert_eq!(assess(facts).reasons.concat().contains("is healing"), is_healing);
-        }
-    }
-
-    #[test]
-    fn five_wrong_clocks_are_one_notice() {
-        let clock_problems = vec!["unsynchronized".to_string(); 5];
-        let health = assess(Facts {
-            clock_problems,
-            ..facts("ppppp")
-        });
-        assert_eq!(health.state, ClusterState::Healthy);
-        assert_eq!(health.notices, ["unsynchronized (and 4 more)"]);
-    }
-}
+mod tests;

@@ -25,6 +25,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -76,6 +77,7 @@ pub struct HealthMonitor {
     confirmation: Mutex<Option<Confirmation>>,
     committed: Mutex<Committed>,
     bulk: Mutex<bulk::LastTest>,
+    notifier_state: Mutex<Bytes>,
 }
 
 /// Everything that the monitor knows about one member. This node's own entry has only a `status`.
@@ -91,6 +93,8 @@ struct Peer {
     probed_us: Option<Instant>,
     /// The peer's view of the other nodes, and the time at which that view was current.
     view: Option<(View, Instant)>,
+    /// The state of the peer's notifier; empty if it has none.
+    notifier_state: Bytes,
     /// The start and the result of the latest status request.
     status: Option<(Instant, Result<NodeSummary, String>)>,
 }
@@ -133,6 +137,7 @@ impl HealthMonitor {
             confirmation: Mutex::default(),
             committed: Mutex::default(),
             bulk: Mutex::default(),
+            notifier_state: Mutex::default(),
         })
     }
 
@@ -189,6 +194,23 @@ impl HealthMonitor {
         &self.clock
     }
 
+    /// Puts the state of this node's notifier into the responses to probes.
+    pub(super) fn share_notifier_state(&self, state: Bytes) {
+        *self.notifier_state.lock() = state;
+    }
+
+    /// Returns the states that the healthy peers share.
+    pub(super) fn notifier_states(&self) -> Vec<Bytes> {
+        let is_healthy =
+            |peer: &&Peer| peer.health.as_ref().map(PeerHealth::state) == Some(HealthState::Healthy);
+        let peers = self.peers.lock();
+        peers
+            .values()
+            .filter(is_healthy)
+            .map(|peer| peer.notifier_state.clone())
+            .collect()
+    }
+
     fn others(&self) -> Vec<Member> {
         let members = self.consensus.members().into_iter();
         members.filter(|member| member.id != self.own).collect()
@@ -225,6 +247,7 @@ impl HealthMonitor {
         let answer = self.probe(member, Leadership::DoNotConfirm).await?;
         let now = Instant::now();
         self.learn(&answer.views);
+        self.peers.lock().entry(member.id).or_default().notifier_state = answer.padding;
         // Assume that the peer read its clock halfway through the round trip.
         let halfway = begun + (now - begun) / 2;
         let wall = u64::try_from(answer.wall_clock_ns).unwrap_or_default();
@@ -302,7 +325,12 @@ impl HealthMonitor {
             wall_clock_ns: i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX),
             views: self.views_for(from, Message::Reply),
             not_leading,
-            padding: request.padding,
+            // Only large probes are padded, and older releases ignore the field in other responses.
+            padding: if request.padding.is_empty() {
+                self.notifier_state.lock().clone()
+            } else {
+                request.padding
+            },
         }
     }
 

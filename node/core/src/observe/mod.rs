@@ -1,7 +1,8 @@
-//! Observability: metrics, health, clocks and history.
+//! Observability: metrics, health, clocks, history and notifications.
 
 pub mod clock;
 pub mod cluster_health;
 pub mod health;
 pub mod history;
 pub mod metrics;
+pub mod notifier;

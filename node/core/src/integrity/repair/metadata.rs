@@ -47,7 +47,7 @@ impl Repair {
     }
 
     async fn check_metadata(&self) -> Result<MetadataCheck, String> {
-        let mut pacer = Pacer::new(self.options.bytes_per_s);
+        let mut pacer = Pacer::new(self.bytes_per_s());
         let (mut rows, mut bytes, mut from) = (0, 0, None);
         loop {
             let metadata = self.parts.metadata.clone();

@@ -1,6 +1,6 @@
 //! Finds corrupt replicas, quarantines them, and replaces them with intact ones.
 //!
-//! The scrub ([`Repair::start`]) continually reads all local chunks at a limited rate, and checks their CRCs and SHA-256. Corruption
+//! The scrub ([`Repair::start`]) regularly reads all local chunks at a limited rate, and checks their CRCs and SHA-256. Corruption
 //! is also detected by reads from clients and peers ([`Repair::report_corrupt`]), and by requests to verify a file ([`verify`]).
 //!
 //! A reported replica is checked again. If it is corrupt, it immediately stops counting as held, and recovery fetches a replacement.
@@ -24,8 +24,10 @@ use quorumfs_proto::ChunkId;
 use tokio::sync::Notify;
 use tracing::{debug, error, info, warn};
 
-use self::scrub_pass::ScrubPass;
+use self::scrub_pass::{Flush, ScrubPass};
+use crate::config::ScrubPolicy;
 use crate::disks::Disks;
+use crate::observe::clock::uptime;
 use crate::rate::Pacer;
 use crate::replication::PeerChunks;
 use crate::replication::names::FileNameCache;
@@ -79,13 +81,11 @@ impl LastError {
     }
 }
 
-/// The rate and the interval of the scrub.
+/// The settings of the scrub.
 #[derive(Clone, Debug)]
 pub struct RepairOptions {
-    /// Maximum number of bytes verified per second.
-    pub bytes_per_s: u64,
-    /// Time between the starts of consecutive passes. If a pass takes longer, the next one starts as soon as it ends.
-    pub interval: Duration,
+    /// The rate and the interval. If a pass takes longer than the interval, the next one starts as soon as it ends.
+    pub policy: ScrubPolicy,
     /// File in which the cursor is stored.
     pub cursor_file: PathBuf,
 }
@@ -128,6 +128,8 @@ pub struct Repair {
 #[derive(Debug, Default)]
 struct RepairState {
     pass: ScrubPass,
+    /// The machine's uptime when the age of `pass` was last updated.
+    aged_at: Duration,
     /// Corrupt replicas without a replacement, and why they are corrupt.
     under_repair: BTreeMap<ChunkId, String>,
     found_corrupt: u64,
@@ -136,6 +138,17 @@ struct RepairState {
     last_error: Option<LastError>,
     /// The replica that could not be read, and the number of attempts so far.
     unreadable: Option<(ChunkId, u32)>,
+}
+
+impl RepairState {
+    /// Returns the pass, after updating its age.
+    fn aged_pass(&mut self) -> &mut ScrubPass {
+        let elapsed_ms = uptime().saturating_sub(self.aged_at).as_millis() as u64;
+        self.aged_at += Duration::from_millis(elapsed_ms);
+        self.pass.age_ms += elapsed_ms;
+        self.pass.aged_unix_ms = unix_ms();
+        &mut self.pass
+    }
 }
 
 /// The result of examining the replica of a chunk on this node's disk.
@@ -154,8 +167,11 @@ enum LocalCheck {
 impl Repair {
     /// Creates the component. It does not scrub until [`Repair::start`] is called.
     pub fn new(parts: RepairComponents, options: RepairOptions) -> Arc<Repair> {
+        let mut pass = ScrubPass::load(&options.cursor_file);
+        pass.add_downtime(unix_ms());
         let state = RepairState {
-            pass: ScrubPass::load(&options.cursor_file),
+            pass,
+            aged_at: uptime(),
             ..RepairState::default()
         };
         Arc::new(Repair {
@@ -226,29 +242,63 @@ impl Repair {
         tasks.supervise("metadata-check", self.clone(), Self::run_metadata_checks);
     }
 
+    /// Returns the [`cost_bytes`] of a pass over all held chunks.
+    fn pass_bytes(&self) -> u64 {
+        let (chunks, bytes) = self.parts.content.counts();
+        cost_bytes(chunks, bytes)
+    }
+
+    fn bytes_per_s(&self) -> u64 {
+        self.options.policy.bytes_per_s(self.pass_bytes())
+    }
+
+    fn interval(&self) -> Duration {
+        self.options.policy.interval(self.pass_bytes())
+    }
+
+    /// Returns the time until the scrub has work.
+    fn due_in(&self) -> Duration {
+        let pass = *self.state.lock().aged_pass();
+        if pass.is_unfinished() || pass.completed == 0 {
+            return Duration::ZERO;
+        }
+        self.interval().saturating_sub(Duration::from_millis(pass.age_ms))
+    }
+
     async fn run_scrub(self: Arc<Self>) {
+        // Where passes are frequent anyway, one at startup finds the corruption from a crash without delay.
+        if self.interval() > ScrubPolicy::SHORT_INTERVAL {
+            self.wait_until_due().await;
+        }
         loop {
-            let began = Instant::now();
             self.scrubbing.store(true, Ordering::Release);
             let outcome = self.scrub().await;
             self.scrubbing.store(false, Ordering::Release);
+            self.save().await;
             if let Err(reason) = outcome {
-                warn!(reason, "the scrub pass ends early; the next pass continues");
+                warn!(reason, "the scrub pass is interrupted, and continues shortly");
+                tokio::time::sleep(self.interval().min(ScrubPolicy::SHORT_INTERVAL)).await;
             }
-            tokio::time::sleep(self.options.interval.saturating_sub(began.elapsed())).await;
+            self.wait_until_due().await;
+        }
+    }
+
+    /// Waits in steps, because the interval changes with the data, and a restart must find the time that has passed.
+    async fn wait_until_due(&self) {
+        loop {
+            tokio::time::sleep(self.due_in().min(ScrubPolicy::SHORT_INTERVAL)).await;
+            if self.due_in().is_zero() {
+                return;
+            }
+            self.save().await;
         }
     }
 
     /// Verifies held chunks from the cursor to the end of the scrub pass.
     async fn scrub(self: &Arc<Self>) -> Result<(), String> {
-        let mut pacer = Pacer::new(self.options.bytes_per_s);
+        let mut pacer = Pacer::new(self.bytes_per_s());
         let mut saved = Instant::now();
-        {
-            let mut state = self.state.lock();
-            if state.pass.began_unix_ms == 0 {
-                state.pass.began_unix_ms = unix_ms();
-            }
-        }
+        self.state.lock().aged_pass().begin(unix_ms());
         loop {
             let after = self.state.lock().pass.cursor;
             let mut page = self.parts.content.ids_after(after, PAGE_CHUNKS);
@@ -274,7 +324,7 @@ impl Repair {
                 tokio::time::sleep(pacer.take(Instant::now(), 0)).await;
                 if saved.elapsed() >= Duration::from_millis(SAVE_INTERVAL_MS) {
                     saved = Instant::now();
-                    self.save();
+                    self.save().await;
                 }
             }
         }
@@ -283,7 +333,7 @@ impl Repair {
     /// Verifies chunks from the front of `page` and removes them from the list, up to about [`SLICE_BYTES`] or 0.1 s at the rate
     /// limit. Returns their [`cost_bytes`]. Blocking.
     fn scrub_slice(&self, page: &mut Vec<ChunkId>) -> Result<u64, String> {
-        let most = SLICE_BYTES.min(self.options.bytes_per_s / 10);
+        let most = SLICE_BYTES.min(self.bytes_per_s() / 10);
         let mut bytes = 0;
         let mut done = 0;
         for id in page.iter() {
@@ -308,7 +358,7 @@ impl Repair {
         Ok(bytes)
     }
 
-    /// Records a failed read, and returns whether to skip the replica. If not, the scrub pauses and retries it in the next interval.
+    /// Records a failed read, and returns whether to skip the replica. If not, the scrub pauses and then retries it.
     fn should_skip(&self, id: ChunkId, reason: &str) -> bool {
         let mut state = self.state.lock();
         let attempts = match state.unreadable {
@@ -352,7 +402,7 @@ impl Repair {
     fn end_scrub_pass(&self) {
         let pass = {
             let mut state = self.state.lock();
-            state.pass.complete(unix_ms());
+            state.aged_pass().complete(unix_ms());
             state.pass
         };
         debug!(
@@ -360,12 +410,17 @@ impl Repair {
             ms = pass.completed_duration_ms,
             "all held chunks were verified"
         );
-        self.save();
     }
 
-    fn save(&self) {
-        let pass = self.state.lock().pass;
-        if let Err(failed) = pass.save(&self.options.cursor_file) {
+    async fn save(&self) {
+        let (pass, file) = (*self.state.lock().aged_pass(), self.options.cursor_file.clone());
+        let flush = if self.options.policy.is_short(self.pass_bytes()) {
+            Flush::Needless
+        } else {
+            Flush::Needed
+        };
+        // The panic hook has already logged any panic.
+        if let Ok(Err(failed)) = quorumfs_runtime::blocking(move || pass.save(&file, flush)).await {
             let message = format!("cannot store the progress of the scrub: {failed}");
             self.state.lock().last_error = Some(LastError::now(message));
         }

@@ -1,30 +1,45 @@
-//! Scrub progress. A scrub pass visits all local chunks in ID order. Its progress is saved periodically, so that it resumes after a
-//! restart.
+//! Scrub progress. A scrub pass visits all local chunks in ID order. Its progress and its age are saved periodically, so that a
+//! restart neither repeats a pass nor postpones the next one. The date is used only to estimate how long the node was down.
 //!
-//! The file has 96 bytes: a magic number, the counters, and a CRC-32C. It need not be flushed, because a corrupt file only restarts
-//! the pass.
+//! The file has 112 bytes: a magic number, the counters, and a CRC-32C. A corrupt file only restarts the pass.
 //!
 //! All numbers are little-endian and have 8 bytes:
 //!
 //! ```text
 //! offset  field
-//!  0      magic QFSscrb1
+//!  0      magic QFSscrb2
 //!  8      1 if there is a cursor, else 0
 //! 16      cursor: session and counter of the last chunk examined
 //! 32      start of this pass, in ms since 1970
 //! 40      chunks and bytes examined in this pass
 //! 56      passes completed
 //! 64      end time, duration in ms and chunk count of the last completed pass
-//! 88      CRC-32C of bytes 0 to 87
+//! 88      age of the latest pass in ms, and the time at which it had that age
+//! 104     CRC-32C of bytes 0 to 103
 //! ```
+//!
+//! Version 1 has the magic QFSscrb1, and its CRC at offset 88.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use quorumfs_proto::{ChunkId, SessionId};
 
-const MAGIC: u64 = u64::from_le_bytes(*b"QFSscrb1");
-const NUMBERS: usize = 11;
+const MAGIC_1: u64 = u64::from_le_bytes(*b"QFSscrb1");
+const MAGIC: u64 = u64::from_le_bytes(*b"QFSscrb2");
+const NUMBERS: usize = 13;
+/// A node that seems to have been down for longer probably has a wrong date, or had one.
+const DOWNTIME_MS_MAX: u64 = 90 * 86_400_000;
+
+/// Whether saved progress must survive a power failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flush {
+    /// The file is flushed before it replaces the old one.
+    Needed,
+    /// A pass is cheap to repeat.
+    Needless,
+}
 
 /// The progress of the current scrub pass, and statistics of completed passes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,9 +60,33 @@ pub struct ScrubPass {
     pub completed_duration_ms: u64,
     /// Number of chunks in the last completed pass.
     pub completed_chunks: u64,
+    /// Milliseconds since the latest pass began, whether or not it has ended.
+    pub age_ms: u64,
+    /// When `age_ms` was last updated, in milliseconds since 1970.
+    pub aged_unix_ms: u64,
 }
 
 impl ScrubPass {
+    /// Whether a pass has begun and not ended.
+    pub fn is_unfinished(&self) -> bool {
+        self.began_unix_ms > 0
+    }
+
+    /// Begins a pass, unless one is unfinished.
+    pub fn begin(&mut self, now_unix_ms: u64) {
+        if !self.is_unfinished() {
+            (self.began_unix_ms, self.age_ms) = (now_unix_ms.max(1), 0);
+        }
+    }
+
+    /// Adds the time since the pass was saved to its age, if the date is plausible.
+    pub fn add_downtime(&mut self, now_unix_ms: u64) {
+        let downtime_ms = now_unix_ms.saturating_sub(self.aged_unix_ms);
+        if downtime_ms <= DOWNTIME_MS_MAX {
+            self.age_ms += downtime_ms;
+        }
+    }
+
     /// Records that `id`, of `length` bytes, was examined.
     pub fn examined(&mut self, id: ChunkId, length: u32) {
         self.cursor = Some(id);
@@ -60,7 +99,8 @@ impl ScrubPass {
         *self = ScrubPass {
             completed: self.completed + 1,
             completed_unix_ms: now_unix_ms,
-            completed_duration_ms: now_unix_ms.saturating_sub(self.began_unix_ms),
+            completed_duration_ms: self.age_ms,
+            age_ms: self.age_ms,
             completed_chunks: self.chunks,
             ..ScrubPass::default()
         };
@@ -83,9 +123,13 @@ impl ScrubPass {
     }
 
     /// Saves the progress to `path` atomically.
-    pub fn save(&self, path: &Path) -> io::Result<()> {
+    pub fn save(&self, path: &Path, flush: Flush) -> io::Result<()> {
         let beside: PathBuf = path.with_extension("new");
-        std::fs::write(&beside, self.encode())?;
+        let mut file = File::create(&beside)?;
+        file.write_all(&self.encode())?;
+        if flush == Flush::Needed {
+            file.sync_data()?;
+        }
         std::fs::rename(&beside, path)
     }
 
@@ -106,6 +150,8 @@ impl ScrubPass {
             self.completed_unix_ms,
             self.completed_duration_ms,
             self.completed_chunks,
+            self.age_ms,
+            self.aged_unix_ms,
         ];
         let mut bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
         bytes.extend_from_slice(&u64::from(crc32c::crc32c(&bytes)).to_le_bytes());
@@ -113,7 +159,7 @@ impl ScrubPass {
     }
 
     fn decode(bytes: &[u8]) -> Option<ScrubPass> {
-        let (body, crc) = bytes.split_at_checked(NUMBERS * 8)?;
+        let (body, crc) = bytes.split_at(bytes.len().checked_sub(8)?);
         if crc != u64::from(crc32c::crc32c(body)).to_le_bytes() {
             return None;
         }
@@ -133,12 +179,20 @@ impl ScrubPass {
             completed_unix_ms,
             completed_duration_ms,
             completed_chunks,
+            age_ms,
+            aged_unix_ms,
         ] = numbers;
+        let (age_ms, aged_unix_ms) = match magic {
+            MAGIC => (age_ms, aged_unix_ms),
+            MAGIC_1 if began_unix_ms > 0 => (0, began_unix_ms),
+            MAGIC_1 => (completed_duration_ms, completed_unix_ms),
+            _ => return None,
+        };
         let cursor = ChunkId {
             session: SessionId(session),
             counter,
         };
-        (magic == MAGIC).then_some(ScrubPass {
+        Some(ScrubPass {
             cursor: (begun == 1).then_some(cursor),
             began_unix_ms,
             chunks,
@@ -147,6 +201,8 @@ impl ScrubPass {
             completed_unix_ms,
             completed_duration_ms,
             completed_chunks,
+            age_ms,
+            aged_unix_ms,
         })
     }
 }
@@ -156,12 +212,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_wrong_date_adds_no_downtime() {
+        let today = 1_800_000_000_000;
+        for (aged_unix_ms, now, age_ms) in [(today, today + 5, 12), (today, 9, 7), (9, today, 7)] {
+            let mut pass = ScrubPass {
+                age_ms: 7,
+                aged_unix_ms,
+                ..ScrubPass::default()
+            };
+            pass.add_downtime(now);
+            assert_eq!(pass.age_ms, age_ms);
+        }
+    }
+
+    #[test]
+    fn version_1_is_read() {
+        let mut bytes = [MAGIC_1, 0, 0, 0, 0, 0, 0, 3, 900, 40, 5]
+            .map(u64::to_le_bytes)
+            .concat();
+        bytes.extend(u64::from(crc32c::crc32c(&bytes)).to_le_bytes());
+        let pass = ScrubPass::decode(&bytes).unwrap();
+        assert_eq!((pass.completed, pass.age_ms, pass.aged_unix_ms), (3, 40, 900));
+    }
+
+    #[test]
     fn a_coverage_survives_a_restart_and_no_damage() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("scrub");
         assert_eq!(ScrubPass::load(&path), ScrubPass::default());
         let mut pass = ScrubPass {
             began_unix_ms: 1000,
+            age_ms: 4000,
             ..ScrubPass::default()
         };
         let id = ChunkId {
@@ -169,7 +250,7 @@ mod tests {
             counter: 9,
         };
         pass.examined(id, 500);
-        pass.save(&path).unwrap();
+        pass.save(&path, Flush::Needed).unwrap();
         assert_eq!(ScrubPass::load(&path), pass);
         assert_eq!(pass.percent(1000), 50.0);
         let bytes = std::fs::read(&path).unwrap();

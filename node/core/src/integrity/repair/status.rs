@@ -43,6 +43,10 @@ pub struct RepairStatus {
     pub scrub_pass_seconds_to_go: Option<u64>,
     /// Seconds that a full scrub pass takes at the rate limit. Every chunk is verified within this time plus the scrub interval.
     pub scrub_pass_seconds: u64,
+    /// Seconds between the starts of two passes. Unless it is configured, it grows with the stored data.
+    pub scrub_interval_seconds: u64,
+    /// Seconds until the next pass starts; null during a pass.
+    pub next_scrub_pass_in_seconds: Option<u64>,
     /// Scrub passes completed since the data directory was created.
     pub scrub_passes_completed: u64,
     /// End of the last completed scrub pass, in milliseconds since 1970.
@@ -77,12 +81,12 @@ impl Repair {
         let files = self.names.files_of(|| lost.ids);
         let (held_chunks, held_bytes) = self.parts.content.counts();
         let whole = cost_bytes(held_chunks, held_bytes);
-        let rate = self.options.bytes_per_s.max(1);
+        let (rate, interval, due_in) = (self.bytes_per_s(), self.interval(), self.due_in());
         let quarantined = self.parts.content.quarantined_files();
         let state = self.state.lock();
         let pass = state.pass;
         let left = whole.saturating_sub(cost_bytes(pass.chunks, pass.bytes));
-        let begun = pass.began_unix_ms > 0;
+        let begun = pass.is_unfinished();
         let completed = pass.completed > 0;
         RepairStatus {
             running: self.scrubbing.load(Ordering::Acquire),
@@ -101,11 +105,13 @@ impl Repair {
             scrub_pass_began_unix_ms: begun.then_some(pass.began_unix_ms),
             scrub_pass_seconds_to_go: begun.then(|| left.div_ceil(rate)),
             scrub_pass_seconds: whole.div_ceil(rate),
+            scrub_interval_seconds: interval.as_secs(),
+            next_scrub_pass_in_seconds: (!begun).then_some(due_in.as_secs()),
             scrub_passes_completed: pass.completed,
             last_scrub_pass_unix_ms: completed.then_some(pass.completed_unix_ms),
             last_scrub_pass_duration_ms: completed.then_some(pass.completed_duration_ms),
             last_scrub_pass_chunks: completed.then_some(pass.completed_chunks),
-            bytes_per_s_max: self.options.bytes_per_s,
+            bytes_per_s_max: rate,
             files_quarantined: quarantined
                 .iter()
                 .map(|path| path.display().to_string())

@@ -9,8 +9,12 @@ use quorumfs_planner::survival::{Working, tolerance};
 use quorumfs_proto::layout::Zone;
 use serde::Serialize;
 
+use super::problem::Problem;
 use crate::observe::health::{NodeSummary, NodeView};
 use crate::replication::space::ClusterSpace;
+
+/// Space is low below this part of the capacity, as in the alert rules. That is before snapshots are deleted to free space.
+const LOW_SPACE_PART: u64 = 10;
 
 /// The further failures that the cluster survives now, whichever nodes they hit. Unreachable nodes and missing replicas reduce them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -107,6 +111,27 @@ impl Hardware {
         }
     }
 
+    /// Warns before the disks are full. There is `advice` once the cluster is short of space.
+    pub(super) fn low_space(&self, members: &[NodeView], advice: Option<&str>) -> Option<Problem> {
+        let (free_bytes, capacity_bytes) = (self.space.fully_replicated_bytes, self.space.capacity_bytes);
+        // The absence of a node lowers the numbers, and is reported by itself.
+        let is_low =
+            free_bytes < capacity_bytes / LOW_SPACE_PART && members.iter().all(NodeView::participates);
+        (is_low || advice.is_some()).then(|| {
+            let text = format!(
+                "space is low, with {} of {} free for fully replicated data: {}",
+                ByteSize(free_bytes),
+                ByteSize(capacity_bytes),
+                advice.unwrap_or("add a disk or a node, or delete files")
+            );
+            Problem {
+                is_severe: advice.is_some(),
+                sources: members.iter().map(|member| member.slot).collect(),
+                ..Problem::new("low space", text)
+            }
+        })
+    }
+
     /// Recommends a layout table if the cluster has none and would gain space from one.
     pub(super) fn recommendation(&self, members: &[NodeView]) -> Option<String> {
         if !self.supports_table || self.is_layout_enabled() {
@@ -136,7 +161,7 @@ impl Hardware {
 }
 
 /// Describes the lost and full disks of a node.
-pub(super) fn disk_problems(slot: u16, report: &NodeSummary) -> Vec<String> {
+pub(super) fn disk_problems(slot: u16, report: &NodeSummary) -> Vec<Problem> {
     let troubled = report
         .disks
         .iter()
@@ -147,10 +172,14 @@ pub(super) fn disk_problems(slot: u16, report: &NodeSummary) -> Vec<String> {
             .problem
             .as_ref()
             .map_or(String::new(), |problem| format!(": {problem}"));
-        format!(
+        let text = format!(
             "the disk {} of node {slot} {verb} {}{cause}",
             disk.path, disk.state
-        )
+        );
+        Problem {
+            is_severe: disk.is_lost(),
+            ..Problem::of_node(slot, &format!("disk {}", disk.path), text)
+        }
     }));
     if report.has_space {
         return problems;
@@ -168,6 +197,6 @@ pub(super) fn disk_problems(slot: u16, report: &NodeSummary) -> Vec<String> {
             ByteSize(report.bytes_missing)
         );
     }
-    problems.push(full);
+    problems.push(Problem::of_node(slot, "full", full));
     problems
 }

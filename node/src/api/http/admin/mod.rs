@@ -25,6 +25,7 @@ mod shares;
 mod snapshot_space;
 mod tokens;
 mod usage;
+mod webhook;
 
 use std::sync::Arc;
 
@@ -75,6 +76,7 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
         .merge(snapshot_space::routes())
         .merge(tokens::routes())
         .merge(usage::routes())
+        .merge(webhook::routes())
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(RequestBodyTimeoutLayer::new(
             ClientTimeouts::default().close_after,

@@ -66,6 +66,7 @@ use quorumfs_node_gateway::files::openapi::FilesDocument;
         super::tokens::list,
         super::tokens::revoke,
         super::usage::usage,
+        super::webhook::send_test,
         login::permission,
         login::login,
         login::logout,
