@@ -1,6 +1,7 @@
 //! The command-line arguments. Clap turns the doc comments in this file into `--help` and the man pages.
 
 mod disk;
+mod empty;
 mod members;
 mod mounts;
 mod setup;
@@ -10,6 +11,7 @@ mod token;
 mod volumes;
 
 pub use disk::DiskAction;
+pub use empty::reject_empty_values;
 pub use members::{LayoutAction, MembersAction};
 pub use mounts::MountsAction;
 pub use setup::{InitArgs, InviteArgs, JoinArgs, NodeOptions, host};
@@ -217,6 +219,11 @@ pub enum Command {
         /// Show the result of the last audit instead of starting a new one.
         #[arg(long)]
         last: bool,
+    },
+    /// Test the notifications that a node sends to its `webhook`.
+    Webhook {
+        #[command(subcommand)]
+        action: WebhookAction,
     },
     /// Check whether this machine is ready to run a node or a mount.
     Doctor,
@@ -451,6 +458,12 @@ pub enum DebugAction {
         #[arg(default_value = "quorumfs-debug.tar.gz")]
         file: PathBuf,
     },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum WebhookAction {
+    /// Make the node send a test message, and report whether the receiver accepted it.
+    Test,
 }
 
 fn seconds(text: &str) -> Result<f64, String> {

@@ -11,7 +11,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Set up", &["init", "invite", "join", "doctor"]),
     (
         "Monitor and check",
-        &["status", "top", "verify", "audit", "debug", "bench"],
+        &["status", "top", "verify", "audit", "webhook", "debug", "bench"],
     ),
     ("Files", &["ls", "du", "get", "put", "rm", "share", "quota"]),
     ("Snapshots and backups", &["snapshot", "history", "restore"]),

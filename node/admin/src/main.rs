@@ -40,6 +40,7 @@ mod top;
 mod undo;
 mod verify;
 mod volumes;
+mod webhook;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -48,7 +49,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::FromArgMatches as _;
 
-use arguments::{Arguments, Command, DebugAction};
+use arguments::{Arguments, Command, DebugAction, WebhookAction, reject_empty_values};
 use node::Node;
 use output::complain;
 
@@ -60,28 +61,40 @@ const ATTENTION: u8 = 1;
 const FAILED: u8 = 2;
 
 fn main() -> ExitCode {
-    let matches = help::command(VERSION).try_get_matches();
-    let arguments = match matches.and_then(|matches| Arguments::from_arg_matches(&matches)) {
+    let result = parse_and_run();
+    // The runtime would flush too, but ignore a failure.
+    let flushed = std::io::stdout().flush().context("cannot write the output");
+    match (result, flushed) {
+        (Err(error), _) | (_, Err(error)) if !is_closed_pipe(&error) => {
+            complain!("{error:#}");
+            ExitCode::from(FAILED)
+        }
+        (result, _) => result.unwrap_or(ExitCode::SUCCESS),
+    }
+}
+
+fn parse() -> Result<Arguments, clap::Error> {
+    let mut command = help::command(VERSION);
+    let matches = command.try_get_matches_from_mut(std::env::args_os())?;
+    reject_empty_values(&command, &matches)?;
+    Arguments::from_arg_matches(&matches)
+}
+
+fn parse_and_run() -> anyhow::Result<ExitCode> {
+    let arguments = match parse() {
         Ok(arguments) => arguments,
+        Err(help) if !help.use_stderr() => {
+            help.print().context("cannot write the output")?;
+            return Ok(ExitCode::SUCCESS);
+        }
         // Sanitize the message: it quotes an argument, which may be a shell-expanded file name with control characters.
-        Err(error)
-            if error.use_stderr()
-                && std::env::args_os().any(|word| word.to_string_lossy().contains(char::is_control)) =>
-        {
-            complain!("{error}");
-            return ExitCode::from(FAILED);
+        Err(error) if std::env::args_os().any(|word| word.to_string_lossy().contains(char::is_control)) => {
+            anyhow::bail!("{error}")
         }
         Err(error) => error.exit(),
     };
     // The volume plugin's threads use the arguments until the process ends.
-    match run(Box::leak(Box::new(arguments))) {
-        Ok(code) => code,
-        Err(error) if is_closed_pipe(&error) => ExitCode::SUCCESS,
-        Err(error) => {
-            complain!("{error:#}");
-            ExitCode::from(FAILED)
-        }
-    }
+    run(Box::leak(Box::new(arguments)))
 }
 
 /// Whether the process reading the output has exited, as `head` does.
@@ -118,6 +131,9 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Restore(options) => undo::restore(&node()?, options, json)?,
         Command::Top { interval } => top::run(&node()?, Duration::from_secs_f64(*interval))?,
         Command::Audit { last } => return audit::run(&node()?, *last, json),
+        Command::Webhook {
+            action: WebhookAction::Test,
+        } => webhook::test(&node()?, json)?,
         Command::Doctor => return doctor::run(&arguments.config, json),
         Command::Bench {
             directory,
@@ -143,6 +159,5 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
                 .render(&mut std::io::stdout())?;
         }
     }
-    std::io::stdout().flush()?;
     Ok(ExitCode::SUCCESS)
 }

@@ -243,3 +243,35 @@ fn a_path_inside_a_mount_is_not_taken_for_another_file_of_the_cluster() {
         quorumfs_tests::shell(&cluster.script_in(named.directory(), script));
     }
 }
+
+#[test]
+fn empty_values_never_mean_everything() {
+    let sandbox = Sandbox::light("admin-empty");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let script = r#"
+        for words in 'invite a --mount --directory' 'token create a --directory' 'volume-plugin --directory' 'token s3' \
+            'quota set --bytes 1' 'quota remove' 'snapshot exclude' 'snapshot restore-s3-metadata a --only' share restore get 'put a'
+        do fails 'is empty' quorumfs $words ''; done
+        fails 'is empty' env QUORUMFS_VOLUME_DIRECTORY= quorumfs volume-plugin
+        quorumfs ls ''; quorumfs token create a --directory /"#;
+    shell(&cluster.script_in(sandbox.folder(), script));
+    let request = r#"{"name": "a", "scope": "write", "directory": ""}"#;
+    cluster.http(1).post("/tokens", request).expect(&[400]);
+}
+
+#[test]
+fn lost_output_is_a_failure() {
+    let sandbox = Sandbox::light("admin-output");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let script = r#"
+        printf 'no newline' | quorumfs put - file
+        mkfifo pipe; exec 3<>pipe 4>pipe 3<&-
+        for words in --help --version 'help ls' man 'completions bash' status '--json status' ls '--json ls' du 'get file' 'get /' \
+            'verify file' 'token create a' 'share file' top
+        do
+            fails 'No space left' sh -c "quorumfs $words >/dev/full"
+            test -z "$(quorumfs $words 2>&1 >&4 | grep -i pipe)"
+        done
+        quorumfs --help >&4"#;
+    shell(&cluster.script_in(sandbox.folder(), script));
+}
