@@ -480,7 +480,13 @@ async fn run_parts(
     tasks.supervise("applied-effects", told, |(applied, recovery, sweeper)| {
         dispatch_effects(applied, recovery, sweeper)
     });
-    start_client(tasks, config.clone(), transport.certificates(), client);
+    start_client(
+        tasks,
+        config.clone(),
+        membership.cluster,
+        transport.certificates(),
+        client,
+    );
     let configured = config.bootstraps.then(|| config.members.clone());
     let relocations = Relocations::new(node.own(), configured, &consensus, transport);
     let watched = (config.clone(), node.waiting_for().clone(), relocations.clone());

@@ -27,7 +27,7 @@ pub fn open_for_marks(path: &Path) -> io::Result<File> {
 /// Like `scan::open_segment`, but repairs nothing. It also returns an empty segment, which could not be removed.
 pub fn inspect_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Found>, ContentError> {
     let failed = |error| {
-        tracing::error!(%error, path = %path.display(), "cannot read a segment on a read-only disk; check the disk");
+        tracing::error!(%error, path = %path.display(), "cannot read a segment on a read-only disk");
         ContentError::io("read", &path, error)
     };
     let file = File::open(&path).map_err(failed)?;

@@ -26,18 +26,20 @@ const CLOSE_TIMEOUT_MS: u64 = 2_500;
 pub fn start_client(
     tasks: &Arc<Tasks>,
     config: Config,
+    cluster: quorumfs_proto::ClusterId,
     tls: Option<Arc<Certificates>>,
     client: watch::Sender<ClientHandle>,
 ) {
     let session = (config, tls, client, tasks.clone());
-    tasks.supervise_until_done("own-session", session, |(config, tls, client, tasks)| {
-        open_client(config, tls, client, tasks)
+    tasks.supervise_until_done("own-session", session, move |(config, tls, client, tasks)| {
+        open_client(config, cluster, tls, client, tasks)
     });
 }
 
 /// Opens the session through which the HTTP API reads and writes files, retrying until there is a leader.
 async fn open_client(
     config: Config,
+    cluster: quorumfs_proto::ClusterId,
     tls: Option<Arc<Certificates>>,
     client: watch::Sender<ClientHandle>,
     tasks: Arc<Tasks>,
@@ -53,6 +55,8 @@ async fn open_client(
     loop {
         let options = ClientOptions {
             addresses: addresses.clone(),
+            // After a recovery, the other addresses may still serve the former cluster.
+            cluster: Some(cluster),
             description: format!("{REST_DESCRIPTION} {} at {}", config.slot, config.http),
             call_timeout: Some(Duration::from_millis(config.request_timeout_ms)),
             connect_timeout: Duration::from_millis(config.request_timeout_ms),

@@ -55,6 +55,9 @@ impl DiskError {
                  options and the systemd unit's ReadWritePaths"
             }
             ErrorKind::NotADirectory => "name the directory at which the disk is mounted",
+            _ if matches!(error.raw_os_error(), Some(nix::libc::EMFILE | nix::libc::ENFILE)) => {
+                "raise the limit of open files"
+            }
             _ => "check the disk",
         };
         DiskError::Refused(format!("cannot use {path}: {error}; {remedy}"))

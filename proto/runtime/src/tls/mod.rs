@@ -29,7 +29,7 @@ pub use self::material::{install_crypto_provider, uris_of};
 /// Interval at which the files are reread. File notifications would miss some ways of replacing a file.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout of a handshake, in case the peer hangs or loses power after accepting the connection.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A certificate that expires within this many days is due for renewal.
 const EXPIRES_SOON_DAYS: i64 = 30;
 const DAY_S: i64 = 86_400;
