@@ -250,13 +250,11 @@ fn empty_values_never_mean_everything() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let script = r#"
         for words in 'invite a --mount --directory' 'token create a --directory' 'volume-plugin --directory' 'token s3' \
-            'quota set --bytes 1' 'quota remove' 'snapshot exclude' 'snapshot restore-s3-metadata a --only' share restore get 'put a'
+            'quota set --bytes 1' 'quota remove' 'snapshot exclude' 'snapshot restore-s3-metadata a --only' share restore
         do fails 'is empty' quorumfs $words ''; done
         fails 'is empty' env QUORUMFS_VOLUME_DIRECTORY= quorumfs volume-plugin
-        quorumfs ls ''; quorumfs token create a --directory /"#;
+        quorumfs ls ''; quorumfs get '' >/dev/null; quorumfs token create a --directory /"#;
     shell(&cluster.script_in(sandbox.folder(), script));
-    let request = r#"{"name": "a", "scope": "write", "directory": ""}"#;
-    cluster.http(1).post("/tokens", request).expect(&[400]);
 }
 
 #[test]

@@ -183,7 +183,7 @@ fn a_client_that_ignores_the_checks_of_a_mount_stays_in_its_directory() {
     let rest = setting.cluster.http(1);
     let (id, token) = setting.token("writer", "write", "a");
     let (_, read_token) = setting.token("reader", "read", "a");
-    let mut trusted = setting.session(&setting.token("all", "write", "/").1);
+    let mut trusted = setting.session(&setting.token("all", "write", "").1);
     let [a, b] = ["a", "b"].map(|directory| {
         let root = lookup(&mut trusted, InodeNumber::ROOT, directory).inode;
         let [file, link] = ["file", "link"].map(|entry| lookup(&mut trusted, root, entry).inode);

@@ -205,7 +205,7 @@ fn a_token_for_a_folder_undoes_there_in_a_browser_and_nowhere_else() {
             .expect("a token")
             .to_string()
     };
-    let (token, everywhere) = (token_for("anna"), token_for("/"));
+    let (token, everywhere) = (token_for("anna"), token_for(""));
     for (token, method, path, body) in [
         (&token, "GET", "/download/.snapshots/yesterday/other", ""),
         (&token, "GET", "/versions/other", ""),

@@ -1,10 +1,13 @@
-//! Rejects empty values, in all commands. They usually come from an unset shell variable, and an empty path would mean the root.
+//! Rejects empty values. They usually come from an unset shell variable, and an empty path would mean the root.
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Command};
 
 /// The arguments for which an empty value is harmless, or is checked by the node.
 const MAY_BE_EMPTY: [&str; 5] = ["mount_options", "node", "time_zone", "token", "zone"];
+
+/// The commands in which the root grants and destroys nothing. Scripts may name it with an empty path.
+const ACCEPT_EMPTY: [&str; 5] = ["du", "get", "ls", "put", "verify"];
 
 /// Checks the values of `command` and of its chosen subcommand. A value may be empty where that is the default.
 pub fn reject_empty_values(command: &Command, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -28,5 +31,7 @@ pub fn reject_empty_values(command: &Command, matches: &ArgMatches) -> Result<()
     let chosen = matches
         .subcommand()
         .and_then(|(name, matches)| Some((command.find_subcommand(name)?, matches)));
-    chosen.map_or(Ok(()), |(command, matches)| reject_empty_values(command, matches))
+    chosen
+        .filter(|(command, _)| !ACCEPT_EMPTY.contains(&command.get_name()))
+        .map_or(Ok(()), |(command, matches)| reject_empty_values(command, matches))
 }

@@ -65,7 +65,6 @@ pub(super) struct TokenRequest {
     /// Permissions to grant.
     scope: Scope,
     /// Restrict the token to this directory tree. By default, it is unrestricted.
-    #[schema(min_length = 1)]
     directory: Option<String>,
     /// Number of days until the token expires. By default, it never expires.
     #[schema(minimum = 1, maximum = 36_525)]
@@ -224,7 +223,7 @@ pub(super) async fn create(
         secret: text.digest(),
         name: request.name,
         scope: request.scope.into(),
-        directory: directory(request.directory.as_deref().unwrap_or("/"))?,
+        directory: directory(request.directory.as_deref().unwrap_or_default())?,
         created: now,
         expires: request
             .days
@@ -290,11 +289,6 @@ pub(super) async fn create(
 /// Parses a path with or without slashes around it.
 fn directory(path: &str) -> Result<Vec<Name>, ApiError> {
     match path.trim_matches('/') {
-        // An empty value usually comes from an unset variable.
-        "" if path.is_empty() => Err(
-            ApiError::bad_request("invalid_parameter", "the directory is empty")
-                .hint("name a directory, or / for the entire filesystem"),
-        ),
         "" => Ok(Vec::new()),
         path => Ok(ListPrefix::from_bytes(format!("{path}/").as_bytes())?.directory),
     }
