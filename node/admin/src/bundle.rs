@@ -1,6 +1,6 @@
 //! `quorumfs debug bundle`: writes a compressed archive with each node's status reports and this machine's log and configuration.
 //!
-//! It collects no secrets: the config file contains only the paths of keys, and tokens are not requested.
+//! It collects no secrets: the config file has only the paths of keys, its URLs are cut off, and tokens are not requested.
 
 use std::fs::File;
 use std::path::Path;
@@ -92,7 +92,10 @@ pub fn write(node: &Node, config: &Path, file: &Path) -> anyhow::Result<()> {
     }
     for (path, name) in local_files(config) {
         if let Ok(content) = std::fs::read(path) {
-            add(&format!("here{name}"), &content)?;
+            // A webhook's URL is a secret.
+            let text = quorumfs_proto::settings_text::decode(&content)
+                .map_or_else(|error| error.to_string(), |text| without_urls(&text));
+            add(&format!("here{name}"), text.as_bytes())?;
         }
     }
     let written = archive.into_inner().and_then(GzEncoder::finish);
@@ -127,6 +130,15 @@ fn local_files(config: &Path) -> [(&Path, &'static str); 2] {
     [(config, name), (Path::new("/proc/mounts"), "/proc/mounts")]
 }
 
+/// Ends each line after the scheme of its first URL.
+fn without_urls(text: &str) -> String {
+    let cut = |line: &str| {
+        line.split_once("://")
+            .map_or_else(|| format!("{line}\n"), |(start, _)| format!("{start}://…\n"))
+    };
+    text.lines().map(cut).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -137,5 +149,13 @@ mod tests {
             let config = Path::new(config);
             assert_eq!(local_files(config)[0], (config, name));
         }
+    }
+
+    #[test]
+    fn bundle_hides_webhook() {
+        assert_eq!(
+            super::without_urls("slot = 1\nwebhook = 'https://h/secret'"),
+            "slot = 1\nwebhook = 'https://…\n"
+        );
     }
 }

@@ -247,7 +247,7 @@ impl HealthMonitor {
         let answer = self.probe(member, Leadership::DoNotConfirm).await?;
         let now = Instant::now();
         self.learn(&answer.views);
-        self.peers.lock().entry(member.id).or_default().notifier_state = answer.padding;
+        self.peers.lock().entry(member.id).or_default().notifier_state = answer.notifier_state;
         // Assume that the peer read its clock halfway through the round trip.
         let halfway = begun + (now - begun) / 2;
         let wall = u64::try_from(answer.wall_clock_ns).unwrap_or_default();
@@ -325,12 +325,8 @@ impl HealthMonitor {
             wall_clock_ns: i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX),
             views: self.views_for(from, Message::Reply),
             not_leading,
-            // Only large probes are padded, and older releases ignore the field in other responses.
-            padding: if request.padding.is_empty() {
-                self.notifier_state.lock().clone()
-            } else {
-                request.padding
-            },
+            padding: request.padding,
+            notifier_state: self.notifier_state.lock().clone(),
         }
     }
 
