@@ -3,7 +3,6 @@
 mod names;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -83,7 +82,6 @@ impl std::fmt::Display for NoResponse {
 #[derive(Clone)]
 pub struct Node {
     client: Client,
-    names: Arc<Names>,
     scheme: &'static str,
     addresses: Vec<String>,
     token: Option<String>,
@@ -137,11 +135,10 @@ impl Node {
     /// Creates a client for these HTTP addresses. With `is_local`, it bypasses proxies.
     pub fn new(addresses: &[String], identity: &Identity, is_local: bool) -> anyhow::Result<Node> {
         quorumfs_runtime::tls::install_crypto_provider();
-        let names = Arc::new(Names::default());
         // Only the cluster's CA is trusted, never the system's.
         let mut client = Client::builder()
             .tls_certs_only([])
-            .dns_resolver(names.clone())
+            .dns_resolver(std::sync::Arc::new(Names))
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(None);
         if is_local {
@@ -179,7 +176,6 @@ impl Node {
         };
         Ok(Node {
             client: client.build().context("cannot create the HTTP client")?,
-            names,
             scheme,
             addresses: addresses.to_vec(),
             ca_file: identity.tls_ca.clone(),
@@ -213,7 +209,7 @@ impl Node {
     }
 
     fn request(&self, method: &Method, address: &str, path: &str) -> RequestBuilder {
-        self.names.prepare(address);
+        Names::prepare(address);
         let request = self
             .client
             .request(method.clone(), format!("{}://{address}{path}", self.scheme));
