@@ -36,8 +36,6 @@ use super::writer::{Appended, OpenSegment, SegmentWriter};
 
 /// Only the daemon's user may access the directory: it has the data of all files.
 const DIRECTORY_MODE: u32 = 0o700;
-/// Maximum number of files kept open for reading; others are opened when needed.
-const OPEN_FILES_MAX: usize = 256;
 /// Maximum attempts to read a chunk, which may move during a read if its segment is rewritten.
 const READ_ATTEMPTS_MAX: usize = 3;
 /// Attempts to list a directory before it is quarantined: it may have been unavailable for a moment.
@@ -211,7 +209,7 @@ impl ContentStore {
             index,
             writer,
             reclaim: Mutex::new(()),
-            files: Cache::new(open_files_max()),
+            files: Cache::new(crate::options::open_files_max()),
             io_thread,
         };
         if !is_read_only {
@@ -472,14 +470,6 @@ impl ContentStore {
         segment.set_removed();
         self.files.remove(&segment.sequence);
     }
-}
-
-/// Returns one store's share of the file descriptors, so that many disks fit into the half that connections leave.
-fn open_files_max() -> usize {
-    let limits = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE);
-    limits.map_or(OPEN_FILES_MAX, |(_, hard)| {
-        (hard / 64).clamp(8, OPEN_FILES_MAX as u64) as usize
-    })
 }
 
 /// A record as read.
