@@ -60,9 +60,12 @@ start_node() {
   pid_of "$1" >/dev/null && { echo "node $1 is already running"; return; }
   # A sample cluster does not contact public time servers.
   # Binaries of earlier releases ignore QUORUMFS_S3, but would reject the flag.
-  QUORUMFS_S3=$(s3 "$1") QUORUMFS_NTP=${QUORUMFS_NTP:-none} setsid "$bin/quorumfs-node" --slot "$1" --members "$(members)" --http "$(http "$1")" --data "$data/node-$1" --open \
+  QUORUMFS_S3=$(s3 "$1") QUORUMFS_NTP=${QUORUMFS_NTP:-none} QUORUMFS_SCRUB_INTERVAL_S=${QUORUMFS_SCRUB_INTERVAL_S:-60} \
+    setsid "$bin/quorumfs-node" --slot "$1" --members "$(members)" --http "$(http "$1")" --data "$data/node-$1" --open \
     </dev/null >>"$data/node-$1.log" 2>&1 &
   echo $! >"$data/node-$1.pid"
+  # Until the new process has executed the node, `pid_of` does not recognize it.
+  until ! kill -0 $! 2>/dev/null || pid_of "$1" >/dev/null; do sleep 0.02; done
 }
 wait_writable() {
   for _ in $(seq 300); do
