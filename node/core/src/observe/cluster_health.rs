@@ -532,6 +532,19 @@ mod tests {
     }
 
     #[test]
+    fn hung_draining_disk_does_not_count() {
+        let mut facts = facts("ppp");
+        for member in &mut facts.members[1..] {
+            member.report.as_mut().unwrap().disks = vec![DiskSummary {
+                state: "draining".into(),
+                is_silent: true,
+                ..DiskSummary::default()
+            }];
+        }
+        assert_eq!(assess(facts).survives.nodes, 0);
+    }
+
+    #[test]
     fn a_lost_disk_is_named() {
         let mut facts = facts("ppp");
         let lost = DiskSummary {
