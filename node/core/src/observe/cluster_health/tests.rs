@@ -249,3 +249,16 @@ fn a_certificate_keeps_its_topic() {
     assert_eq!(early.topic, late.topic);
     assert!(late.is_severe && !early.is_severe);
 }
+
+#[test]
+fn hung_draining_disk_does_not_count() {
+    let mut facts = facts("ppp");
+    for member in &mut facts.members[1..] {
+        member.report.as_mut().unwrap().disks = vec![DiskSummary {
+            state: "draining".into(),
+            is_silent: true,
+            ..DiskSummary::default()
+        }];
+    }
+    assert_eq!(assess(facts).survives.nodes, 0);
+}
