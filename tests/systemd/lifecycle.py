@@ -14,7 +14,7 @@ from machines import SUBNET, Machine, Network
 SHARED = "/mnt/shared"
 SETTINGS = "/etc/quorumfs/node.toml"
 # The line that `quorumfs join` of 458bb50 writes.
-OLD_FSTAB = "quorumfs /mnt/old quorumfs token-file=/etc/old.token,_netdev,nofail,x-systemd.after=quorumfs-node.service,mount-timeout=80 0 0"
+OLD_FSTAB = "quorumfs /mnt/old quorumfs token-file=/etc/quorumfs/mounts/mnt-old.token,_netdev,nofail,x-systemd.after=quorumfs-node.service,mount-timeout=80 0 0"
 NODE_PROCESS = "$(systemctl show --value --property MainPID quorumfs-node)"
 # Writes a file, and records its checksum outside the cluster once it is synced.
 WRITE = f"""
@@ -66,7 +66,7 @@ class Lifecycle:
             node.run("quorumfs join", invitations[node.name])
         self.wait_for_nodes()
         self.b.run(f"systemctl enable --now quorumfs-volumes; {VOLUME}.Create")
-        self.desk.run("umask 077; cat >/etc/old.token", self.invite_mount("old"))
+        self.desk.run("umask 077; mkdir -p /etc/quorumfs/mounts; cat >/etc/quorumfs/mounts/mnt-old.token", self.invite_mount("old"))
         self.desk.run(f"echo '{OLD_FSTAB}' >>/etc/fstab; systemctl daemon-reload; systemctl start /mnt/old")
         self.desk.run("echo first >/mnt/old/first; sync /mnt/old/first")
 
