@@ -56,7 +56,7 @@ impl Restarts {
             mount_point.path().display()
         );
         flags_if_mounted()?;
-        if let Some(obstacle) = obstacle(&request, crash) {
+        if let Some(obstacle) = obstacle(&request, crash, mount_point.path()) {
             let command = &self.repair_command;
             tracing::error!(
                 "the mount keeps failing, because {obstacle}. Stop its applications, then run `{command}`"
@@ -80,10 +80,11 @@ impl Restarts {
     }
 }
 
-fn obstacle(request: &MountRequest, crash: &Crash) -> Option<&'static str> {
+fn obstacle(request: &MountRequest, crash: &Crash, path: &Path) -> Option<&'static str> {
     match request.options.restart {
         Restart::Never => Some("it has restart=never"),
         Restart::Safe if !crash.lost.is_empty() => Some("applications might not notice the loss otherwise"),
+        Restart::Safe if has_inner_mounts(path) => Some("a restart would remove the mounts inside it"),
         // Whoever started the process has seen it exit, and may start another.
         _ if request.foreground => Some("it ran with --foreground"),
         _ if !nix::unistd::geteuid().is_root() => {
@@ -91,6 +92,13 @@ fn obstacle(request: &MountRequest, crash: &Crash) -> Option<&'static str> {
         }
         _ => None,
     }
+}
+
+/// Whether something is mounted inside the topmost mount on `path`. The table lists the mounts that it hides before it.
+fn has_inner_mounts(path: &Path) -> bool {
+    let mounts = mount_table::read().unwrap_or_default();
+    let mut later = mounts.iter().rev().take_while(|mount| mount.path != path);
+    later.any(|mount| mount.path.starts_with(path))
 }
 
 /// Returns the flags of the mount, which a remount may have changed, if it is still the topmost one on `path`.

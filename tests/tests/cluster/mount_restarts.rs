@@ -48,6 +48,7 @@ fn lossy_crash_keeps_failing() {
         echo "$nodes $m quorumfs log-file=/run/log 0 0" >/etc/fstab
         stays_dead() { crash "run .mount $m"; grep "$1" log; await stopped; fails 'not connected' ls $m; }
         touch $sample/{locked,mapped,written,other}; sync $sample
+        mount $m; mkdir $m/inner; sync $m; mount -t tmpfs none $m/inner; stays_dead 'mounts inside'
         mount $m; exec 3<$m/locked; flock 3; stays_dead 'file locks'
         mount $m; exec 3<>$m/mapped; stays_dead mmap
         mount -o restart=always $m; exec 3<>$m/other; crash restarting; await ls $m
