@@ -537,8 +537,8 @@ impl Cluster {
         (leader, address)
     }
 
-    fn learn(&self, address: &str, mut answer: DiscoverResponse) -> Result<(NodeId, Option<Member>), String> {
-        let grant = answer.grant.take();
+    fn learn(&self, address: &str, answer: DiscoverResponse) -> Result<(NodeId, Option<Member>), String> {
+        let grant = answer.grant.clone();
         if self.connector.has_token() && grant.is_none() {
             return Err(String::from("the node is too old for mount tokens; upgrade it"));
         }

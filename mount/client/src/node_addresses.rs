@@ -23,7 +23,8 @@ pub(crate) struct NodeAddresses {
     configured: Vec<String>,
     cluster: Option<ClusterId>,
     members: Vec<Member>,
-    /// The ID and the members that an earlier client knew. They count until a node has responded.
+    /// The ID and the members that an earlier client knew. They count until the cluster is chosen, and
+    /// nodes without a leader add their members.
     earlier_cluster: Option<String>,
     earlier_members: Vec<String>,
     /// Whether the ID and the members are stored for a later client.
@@ -257,6 +258,15 @@ impl NodeAddresses {
             .map_err(|error| error.to_string())?;
         let members = valid_members(&answer.members);
 
+        // A token is also good on the nodes that a recovery has left behind, and they never get a leader.
+        if self.cluster.is_none() && leader.is_none() && answer.grant.is_some() {
+            for address in members.into_iter().map(|member| member.addresses.grpc) {
+                if !self.earlier_members.contains(&address) && self.earlier_members.len() < ADDRESSES_MAX {
+                    self.earlier_members.push(address);
+                }
+            }
+            return Ok((node.id, None));
+        }
         match self.cluster {
             None => self.cluster = Some(cluster),
             Some(ours) if ours != cluster => {
@@ -341,6 +351,20 @@ mod tests {
         // Node 3 has left the cluster.
         nodes.learn("node2:3030", answer(1, 2, &[1, 2])).unwrap();
         assert!(!nodes.addresses().contains(&String::from("node3:3030")));
+    }
+
+    #[test]
+    fn a_token_does_not_choose_a_cluster_without_a_leader() {
+        let mut nodes = NodeAddresses::new(vec![String::from("node1:3030")]);
+        let left_behind = DiscoverResponse {
+            leader: None,
+            grant: Some(Default::default()),
+            ..answer(1, 1, &[1, 2])
+        };
+        nodes.learn("node1:3030", left_behind).unwrap();
+        assert_eq!(nodes.addresses(), ["node1:3030", "node2:3030"]);
+        nodes.learn("node2:3030", answer(2, 2, &[1, 2])).unwrap();
+        assert_eq!(nodes.cluster(), Some(ClusterId([2; 16])));
     }
 
     #[test]
