@@ -28,7 +28,7 @@ pub(super) struct Connected {
     pub(super) is_read_only: bool,
 }
 
-fn open_disk_cache(directory: &Path, bytes_max: Option<u64>) -> Result<DiskCache, ServeError> {
+pub(super) fn open_disk_cache(directory: &Path, bytes_max: Option<u64>) -> Result<DiskCache, ServeError> {
     DiskCache::open(directory, bytes_max.unwrap_or(CACHE_BYTES_MAX)).map_err(|error| ServeError::DiskCache {
         directory: directory.to_owned(),
         error: match error.kind() {
@@ -44,6 +44,7 @@ pub(super) async fn connect(
     mount_point: &MountPoint,
     contact: Contact,
     address_file: Option<PathBuf>,
+    disk_cache: Option<Arc<DiskCache>>,
     at_risk: &'static AtRisk,
     waits: mpsc::UnboundedSender<String>,
 ) -> Result<Connected, ServeError> {
@@ -51,10 +52,6 @@ pub(super) async fn connect(
     if let Some(tls) = &contact.tls {
         tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
     }
-    let disk_cache = match &request.options.cache_directory {
-        Some(path) => Some(Arc::new(open_disk_cache(path, request.options.cache_bytes)?)),
-        None => None,
-    };
     let client = Client::connect(ClientOptions {
         addresses: contact.addresses,
         address_file,

@@ -17,7 +17,7 @@ use quorumfs_client::Client;
 use quorumfs_fs::{AccessTime, Filesystem};
 use tokio::sync::{mpsc, oneshot};
 
-use super::connect::{Connected, claim_root, connect};
+use super::connect::{Connected, claim_root, connect, open_disk_cache};
 use super::error::ServeError;
 use crate::contact::Contact;
 use crate::daemon::{Readiness, Report};
@@ -116,8 +116,12 @@ impl Startup<'_> {
     ) -> Result<Started, ServeError> {
         let (request, mount_point) = (self.request, self.mount_point);
         let is_permanent = request.mount_timeout == NO_TIMEOUT;
-        // These two access the local disk, which must happen before the mount can be in the way.
+        // These three access the local disk, which must happen before the mount can be in the way.
         let address_file = contact.address_file(mount_point.path());
+        let disk_cache = match &request.options.cache_directory {
+            Some(path) => Some(Arc::new(open_disk_cache(path, request.options.cache_bytes)?)),
+            None => None,
+        };
         let bare = is_permanent
             .then(|| BareDirectory::open(mount_point.path()))
             .flatten();
@@ -126,6 +130,7 @@ impl Startup<'_> {
             mount_point,
             contact,
             address_file,
+            disk_cache,
             self.guard.at_risk(),
             waits,
         );

@@ -37,6 +37,8 @@ fn clean_crash_restarts() {
         # An unmount cancels the restart.
         mount -t quorumfs -o log-file=/run/log $nodes $m
         crash restarting; umount -l $m; await stopped; gone $m
+        # The cache is opened before the mount hides it.
+        mkdir cached; mount -t quorumfs -o mount-timeout=none,cache-dir=/run/cached/cache $nodes cached; umount cached
     "#;
     run("restart", script);
 }
