@@ -154,7 +154,7 @@ impl Host {
     }
 
     fn clean_up(&self, name: &VolumeName) -> io::Result<()> {
-        if_present(fs::remove_dir(self.path(name, MOUNT_POINT)))?;
+        if_present(remove_mount_point(&self.path(name, MOUNT_POINT)))?;
         for file in [TOKEN, USERS, NEW_USERS] {
             if_present(fs::remove_file(self.path(name, file)))?;
         }
@@ -175,6 +175,19 @@ impl Host {
         fs::write(&new, serde_json::to_vec(users)?)
             .and_then(|()| fs::rename(&new, &file))
             .with_context(|| format!("cannot write {}", file.display()))
+    }
+}
+
+/// Removes a directory, even if a mount with `mount-timeout=none` has made it immutable.
+fn remove_mount_point(path: &Path) -> io::Result<()> {
+    match fs::remove_dir(path) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let directory = File::open(path)?;
+            let flags = rustix::fs::ioctl_getflags(&directory)?;
+            rustix::fs::ioctl_setflags(&directory, flags - rustix::fs::IFlags::IMMUTABLE)?;
+            fs::remove_dir(path)
+        }
+        result => result,
     }
 }
 
