@@ -94,6 +94,11 @@ impl Node {
     /// `--node`, if a non-default config file is missing. An unreadable or invalid config file causes at most a warning.
     pub fn of(arguments: &Arguments) -> anyhow::Result<Node> {
         let (mut addresses, mut identity) = (arguments.node.clone(), arguments.identity.clone());
+        // In a URL without a host, the first word of the route would become the host.
+        addresses.retain(|address| !address.is_empty());
+        if addresses.is_empty() && !arguments.node.is_empty() {
+            bail!("--node or QUORUMFS_NODE is empty: check for an unset variable");
+        }
         let file = &arguments.config;
         let own = match Settings::read(file) {
             Ok(Some(own)) => own,
