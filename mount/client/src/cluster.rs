@@ -186,7 +186,7 @@ impl Cluster {
     /// can end it, because any address may belong to another cluster by now.
     pub(crate) fn note_refusal(&self, address: &str, status: &Status) -> String {
         let is_own = match Refuser::of(status) {
-            Some(refuser) => self.nodes(|nodes| nodes.is_own(&refuser.cluster, refuser.members)),
+            Some(refuser) => self.nodes(|nodes| nodes.is_own(&refuser)),
             None => self.id().is_none() || (self.connector.has_token() && self.has_member_at(address)),
         };
         if status.code() == Code::Unauthenticated && is_own {
@@ -525,11 +525,9 @@ impl Cluster {
     }
 
     fn is_doubtful(&self, answer: &DiscoverResponse) -> bool {
-        let is_foreign =
-            |id: ClusterId| !self.nodes(|nodes| nodes.is_own(&id.to_string(), answer.members.len()));
         self.id().is_none()
             && !self.connector.has_token()
-            && ClusterId::from_bytes(&answer.cluster_id).is_some_and(is_foreign)
+            && self.nodes(|nodes| nodes.is_too_small(answer.members.len()))
     }
 
     fn with_address(&self, leader: Member) -> (Member, String) {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use quorumfs_proto::layout::{Layout, LayoutTable, MemberRecord};
 use quorumfs_proto::{ChunkId, ClusterId, Member, NodeId};
 use quorumfs_wire::groups::KnownGroups;
+use quorumfs_wire::mount_token::Refuser;
 use quorumfs_wire::{ClusterView, DiscoverResponse, GroupUpdate, node_ids};
 
 /// Maximum number of addresses that are used: two for each member of the largest cluster.
@@ -23,9 +24,9 @@ pub(crate) struct NodeAddresses {
     configured: Vec<String>,
     cluster: Option<ClusterId>,
     members: Vec<Member>,
-    /// The ID and the members that an earlier client knew. They count until the cluster is chosen, and
-    /// nodes without a leader add their members.
-    earlier_cluster: Option<String>,
+    /// The ID of the filesystem that has accepted the token of this client or of an earlier one.
+    pub(crate) filesystem: Option<String>,
+    /// The members that an earlier client or a node without a leader knew. They count until the cluster is chosen.
     earlier_members: Vec<String>,
     /// Whether the ID and the members are stored for a later client.
     pub(crate) is_remembered: bool,
@@ -63,21 +64,21 @@ impl NodeAddresses {
     }
 
     /// Adds the knowledge of an earlier client.
-    pub(crate) fn recall(&mut self, cluster: Option<String>, members: Vec<String>) {
-        (self.earlier_cluster, self.earlier_members) = (cluster, members);
+    pub(crate) fn recall(&mut self, filesystem: Option<String>, members: Vec<String>) {
+        (self.filesystem, self.earlier_members) = (filesystem, members);
     }
 
-    /// Whether a node of `cluster`, which has this many `members`, speaks for the cluster of this client. If no ID is known, a cluster
-    /// that is too small for most of the configured addresses is taken for a machine that was set up anew.
-    pub(crate) fn is_own(&self, cluster: &str, members: usize) -> bool {
-        match self
-            .cluster
-            .map(|id| id.to_string())
-            .or_else(|| self.earlier_cluster.clone())
-        {
-            Some(own) => own == cluster,
-            None => members * 2 > self.configured.len(),
+    /// Whether a refusal comes from the cluster of this client.
+    pub(crate) fn is_own(&self, refuser: &Refuser) -> bool {
+        match &self.filesystem {
+            Some(own) => *own == refuser.filesystem,
+            None => !self.is_too_small(refuser.members),
         }
+    }
+
+    /// Whether a cluster with this many `members` lacks most of the known nodes, like a machine that was set up anew.
+    pub(crate) fn is_too_small(&self, members: usize) -> bool {
+        members * 2 <= self.count()
     }
 
     /// Returns the addresses in the membership.
@@ -258,6 +259,9 @@ impl NodeAddresses {
             .map_err(|error| error.to_string())?;
         let members = valid_members(&answer.members);
 
+        if let Some(grant) = answer.grant.as_ref().filter(|grant| !grant.filesystem.is_empty()) {
+            self.filesystem = Some(grant.filesystem.clone());
+        }
         // A token is also good on the nodes that a recovery has left behind, and they never get a leader.
         if self.cluster.is_none() && leader.is_none() && answer.grant.is_some() {
             for address in members.into_iter().map(|member| member.addresses.grpc) {
@@ -365,6 +369,18 @@ mod tests {
         assert_eq!(nodes.addresses(), ["node1:3030", "node2:3030"]);
         nodes.learn("node2:3030", answer(2, 2, &[1, 2])).unwrap();
         assert_eq!(nodes.cluster(), Some(ClusterId([2; 16])));
+    }
+
+    #[test]
+    fn only_own_filesystem_can_refuse() {
+        let refuser = |id: &str, members| Refuser {
+            filesystem: id.into(),
+            members,
+        };
+        let mut nodes = NodeAddresses::new(["a:1", "b:1", "c:1"].map(String::from).to_vec());
+        assert!(nodes.is_own(&refuser("x", 3)) && !nodes.is_own(&refuser("x", 1)));
+        nodes.recall(Some("own".into()), Vec::new());
+        assert!(nodes.is_own(&refuser("own", 1)) && !nodes.is_own(&refuser("x", 3)));
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! Keeps the ID and the members of the cluster for the next mount, which may start while the configured nodes are off.
+//! Keeps the filesystem's ID and the members for the next mount, which may start while the configured nodes are off.
 //!
-//! Both are hints. The mount token proves which cluster is the client's own, also after a recovery has changed the ID.
+//! The members are hints. The ID tells whose refusal of the mount token is final.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use quorumfs_flow::RESOLVER;
 
 use crate::node_addresses::NodeAddresses;
 
-const CLUSTER: &str = "@cluster";
+const FILESYSTEM: &str = "@filesystem";
 const MEMBERS: &str = "@members";
 
 /// Adds what an earlier client has stored at `path` to `nodes`.
@@ -17,7 +17,10 @@ pub(crate) fn recall(path: &Path, nodes: &mut NodeAddresses) {
     RESOLVER.store_at(path);
     let file = RESOLVER.file();
     nodes.is_remembered = true;
-    nodes.recall(file.get(CLUSTER).pop_first(), Vec::from_iter(file.get(MEMBERS)));
+    nodes.recall(
+        file.get(FILESYSTEM).pop_first(),
+        Vec::from_iter(file.get(MEMBERS)),
+    );
 }
 
 /// Records the present members, and looks up their names while the name server works.
@@ -27,7 +30,7 @@ pub(crate) fn update(nodes: &NodeAddresses) {
         RESOLVER.prefetch(address.rsplit_once(':').map_or(address, |(host, _)| host));
     }
     if nodes.is_remembered {
-        file.set(CLUSTER, nodes.cluster().iter().map(ToString::to_string).collect());
+        file.set(FILESYSTEM, nodes.filesystem.iter().cloned().collect());
         file.set(MEMBERS, members);
     }
 }

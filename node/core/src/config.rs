@@ -453,7 +453,12 @@ impl Settings {
         }
         let ntp = ntp_servers(self.ntp.unwrap_or_else(|| vec![NTP_DEFAULT.to_string()]))?;
         let secret = self.secret_file.as_deref().map(read_secret).transpose()?;
-        let webhook = self.webhook.as_deref().map(Webhook::parse).transpose();
+        let webhook = self
+            .webhook
+            .as_deref()
+            .filter(|url| !url.is_empty())
+            .map(Webhook::parse)
+            .transpose();
         let log = self.log.unwrap_or_else(|| LOG_DEFAULT.to_string());
         check_log_filter(&log).map_err(|reason| invalid("log", reason))?;
         if let Some(zone) = &self.zone {

@@ -2,7 +2,6 @@
 //!
 //! A node that does not know a token says which cluster it belongs to, because the token may be good in another one.
 
-use quorumfs_proto::ClusterId;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Status};
 
@@ -15,16 +14,16 @@ const REFUSER_HEADER: &str = "quorumfs-refuser";
 /// The cluster that does not know a token.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Refuser {
-    /// Its ID, as text.
-    pub cluster: String,
+    /// The ID of its filesystem, as in a grant.
+    pub filesystem: String,
     /// The number of its members.
     pub members: usize,
 }
 
 impl Refuser {
     /// Adds the description of a cluster to its refusal.
-    pub fn attach(mut status: Status, cluster: ClusterId, members: usize) -> Status {
-        if let Ok(value) = format!("{cluster} {members}").parse() {
+    pub fn attach(mut status: Status, filesystem: &str, members: usize) -> Status {
+        if let Ok(value) = format!("{filesystem} {members}").parse() {
             status.metadata_mut().insert(REFUSER_HEADER, value);
         }
         status
@@ -32,14 +31,14 @@ impl Refuser {
 
     /// Returns `None` if the refusal comes from a node that knew the token, or from an older release.
     pub fn of(status: &Status) -> Option<Refuser> {
-        let (cluster, members) = status
+        let (filesystem, members) = status
             .metadata()
             .get(REFUSER_HEADER)?
             .to_str()
             .ok()?
             .split_once(' ')?;
         Some(Refuser {
-            cluster: cluster.to_owned(),
+            filesystem: filesystem.to_owned(),
             members: members.parse().ok()?,
         })
     }

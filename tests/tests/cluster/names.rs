@@ -59,9 +59,13 @@ struct Network<'a> {
 impl Network<'_> {
     fn new(sandbox: &Sandbox) -> Network<'_> {
         let program = binary("quorumfs-node");
-        let machines = machines(sandbox, program.parent().unwrap(), ["desk", "m1", "m2", "m3"]);
+        let machines = machines(
+            sandbox,
+            program.parent().expect("a directory"),
+            ["desk", "m1", "m2", "m3"],
+        );
         let settings = sandbox.path("resolv.conf");
-        std::fs::write(&settings, "nameserver 10.99.0.1\n").unwrap();
+        std::fs::write(&settings, "nameserver 10.99.0.1\n").expect("write the settings");
         for machine in &machines {
             machine.run_checked(&format!("mount --bind '{}' /etc/resolv.conf", settings.display()));
         }

@@ -25,6 +25,7 @@ use quorumfs_proto::InodeNumber;
 use quorumfs_proto::lease::{OtherNames, Recall, RecallScope};
 use quorumfs_wire::calls::ReplyStream;
 use quorumfs_wire::{MountGrant, Owner, mount_token};
+use ring::hmac;
 use tonic::{Request, Status};
 
 use super::tickets::TicketKey;
@@ -39,6 +40,7 @@ pub(super) struct Confinement {
     pub(super) id: TokenId,
     pub(super) token: MountToken,
     pub(super) tickets: TicketKey,
+    filesystem: String,
 }
 
 /// Authenticates the client of `request`. Resolves to `None` if it may use the entire filesystem.
@@ -78,6 +80,16 @@ fn view_of(parts: &Components) -> Result<View, Status> {
         .map_err(|_| Status::unavailable("this node cannot read its metadata"))
 }
 
+/// Derives a public ID from the cluster key, which never changes and survives a recovery.
+fn filesystem_id(view: &View) -> String {
+    let key = hmac::Key::new(
+        hmac::HMAC_SHA256,
+        &view.cluster_key().map(|key| key.0).unwrap_or_default(),
+    );
+    let mac = hmac::sign(&key, b"quorumfs filesystem 1");
+    format!("{:032x}", u128::from_be_bytes(mac.as_ref().as_chunks().0[0]))
+}
+
 impl Confinement {
     async fn of(parts: &Components, text: &TokenText) -> Result<Confinement, Status> {
         let id = text.id;
@@ -97,7 +109,7 @@ impl Confinement {
             ));
             return Err(mount_token::Refuser::attach(
                 status,
-                parts.cluster,
+                &filesystem_id(&view),
                 parts.consensus.members().len(),
             ));
         };
@@ -109,6 +121,7 @@ impl Confinement {
         let confinement = Confinement {
             id,
             token: token.clone(),
+            filesystem: filesystem_id(&view),
             tickets: TicketKey::new(&key, id),
         };
         confinement.check(parts)?;
@@ -148,6 +161,7 @@ impl Confinement {
             .iter()
             .map(|name| String::from_utf8_lossy(name.as_bytes()));
         MountGrant {
+            filesystem: self.filesystem.clone(),
             root: scope.root.0,
             read_only: scope.is_read_only,
             owner: scope.owner.map(|owner| Owner {
