@@ -112,9 +112,9 @@ fn what_is_appended_is_held_once_it_is_synced() {
     for chunk in &chunks {
         store.append(chunk).unwrap();
         assert_served(&store, chunk);
+        // A full segment starts a flush in the background, which may cover any later chunk.
+        assert!(chunk.id() != id(0) || !store.holds(id(0)));
     }
-    // The last chunk is in a segment that no flush has reached.
-    assert!(!store.holds(id(11)));
     store.sync().unwrap();
     assert!(chunks.iter().all(|chunk| store.holds(chunk.id())));
     let flushes = store.flush_counts().flushes;
