@@ -32,8 +32,8 @@ pub const CLUSTER_KEY: &str = "quorumfs-cluster";
 pub const NODE_KEY: &str = "quorumfs-node";
 
 /// The interval of pings on an idle connection, and the silence after which a connection is closed. Nodes poll each other every
-/// two or three seconds, and a connection that carries those polls should need no pings.
-const PING_INTERVAL: Duration = Duration::from_millis(3_300);
+/// two to four seconds, and a connection that carries those polls should need no pings.
+const PING_INTERVAL: Duration = Duration::from_millis(3_900);
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// The same for bulk connections, which are many and mostly idle. A transfer notices a stall by itself, and sooner.
 const BULK_PING_INTERVAL: Duration = Duration::from_millis(4_500);

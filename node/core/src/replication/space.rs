@@ -46,7 +46,7 @@ pub use self::figures::ClusterSpace;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// While the cluster is idle and every holder has ample space, a node is polled only when its report reaches this age. The health
 /// monitor usually fetches a new report before then.
-const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(3_500);
+const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(3_900);
 /// Time for which a report is valid, and for which a new leader waits for reports.
 const REPLY_AGE_MS_MAX: u64 = 5_000;
 /// Time for which a report is valid on a follower, unless a later request fails. Large clusters exchange reports less often.

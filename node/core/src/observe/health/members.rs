@@ -24,7 +24,7 @@ use quorumfs_transport::Purpose;
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
 /// The same with more than three members, whose polls of each other are a large part of the idle traffic. After a longer pause, the
 /// connections would need pings.
-const LARGE_CALM_INTERVAL: Duration = Duration::from_secs(3);
+const LARGE_CALM_INTERVAL: Duration = Duration::from_millis(3_600);
 /// Pause between rounds of status requests when `CALM_INTERVAL` does not apply.
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
 /// Lengthens that pause in a large cluster, where every node polls all others and some node is often down.
