@@ -166,8 +166,11 @@ fn every_module_of_the_node_has_its_layer() {
 #[test]
 fn only_the_edge_of_the_mount_knows_fuser() {
     let uses = |text: &str| {
-        text.lines()
-            .any(|line| !line.trim_start().starts_with("//") && line.contains("fuser::"))
+        let mut code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+        code.any(|line| {
+            line.match_indices("fuser::")
+                .any(|(at, _)| !line[..at].ends_with(char::is_alphabetic))
+        })
     };
     let wrong: Vec<PathBuf> = sources("mount/src")
         .into_iter()
