@@ -76,7 +76,7 @@ impl NodeAddresses {
         }
     }
 
-    /// Whether a cluster with this many `members` lacks most of the known nodes, like a machine that was set up anew.
+    /// Whether a cluster with this many `members` lacks most of the known nodes, like a machine that was set up again.
     pub(crate) fn is_too_small(&self, members: usize) -> bool {
         members * 2 <= self.count()
     }
