@@ -4,11 +4,14 @@
 //! copy is gone. A mount that somebody has unmounted or replaced in the meantime never comes back.
 
 use std::ffi::OsStr;
+use std::fs::File;
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nix::mount::MsFlags;
-use quorumfs_runtime::mount_table::{self, topmost};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use quorumfs_runtime::mount_table::{self, Mount, topmost};
 
 use crate::guard::Crash;
 use crate::mountpoint::{FILESYSTEM_TYPE, MountPoint};
@@ -17,9 +20,6 @@ use crate::options::{KERNEL_FLAGS, MountRequest, NO_TIMEOUT, Restart};
 /// The pause before a restart. It doubles with each crash, until a process has lived for longer than the maximum.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-
-/// How often the mount table is checked during the pause.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The history of a mount's crashes.
 #[derive(Debug)]
@@ -46,7 +46,6 @@ impl Restarts {
         mut request: MountRequest,
         mount_point: &MountPoint,
     ) -> Option<(MountRequest, MountPoint)> {
-        let flags_if_mounted = || current_flags(mount_point.path(), crash.connection);
         let lost = match &crash.lost[..] {
             [] => "nothing was lost".to_owned(),
             lost => format!("it had {}", lost.join(", ")),
@@ -55,36 +54,65 @@ impl Restarts {
             "the mount process of {} has died; {lost}",
             mount_point.path().display()
         );
-        flags_if_mounted()?;
-        if let Some(obstacle) = obstacle(&request, crash, mount_point.path()) {
+        let result = self.wait_for_restart(crash, &request, mount_point.path());
+        request.options.flags = result.unwrap_or_else(|obstacle| {
             let command = &self.repair_command;
             tracing::error!(
                 "the mount keeps failing, because {obstacle}. Stop its applications, then run `{command}`"
             );
-            return None;
+            None
+        })?;
+        request.mount_timeout = NO_TIMEOUT;
+        Some((request, mount_point.after_crash()))
+    }
+
+    /// Returns the mount's flags after the pause, `None` as soon as it is gone, or the reason why it must not restart.
+    fn wait_for_restart(
+        &mut self,
+        crash: &Crash,
+        request: &MountRequest,
+        path: &Path,
+    ) -> Result<Option<MsFlags>, &'static str> {
+        const UNREADABLE: &str = "the mount table cannot be read";
+        let changes = File::open(mount_table::PATH).map_err(|_| UNREADABLE)?;
+        let mut end = None;
+        loop {
+            let mounts = mount_table::read().map_err(|_| UNREADABLE)?;
+            let Some(flags) = current_flags(&mounts, path, crash.connection) else {
+                return Ok(None);
+            };
+            if let Some(obstacle) = obstacle(request, crash, has_inner_mounts(&mounts, path)) {
+                return Err(obstacle);
+            }
+            let end = *end.get_or_insert_with(|| self.begin_pause());
+            let Some(left) = end.checked_duration_since(Instant::now()) else {
+                return Ok(Some(flags));
+            };
+            // An interrupted wait is repeated.
+            let _ = poll(
+                &mut [PollFd::new(changes.as_fd(), PollFlags::POLLPRI)],
+                PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX),
+            );
         }
+    }
+
+    /// Returns the end of the pause.
+    fn begin_pause(&mut self) -> Instant {
         if self.started.elapsed() > PAUSE_MAX {
             self.pause = Duration::ZERO;
         }
         self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
         tracing::warn!("restarting the mount in {} s", self.pause.as_secs());
         self.started = Instant::now() + self.pause;
-        loop {
-            std::thread::sleep(POLL_INTERVAL);
-            request.options.flags = flags_if_mounted()?;
-            if Instant::now() >= self.started {
-                request.mount_timeout = NO_TIMEOUT;
-                return Some((request, mount_point.after_crash()));
-            }
-        }
+        self.started
     }
 }
 
-fn obstacle(request: &MountRequest, crash: &Crash, path: &Path) -> Option<&'static str> {
+fn obstacle(request: &MountRequest, crash: &Crash, has_inner_mounts: bool) -> Option<&'static str> {
     match request.options.restart {
         Restart::Never => Some("it has restart=never"),
         Restart::Safe if !crash.lost.is_empty() => Some("applications might not notice the loss otherwise"),
-        Restart::Safe if has_inner_mounts(path) => Some("a restart would remove the mounts inside it"),
+        Restart::Safe if has_inner_mounts => Some("a restart would remove the mounts inside it"),
         // Whoever started the process has seen it exit, and may start another.
         _ if request.foreground => Some("it ran with --foreground"),
         _ if !nix::unistd::geteuid().is_root() => {
@@ -95,16 +123,14 @@ fn obstacle(request: &MountRequest, crash: &Crash, path: &Path) -> Option<&'stat
 }
 
 /// Whether something is mounted inside the topmost mount on `path`. The table lists the mounts that it hides before it.
-fn has_inner_mounts(path: &Path) -> bool {
-    let mounts = mount_table::read().unwrap_or_default();
+fn has_inner_mounts(mounts: &[Mount], path: &Path) -> bool {
     let mut later = mounts.iter().rev().take_while(|mount| mount.path != path);
     later.any(|mount| mount.path.starts_with(path))
 }
 
 /// Returns the flags of the mount, which a remount may have changed, if it is still the topmost one on `path`.
-fn current_flags(path: &Path, connection: u32) -> Option<MsFlags> {
-    let mounts = mount_table::read().ok()?;
-    let mount = topmost(&mounts, path)
+fn current_flags(mounts: &[Mount], path: &Path, connection: u32) -> Option<MsFlags> {
+    let mount = topmost(mounts, path)
         .filter(|top| top.kind == FILESYSTEM_TYPE && top.device == format!("0:{connection}"))?;
     let shown = KERNEL_FLAGS
         .iter()

@@ -165,9 +165,11 @@ impl<C: Cluster> Service<C> {
     async fn run(mut self, stop: &mut mpsc::Receiver<()>, stop_timeout: Duration) -> Result<(), FsError> {
         let early = tokio::select! {
             ended = &mut self.ended => {
-                self.released(ended);
-                // After `umount -f` the kernel has released the mount, but leaves it in the tree if files are open.
-                self.detach().await;
+                // After `umount -f` the kernel has released the mount, but leaves it in the tree if files are open. A mount that
+                // has failed must stay, because applications would otherwise use the directory below it.
+                if self.released(ended) {
+                    self.detach().await;
+                }
                 self.commit_after_unmount(stop).await
             }
             _ = stop.recv() => {
@@ -247,16 +249,16 @@ impl<C: Cluster> Service<C> {
         flushed
     }
 
-    /// Notes that the kernel has released the mount.
-    fn released(&mut self, ended: Result<io::Result<()>, oneshot::error::RecvError>) {
+    /// Notes that the kernel has released the mount. Returns whether an unmount was the cause.
+    fn released(&mut self, ended: Result<io::Result<()>, oneshot::error::RecvError>) -> bool {
         if let Some(guard) = self.guard.take() {
             guard.end();
         }
-        match ended {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!(%error, "the connection to the kernel failed"),
-            Err(_) => tracing::error!("the thread that serves the kernel panicked"),
+        let ended = ended.unwrap_or_else(|_| Err(io::Error::other("its thread panicked")));
+        if let Err(error) = &ended {
+            tracing::error!(%error, "the connection to the kernel has ended; calls fail until you mount again");
         }
+        ended.is_ok()
     }
 
     /// Removes the mount from the tree, if it is there.

@@ -1,6 +1,7 @@
 //! Negotiates the FUSE connection, and starts the threads that read the kernel's requests.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -60,12 +61,13 @@ impl<C: Cluster> KernelSession<C> {
         waiting::hold_calls(self.device.try_clone()?.into(), call_timeout, work).await
     }
 
-    /// Starts fuser's threads. The returned receiver resolves when the kernel has released the mount. After an error, nothing serves
-    /// the mount.
+    /// Starts fuser's threads. The returned receiver resolves when the kernel has released the mount, with an error unless that was
+    /// an unmount. If this function fails, nothing serves the mount.
     pub fn serve(self, adapter: FuseAdapter<C>) -> io::Result<oneshot::Receiver<io::Result<()>>> {
         let (session, device) = (self.session, self.device);
         let (filesystem, view) = (adapter.filesystem.clone(), adapter.view.clone());
         self.adapter.get_or_init(|| adapter);
+        let ended_device = device.try_clone()?.into();
         let notifications = Notifications {
             notifier: session.notifier(),
             device: device.into(),
@@ -77,9 +79,17 @@ impl<C: Cluster> KernelSession<C> {
             .name("fuse".to_owned())
             .spawn(move || {
                 // The receiver may be gone when the process is about to end.
-                let _ = sender.send(session.run());
+                let _ = sender.send(session.run().and_then(|()| check_unmounted(ended_device)));
             })?;
         Ok(ended)
+    }
+}
+
+/// Fails if the ended connection on `device` was aborted through fusectl. fuser reports that like an unmount.
+fn check_unmounted(mut device: File) -> io::Result<()> {
+    match device.read(&mut vec![0; waiting::BUFFER_BYTES]) {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Err(error),
+        _ => Ok(()),
     }
 }
 
@@ -100,6 +110,7 @@ pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result
         | InitFlags::FUSE_POSIX_LOCKS
         | InitFlags::FUSE_FLOCK_LOCKS
         | InitFlags::FUSE_POSIX_ACL
+        | InitFlags::FUSE_ABORT_ERROR
         | InitFlags::FUSE_DONT_MASK // A default ACL overrides the umask.
         | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP; // O_APPEND handles may be mapped.
     // An old kernel lacks some capabilities, which makes the mount slower but not incorrect.

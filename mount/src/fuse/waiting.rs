@@ -30,7 +30,7 @@ const REQUEST_HEADER_BYTES: usize = 40;
 const REPLY_HEADER_BYTES: usize = 16;
 
 /// The kernel demands a buffer that could hold the largest write with its headers.
-const BUFFER_BYTES: usize = CHUNK_BYTES_MAX as usize + 4096;
+pub(super) const BUFFER_BYTES: usize = CHUNK_BYTES_MAX as usize + 4096;
 
 /// With a group bit, and an owner that is reserved and thus never the caller, the kernel requests the ACL before it enters the root.
 /// That is the place to wait: the caller holds no lock, and the kernel always repeats that part of a path walk. It would not repeat

@@ -122,3 +122,20 @@ fn unwritable_output_fails() {
     "#;
     run("mount-output", script);
 }
+
+#[test]
+fn abort_keeps_directory_hidden() {
+    let script = r#"
+        scripts/cluster.sh up --nodes 1
+        mount -t quorumfs $nodes $m
+        echo text >$m/file
+        mkdir control; mount -t fusectl none control
+        echo 1 >control/$(stat -c %Ld $m)/abort
+        await stopped
+        fails 'not connected' touch $m/stray
+        mount -t quorumfs $nodes $m
+        grep text $m/file
+        umount $m; gone $m
+    "#;
+    run("abort", script);
+}
