@@ -187,7 +187,10 @@ impl Cluster {
     pub(crate) fn note_refusal(&self, address: &str, status: &Status) -> String {
         let is_own = match Refuser::of(status) {
             Some(refuser) => self.nodes(|nodes| nodes.is_own(&refuser)),
-            None => self.id().is_none() || (self.connector.has_token() && self.has_member_at(address)),
+            None => {
+                !self.nodes(|nodes| nodes.has_heard())
+                    || (self.connector.has_token() && self.has_member_at(address))
+            }
         };
         if status.code() == Code::Unauthenticated && is_own {
             self.deny(status.message());
@@ -231,7 +234,7 @@ impl Cluster {
         &self.connector
     }
 
-    /// Returns the id of the cluster; `None` before one of its nodes has responded.
+    /// Returns the id of the cluster; `None` before one of its nodes has named a leader.
     pub(crate) fn id(&self) -> Option<ClusterId> {
         self.state.lock().nodes.cluster()
     }
@@ -475,7 +478,7 @@ impl Cluster {
             .retain(|address, _| addresses.contains(address));
         questions.ask(&self.connector, addresses);
         let mut grace = Duration::from_millis(ROUND_PATIENCE_MS);
-        // Without a token, the first response decides which cluster is mounted. Doubtful ones therefore come last.
+        // Without a token, the first response decides which filesystem is mounted. Doubtful ones therefore come last.
         let mut doubtful = Vec::new();
         loop {
             let (address, answer) = match questions.next(grace).await {
@@ -525,9 +528,8 @@ impl Cluster {
     }
 
     fn is_doubtful(&self, answer: &DiscoverResponse) -> bool {
-        self.id().is_none()
-            && !self.connector.has_token()
-            && self.nodes(|nodes| nodes.is_too_small(answer.members.len()))
+        !self.connector.has_token()
+            && self.nodes(|nodes| !nodes.has_heard() && nodes.is_too_small(answer.members.len()))
     }
 
     fn with_address(&self, leader: Member) -> (Member, String) {

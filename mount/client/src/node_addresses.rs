@@ -26,6 +26,8 @@ pub(crate) struct NodeAddresses {
     members: Vec<Member>,
     /// The ID of the filesystem that has accepted the token of this client or of an earlier one.
     pub(crate) filesystem: Option<String>,
+    /// Without a token: the cluster and the filesystem of the first response. A recovery changes only the former.
+    first_heard: Option<(ClusterId, String)>,
     /// The members that an earlier client or a node without a leader knew. They count until the cluster is chosen.
     earlier_members: Vec<String>,
     /// Whether the ID and the members are stored for a later client.
@@ -53,9 +55,14 @@ impl NodeAddresses {
         }
     }
 
-    /// Returns the id of the cluster; `None` before one of its nodes has responded.
+    /// Returns the id of the cluster; `None` before one of its nodes has named a leader.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.cluster
+    }
+
+    /// Whether any node has accepted this client.
+    pub(crate) fn has_heard(&self) -> bool {
+        self.cluster.is_some() || self.first_heard.is_some()
     }
 
     /// Ignores the nodes of all other clusters.
@@ -262,8 +269,18 @@ impl NodeAddresses {
         if let Some(grant) = answer.grant.as_ref().filter(|grant| !grant.filesystem.is_empty()) {
             self.filesystem = Some(grant.filesystem.clone());
         }
-        // A token is also good on the nodes that a recovery has left behind, and they never get a leader.
-        if self.cluster.is_none() && leader.is_none() && answer.grant.is_some() {
+        if self.cluster.is_none() && answer.grant.is_none() {
+            let (ours, filesystem) = self
+                .first_heard
+                .get_or_insert_with(|| (cluster, answer.filesystem.clone()));
+            if *ours != cluster && (filesystem.is_empty() || *filesystem != answer.filesystem) {
+                return Err(format!(
+                    "the node belongs to another cluster ({cluster}, not {ours})"
+                ));
+            }
+        }
+        // The nodes that a recovery has left behind never get a leader, so they must not choose the cluster.
+        if self.cluster.is_none() && leader.is_none() {
             for address in members.into_iter().map(|member| member.addresses.grpc) {
                 if !self.earlier_members.contains(&address) && self.earlier_members.len() < ADDRESSES_MAX {
                     self.earlier_members.push(address);
@@ -327,6 +344,7 @@ mod tests {
             cluster_id: vec![cluster; 16].into(),
             abstains: false,
             grant: None,
+            filesystem: String::new(),
             node: Some(member(node).into()),
             leader: Some(member(1).into()),
             members: members.iter().map(|slot| member(*slot).into()).collect(),
@@ -369,6 +387,25 @@ mod tests {
         assert_eq!(nodes.addresses(), ["node1:3030", "node2:3030"]);
         nodes.learn("node2:3030", answer(2, 2, &[1, 2])).unwrap();
         assert_eq!(nodes.cluster(), Some(ClusterId([2; 16])));
+    }
+
+    #[test]
+    fn leaderless_node_chooses_only_the_filesystem() {
+        let of = |filesystem: &str, cluster| DiscoverResponse {
+            filesystem: filesystem.into(),
+            ..answer(cluster, 1, &[1])
+        };
+        for (first, foreign, own) in [("own", "other", 2), ("own", "", 2), ("", "", 1)] {
+            let mut nodes = NodeAddresses::new(Vec::new());
+            let leaderless = DiscoverResponse {
+                leader: None,
+                ..of(first, 1)
+            };
+            nodes.learn("a:1", leaderless).unwrap();
+            assert!(nodes.learn("b:1", of(foreign, 3)).is_err());
+            nodes.learn("c:1", of(first, own)).unwrap();
+            assert_eq!(nodes.cluster(), Some(ClusterId([own; 16])));
+        }
     }
 
     #[test]

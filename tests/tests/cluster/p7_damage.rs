@@ -114,6 +114,25 @@ fn p7_two_nodes_with_damaged_logs_wait_and_say_so_until_somebody_decides() {
 }
 
 #[test]
+fn mount_finds_recovered_cluster() {
+    let sandbox = Sandbox::light("left-behind");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    cluster.wait_feature_level();
+    cluster
+        .http(1)
+        .post("/upload/file", b"kept".to_vec())
+        .expect(&[201]);
+    cluster.wait_at_rest();
+    cluster.kill_all();
+    let (done, said) = recover(&cluster, 2, &["--accept-loss"]);
+    assert!(done, "{said}");
+    cluster.start_node(1);
+    wait_until("the old cluster responds", LIMIT, || cluster.status(1).ok());
+    cluster.start_node(2);
+    assert_eq!(std::fs::read(cluster.mount().path("file")).unwrap(), b"kept");
+}
+
+#[test]
 fn p7_the_survivors_of_five_nodes_contribute_all_their_content_and_lost_files_are_listed() {
     let sandbox = Sandbox::light("two-of-five");
     let cluster = Cluster::builder(&sandbox).nodes(5).for_faults().start();

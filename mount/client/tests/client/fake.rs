@@ -542,6 +542,7 @@ impl FileSystem for FakeNode {
             cluster_id: Bytes::copy_from_slice(&world.cluster_id),
             abstains: false,
             grant: None,
+            filesystem: String::new(),
             node: Some(world.member(self.index).into()),
             leader: world.beliefs[self.index].map(|leader| world.member(leader).into()),
             members: members.map(|node| world.member(node).into()).collect(),

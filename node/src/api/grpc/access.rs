@@ -81,13 +81,13 @@ fn view_of(parts: &Components) -> Result<View, Status> {
 }
 
 /// Derives a public ID from the cluster key, which never changes and survives a recovery.
-fn filesystem_id(view: &View) -> String {
-    let key = hmac::Key::new(
-        hmac::HMAC_SHA256,
-        &view.cluster_key().map(|key| key.0).unwrap_or_default(),
-    );
+pub(super) fn filesystem_id(view: &View) -> Option<String> {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &view.cluster_key()?.0);
     let mac = hmac::sign(&key, b"quorumfs filesystem 1");
-    format!("{:032x}", u128::from_be_bytes(mac.as_ref().as_chunks().0[0]))
+    Some(format!(
+        "{:032x}",
+        u128::from_be_bytes(mac.as_ref().as_chunks().0[0])
+    ))
 }
 
 impl Confinement {
@@ -109,7 +109,7 @@ impl Confinement {
             ));
             return Err(mount_token::Refuser::attach(
                 status,
-                &filesystem_id(&view),
+                filesystem_id(&view).as_deref().unwrap_or("none"),
                 parts.consensus.members().len(),
             ));
         };
@@ -121,7 +121,7 @@ impl Confinement {
         let confinement = Confinement {
             id,
             token: token.clone(),
-            filesystem: filesystem_id(&view),
+            filesystem: filesystem_id(&view).unwrap_or_default(),
             tickets: TicketKey::new(&key, id),
         };
         confinement.check(parts)?;

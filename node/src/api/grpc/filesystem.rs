@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Streaming};
 
 use super::Rpc;
-use super::access::{Confinement, admit, while_valid};
+use super::access::{Confinement, admit, filesystem_id, while_valid};
 use super::calls::{self, origin_of};
 use super::chunk_access::{admit_put, admit_read};
 use super::chunk_parts::{get_parts, served_bytes};
@@ -253,6 +253,7 @@ impl FileSystem for FileSystemService {
                 members: Vec::new(),
                 abstains: false,
                 grant,
+                filesystem: String::new(),
             },
             Some(parts) => {
                 // Clients follow the leader that most nodes name. Members without a vote could outnumber the voters, and keep naming a
@@ -271,6 +272,13 @@ impl FileSystem for FileSystemService {
                     members: parts.consensus.members().into_iter().map(Into::into).collect(),
                     abstains,
                     grant,
+                    filesystem: parts
+                        .metadata
+                        .view()
+                        .ok()
+                        .as_ref()
+                        .and_then(filesystem_id)
+                        .unwrap_or_default(),
                 }
             }
         };

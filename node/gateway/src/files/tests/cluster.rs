@@ -346,6 +346,7 @@ impl FileSystem for Service {
             cluster_id: vec![1; 16].into(),
             abstains: false,
             grant: None,
+            filesystem: String::new(),
             node: Some(member.clone()),
             leader: (!leaderless).then(|| member.clone()),
             members: vec![member],
