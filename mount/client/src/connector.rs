@@ -28,14 +28,11 @@ use tonic::Request;
 use tonic::transport::{Error, Uri};
 
 use crate::retired::{RetiredSockets, Socket};
-use crate::slow_nodes::SlowNodes;
 
 /// The interval of pings on an idle connection, and the silence after which a connection is closed. TCP does not notice a stopped
 /// node or a cut cable.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// The same silence for [`SlowNodes`].
-const SLOW_SILENCE_MAX: Duration = Duration::from_secs(12);
 /// The longest round trip with which pings keep a connection open.
 const ROUND_TRIP_MAX: Duration = SILENCE_MAX.saturating_sub(PING_INTERVAL);
 /// Maximum number of remembered local addresses. The newest alone is not enough, because an abandoned connection attempt may
@@ -65,7 +62,6 @@ pub(crate) struct Connector {
     /// Local addresses of the newest [`LOCAL_ADDRESSES_MAX`] connections for calls.
     local: Arc<Mutex<VecDeque<SocketAddr>>>,
     retired: RetiredSockets,
-    slow: SlowNodes,
 }
 
 impl Connector {
@@ -75,7 +71,6 @@ impl Connector {
             token,
             local: Arc::default(),
             retired: RetiredSockets::default(),
-            slow: SlowNodes::default(),
         }
     }
 
@@ -143,11 +138,7 @@ impl Connector {
         let connector = self.clone();
         let connect = move |uri: Uri| {
             let Connector {
-                tls,
-                local,
-                retired,
-                slow,
-                ..
+                tls, local, retired, ..
             } = connector.clone();
             let arrivals = arrivals.clone();
             async move {
@@ -156,19 +147,14 @@ impl Connector {
                 let port = uri.port_u16().unwrap_or(default_port);
                 let stream = quorumfs_flow::connect_within(host, port, ROUND_TRIP_MAX).await?;
                 let address = stream.peer_addr()?;
-                let silence_max = if slow.contains(address) {
-                    SLOW_SILENCE_MAX
-                } else {
-                    SILENCE_MAX
-                };
                 if purpose == Purpose::Calls {
                     let mut local = local.lock();
                     local.push_front(stream.local_addr()?);
                     local.truncate(LOCAL_ADDRESSES_MAX);
                 }
                 let retired = (purpose == Purpose::Calls).then_some(retired);
-                let socket = |stream| Socket::new(stream, retired, slow.observe(address));
-                let mut stream = Watched::wrapping(stream, socket, silence_max, arrivals);
+                let socket = |stream| Socket::new(stream, retired);
+                let mut stream = Watched::wrapping(stream, socket, SILENCE_MAX, arrivals);
                 // Discovery must hear from the node that a new connection to the same name would reach.
                 if purpose == Purpose::Control {
                     stream = stream.for_host(host, address.ip());

@@ -64,7 +64,6 @@ mod renewal;
 mod reserve;
 mod retired;
 mod session;
-mod slow_nodes;
 mod sources;
 mod stand_ins;
 mod tickets;

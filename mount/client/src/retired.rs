@@ -15,8 +15,6 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::slow_nodes::Observation;
-
 /// Maximum number of sockets that are kept.
 const SOCKETS_MAX: usize = 8;
 
@@ -47,21 +45,12 @@ pub(crate) struct Socket {
     stream: Option<TcpStream>,
     /// `None` if the socket carries no session, so that it may be closed.
     retired: Option<RetiredSockets>,
-    observation: Observation,
 }
 
 impl Socket {
-    pub(crate) fn new(
-        stream: TcpStream,
-        retired: Option<RetiredSockets>,
-        observation: Observation,
-    ) -> Socket {
+    pub(crate) fn new(stream: TcpStream, retired: Option<RetiredSockets>) -> Socket {
         let stream = Some(stream);
-        Socket {
-            stream,
-            retired,
-            observation,
-        }
+        Socket { stream, retired }
     }
 
     fn stream(self: Pin<&mut Self>) -> Pin<&mut TcpStream> {
@@ -79,13 +68,11 @@ impl Drop for Socket {
 
 impl AsyncRead for Socket {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let read = std::task::ready!(self.as_mut().stream().poll_read(context, buffer));
-        self.observation.note_arrival();
-        Poll::Ready(read)
+        self.stream().poll_read(context, buffer)
     }
 }
 

@@ -3,6 +3,8 @@
 //! The keep-alive of HTTP/2 waits for the response to a ping, which queues behind bulk data. So pings only serve to generate
 //! traffic on an idle connection, and this module decides when a connection is dead. A sign of life is any byte that arrives, and
 //! any write that succeeds after the socket was full, because the peer must have acknowledged earlier bytes.
+//!
+//! Mounts and nodes reconnect after that, so this module also limits how often a silent peer gets a new connection.
 
 use std::io;
 use std::net::IpAddr;
@@ -23,6 +25,10 @@ use crate::socket::RemoteSocket;
 
 /// The silence is counted in this many periods. A pause of this process counts as one period, however long it was.
 const PERIODS: u32 = 4;
+/// Silence ends no connection that is younger than this. The peer's machine has just accepted it, so the peer is probably short of CPU
+/// time or memory, and another handshake would only add to its work. This delays no failover, because calls and transfers turn to
+/// other nodes long before a connection ends.
+const LIFETIME_MIN: Duration = Duration::from_secs(12);
 /// The maximum number of unsent bytes in the kernel. Without a limit it queues megabytes, which take seconds on a slow link and
 /// hide the progress from this module.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
@@ -33,6 +39,7 @@ pub struct Watched<S = TcpStream> {
     stream: Listening<Paced<S>>,
     arrivals: Activity,
     window: Option<ReceiveWindow>,
+    opened: Instant,
     period: Duration,
     timer: Pin<Box<Sleep>>,
     silent_periods: u32,
@@ -80,6 +87,7 @@ impl<S> Watched<S> {
             stream: Listening::new(Paced::new(stream, socket.clone())),
             arrivals,
             window: socket.map(ReceiveWindow::new),
+            opened: Instant::now(),
             period,
             timer: Box::pin(tokio::time::sleep(period)),
             silent_periods: 0,
@@ -101,8 +109,8 @@ impl<S> Watched<S> {
             } else {
                 self.silent_periods + 1
             };
-            if self.silent_periods >= PERIODS {
-                let reason = format!("the peer was silent for {:?}", self.period * PERIODS);
+            if self.silent_periods >= PERIODS && self.opened.elapsed() >= LIFETIME_MIN {
+                let reason = format!("the peer was silent for {:?}", self.period * self.silent_periods);
                 return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, reason));
             }
         }
@@ -190,6 +198,17 @@ mod tests {
             }
         };
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test(crate = "quorumfs_machines")]
+    async fn new_connection_waits_for_slow_peer() {
+        let (near, mut far) = tokio::io::duplex(1);
+        let mut near = Watched::any(near, None, SILENCE, Activity::default());
+        let peer = async {
+            tokio::time::sleep(2 * SILENCE).await;
+            far.write_u8(7).await.unwrap();
+        };
+        assert_eq!(tokio::join!(near.read_u8(), peer).0.unwrap(), 7);
     }
 
     #[tokio::test(crate = "quorumfs_machines")]
