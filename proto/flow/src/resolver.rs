@@ -88,7 +88,7 @@ impl Resolver {
     }
 
     /// Like [`Resolver::resolve`], but prefetches the name and waits for that lookup.
-    pub async fn resolve_anew(&'static self, host: &str) -> io::Result<Vec<IpAddr>> {
+    pub async fn resolve_fresh(&'static self, host: &str) -> io::Result<Vec<IpAddr>> {
         self.prefetch(host);
         self.wait(host, |name| !name.is_looking).await
     }
@@ -235,14 +235,14 @@ mod tests {
         });
         let path = std::env::temp_dir().join("addresses");
         FIRST.store_at(&path);
-        FIRST.resolve_anew("a").await.unwrap();
+        FIRST.resolve_fresh("a").await.unwrap();
         FIRST.resolve("pool").await.unwrap();
         sleep(Duration::from_secs(1)).await;
         SECOND.load(&path);
         assert!(SECOND.file().get("pool").is_empty());
         assert_eq!(SECOND.resolve("a").await.unwrap(), address(1));
         assert!(!SECOND.has_moved("a", address(1)[0]));
-        assert_eq!(SECOND.resolve_anew("a").await.unwrap(), address(2));
+        assert_eq!(SECOND.resolve_fresh("a").await.unwrap(), address(2));
         assert!(SECOND.has_moved("a", address(1)[0]));
     }
 }

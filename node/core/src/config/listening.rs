@@ -24,7 +24,7 @@ impl ListenerNames {
             return Ok(literal);
         }
         let (host, port) = address.rsplit_once(':').unwrap_or_default();
-        let found = futures::executor::block_on(RESOLVER.resolve_anew(host));
+        let found = futures::executor::block_on(RESOLVER.resolve_fresh(host));
         let ip = preferred(&found.map_err(|error| ConfigError::Unresolved { field, error })?);
         self.0.push((host.to_owned(), ip));
         Ok(SocketAddr::new(ip, port.parse().unwrap_or_default()))

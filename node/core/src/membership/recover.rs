@@ -204,7 +204,7 @@ fn position_if_intact(path: &std::path::Path) -> anyhow::Result<Position> {
 async fn look_up(address: &str) {
     if let Some((host, _)) = address.rsplit_once(':') {
         // The request that follows reports a failure.
-        let _ = quorumfs_flow::RESOLVER.resolve_anew(host).await;
+        let _ = quorumfs_flow::RESOLVER.resolve_fresh(host).await;
     }
 }
 

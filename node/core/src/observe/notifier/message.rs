@@ -106,7 +106,7 @@ impl Message {
     pub async fn send(&self, webhook: &Webhook) -> Result<(), String> {
         let failed = |cause: String| format!("cannot send to the webhook at {}: {cause}", webhook.host());
         // Look the name up outside the timeout. The request reports a failure, unless a proxy resolves the name instead.
-        let addresses = RESOLVER.resolve_anew(webhook.host()).await.unwrap_or_default();
+        let addresses = RESOLVER.resolve_fresh(webhook.host()).await.unwrap_or_default();
         let receiver = webhook.clone();
         let client = quorumfs_runtime::blocking(move || client(&receiver, &addresses)).await;
         let client = client.map_err(|panic| failed(panic.to_string()))?;
