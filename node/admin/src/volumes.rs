@@ -38,6 +38,8 @@ const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1+json";
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// Time after which a remembered response is given. It allows for one dead node, and is below Podman's default timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum number of names in [`Plugin::unanswered`].
+const UNANSWERED_MAX: usize = 1_000;
 /// Exit code for a failure that may end by itself. The usual code 2 tells systemd not to restart the plugin.
 const EXIT_TEMPORARY: i32 = 1;
 
@@ -48,6 +50,8 @@ struct Plugin {
     known: Mutex<KnownVolumes>,
     /// When the queries to the cluster began to fail.
     outage: Mutex<Option<Instant>>,
+    /// The names that an engine has looked up in vain during the outage.
+    unanswered: Mutex<Names>,
     /// A lock for each volume that is being changed.
     turns: Mutex<HashMap<VolumeName, Weak<Mutex<()>>>>,
 }
@@ -93,6 +97,7 @@ fn serve(
         host,
         known: Mutex::new(KnownVolumes::load(&options.state, directory)),
         outage: Mutex::default(),
+        unanswered: Mutex::default(),
         turns: Mutex::default(),
     });
     let refreshed = plugin.clone();
@@ -218,6 +223,12 @@ impl Plugin {
         self.known
             .lock()
             .update(version, |known| known.clone_from(&names));
+        for name in std::mem::take(&mut *self.unanswered.lock()).intersection(&names) {
+            complain!(
+                "the volume {name} was requested during an outage, before this machine knew of it. Docker may have created an \
+                 empty local volume instead; check the driver in `docker volume inspect {name}`"
+            );
+        }
         Ok(names)
     }
 
@@ -267,7 +278,12 @@ impl Plugin {
         } else if is_known {
             self.query(Duration::ZERO, fetch).unwrap_or(true)
         } else {
-            self.query(QUORUM_TIMEOUT, fetch)?
+            self.query(QUORUM_TIMEOUT, fetch).inspect_err(|_| {
+                let mut unanswered = self.unanswered.lock();
+                if unanswered.len() < UNANSWERED_MAX {
+                    unanswered.insert(name.clone());
+                }
+            })?
         };
         ensure!(
             exists,

@@ -172,3 +172,30 @@ fn volumes_exist_during_an_outage() {
         "data\nforeign\n"
     );
 }
+
+#[test]
+fn missed_volume_is_reported() {
+    let sandbox = Sandbox::light("volumes-missed");
+    let program = binary("quorumfs");
+    let [a] = &machines(&sandbox, program.parent().expect("a directory"), ["a"]);
+    start_node(&sandbox, a);
+    a.run_checked(ISOLATE);
+    run(
+        a,
+        "quorumfs put node.pid volumes/unseen/file; mv node/admin-token node/hidden",
+    );
+    let command = format!("env {ENVIRONMENT} sh -c 'exec quorumfs volume-plugin 2>plugin.log'");
+    a.start(&sandbox, "plugin", &command);
+    wait_until("the plugin listens", HANG, || {
+        a.run("grep serving plugin.log").status.success().then_some(())
+    });
+    run(
+        a,
+        "fails admin-token call Get unseen; fails admin-token call Get local; mv node/hidden node/admin-token; call List",
+    );
+    let warning = run(a, "grep 'during an outage' plugin.log");
+    assert!(
+        warning.contains("volume unseen") && !warning.contains("volume local was"),
+        "{warning}"
+    );
+}
