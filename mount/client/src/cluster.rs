@@ -234,7 +234,7 @@ impl Cluster {
         &self.connector
     }
 
-    /// Returns the id of the cluster; `None` before one of its nodes has named a leader.
+    /// Returns the id of the cluster; `None` before its leader has responded.
     pub(crate) fn id(&self) -> Option<ClusterId> {
         self.state.lock().nodes.cluster()
     }
@@ -497,14 +497,16 @@ impl Cluster {
                     self.state.lock().nodes.mark_unreachable(&address);
                     self.note_problem(&address, self.note_refusal(&address, &status));
                 }
-                Ok(answer) => match (answer.abstains, self.learn(&address, answer)) {
+                Ok(answer) => match (
+                    answer.abstains || answer.leader.is_some(),
+                    self.learn(&address, answer),
+                ) {
                     (_, Err(problem)) => self.note_problem(&address, problem),
-                    (abstains, Ok((node, leader))) => {
-                        match leader {
-                            None if !abstains => {
-                                self.note_problem(&address, String::from("the node knows no leader"))
-                            }
-                            _ => drop(self.state.lock().problems.remove(&address)),
+                    (is_sound, Ok((node, leader))) => {
+                        if is_sound {
+                            self.state.lock().problems.remove(&address);
+                        } else {
+                            self.note_problem(&address, String::from("the node knows no leader"));
                         }
                         answers.add(node, leader);
                         if let Some(leader) = answers.early_leader() {

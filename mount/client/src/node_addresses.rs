@@ -28,7 +28,7 @@ pub(crate) struct NodeAddresses {
     pub(crate) filesystem: Option<String>,
     /// Without a token: the cluster and the filesystem of the first response. A recovery changes only the former.
     first_heard: Option<(ClusterId, String)>,
-    /// The members that an earlier client or a node without a leader knew. They count until the cluster is chosen.
+    /// The members that an earlier client or a follower knew. They count until the cluster is chosen.
     earlier_members: Vec<String>,
     /// Whether the ID and the members are stored for a later client.
     pub(crate) is_remembered: bool,
@@ -55,7 +55,7 @@ impl NodeAddresses {
         }
     }
 
-    /// Returns the id of the cluster; `None` before one of its nodes has named a leader.
+    /// Returns the id of the cluster; `None` before its leader has responded.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.cluster
     }
@@ -269,18 +269,22 @@ impl NodeAddresses {
         if let Some(grant) = answer.grant.as_ref().filter(|grant| !grant.filesystem.is_empty()) {
             self.filesystem = Some(grant.filesystem.clone());
         }
+        let foreign = |ours: ClusterId| {
+            format!(
+                "the node belongs to another cluster ({cluster}, not {ours}): after a recovery, `umount -f` and mount again"
+            )
+        };
         if self.cluster.is_none() && answer.grant.is_none() {
-            let (ours, filesystem) = self
-                .first_heard
-                .get_or_insert_with(|| (cluster, answer.filesystem.clone()));
+            let (ours, filesystem) = self.first_heard.get_or_insert((cluster, String::new()));
             if *ours != cluster && (filesystem.is_empty() || *filesystem != answer.filesystem) {
-                return Err(format!(
-                    "the node belongs to another cluster ({cluster}, not {ours})"
-                ));
+                return Err(foreign(*ours));
+            }
+            if filesystem.is_empty() {
+                *filesystem = answer.filesystem;
             }
         }
-        // The nodes that a recovery has left behind never get a leader, so they must not choose the cluster.
-        if self.cluster.is_none() && leader.is_none() {
+        // Only a leader chooses the cluster. The nodes that a recovery has left behind name their last leader forever.
+        if self.cluster.is_none() && leader.as_ref().is_none_or(|leader| leader.id != node.id) {
             for address in members.into_iter().map(|member| member.addresses.grpc) {
                 if !self.earlier_members.contains(&address) && self.earlier_members.len() < ADDRESSES_MAX {
                     self.earlier_members.push(address);
@@ -288,14 +292,9 @@ impl NodeAddresses {
             }
             return Ok((node.id, None));
         }
-        match self.cluster {
-            None => self.cluster = Some(cluster),
-            Some(ours) if ours != cluster => {
-                return Err(format!(
-                    "the node belongs to another cluster ({cluster}, not {ours}): after a recovery, `umount -f` and mount again"
-                ));
-            }
-            Some(_) => {}
+        let ours = *self.cluster.get_or_insert(cluster);
+        if ours != cluster {
+            return Err(foreign(ours));
         }
         // The address may have belonged to another node before.
         self.reached.retain(|id, at| at != address || *id == node.id);
@@ -376,16 +375,19 @@ mod tests {
     }
 
     #[test]
-    fn a_token_does_not_choose_a_cluster_without_a_leader() {
-        let mut nodes = NodeAddresses::new(vec![String::from("node1:3030")]);
+    fn follower_does_not_choose_the_cluster() {
+        let mut nodes = NodeAddresses::new(vec![String::from("node2:3030")]);
         let left_behind = DiscoverResponse {
-            leader: None,
             grant: Some(Default::default()),
-            ..answer(1, 1, &[1, 2])
+            ..answer(1, 2, &[1, 2])
         };
-        nodes.learn("node1:3030", left_behind).unwrap();
-        assert_eq!(nodes.addresses(), ["node1:3030", "node2:3030"]);
-        nodes.learn("node2:3030", answer(2, 2, &[1, 2])).unwrap();
+        nodes.learn("node2:3030", left_behind).unwrap();
+        assert_eq!(nodes.addresses(), ["node2:3030", "node1:3030"]);
+        let recovered = DiscoverResponse {
+            grant: Some(Default::default()),
+            ..answer(2, 1, &[1])
+        };
+        nodes.learn("node1:3030", recovered).unwrap();
         assert_eq!(nodes.cluster(), Some(ClusterId([2; 16])));
     }
 

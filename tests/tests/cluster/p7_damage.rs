@@ -123,12 +123,16 @@ fn mount_finds_recovered_cluster() {
         .post("/upload/file", b"kept".to_vec())
         .expect(&[201]);
     cluster.wait_at_rest();
+    let followers = cluster.followers();
+    let (survivor, left_behind) = (followers[0], followers[1]);
     cluster.kill_all();
-    let (done, said) = recover(&cluster, 2, &["--accept-loss"]);
+    let (done, said) = recover(&cluster, survivor, &["--accept-loss"]);
     assert!(done, "{said}");
-    cluster.start_node(1);
-    wait_until("the old cluster responds", LIMIT, || cluster.status(1).ok());
-    cluster.start_node(2);
+    cluster.start_node(left_behind);
+    wait_until("the old cluster responds", LIMIT, || {
+        cluster.membership(left_behind).ok()
+    });
+    cluster.start_node(survivor);
     assert_eq!(std::fs::read(cluster.mount().path("file")).unwrap(), b"kept");
 }
 
