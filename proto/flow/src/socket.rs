@@ -42,8 +42,7 @@ impl RemoteSocket {
         })
     }
 
-    /// Returns `None` if the connection has failed, or the kernel does not report all of the sample.
-    pub(crate) fn sample(&self) -> Option<Sample> {
+    fn info(&self) -> Option<libc::tcp_info> {
         // SAFETY: `tcp_info` consists of integers, for which zero is valid.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
         let mut length = size_of_val(&info) as libc::socklen_t;
@@ -57,8 +56,19 @@ impl RemoteSocket {
                 &raw mut length,
             )
         };
+        (result == 0).then_some(info)
+    }
+
+    /// Whether the peer's machine has not acknowledged the latest data in time.
+    pub(crate) fn is_retransmitting(&self) -> bool {
+        self.info().is_some_and(|info| info.tcpi_retransmits > 0)
+    }
+
+    /// Returns `None` if the connection has failed, or the kernel does not report all of the sample.
+    pub(crate) fn sample(&self) -> Option<Sample> {
+        let info = self.info()?;
         let duration = |micros: u32| Duration::from_micros(micros.into());
-        (result == 0 && info.tcpi_state != TCP_CLOSE && info.tcpi_min_rtt > 0).then(|| Sample {
+        (info.tcpi_state != TCP_CLOSE && info.tcpi_min_rtt > 0).then(|| Sample {
             min_round_trip: self.path.min_round_trip(duration(info.tcpi_min_rtt)),
             round_trip: duration(info.tcpi_rtt),
             acknowledged_bytes: info.tcpi_bytes_acked,

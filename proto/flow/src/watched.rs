@@ -25,10 +25,10 @@ use crate::socket::RemoteSocket;
 
 /// The silence is counted in this many periods. A pause of this process counts as one period, however long it was.
 const PERIODS: u32 = 4;
-/// Silence ends no connection that is younger than this. The peer's machine has just accepted it, so the peer is probably short of CPU
-/// time or memory, and another handshake would only add to its work. This delays no failover, because calls and transfers turn to
-/// other nodes long before a connection ends.
-const LIFETIME_MIN: Duration = Duration::from_secs(12);
+/// The silence that is allowed to a peer that may be short of CPU time or memory, because another handshake would only add to its work.
+/// A peer counts as such for this long after its machine has accepted the connection, and after each long silence that it has ended.
+/// It does not while packets go unacknowledged: over a link that was cut, a new connection works sooner than TCP's next retransmission.
+const PATIENCE: Duration = Duration::from_secs(12);
 /// The maximum number of unsent bytes in the kernel. Without a limit it queues megabytes, which take seconds on a slow link and
 /// hide the progress from this module.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
@@ -39,7 +39,9 @@ pub struct Watched<S = TcpStream> {
     stream: Listening<Paced<S>>,
     arrivals: Activity,
     window: Option<ReceiveWindow>,
-    opened: Instant,
+    socket: Option<RemoteSocket>,
+    /// A silence that begins before this time gets [`PATIENCE`].
+    patient_until: Instant,
     period: Duration,
     timer: Pin<Box<Sleep>>,
     silent_periods: u32,
@@ -86,8 +88,9 @@ impl<S> Watched<S> {
         Watched {
             stream: Listening::new(Paced::new(stream, socket.clone())),
             arrivals,
-            window: socket.map(ReceiveWindow::new),
-            opened: Instant::now(),
+            window: socket.clone().map(ReceiveWindow::new),
+            socket,
+            patient_until: Instant::now() + PATIENCE,
             period,
             timer: Box::pin(tokio::time::sleep(period)),
             silent_periods: 0,
@@ -104,17 +107,26 @@ impl<S> Watched<S> {
             {
                 return Poll::Ready(io::Error::other(format!("{host} has a new address")));
             }
-            self.silent_periods = if std::mem::take(&mut self.has_arrival) | self.stream.take_has_drained() {
-                0
-            } else {
-                self.silent_periods + 1
-            };
-            if self.silent_periods >= PERIODS && self.opened.elapsed() >= LIFETIME_MIN {
-                let reason = format!("the peer was silent for {:?}", self.period * self.silent_periods);
+            if std::mem::take(&mut self.has_arrival) | self.stream.take_has_drained() {
+                if std::mem::take(&mut self.silent_periods) >= PERIODS {
+                    self.patient_until = Instant::now() + PATIENCE;
+                }
+                continue;
+            }
+            self.silent_periods += 1;
+            let silence = self.period * self.silent_periods;
+            if self.silent_periods >= PERIODS && !self.is_patient(silence) {
+                let reason = format!("the peer was silent for {silence:?}");
                 return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, reason));
             }
         }
         Poll::Pending
+    }
+
+    fn is_patient(&self, silence: Duration) -> bool {
+        silence < PATIENCE
+            && Instant::now() < self.patient_until + silence
+            && !self.socket.as_ref().is_some_and(RemoteSocket::is_retransmitting)
     }
 
     /// Turns a pending operation into a timeout error once the peer has been silent for too long.
@@ -201,14 +213,20 @@ mod tests {
     }
 
     #[tokio::test(crate = "quorumfs_machines")]
-    async fn new_connection_waits_for_slow_peer() {
+    async fn slow_peer_keeps_its_connection() {
         let (near, mut far) = tokio::io::duplex(1);
         let mut near = Watched::any(near, None, SILENCE, Activity::default());
         let peer = async {
-            tokio::time::sleep(2 * SILENCE).await;
-            far.write_u8(7).await.unwrap();
+            for _ in 0..5 {
+                tokio::time::sleep(2 * SILENCE).await;
+                far.write_u8(7).await.unwrap();
+            }
         };
-        assert_eq!(tokio::join!(near.read_u8(), peer).0.unwrap(), 7);
+        let mut received = [0; 5];
+        tokio::join!(near.read_exact(&mut received), peer).0.unwrap();
+        let began = Instant::now();
+        assert_eq!(near.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert!(began.elapsed() < PATIENCE + SILENCE);
     }
 
     #[tokio::test(crate = "quorumfs_machines")]
