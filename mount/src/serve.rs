@@ -87,18 +87,25 @@ pub fn serve(
             }
         };
         let client = started.filesystem.cluster().clone();
-        let service = Service {
+        let mut service = Service {
             filesystem: started.filesystem,
             mounted: started.mounted,
             ended: started.ended,
             guard: Some(guard),
+            failure: None,
         };
         let flushed = service.run(&mut stop, STOP_TIMEOUT).await;
         if tokio::time::timeout(CLOSE_TIMEOUT, client.close()).await.is_err() {
             tracing::info!("the session was not closed in time; it will expire");
         }
-        tracing::info!(directory = %mount_point.path().display(), "unmounted");
-        flushed.map_err(ServeError::Unflushed)
+        let failure = service.failure.take();
+        if failure.is_none() {
+            tracing::info!(directory = %mount_point.path().display(), "unmounted");
+        }
+        flushed.map_err(ServeError::Unflushed)?;
+        failure.map_or(Ok(()), |error| {
+            Err(ServeError::Disconnected(mount_point.path().into(), error))
+        })
     };
     let result = run_beside_tasks(&runtime, workers, serving)?;
     // Any remaining tasks are waiting for an unreachable cluster, so they are abandoned.
@@ -157,17 +164,20 @@ struct Service<C: Cluster> {
     ended: oneshot::Receiver<io::Result<()>>,
     /// Ends the mount if this process is killed before the kernel has released it.
     guard: Option<Guard>,
+    /// Why the kernel has released the mount, unless it was unmounted.
+    failure: Option<io::Error>,
 }
 
 impl<C: Cluster> Service<C> {
     /// Serves until the mount is unmounted or a `stop` request arrives. After such a request, the mount's users have `stop_timeout`
     /// to finish.
-    async fn run(mut self, stop: &mut mpsc::Receiver<()>, stop_timeout: Duration) -> Result<(), FsError> {
+    async fn run(&mut self, stop: &mut mpsc::Receiver<()>, stop_timeout: Duration) -> Result<(), FsError> {
         let early = tokio::select! {
             ended = &mut self.ended => {
                 // After `umount -f` the kernel has released the mount, but leaves it in the tree if files are open. A mount that
                 // has failed must stay, because applications would otherwise use the directory below it.
-                if self.released(ended) {
+                self.released(ended);
+                if self.failure.is_none() {
                     self.detach().await;
                 }
                 self.commit_after_unmount(stop).await
@@ -249,16 +259,12 @@ impl<C: Cluster> Service<C> {
         flushed
     }
 
-    /// Notes that the kernel has released the mount. Returns whether an unmount was the cause.
-    fn released(&mut self, ended: Result<io::Result<()>, oneshot::error::RecvError>) -> bool {
+    /// Notes that the kernel has released the mount.
+    fn released(&mut self, ended: Result<io::Result<()>, oneshot::error::RecvError>) {
         if let Some(guard) = self.guard.take() {
             guard.end();
         }
-        let ended = ended.unwrap_or_else(|_| Err(io::Error::other("its thread panicked")));
-        if let Err(error) = &ended {
-            tracing::error!(%error, "the connection to the kernel has ended; calls fail until you mount again");
-        }
-        ended.is_ok()
+        self.failure = ended.map_or_else(|_| Some(io::Error::other("its thread panicked")), Result::err);
     }
 
     /// Removes the mount from the tree, if it is there.

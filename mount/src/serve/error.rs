@@ -56,6 +56,9 @@ pub enum ServeError {
     /// Mounting or unmounting failed.
     #[error(transparent)]
     MountPoint(#[from] MountPointError),
+    /// The FUSE connection was aborted, or has failed.
+    #[error("the kernel's connection to {0} has ended: {1}; calls fail until you mount it again")]
+    Disconnected(PathBuf, io::Error),
     /// Some written data was not committed.
     #[error("data written through this mount did not reach the cluster and is lost: {0}")]
     Unflushed(FsError),

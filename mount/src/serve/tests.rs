@@ -13,12 +13,13 @@ fn service(mount: &mut TestMount) -> Service<Connection> {
         mounted: mount.mounted.clone(),
         ended: mount.ended.take().unwrap(),
         guard: None,
+        failure: None,
     }
 }
 
 /// Serves `mount`, and sends it `stops` shutdown requests.
 fn stop(mount: &mut TestMount, stops: usize, timeout: Duration) -> Result<(), FsError> {
-    let service = service(mount);
+    let mut service = service(mount);
     mount.runtime.block_on(async {
         let (sender, mut requests) = mpsc::channel(2);
         for _ in 0..stops {

@@ -127,11 +127,11 @@ fn unwritable_output_fails() {
 fn abort_keeps_directory_hidden() {
     let script = r#"
         scripts/cluster.sh up --nodes 1
-        mount -t quorumfs $nodes $m
+        mount -t quorumfs -o log-file=/run/log $nodes $m
         echo text >$m/file
         mkdir control; mount -t fusectl none control
         echo 1 >control/$(stat -c %Ld $m)/abort
-        await stopped
+        await stopped; grep 'mount it again' log
         fails 'not connected' touch $m/stray
         mount -t quorumfs $nodes $m
         grep text $m/file
