@@ -51,10 +51,12 @@ first_tests="($units and not ($long_units)) or $first_clusters"
 # Runs the command $2… as the step $1. The table at the end has its time on the clock and its CPU time, in seconds.
 step() {
   printf '\n=== %s (%s)\n' "$1" "$(date +%T)"
-  local began=$SECONDS shell=$BASHPID cpu_before
-  cpu_before=$(children_cpu_s "$shell")
-  "${@:2}"
-  printf '%6d %6d  %s\n' $((SECONDS - began)) $(($(children_cpu_s "$shell") - cpu_before)) "$1" >>"$timings"
+  # A subshell has no other children, so the background jobs are not counted.
+  (
+    began=$SECONDS shell=$BASHPID
+    "${@:2}"
+    printf '%6d %6d  %s\n' $((SECONDS - began)) "$(children_cpu_s "$shell")" "$1" >>"$timings"
+  )
 }
 children_cpu_s() { sed 's/.*) //' "/proc/$1/stat" | awk -v hz="$(getconf CLK_TCK)" '{ print int(($14 + $15) / hz) }'; }
 
@@ -165,6 +167,10 @@ optimize() {
   step "building the optimized binaries" cargo build --quiet --profile sim "${packages[@]}" --bins
   export QUORUMFS_BIN_DIR=$target/sim
 }
+optimize_with_scenarios() {
+  optimize
+  step "building the scenarios" cargo scenarios --cargo-quiet --no-run
+}
 
 # Starts the function $1 in the background, with the niceness $2. `finish $1` waits for it and prints its output.
 declare -A jobs_by_name=()
@@ -224,14 +230,19 @@ first() {
   run "$first_tests" "most unit tests and a few cluster tests"
   simulate --count 3
 }
+# Checks the style, calls $1 (`first` or nothing), and runs all other checks.
 rest() {
-  # This build ends with a few large crates, which would leave a core idle.
-  meanwhile optimize 0
-  lints
+  # The longest build first gets only the CPU time that the quick checks leave idle.
+  meanwhile optimize_with_scenarios 19
+  style
+  "$@"
+  # It ends with a chain of large crates, which must not be left for last. A container may forbid raising the priority.
+  renice -n 0 -g "${jobs_by_name[optimize_with_scenarios]}" >/dev/null 2>&1 || true
   install_tools
+  lints
   build_earlier "$previous"
   step "lease model" cargo nextest run --cargo-quiet --workspace --test model
-  finish optimize
+  finish optimize_with_scenarios
   export QUORUMFS_BIN_DIR=$target/sim
   meanwhile simulations 19
   run "$units and not ($first_tests)" "all other unit tests"
@@ -250,8 +261,8 @@ install_runner
 case $part in
   first) first ;;
   style) style ;;
-  all) style; first; rest ;;
-  rest) style; rest ;;
+  all) rest first ;;
+  rest) rest ;;
   quick) style; lints; build; run "$units" "unit tests" ;;
   cluster)
     install_tools

@@ -30,8 +30,8 @@ jobs:
       - name: Prepare Git and the toolchain
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          rustup override set "$RUST_VERSION"
-          rustup component add clippy rustfmt
+          echo "RUSTUP_TOOLCHAIN=$RUST_VERSION" >>"$GITHUB_ENV"
+          rustup component add --toolchain "$RUST_VERSION" clippy rustfmt
       - run: .ci/run
       - uses: actions/upload-artifact@v5
         if: failure()
