@@ -242,6 +242,12 @@ impl Disk {
             .collect()
     }
 
+    /// Returns a value that changes whenever a name or a file is changed or flushed.
+    pub fn version(&self) -> [u64; 3] {
+        let files = self.inodes.iter().map(|inode| inode.version).sum();
+        [self.changes, self.queue.len() as u64, files]
+    }
+
     /// Returns the files whose names would survive a power failure, with their inode numbers.
     pub fn durable_files(&self) -> impl Iterator<Item = (&Path, u64, &Inode)> {
         let is_durable = |number: &u64| {

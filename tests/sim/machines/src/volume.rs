@@ -128,6 +128,11 @@ impl Volume {
         call().disks[self.disk].inode(file).corrupt(offset);
     }
 
+    /// Returns a value that changes whenever [`Volume::inspect`] would see other files or [versions](DurableFile::version).
+    pub fn version(&self) -> [u64; 3] {
+        call().disks[self.disk].version()
+    }
+
     /// Calls `visit` for each file. It must not use the simulation.
     pub fn inspect(&self, mut visit: impl FnMut(DurableFile<'_>)) {
         let world = call();

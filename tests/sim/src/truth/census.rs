@@ -29,6 +29,8 @@ struct Segment {
 /// The intact, durable replicas on one disk.
 #[derive(Default)]
 pub struct Census {
+    /// The version of the volume at the last update.
+    version: Option<[u64; 3]>,
     /// Keyed by inode number.
     segments: BTreeMap<u64, Segment>,
     logs: BTreeMap<u64, LogFile>,
@@ -39,6 +41,10 @@ pub struct Census {
 impl Census {
     /// Reads the segments that have changed, and returns whether the replicas have.
     pub fn update(&mut self, volume: &Volume) -> bool {
+        let version = Some(volume.version());
+        if std::mem::replace(&mut self.version, version) == version {
+            return false;
+        }
         let (mut present, mut has_changed) = (Vec::new(), false);
         let is_root = volume.path().parent().is_none();
         volume.inspect(|file| {
