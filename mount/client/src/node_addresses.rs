@@ -26,7 +26,7 @@ pub(crate) struct NodeAddresses {
     members: Vec<Member>,
     /// The ID of the filesystem that has accepted the token of this client or of an earlier one.
     pub(crate) filesystem: Option<String>,
-    /// Without a token: the cluster and the filesystem of the first response. A recovery changes only the former.
+    /// The cluster and the filesystem of the first response. Without a token, a client stays with that filesystem.
     first_heard: Option<(ClusterId, String)>,
     /// The members that an earlier client or a follower knew. They count until the cluster is chosen.
     earlier_members: Vec<String>,
@@ -269,32 +269,24 @@ impl NodeAddresses {
         if let Some(grant) = answer.grant.as_ref().filter(|grant| !grant.filesystem.is_empty()) {
             self.filesystem = Some(grant.filesystem.clone());
         }
-        let foreign = |ours: ClusterId| {
-            format!(
-                "the node belongs to another cluster ({cluster}, not {ours}): after a recovery, `umount -f` and mount again"
-            )
-        };
-        if self.cluster.is_none() && answer.grant.is_none() {
-            let (ours, filesystem) = self.first_heard.get_or_insert((cluster, String::new()));
-            if *ours != cluster && (filesystem.is_empty() || *filesystem != answer.filesystem) {
-                return Err(foreign(*ours));
+        match self.cluster {
+            Some(ours) if ours != cluster => {
+                return Err(format!(
+                    "the node belongs to another cluster ({cluster}, not {ours}): after a recovery, `umount -f` and mount again"
+                ));
             }
-            if filesystem.is_empty() {
-                *filesystem = answer.filesystem;
-            }
-        }
-        // Only a leader chooses the cluster. The nodes that a recovery has left behind name their last leader forever.
-        if self.cluster.is_none() && leader.as_ref().is_none_or(|leader| leader.id != node.id) {
-            for address in members.into_iter().map(|member| member.addresses.grpc) {
-                if !self.earlier_members.contains(&address) && self.earlier_members.len() < ADDRESSES_MAX {
-                    self.earlier_members.push(address);
+            Some(_) => {}
+            None => {
+                let (ours, filesystem) = self.first_heard.get_or_insert((cluster, String::new()));
+                let is_recovered = !filesystem.is_empty() && *filesystem == answer.filesystem;
+                if *ours == cluster && filesystem.is_empty() {
+                    *filesystem = answer.filesystem;
+                } else if *ours != cluster && !is_recovered && answer.grant.is_none() {
+                    return Err(format!(
+                        "the node belongs to another cluster ({cluster}, not {ours}): after a recovery, stop the old nodes and mount again"
+                    ));
                 }
             }
-            return Ok((node.id, None));
-        }
-        let ours = *self.cluster.get_or_insert(cluster);
-        if ours != cluster {
-            return Err(foreign(ours));
         }
         // The address may have belonged to another node before.
         self.reached.retain(|id, at| at != address || *id == node.id);
@@ -306,6 +298,16 @@ impl NodeAddresses {
             Entry::Occupied(_) => {}
             Entry::Vacant(unknown) => drop(unknown.insert(address.to_string())),
         }
+        // Only a leader chooses the cluster. The nodes that a recovery has left behind name their last leader forever.
+        if self.cluster.is_none() && leader.as_ref().is_none_or(|leader| leader.id != node.id) {
+            for address in members.into_iter().map(|member| member.addresses.grpc) {
+                if !self.earlier_members.contains(&address) && self.earlier_members.len() < ADDRESSES_MAX {
+                    self.earlier_members.push(address);
+                }
+            }
+            return Ok((node.id, None));
+        }
+        self.cluster = Some(cluster);
         if !members.is_empty() {
             self.reached
                 .retain(|id, _| *id == node.id || members.iter().any(|member| member.id == *id));
@@ -389,6 +391,14 @@ mod tests {
         };
         nodes.learn("node1:3030", recovered).unwrap();
         assert_eq!(nodes.cluster(), Some(ClusterId([2; 16])));
+    }
+
+    #[test]
+    fn alias_of_early_follower_is_kept() {
+        let mut nodes = NodeAddresses::new(vec![String::from("alias:1")]);
+        nodes.learn("alias:1", answer(1, 2, &[1, 2])).unwrap();
+        nodes.learn("node1:3030", answer(1, 1, &[1, 2])).unwrap();
+        assert_eq!(nodes.address_of(&member(2)), "alias:1");
     }
 
     #[test]
