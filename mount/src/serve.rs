@@ -265,6 +265,9 @@ impl<C: Cluster> Service<C> {
             guard.end();
         }
         self.failure = ended.map_or_else(|_| Some(io::Error::other("its thread panicked")), Result::err);
+        if self.failure.is_some() {
+            tracing::warn!("the mount fails every call from now on; committing its pending changes");
+        }
     }
 
     /// Removes the mount from the tree, if it is there.
