@@ -194,6 +194,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
 
 #[cfg(test)]
 mod tests {
+    use quorumfs_machines::{Hardware, Machine};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
@@ -227,6 +228,31 @@ mod tests {
         let began = Instant::now();
         assert_eq!(near.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert!(began.elapsed() < PATIENCE + SILENCE);
+    }
+
+    #[tokio::test(crate = "quorumfs_machines")]
+    async fn cut_link_gets_no_patience() {
+        let far = Machine::new("far", Hardware::default());
+        far.start(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.unwrap().block_on(async {
+                let _listener = tokio::net::TcpListener::bind("0.0.0.0:1").await.unwrap();
+                std::future::pending().await
+            })
+        });
+        tokio::time::sleep(SILENCE).await;
+        let mut waits = Vec::new();
+        for is_cut in [false, true] {
+            let stream = TcpStream::connect((far.address(), 1)).await.unwrap();
+            let (mut near, began) = (Watched::new(stream, SILENCE, Activity::default()), Instant::now());
+            if is_cut {
+                far.cut_power();
+            }
+            near.write_u8(0).await.unwrap();
+            near.read_u8().await.unwrap_err();
+            waits.push(began.elapsed().as_secs());
+        }
+        assert_eq!(waits, [PATIENCE.as_secs(), SILENCE.as_secs()]);
     }
 
     #[tokio::test(crate = "quorumfs_machines")]

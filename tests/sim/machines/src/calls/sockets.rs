@@ -64,10 +64,15 @@ replace! {
         Ok(0)
     };
     fn getsockopt(socket: c_int, level: c_int, name: c_int, value: *mut c_int, length: *mut socklen_t) -> c_int where is_simulated(socket) => |call| {
-        if (level, name) != (libc::SOL_SOCKET, libc::SO_ERROR) {
-            return Err(libc::ENOPROTOOPT);
+        match (level, name) {
+            (libc::SOL_SOCKET, libc::SO_ERROR) => *value = call.socket(socket)?.error.unwrap_or(0),
+            // Only the retransmissions are reported. The other fields stay as the caller has set them.
+            (libc::IPPROTO_TCP, libc::TCP_INFO) => {
+                let losses = call.flights.get(&socket).map_or(0, |flight| flight.losses);
+                (*value.cast::<libc::tcp_info>()).tcpi_retransmits = losses.try_into().unwrap_or(u8::MAX);
+            }
+            _ => return Err(libc::ENOPROTOOPT),
         }
-        *value = call.socket(socket)?.error.unwrap_or(0);
         Ok(0)
     };
     fn send(socket: c_int, bytes: *const u8, length: usize, flags: c_int) -> isize where is_simulated(socket) =>
