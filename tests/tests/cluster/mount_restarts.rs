@@ -117,6 +117,7 @@ fn client_remembers_other_nodes() {
 #[test]
 fn unwritable_output_fails() {
     let script = r#"
+        fails 'No space' sh -c 'quorumfs-node --version >/dev/full'
         fails 'No space' sh -c 'quorumfs-mount --version >/dev/full'
         fails 'No space' sh -c '/sbin/umount.fuse.quorumfs --help >/dev/full'
     "#;
