@@ -29,19 +29,29 @@ impl Sha256 {
     /// vector registers, in the time that it would need for two or three. They should therefore have similar lengths.
     pub fn of_each(payloads: &[&[u8]]) -> Vec<Sha256> {
         const LANES_USED_MIN: usize = 3;
-        // Only release builds optimize the vector code, which takes minutes. Unoptimized, it is fifty times slower than `of`.
-        let has_lanes = !cfg!(debug_assertions) && has_wide_vectors();
-        if has_sha_instructions() || payloads.len() < LANES_USED_MIN || !has_lanes {
-            payloads.iter().map(|payload| Sha256::of(payload)).collect()
+        if has_sha_instructions() || payloads.len() < LANES_USED_MIN || !has_wide_vectors() {
+            Sha256::of_each_in_turn(payloads)
         } else {
             Sha256::of_each_in_lanes(payloads)
         }
     }
 
+    fn of_each_in_turn(payloads: &[&[u8]]) -> Vec<Sha256> {
+        payloads.iter().map(|payload| Sha256::of(payload)).collect()
+    }
+
+    #[cfg(any(test, not(debug_assertions)))]
     fn of_each_in_lanes(payloads: &[&[u8]]) -> Vec<Sha256> {
         let mut digests = vec![[0; 32]; payloads.len()];
         tape_sha256::hash_many(payloads, &mut digests);
         digests.into_iter().map(Sha256).collect()
+    }
+
+    /// Only release builds optimize the vector code, which takes minutes. Unoptimized, it is fifty times slower than `of`, and merely
+    /// linking it slows down the `sim` profile (see Cargo.toml).
+    #[cfg(not(any(test, not(debug_assertions))))]
+    fn of_each_in_lanes(payloads: &[&[u8]]) -> Vec<Sha256> {
+        Sha256::of_each_in_turn(payloads)
     }
 
     /// Like [`Sha256::of`], but takes a third less time than `sha2` on CPUs without SHA instructions.
