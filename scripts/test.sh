@@ -110,7 +110,9 @@ install_tools() {
     /usr/libexec/gvfsd-dav:gvfs-backends restic:restic borg:borgbackup podman:podman \
     chromium:chromium chromedriver:chromium-driver
   install_missing /lib/systemd/systemd:systemd dnsmasq:dnsmasq-base adduser:adduser
-  [ -d /usr/share/debhelper/autoscripts ] || ! command -v apt-get >/dev/null || step "installing libdebhelper-perl" apt_install libdebhelper-perl
+  # Other packages create this file's directory too.
+  [ -e /usr/share/debhelper/autoscripts/postinst-systemd-enable ] || ! command -v apt-get >/dev/null ||
+    step "installing libdebhelper-perl" apt_install libdebhelper-perl
   [ -e /usr/share/zoneinfo/Asia/Kolkata ] || install_missing /usr/share/zoneinfo/Asia/Kolkata:tzdata
   if [ ! -d /usr/lib/postgresql ]; then
     # Install only the binaries. Without a default database, no service starts.

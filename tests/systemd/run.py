@@ -45,7 +45,7 @@ def parse() -> argparse.Namespace:
 def prepare_host() -> Path:
     """Returns a new control group. Raises OSError if this host cannot run the machines."""
     missing = [tool for tool in TOOLS if not shutil.which(tool, path=ENVIRONMENT["PATH"])]
-    if not debs.FRAGMENTS.exists():
+    if not (debs.FRAGMENTS / "postinst-systemd-enable").exists():
         missing.append("libdebhelper-perl")
     if missing:
         raise OSError(f"install {', '.join(missing)}")
