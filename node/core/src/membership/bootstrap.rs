@@ -198,10 +198,10 @@ fn stranger(answers: &[Result<Reply, String>], own: &Member, cluster: ClusterId)
     let first = strange.first().filter(|_| strange.len() > same)?;
     let other = first.cluster?;
     Some(format!(
-        "this node's data directory belongs to cluster {cluster}, but {} belongs to cluster {other}: give this node the \
-         directory it had in that cluster, or an empty one. If that cluster was made by `quorumfs-node recover`, keep this \
-         data directory, which may have the only replica of some data: stop this node and run `quorumfs-node recover \
-         --rejoin`",
+        "this node's data directory belongs to cluster {cluster}, but {} belongs to cluster {other}. If one of the two was made \
+         by `quorumfs-node recover`, keep every data directory, which may have the only replica of some data: leave the \
+         recovered node running, stop the others, and run `quorumfs-node recover --rejoin` on them. Otherwise, give this node \
+         the directory it had in that cluster, or an empty one",
         first.node.addresses.grpc
     ))
 }
