@@ -222,7 +222,7 @@ impl<C: Cluster> Service<C> {
                 committed = &mut committing => return committed,
                 _ = stop.recv() => return Err(FsError::TimedOut),
                 () = &mut notice => tracing::warn!(
-                    "unmounted, and waiting for the cluster to commit pending writes; SIGTERM abandons them"
+                    "waiting for the cluster to commit pending writes; SIGTERM abandons them"
                 ),
             }
         }
@@ -266,7 +266,9 @@ impl<C: Cluster> Service<C> {
         }
         self.failure = ended.map_or_else(|_| Some(io::Error::other("its thread panicked")), Result::err);
         if self.failure.is_some() {
-            tracing::warn!("the mount fails every call from now on; committing its pending changes");
+            tracing::warn!(
+                "calls fail from now on, until you mount the directory again; committing pending changes"
+            );
         }
     }
 
