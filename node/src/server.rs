@@ -5,6 +5,7 @@
 //! [`Node::parts`].
 
 mod abandoned_uploads;
+mod assembly;
 mod first_log;
 mod history;
 mod listeners;
@@ -19,11 +20,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use quorumfs_proto::{Addresses, Member};
+use quorumfs_node_core::replication::Context;
+use quorumfs_proto::{Addresses, ClusterId, Member};
 use tokio::sync::watch;
-use tracing::{debug, info, warn};
+use tracing::info;
 
-use self::first_log::{bootstrap, note_took_part};
+use self::assembly::{OpenState, assemble};
+use self::first_log::begin_log;
 use self::history::keep_history;
 pub use self::listeners::Listeners;
 use self::listeners::{serve_grpc, serve_http, service_ended};
@@ -32,44 +35,18 @@ use self::own_client::{close_session, start_client};
 use self::shutdown::{let_mounts_commit, shut_down};
 use self::stores::{
     consensus_options, has_others, is_corrupt_metadata, lost_state, open_directory, open_disks, open_stores,
-    start_mover,
 };
-use quorumfs_consensus::{AppliedEffects, Consensus, ConsensusError, ConsensusOptions};
+use quorumfs_consensus::{Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::Stopped;
 use quorumfs_metadata::Position;
 use quorumfs_node_core::config::{ADDRESS_FILE, Config};
 use quorumfs_node_core::connection_info::require_role_of_node;
-use quorumfs_node_core::disk_reads::DiskReads;
-use quorumfs_node_core::integrity::audit::Auditor;
-use quorumfs_node_core::integrity::repair::{Repair, RepairComponents, RepairOptions};
-use quorumfs_node_core::integrity::sweep::Sweeper;
-use quorumfs_node_core::leader::calls::LeaderCalls;
-use quorumfs_node_core::leader::compaction::Compactor;
-use quorumfs_node_core::leader::eviction::Evictor;
-use quorumfs_node_core::leader::leadership::Leadership;
 use quorumfs_node_core::leader::leases::Leases;
-use quorumfs_node_core::leader::names::NamesInUse;
-use quorumfs_node_core::leader::omissions::OmissionWorker;
-use quorumfs_node_core::leader::read::ReadPath;
-use quorumfs_node_core::leader::rebalance::Rebalancer;
-use quorumfs_node_core::leader::rewrite::Rewriter;
-use quorumfs_node_core::leader::sessions::SessionTracker;
-use quorumfs_node_core::leader::snapshots::SnapshotKeeper;
-use quorumfs_node_core::leader::write::WritePath;
-use quorumfs_node_core::membership::bootstrap::{find_membership, watch_members};
-use quorumfs_node_core::membership::changes::MembershipChanges;
-use quorumfs_node_core::membership::features;
+use quorumfs_node_core::membership::bootstrap::find_membership;
 use quorumfs_node_core::membership::formats::{LOG_DIRECTORY, METADATA_FILE};
 use quorumfs_node_core::membership::rejoin::{Permission, RejoinRequest, StateDiscarded};
-use quorumfs_node_core::membership::relocation::Relocations;
 use quorumfs_node_core::node::{Components, Node};
-use quorumfs_node_core::observe::clock::{ClockMonitor, CommandClock};
-use quorumfs_node_core::observe::health::HealthMonitor;
 use quorumfs_node_core::observe::metrics::{Metrics, summary};
-use quorumfs_node_core::replication::PeerChunks;
-use quorumfs_node_core::replication::placement::Placement;
-use quorumfs_node_core::replication::recovery::Recovery;
-use quorumfs_node_core::replication::space::SpaceMonitor;
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::Certificates;
@@ -259,8 +236,31 @@ async fn run_parts(
     )
     .await?;
     transport.set_cluster(membership.cluster);
+
+    let state = open_state(config, node, transport, membership.cluster).await?;
+    begin_log(config, node, &state.context.consensus, &membership).await?;
+    let parts = node.begin(assemble(config, node, state));
+    parts.health.start();
+    start_client(
+        node.tasks(),
+        config.clone(),
+        membership.cluster,
+        transport.certificates(),
+        client,
+    );
+    info!("the node is participating in its cluster");
+    await_failure(config, parts).await
+}
+
+/// Opens the stores and starts Raft.
+async fn open_state(
+    config: &Config,
+    node: &Arc<Node>,
+    transport: &Arc<Transport>,
+    cluster: ClusterId,
+) -> anyhow::Result<OpenState> {
     let (metadata, content) = open_stores(config).await?;
-    let options = consensus_options(config, node, membership.cluster, content.home())?;
+    let options = consensus_options(config, node, cluster, content.home())?;
     let log_only = LogOnly {
         node,
         transport,
@@ -282,7 +282,7 @@ async fn run_parts(
         return Err(log_only.begin(why, metadata.durable_position()).await.into());
     }
 
-    let disk_manager = open_disks(config, node, membership.cluster, &content).await?;
+    let disk_manager = open_disks(config, node, cluster, &content).await?;
     let (effects, applied) = tokio::sync::mpsc::channel(EFFECTS_QUEUED_MAX);
     let leases = Arc::new(Leases::default());
     let options = ConsensusOptions {
@@ -308,242 +308,27 @@ async fn run_parts(
         }
         Err(error) => return Err(error).context("cannot start Raft"),
     };
-    let is_new = consensus.is_empty();
-    // Only the initial members bootstrap the cluster. On a node that joined later, this list is empty.
-    if membership
-        .initial_members
-        .iter()
-        .any(|member| member.id == node.own().id)
-    {
-        bootstrap(&consensus, membership.initial_members.clone()).await?;
-    }
-
-    let logged = (node.clone(), consensus.clone());
-    let tasks = node.tasks();
-    if is_new && config.election_ms.is_some() && membership.initial_members.last() == Some(node.own()) {
-        tasks.supervise_until_done(
-            "first-election",
-            consensus.clone(),
-            Consensus::hasten_first_election,
-        );
-    }
-    tasks.supervise_until_done("took-part", logged, |(node, consensus)| {
-        note_took_part(node, consensus)
-    });
-    let peers = Arc::new(PeerChunks::new(transport.clone()));
-    let placement = Placement::new(consensus.clone(), metadata.clone());
-    let recovery = Recovery::new(
-        consensus.clone(),
-        metadata.clone(),
-        content.clone(),
-        peers.clone(),
-        placement.clone(),
-        config.recovery_bytes_per_s,
-    );
-    let space = SpaceMonitor::new(
-        consensus.clone(),
-        content.clone(),
-        placement.clone(),
-        metadata.clone(),
-        transport.clone(),
-        recovery.clone(),
-    );
-    let repair = Repair::new(
-        RepairComponents {
-            consensus: consensus.clone(),
-            metadata: metadata.clone(),
-            content: content.clone(),
-            peers: peers.clone(),
-            placement: placement.clone(),
-            recovery: recovery.clone(),
-            transport: transport.clone(),
-        },
-        RepairOptions {
-            policy: config.scrub,
-            cursor_file: config.data.join("scrub"),
-        },
-    );
-    let sweeper = Sweeper::new(
-        consensus.clone(),
-        metadata.clone(),
-        content.clone(),
-        repair.clone(),
-        Duration::from_secs(config.sweep_interval_s),
-    );
-    let stamped = metadata.clone();
-    let stamps = Arc::new(CommandClock::new(move || stamped.last_stamp()));
-    let clock = ClockMonitor::new(config.ntp.clone(), Duration::from_millis(config.ntp_interval_ms));
-    let health = HealthMonitor::new(
-        Duration::from_millis(config.probe_interval_ms),
-        consensus.clone(),
-        transport.clone(),
-        clock.clone(),
-        stamps.clone(),
-        space.clone(),
-        placement.clone(),
-    );
-    let membership_changes = MembershipChanges::new(
-        consensus.clone(),
-        metadata.clone(),
-        placement.clone(),
-        transport.clone(),
-        health.clone(),
-        stamps.clone(),
-    );
-    let priority = config.leader_priority;
-    let leadership = Leadership::new(priority, &consensus, &health, &peers, &membership_changes);
-    tasks.supervise("leadership", leadership.clone(), Leadership::run);
-    let rebalancer = Rebalancer::new(
-        (&consensus, &metadata),
-        &placement,
-        (&health, &membership_changes, &stamps),
-    );
-    tasks.supervise("rebalancer", rebalancer.clone(), Rebalancer::run);
-    let sessions = SessionTracker::new(consensus.clone(), metadata.clone(), stamps.clone());
-    let contradicted = node.clone();
-    let auditor = Auditor::new(
-        consensus.clone(),
-        metadata.clone(),
-        transport.clone(),
-        stamps.clone(),
-        Duration::from_secs(config.audit_interval_s),
-        move |index| {
-            if let Err(failed) = contradicted.directory().note_contradicted(index) {
-                warn!(%failed, "cannot record that the metadata differs from the majority's");
-            }
-        },
-    );
-    let known = (consensus.clone(), metadata.clone(), space.clone(), stamps.clone());
-    tasks.supervise("feature-level", known, |(consensus, metadata, space, stamps)| {
-        features::run(consensus, metadata, space, stamps)
-    });
-    let write_path = WritePath::new(
-        consensus.clone(),
-        (content.clone(), recovery.clone()),
-        peers.clone(),
-        placement.clone(),
-        (space.clone(), leases.clone()),
-        stamps.clone(),
-        node.metrics().clone(),
-    );
-    let read_path = Arc::new(ReadPath {
-        begins_schedule: config.usual_schedule,
-        consensus: consensus.clone(),
-        metadata: metadata.clone(),
-        content: content.clone(),
-        query_reads: DiskReads::default(),
-        peers,
-        placement: placement.clone(),
-        recovery: recovery.clone(),
-        repair: repair.clone(),
-        space: space.clone(),
-    });
-    let rewriter = Rewriter::new(
-        consensus.clone(),
-        metadata.clone(),
-        write_path.clone(),
-        read_path.clone(),
-        sessions.clone(),
-    );
-    let (state, writing) = (
-        (consensus.clone(), metadata.clone()),
-        (write_path.clone(), space.clone()),
-    );
-    let snapshots = SnapshotKeeper::start(
-        tasks,
-        state,
-        writing,
-        (sweeper.clone(), stamps, clock.clone()),
-        config.usual_schedule,
-    );
-    let compactor = Arc::new(Compactor {
-        rewriter: rewriter.clone(),
-        read_path: read_path.clone(),
-        write_path: write_path.clone(),
-        metrics: node.metrics().clone(),
-    });
-    tasks.supervise("rewriting", compactor.clone(), Compactor::run);
-    let omissions = OmissionWorker::new(compactor, snapshots.clone());
-    tasks.supervise("snapshots-omissions", omissions.clone(), OmissionWorker::run);
-    tasks.supervise("placement", placement.clone(), Placement::run);
-    tasks.supervise("space", space.clone(), SpaceMonitor::run);
-    tasks.supervise_until_done("clock", clock, ClockMonitor::run);
-    sessions.start(tasks);
-    membership_changes.start(tasks);
-    recovery.start(tasks);
-    repair.start(tasks);
-    auditor.start(tasks);
-    sweeper.start(tasks);
-    start_mover(tasks, content.clone(), repair.clone());
-    let applied = tokio::sync::Mutex::new(applied);
-    let told = (Arc::new(applied), recovery.clone(), sweeper.clone());
-    tasks.supervise("applied-effects", told, |(applied, recovery, sweeper)| {
-        dispatch_effects(applied, recovery, sweeper)
-    });
-    start_client(
-        tasks,
-        config.clone(),
-        membership.cluster,
-        transport.certificates(),
-        client,
-    );
-    let configured = config.bootstraps.then(|| config.members.clone());
-    let relocations = Relocations::new(node.own(), configured, &consensus, transport);
-    let watched = (config.clone(), node.waiting_for().clone(), relocations.clone());
-    tasks.supervise("members", watched, move |(config, waiting_for, relocations)| {
-        watch_members(config, membership.cluster, waiting_for, relocations)
-    });
-
-    let (consensus_fault, content_fault, audited) =
-        (consensus.clone(), content.home().clone(), auditor.clone());
-    let evictor = Arc::new(Evictor {
-        leases: leases.clone(),
-        sessions: sessions.clone(),
-        read_path: read_path.clone(),
-        write_path: write_path.clone(),
-    });
-    tasks.supervise("write-leases", evictor, Evictor::run);
-    let calls = LeaderCalls {
-        leases: leases.clone(),
-        names: NamesInUse::default(),
-        removing: Default::default(),
-        rewriter,
-        write_path: write_path.clone(),
-        read_path: read_path.clone(),
-        snapshots: snapshots.clone(),
-    };
-    let parts = Components {
-        cluster: membership.cluster,
+    let context = Context::new(
         consensus,
         metadata,
         content,
+        transport.clone(),
+        node.tasks().clone(),
+    );
+    Ok(OpenState {
+        context,
         disk_manager,
-        write_path,
-        snapshots,
-        omissions,
-        read_path,
-        recovery,
-        repair,
-        auditor,
-        sweeper,
-        placement,
-        space,
         leases,
-        calls,
-        membership_changes,
-        rebalancer,
-        leadership,
-        relocations,
-        sessions,
-        health: health.clone(),
-        certificates: transport.certificates(),
-    };
-    node.begin(parts);
-    health.start(tasks);
-    info!("the node is participating in its cluster");
+        applied,
+    })
+}
+
+/// Waits until the node cannot continue, and fails with the reason.
+async fn await_failure(config: &Config, parts: &Components) -> anyhow::Result<()> {
+    let home = parts.context.content.home();
     // A failed flush is never retried, because the state of the disk is unknown.
     let (reason, storage_failed) = tokio::select! {
-        reason = consensus_fault.fatal() => {
+        reason = parts.context.consensus.fatal() => {
             if reason.costs_state() && has_others(config) {
                 return Err(StartAgain::AsNew(lost_state(&reason)).into());
             }
@@ -552,11 +337,13 @@ async fn run_parts(
             }
             (reason.to_string(), reason.is_storage_failure())
         }
-        stopped = content_fault.fatal() => (stopped.to_string(), true),
-        index = audited.contradicted() => return Err(StartAgain::AsNew(StateDiscarded::State { index }).into()),
+        stopped = home.fatal() => (stopped.to_string(), true),
+        index = parts.auditor.contradicted() => {
+            return Err(StartAgain::AsNew(StateDiscarded::State { index }).into());
+        }
     };
     // A failed chunk flush also stops Raft, whose signal may arrive first.
-    if let Some(stopped) = content_fault.fatal().now_or_never()
+    if let Some(stopped) = home.fatal().now_or_never()
         && stopped.files_gone
     {
         return Err(StartAgain::WithLessContent(stopped).into());
@@ -567,29 +354,6 @@ async fn run_parts(
         "start it again; if this recurs, report it as a bug"
     };
     anyhow::bail!("the node stops: {reason}; {advice}")
-}
-
-/// Tells recovery and the sweeper which chunks the applied entries have referenced or released.
-async fn dispatch_effects(
-    applied: Arc<tokio::sync::Mutex<tokio::sync::mpsc::Receiver<AppliedEffects>>>,
-    recovery: Arc<Recovery>,
-    sweeper: Arc<Sweeper>,
-) {
-    let mut applied = applied.lock().await;
-    while let Some(effects) = applied.recv().await {
-        if let AppliedEffects::Entries { index, named, dead } = &effects {
-            for chunk in named {
-                debug!(target: "chunks", %chunk, index, "a file refers to it");
-            }
-            for chunk in dead {
-                debug!(target: "chunks", %chunk, index, "no file refers to it any more");
-            }
-            sweeper.dead(dead);
-        }
-        recovery.on_applied(&effects);
-    }
-    // The node is stopping. Returning would be reported as a task failure.
-    std::future::pending().await
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ const CORE_LAYERS: &[&str] = &[
     "replication",
     "disks",
     "config",
+    "command_clock",
     "call_stream",
     "connection_info",
     "logging",

@@ -24,6 +24,7 @@ mod commit_only;
 mod cutoff;
 mod elections;
 mod error;
+mod events;
 mod fatal;
 mod flusher;
 mod heartbeats;

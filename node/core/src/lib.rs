@@ -20,6 +20,7 @@
 //! Filters match by prefix, so `quorumfs_node=debug` also covers this crate.
 
 pub mod call_stream;
+pub mod command_clock;
 pub mod config;
 pub mod connection_info;
 pub mod disk_reads;

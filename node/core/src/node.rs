@@ -10,7 +10,7 @@ use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
 
 use crate::config::Config;
-use crate::disks::{DiskManager, Disks};
+use crate::disks::DiskManager;
 use crate::integrity::audit::Auditor;
 use crate::integrity::repair::Repair;
 use crate::integrity::sweep::Sweeper;
@@ -35,12 +35,12 @@ use crate::observe::history::History;
 use crate::observe::metrics::Metrics;
 use crate::observe::metrics::report::{ClusterIndicators, MetricsReport, Sources};
 use crate::observe::notifier::{Notifier, Observation};
+use crate::replication::Context;
 use crate::replication::lost::LostChunks;
-use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
-use quorumfs_metadata::{Failure, MetadataStore};
+use quorumfs_metadata::Failure;
 use quorumfs_runtime::tls::{Certificates, ending};
 use quorumfs_runtime::{TaskReport, Tasks};
 
@@ -74,14 +74,10 @@ pub type NodeHandle = Arc<dyn Deref<Target = Node> + Send + Sync>;
 /// The components of a node that knows its cluster.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Components {
+    /// The log, the stores and the other members.
+    pub context: Arc<Context>,
     /// The cluster's ID.
     pub cluster: ClusterId,
-    /// The replicated log.
-    pub consensus: Consensus,
-    /// The metadata produced by applying the log.
-    pub metadata: Arc<MetadataStore>,
-    /// The chunk store.
-    pub content: Arc<Disks>,
     /// Adds and removes disks.
     pub disk_manager: Arc<DiskManager>,
     /// The write path.
@@ -100,8 +96,6 @@ pub struct Components {
     pub auditor: Arc<Auditor>,
     /// Frees dead chunks.
     pub sweeper: Arc<Sweeper>,
-    /// Tracks which nodes should hold each chunk.
-    pub placement: Arc<Placement>,
     /// Tracks which nodes have space.
     pub space: Arc<SpaceMonitor>,
     /// Tracks which sessions may serve data from their caches.
@@ -133,15 +127,15 @@ impl Components {
             .into_iter()
             .filter_map(|member| Some(Arc::unwrap_or_clone(member.report?.lost)));
         LostChunks::combine(
-            (self.consensus.id(), self.recovery.lost()),
+            (self.context.consensus.id(), self.recovery.lost()),
             reports,
-            &self.placement.snapshot(),
+            &self.context.placement.snapshot(),
         )
     }
 
     /// Returns the number of live sessions: mounts, and nodes that serve REST.
     pub fn living_sessions(&self) -> Result<usize, Failure> {
-        let sessions = self.metadata.view()?.sessions()?;
+        let sessions = self.context.metadata.view()?.sessions()?;
         Ok(sessions
             .iter()
             .filter(|(_, record)| record.ended.is_none())
@@ -152,7 +146,7 @@ impl Components {
     /// would need a quorum, and could wait for the write leases of a silent mount.
     fn recovered_incidents(&self) -> u64 {
         // Unreadable metadata is reported elsewhere, by `Node::trouble`.
-        let (Ok(view), Ok(name)) = (self.metadata.view(), Name::new(RECOVERY_DIRECTORY)) else {
+        let (Ok(view), Ok(name)) = (self.context.metadata.view(), Name::new(RECOVERY_DIRECTORY)) else {
             return 0;
         };
         match view.lookup(InodeNumber::ROOT, &name) {
@@ -188,14 +182,14 @@ impl Node {
 
     /// Describes how the node's settings differ from the cluster, and how to fix them; empty if they do not.
     pub fn outdated_settings(&self, parts: &Components) -> String {
-        let table = parts.placement.enabled_table();
+        let table = parts.context.placement.enabled_table();
         let ignored = self.profile.ignored_settings(self.own.id.slot, table.as_deref());
         Vec::from_iter(parts.relocations.outdated_settings().into_iter().chain(ignored)).join("; ")
     }
 
     /// Installs the components, which lets the services handle requests. Only the first call has an effect.
-    pub fn begin(&self, parts: Components) {
-        let _ = self.parts.set(parts);
+    pub fn begin(&self, parts: Components) -> &Components {
+        self.parts.get_or_init(|| parts)
     }
 
     /// Enters log-only mode, in which the node votes but serves nothing else.
@@ -205,7 +199,9 @@ impl Node {
 
     /// Returns the cluster and the consensus in which the node takes part, with or without its state.
     pub fn consensus(&self) -> Option<(ClusterId, &Consensus)> {
-        let of_parts = self.parts().map(|parts| (parts.cluster, &parts.consensus));
+        let of_parts = self
+            .parts()
+            .map(|parts| (parts.cluster, &parts.context.consensus));
         let alone = || self.log_only.get();
         of_parts.or_else(|| alone().map(|(cluster, consensus)| (*cluster, consensus)))
     }
@@ -225,12 +221,12 @@ impl Node {
         assess(Facts {
             obstacle,
             members: parts.health.members(),
-            voters: parts.consensus.voter_sets(),
+            voters: parts.context.consensus.voter_sets(),
             hardware: Some(Hardware {
-                quorum: parts.placement.quorum(),
+                quorum: parts.context.placement.quorum(),
                 spread: parts.space.spread(),
                 space: parts.space.figures(),
-                supports_table: parts.placement.feature_level() >= quorumfs_proto::level::LAYOUT,
+                supports_table: parts.context.placement.feature_level() >= quorumfs_proto::level::LAYOUT,
             }),
             lost_chunks: parts.lost_chunks().ids.len() as u64,
             recovered_incidents: parts.recovered_incidents(),
@@ -281,7 +277,7 @@ impl Node {
 
     /// Recommends protecting snapshots from mounts, once all nodes support that.
     fn snapshot_recommendation(&self) -> Option<String> {
-        let view = self.parts()?.metadata.view().ok()?;
+        let view = self.parts()?.context.metadata.view().ok()?;
         let is_due = view.feature_level() >= quorumfs_proto::level::SPACE
             && view.snapshot_settings().mounts_may_delete;
         is_due.then(|| {
@@ -294,7 +290,7 @@ impl Node {
     /// Returns how much space snapshots hold and how to free it, if space is low.
     pub fn space_advice(&self) -> Option<String> {
         let parts = self.parts().filter(|parts| parts.snapshots.is_short_of_space())?;
-        space_advice(&parts.snapshots, &parts.metadata)
+        space_advice(&parts.snapshots, &parts.context.metadata)
     }
 
     fn obstacle(&self) -> Option<Obstacle> {
@@ -315,9 +311,10 @@ impl Node {
         }
         // A follower with a full disk does not prevent writes.
         parts
+            .context
             .consensus
             .why_no_space()
-            .filter(|_| parts.consensus.is_leader())
+            .filter(|_| parts.context.consensus.is_leader())
             .map(Obstacle::Full)
     }
 
@@ -339,7 +336,7 @@ impl Node {
 
     /// Whether the cluster predates tokens and no token has been created since.
     pub fn is_open_until_token(&self) -> bool {
-        let view = self.parts().map(|parts| parts.metadata.view());
+        let view = self.parts().map(|parts| parts.context.metadata.view());
         matches!(view, Some(Ok(view)) if matches!(view.is_open_until_token(), Ok(true)))
     }
 
@@ -393,7 +390,7 @@ impl Node {
         let recovery = parts.recovery.status();
         let (corrupt_replicas, repaired_replicas) = parts.repair.bad_and_repaired();
         let offset_us = parts.health.clock().report().offset_us;
-        let locked_files = parts.metadata.view().ok().map(|view| view.locked_files());
+        let locked_files = parts.context.metadata.view().ok().map(|view| view.locked_files());
         let (leases, recalls) = parts.leases.counts();
         let ClusterHealth { state, may_fail, .. } = self.health();
         let indicators = ClusterIndicators {
@@ -419,11 +416,11 @@ impl Node {
             recalls,
         };
         let sources = Sources {
-            consensus: &parts.consensus,
-            content: &parts.content,
+            consensus: &parts.context.consensus,
+            content: &parts.context.content,
             space: &parts.space,
-            placement: &parts.placement,
-            peers: &parts.read_path.peers,
+            placement: &parts.context.placement,
+            peers: &parts.context.peers,
             tasks: &self.task_reports(),
         };
         MetricsReport::gather(&self.metrics, sources, indicators)

@@ -14,8 +14,8 @@ pub(super) async fn run((node, gateway): (Arc<Node>, Gateway)) {
     let mut abandoned = AbandonedUploads::default();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let leader = node.parts().filter(|parts| parts.consensus.is_leader());
-        let buckets = leader.map(|parts| parts.metadata.view()?.upload_buckets());
+        let leader = node.parts().filter(|parts| parts.context.consensus.is_leader());
+        let buckets = leader.map(|parts| parts.context.metadata.view()?.upload_buckets());
         match buckets {
             Some(Ok(buckets)) => abandoned.pass(&gateway, buckets, SystemTime::now().into()).await,
             Some(Err(error)) => tracing::warn!(%error, "cannot search for abandoned S3 uploads"),

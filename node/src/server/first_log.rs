@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use quorumfs_consensus::{Consensus, ConsensusError};
+use quorumfs_node_core::config::Config;
+use quorumfs_node_core::membership::identity::Membership;
 use quorumfs_node_core::node::Node;
 use quorumfs_proto::Member;
 use tracing::warn;
@@ -13,7 +15,7 @@ use tracing::warn;
 const TOOK_PART_INTERVAL_MS: u64 = 250;
 
 /// Bootstraps the cluster if this node's log is empty. Every initial member does this, with the same result.
-pub(super) async fn bootstrap(consensus: &Consensus, initial_members: Vec<Member>) -> anyhow::Result<()> {
+async fn bootstrap(consensus: &Consensus, initial_members: Vec<Member>) -> anyhow::Result<()> {
     if !consensus.is_empty() {
         return Ok(());
     }
@@ -25,7 +27,7 @@ pub(super) async fn bootstrap(consensus: &Consensus, initial_members: Vec<Member
 }
 
 /// Records in the data directory that a log exists. If the log later disappears, the node knows that it has lost its Raft state.
-pub(super) async fn note_took_part(node: Arc<Node>, consensus: Consensus) {
+async fn note_took_part(node: Arc<Node>, consensus: Consensus) {
     while !node.directory().took_part() {
         if !consensus.is_empty() {
             let directory = node.clone();
@@ -36,4 +38,36 @@ pub(super) async fn note_took_part(node: Arc<Node>, consensus: Consensus) {
         }
         tokio::time::sleep(Duration::from_millis(TOOK_PART_INTERVAL_MS)).await;
     }
+}
+
+/// Gives a new cluster its first entry, and records that this node has a log as soon as it has one.
+pub(super) async fn begin_log(
+    config: &Config,
+    node: &Arc<Node>,
+    consensus: &Consensus,
+    membership: &Membership,
+) -> anyhow::Result<()> {
+    let is_new = consensus.is_empty();
+    // Only the initial members bootstrap the cluster. On a node that joined later, this list is empty.
+    if membership
+        .initial_members
+        .iter()
+        .any(|member| member.id == node.own().id)
+    {
+        bootstrap(consensus, membership.initial_members.clone()).await?;
+    }
+
+    let logged = (node.clone(), consensus.clone());
+    let tasks = node.tasks();
+    if is_new && config.election_ms.is_some() && membership.initial_members.last() == Some(node.own()) {
+        tasks.supervise_until_done(
+            "first-election",
+            consensus.clone(),
+            Consensus::hasten_first_election,
+        );
+    }
+    tasks.supervise_until_done("took-part", logged, |(node, consensus)| {
+        note_took_part(node, consensus)
+    });
+    Ok(())
 }

@@ -192,7 +192,7 @@ pub async fn serve_http(
         feature_level: Arc::new(move || {
             for_level
                 .parts()
-                .map_or(0, |parts| parts.placement.feature_level())
+                .map_or(0, |parts| parts.context.placement.feature_level())
         }),
         purge_obstacle: Arc::new(move || for_purge.parts()?.omissions.purge_obstacle()),
         request_timeout: Duration::from_millis(config.request_timeout_ms),

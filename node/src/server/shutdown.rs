@@ -22,7 +22,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Asks the leader to have the mounts commit, because this node's stop may end the quorum. Waits for at most 8 s.
 pub(super) async fn let_mounts_commit(node: &Node) {
     let Some(parts) = node.parts() else { return };
-    let is_needed = parts.metadata.view().is_ok_and(|view| {
+    let is_needed = parts.context.metadata.view().is_ok_and(|view| {
         view.feature_level() >= level::ABSENCES && living_mounts(&view).is_ok_and(|mounts| !mounts.is_empty())
     });
     if !is_needed {
@@ -43,7 +43,7 @@ pub(super) async fn let_mounts_commit(node: &Node) {
 
 /// Returns whether the current leader has carried out the request. Gives up on a node that stops leading.
 async fn request_commits(parts: &Components) -> bool {
-    let Some(leader) = parts.consensus.leader() else {
+    let Some(leader) = parts.context.consensus.leader() else {
         return false;
     };
     let Ok(mut peer) = parts.membership_changes.peer_of(&leader, Purpose::Control) else {
@@ -51,7 +51,12 @@ async fn request_commits(parts: &Components) -> bool {
     };
     let action = Some(Action::NodeStops(true));
     let replaced = async {
-        while parts.consensus.leader().is_some_and(|now| now.id == leader.id) {
+        while parts
+            .context
+            .consensus
+            .leader()
+            .is_some_and(|now| now.id == leader.id)
+        {
             tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
     };

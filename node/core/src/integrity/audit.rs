@@ -26,13 +26,12 @@ use tokio::sync::watch;
 use tracing::{debug, error, warn};
 
 use self::schedule::{AuditState, Schedule, Step};
-use crate::observe::clock::CommandClock;
+use crate::replication::Context;
 use crate::replication::rpc;
 use crate::wall_clock::unix_ms;
-use quorumfs_consensus::{Consensus, ProposeError};
-use quorumfs_metadata::{LogBody, LogCommand, MetadataStore, StorageFault, View, level};
-use quorumfs_runtime::Tasks;
-use quorumfs_transport::{Peer, Purpose, Transport};
+use quorumfs_consensus::ProposeError;
+use quorumfs_metadata::{LogBody, StorageFault, View, level};
+use quorumfs_transport::{Peer, Purpose};
 
 /// The interval at which the auditor checks for work.
 const POLL_INTERVAL_MS: u64 = 200;
@@ -80,10 +79,7 @@ pub struct AuditReport {
 
 /// The auditor of a node.
 pub struct Auditor {
-    consensus: Consensus,
-    metadata: Arc<MetadataStore>,
-    transport: Arc<Transport>,
-    clock: Arc<CommandClock>,
+    context: Arc<Context>,
     interval: Duration,
     digests: Mutex<VecDeque<(u64, Sha256)>>,
     last: Mutex<Option<AuditReport>>,
@@ -97,28 +93,29 @@ pub struct Auditor {
 type NoteContradicted = dyn Fn(u64) + Send + Sync;
 
 impl Auditor {
-    /// Creates an auditor, which is idle until [`Auditor::start`]. On the leader it starts an audit every `interval`. If this node
-    /// differs from a majority, `note` receives the log index before the rebuild begins, so that the result survives a restart.
-    pub fn new(
-        consensus: Consensus,
-        metadata: Arc<MetadataStore>,
-        transport: Arc<Transport>,
-        clock: Arc<CommandClock>,
+    /// Starts to take part in audits, and to begin one every `interval` while this node leads. `note` records durably that a
+    /// majority has contradicted this node.
+    pub fn start(
+        context: &Arc<Context>,
         interval: Duration,
         note: impl Fn(u64) + Send + Sync + 'static,
     ) -> Arc<Auditor> {
-        Arc::new(Auditor {
-            consensus,
-            metadata,
-            transport,
-            clock,
+        let auditor = Arc::new(Auditor {
+            context: context.clone(),
             interval,
             digests: Mutex::default(),
             last: Mutex::default(),
             is_comparing: AtomicBool::new(false),
             contradicted: watch::Sender::new(None),
             note: Arc::new(note),
-        })
+        });
+        context
+            .tasks
+            .supervise("audit-comparing", auditor.clone(), Self::run_comparing);
+        context
+            .tasks
+            .supervise("audit-schedule", auditor.clone(), Self::run_schedule);
+        auditor
     }
 
     /// Returns the digest of this node's metadata at entry `index`, if it is known.
@@ -141,7 +138,7 @@ impl Auditor {
     /// [`ProposeError`] if the entry cannot be committed, or the feature level does not allow audits yet.
     pub async fn begin(&self) -> Result<(), ProposeError> {
         let unavailable = |reason: String| ProposeError::Unavailable { reason };
-        let view = self.metadata.view();
+        let view = self.context.metadata.view();
         let level = view
             .map_err(|fault| unavailable(fault.to_string()))?
             .feature_level();
@@ -151,11 +148,7 @@ impl Auditor {
                     .to_string(),
             ));
         }
-        let command = LogCommand {
-            stamp: self.clock.stamp().await,
-            body: LogBody::Audit,
-        };
-        self.consensus.propose(command).await.map(drop)
+        self.context.propose(LogBody::Audit).await.map(drop)
     }
 
     /// Waits until this node is found to differ from a majority, and returns the audit's log index.
@@ -169,17 +162,11 @@ impl Auditor {
         }
     }
 
-    /// Starts the tasks that begin audits while this node leads, and take part in all audits.
-    pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
-        tasks.supervise("audit-comparing", self.clone(), Self::run_comparing);
-        tasks.supervise("audit-schedule", self.clone(), Self::run_schedule);
-    }
-
     async fn run_schedule(self: Arc<Self>) {
         let mut schedule = Schedule::new(self.interval, Instant::now());
         loop {
             tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
-            if self.consensus.take_suspicion() {
+            if self.context.consensus.take_suspicion() {
                 warn!("this node's metadata has inconsistent rows; requesting an audit");
                 schedule.suspect();
             }
@@ -189,7 +176,11 @@ impl Auditor {
                 .as_ref()
                 .map(|report| (report.index, report.digest_ms));
             let state = AuditState {
-                leads_in: self.consensus.is_leader().then(|| self.consensus.term()),
+                leads_in: self
+                    .context
+                    .consensus
+                    .is_leader()
+                    .then(|| self.context.consensus.term()),
                 last,
                 is_comparing: self.is_comparing.load(Ordering::Relaxed),
             };
@@ -206,8 +197,8 @@ impl Auditor {
 
     /// Requests an audit from the leader.
     async fn ask_leader(&self) -> Result<(), String> {
-        let leader = self.consensus.leader().ok_or("no leader is known")?;
-        let peer = self.transport.peer(&leader, Purpose::Control);
+        let leader = self.context.consensus.leader().ok_or("no leader is known")?;
+        let peer = self.context.transport.peer(&leader, Purpose::Control);
         let send = |mut peer: Peer| async move { peer.begin_audit(wire::BeginAuditRequest {}).await };
         rpc::call(peer, REPLY_TIMEOUT, send).await.map(drop)
     }
@@ -216,7 +207,7 @@ impl Auditor {
         loop {
             self.is_comparing.store(false, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
-            let Some(view) = self.consensus.take_audited() else {
+            let Some(view) = self.context.consensus.take_audited() else {
                 continue;
             };
             self.is_comparing.store(true, Ordering::Relaxed);
@@ -225,7 +216,7 @@ impl Auditor {
                 Ok(Ok(digest)) => digest,
                 Ok(Err(fault)) => {
                     error!(%fault, "cannot compute the digest of the metadata for an audit");
-                    self.consensus.unreadable(&fault);
+                    self.context.consensus.unreadable(&fault);
                     continue;
                 }
                 Err(panic) => {
@@ -257,10 +248,10 @@ impl Auditor {
     /// has passed, or a newer audit begins. If a majority disagrees, gives up leadership and triggers the rebuild.
     async fn compare(&self, index: u64, own: Sha256) {
         let began = Instant::now();
-        let mut answers = BTreeMap::from([(self.consensus.id(), own)]);
+        let mut answers = BTreeMap::from([(self.context.consensus.id(), own)]);
         loop {
-            let voters = self.consensus.voters();
-            let mut open = self.consensus.members();
+            let voters = self.context.consensus.voters();
+            let mut open = self.context.consensus.members();
             let members = BTreeSet::from_iter(open.iter().map(|member| member.id));
             open.retain(|member| !answers.contains_key(&member.id));
             let asked = open.iter().map(|member| self.ask(member, index));
@@ -268,7 +259,7 @@ impl Auditor {
                 answers.extend(answer.map(|digest| (member.id, digest)));
             }
             // Ignore nodes that have left. A learner checks itself, but its digest decides nothing for other nodes.
-            answers.retain(|node, _| members.contains(node) || *node == self.consensus.id());
+            answers.retain(|node, _| members.contains(node) || *node == self.context.consensus.id());
             let outcome = outcome_of(&answers, own, &voters);
             let awaits_learners = outcome == AuditOutcome::Agreed && began.elapsed() < LEARNER_TIMEOUT;
             let awaited = if awaits_learners { &members } else { &voters };
@@ -288,26 +279,29 @@ impl Auditor {
             if is_over {
                 conclude(index, outcome, &slots(false));
                 if outcome == AuditOutcome::Contradicted {
-                    self.consensus.stand_down();
+                    self.context.consensus.stand_down();
                     let note = self.note.clone();
                     // A panic has been logged; the result stands in any case.
                     let _ = quorumfs_runtime::blocking(move || note(index)).await;
                     let agreed = majority(&answers, &voters);
-                    self.consensus.step_down(|node| agreed.contains(&node)).await;
+                    self.context
+                        .consensus
+                        .step_down(|node| agreed.contains(&node))
+                        .await;
                     self.contradicted.send_replace(Some(index));
                 }
                 return;
             }
             tokio::time::sleep(Duration::from_millis(QUERY_INTERVAL_MS)).await;
             // A newer audit replaces this one.
-            if self.consensus.has_audited() {
+            if self.context.consensus.has_audited() {
                 return;
             }
         }
     }
 
     async fn ask(&self, member: &Member, index: u64) -> Option<Sha256> {
-        let mut peer = self.transport.peer(member, Purpose::Control).ok()?;
+        let mut peer = self.context.transport.peer(member, Purpose::Control).ok()?;
         let asked = peer.state_digest(wire::StateDigestRequest { index });
         let answer = tokio::time::timeout(REPLY_TIMEOUT, asked).await;
         let digest = answer.ok()?.ok()?.into_inner().sha256;

@@ -25,11 +25,9 @@ use tracing::{debug, info, warn};
 
 use self::marks::{ENDED, Marks, Progress, Stretch};
 use super::repair::Repair;
-use crate::disks::Disks;
-use quorumfs_consensus::Consensus;
+use crate::replication::Context;
 use quorumfs_content::{Activity, ContentError, Rewritten};
-use quorumfs_metadata::{Failure, MetadataStore, SessionRecord, View};
-use quorumfs_runtime::Tasks;
+use quorumfs_metadata::{Failure, SessionRecord, View};
 
 /// Time for which dead chunks are collected, so that their holes are punched in one batch.
 const GATHER_MS: u64 = 1_000;
@@ -77,9 +75,7 @@ pub enum DeleteError {
 
 /// Frees this node's dead chunks.
 pub struct Sweeper {
-    consensus: Consensus,
-    metadata: Arc<MetadataStore>,
-    content: Arc<Disks>,
+    context: Arc<Context>,
     repair: Arc<Repair>,
     /// Time from the start to the first pass, and between passes.
     interval: Duration,
@@ -121,19 +117,11 @@ struct Passes {
 }
 
 impl Sweeper {
-    /// Creates a sweeper; it does nothing before [`Sweeper::start`].
-    pub fn new(
-        consensus: Consensus,
-        metadata: Arc<MetadataStore>,
-        content: Arc<Disks>,
-        repair: Arc<Repair>,
-        interval: Duration,
-    ) -> Arc<Sweeper> {
-        Arc::new(Sweeper {
-            consensus,
-            metadata,
-            content,
-            repair,
+    /// Starts to free dead data, with a pass every `interval`.
+    pub fn start(context: &Arc<Context>, repair: &Arc<Repair>, interval: Duration) -> Arc<Sweeper> {
+        let sweeper = Arc::new(Sweeper {
+            context: context.clone(),
+            repair: repair.clone(),
             interval,
             queue: Mutex::default(),
             added: Notify::new(),
@@ -144,7 +132,20 @@ impl Sweeper {
             is_hurried: watch::Sender::new(false),
             is_discarding: AtomicBool::new(false),
             discarded_at: Mutex::default(),
-        })
+        });
+        context
+            .tasks
+            .supervise("sweep-passes", sweeper.clone(), Self::run_passes);
+        context
+            .tasks
+            .supervise("sweep-hurried", sweeper.clone(), Self::run_hurried);
+        context
+            .tasks
+            .supervise("sweep-rewriting", sweeper.clone(), Self::run_rewriting);
+        context
+            .tasks
+            .supervise("sweep-discards", sweeper.clone(), Self::run_discards);
+        sweeper
     }
 
     /// Records that these chunks have lost their last reference.
@@ -211,14 +212,6 @@ impl Sweeper {
         Ok(())
     }
 
-    /// Starts the tasks that free dead data.
-    pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
-        tasks.supervise("sweep-passes", self.clone(), Self::run_passes);
-        tasks.supervise("sweep-hurried", self.clone(), Self::run_hurried);
-        tasks.supervise("sweep-rewriting", self.clone(), Self::run_rewriting);
-        tasks.supervise("sweep-discards", self.clone(), Self::run_discards);
-    }
-
     /// Discards the chunks that applied commands left dead.
     async fn run_discards(self: Arc<Self>) {
         loop {
@@ -240,11 +233,12 @@ impl Sweeper {
     pub async fn delete(&self, id: ChunkId) -> Result<u64, DeleteError> {
         let unavailable = |reason: String| DeleteError::Unavailable(reason);
         // Check this before the barrier, so that the view below includes the session that stored the chunk.
-        if !self.content.contains(id) {
+        if !self.context.content.contains(id) {
             return Err(DeleteError::NotHeld);
         }
-        self.repair.come_up_to_date().await.map_err(unavailable)?;
+        self.context.catch_up().await.map_err(unavailable)?;
         let view = self
+            .context
             .metadata
             .view()
             .map_err(|fault| unavailable(fault.to_string()))?;
@@ -254,7 +248,7 @@ impl Sweeper {
             (Ok(None), Ok(true)) => {}
             (Err(fault), _) | (_, Err(fault)) => return Err(unavailable(fault.to_string())),
         }
-        let content = self.content.clone();
+        let content = self.context.content.clone();
         let discarded = quorumfs_runtime::blocking(move || content.discard(&[id])).await;
         match discarded {
             Ok(Ok(bytes)) => Ok(bytes),
@@ -265,7 +259,7 @@ impl Sweeper {
 
     async fn discard(&self, dead: Vec<ChunkId>) {
         for batch in dead.chunks(BATCH_CHUNKS) {
-            let (content, batch) = (self.content.clone(), batch.to_vec());
+            let (content, batch) = (self.context.content.clone(), batch.to_vec());
             match quorumfs_runtime::blocking(move || content.discard(&batch)).await {
                 Ok(Ok(bytes)) => {
                     *self.discarded_at.lock() = Some(Instant::now());
@@ -280,16 +274,16 @@ impl Sweeper {
     }
 
     async fn run_rewriting(self: Arc<Self>) {
-        let (mut checked_at, mut checked_bytes) = (Instant::now(), self.content.turnover_bytes());
+        let (mut checked_at, mut checked_bytes) = (Instant::now(), self.context.content.turnover_bytes());
         let mut activity = Activity::Busy;
         loop {
-            let turnover_bytes = self.content.turnover_bytes();
+            let turnover_bytes = self.context.content.turnover_bytes();
             let is_busy = turnover_bytes.abs_diff(checked_bytes) >= QUIET_TURNOVER_BYTES;
             if is_busy || checked_at.elapsed() >= Duration::from_millis(REWRITE_INTERVAL_MS) {
                 activity = if is_busy { Activity::Busy } else { Activity::Quiet };
                 (checked_at, checked_bytes) = (Instant::now(), turnover_bytes);
             }
-            let (content, repair) = (self.content.clone(), self.repair.clone());
+            let (content, repair) = (self.context.content.clone(), self.repair.clone());
             let rewritten = quorumfs_runtime::blocking(move || {
                 let rewritten = content.rewrite_sparse(REWRITE_SLICE_BYTES, activity)?;
                 repair.dropped(&rewritten.damaged);
@@ -357,7 +351,7 @@ impl Sweeper {
             let since = std::mem::take(&mut freed.since_last_pass);
             std::mem::replace(&mut freed.before_it, since)
         };
-        let content = self.content.clone();
+        let content = self.context.content.clone();
         let held = quorumfs_runtime::blocking(move || {
             ids.retain(|id| content.contains(*id));
             ids
@@ -395,10 +389,10 @@ impl Sweeper {
     }
 
     async fn marks_and_misses(&self) -> Result<(Marks, Misses), String> {
-        let effects_dropped = self.consensus.effects_sent_and_dropped().1;
+        let effects_dropped = self.context.consensus.effects_sent_and_dropped().1;
         // A disk that returns has missed the deletions in between.
-        let left_here = self.missed.load(Ordering::Relaxed) + *self.content.generation().borrow();
-        let metadata = self.metadata.clone();
+        let left_here = self.missed.load(Ordering::Relaxed) + *self.context.content.generation().borrow();
+        let metadata = self.context.metadata.clone();
         let looked = quorumfs_runtime::blocking(move || {
             let view = metadata.view()?;
             let misses = Misses {
@@ -421,12 +415,12 @@ impl Sweeper {
         let mut freed = 0;
         loop {
             // List the chunks before the barrier, so that the view below includes the sessions that stored them.
-            let mut page = self.content.ids_after(after, PAGE_CHUNKS);
+            let mut page = self.context.content.ids_after(after, PAGE_CHUNKS);
             page.retain(|id| stretch.reaches(*id));
             let Some(last) = page.last() else { return Ok(freed) };
             after = Some(*last);
-            self.repair.come_up_to_date().await?;
-            let (metadata, began) = (self.metadata.clone(), Instant::now());
+            self.context.catch_up().await?;
+            let (metadata, began) = (self.context.metadata.clone(), Instant::now());
             let judged = quorumfs_runtime::blocking(move || {
                 let view = metadata.view()?;
                 let mut dead = Vec::new();

@@ -95,7 +95,11 @@ impl LeaderCalls {
     }
 
     fn view(&self) -> Result<View, Refusal> {
-        self.read_path.metadata.view().map_err(Refusal::unavailable)
+        self.read_path
+            .context
+            .metadata
+            .view()
+            .map_err(Refusal::unavailable)
     }
 
     /// Commits a mutation. Returns once no other session can observe the previous state.
@@ -194,7 +198,7 @@ impl LeaderCalls {
         let (shown, as_of) = match &reply {
             ClientResponse::Outcome(Ok(outcome)) => (ShownInodes::by_outcome(outcome), outcome.index),
             // An error carries no log index, so assume that it reflects the current state.
-            ClientResponse::Outcome(Err(_)) => (named, self.read_path.metadata.position().index),
+            ClientResponse::Outcome(Err(_)) => (named, self.read_path.context.metadata.position().index),
             _ => {
                 debug!(target: "requests", ?reply, "not decided");
                 return Ok((reply, None));
@@ -355,7 +359,7 @@ impl LeaderCalls {
         request: &CallRequest,
     ) -> Result<Granted, Refusal> {
         if matches!(query, Query::SpaceAdvice) && token.is_none() {
-            let advice = space_advice(&self.snapshots, &self.read_path.metadata);
+            let advice = space_advice(&self.snapshots, &self.read_path.context.metadata);
             return Ok((
                 ClientResponse::Reply(advice.map(Reply::SpaceAdvice).ok_or(FsError::Io)),
                 None,

@@ -25,6 +25,7 @@ use super::read::ReadPath;
 use super::rewrite::{Purpose, Rewriter, Rewritten};
 use super::write::WritePath;
 use crate::observe::metrics::Metrics;
+use crate::replication::Context;
 
 /// Interval between checks for work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -141,7 +142,7 @@ struct Schedule {
 impl Compactor {
     /// Never returns.
     pub async fn run(self: Arc<Self>) {
-        let (consensus, mut schedule) = (&self.read_path.consensus, Schedule::default());
+        let (consensus, mut schedule) = (&self.read_path.context.consensus, Schedule::default());
         loop {
             sleep(CHECK_INTERVAL).await;
             if schedule.term != consensus.term() {
@@ -155,7 +156,7 @@ impl Compactor {
                 (report.active, report.dead_bytes) = (false, 0);
                 continue;
             }
-            if self.read_path.placement.feature_level() >= level::SPACE
+            if self.read_path.context.placement.feature_level() >= level::SPACE
                 && self.may_write()
                 && let Err(reason) = self.round(&mut schedule).await
             {
@@ -271,7 +272,7 @@ impl Compactor {
     /// Returns a plan, and the time that it took without the pauses.
     async fn complete(&self, mut survey: Survey) -> Result<(Plan, Duration), String> {
         let mut spent = Duration::ZERO;
-        while self.read_path.consensus.is_leader() {
+        while self.read_path.context.consensus.is_leader() {
             let stepped = quorumfs_runtime::blocking(move || {
                 let began = Instant::now();
                 (survey.step(), began.elapsed(), survey)
@@ -363,12 +364,12 @@ impl Compactor {
 
     /// Leaves the disks and links to clients after a move that copied `bytes`.
     async fn pause(&self, took: Duration, bytes: u64) {
-        let ReadPath { peers, metadata, .. } = &*self.read_path;
+        let Context { peers, metadata, .. } = &*self.read_path.context;
         // A move ends when a quorum has the chunk, but it occupies the slowest link for longer.
         let slowest = peers
             .links()
             .iter()
-            .filter(|(node, _)| self.read_path.placement.view.silence_of(*node) < Some(DOWN_AFTER))
+            .filter(|(node, _)| self.read_path.context.placement.view.silence_of(*node) < Some(DOWN_AFTER))
             .filter_map(|(_, link)| link.bytes_per_s)
             .min();
         let slow_rate = slowest.filter(|rate| *rate < SLOW_LINK_BYTES_PER_S);
@@ -397,7 +398,7 @@ impl Compactor {
     /// A witness that stands in would store every rewritten chunk without freeing an old one, and its space belongs to the clients.
     /// That is worth it only if the data members are about to fill up before the witness does.
     fn may_write(&self) -> bool {
-        self.read_path.consensus.is_leader()
+        self.read_path.context.consensus.is_leader()
             && self.read_path.space.judge(|view, claims| {
                 let forecast = &view.present.forecast;
                 !forecast.needs_witness
@@ -406,6 +407,10 @@ impl Compactor {
     }
 
     fn view(&self) -> Result<View, String> {
-        self.read_path.metadata.view().map_err(|fault| fault.to_string())
+        self.read_path
+            .context
+            .metadata
+            .view()
+            .map_err(|fault| fault.to_string())
     }
 }

@@ -46,7 +46,7 @@ pub struct Evictor {
 impl Evictor {
     /// Checks periodically; never returns.
     pub async fn run(self: Arc<Self>) {
-        let consensus = &self.read_path.consensus;
+        let consensus = &self.read_path.context.consensus;
         for check in 0u64.. {
             let began = Instant::now();
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -60,7 +60,7 @@ impl Evictor {
     }
 
     async fn check(&self, step: Duration, trims: bool) -> Result<(), Failure> {
-        let view = self.read_path.metadata.view()?;
+        let view = self.read_path.context.metadata.view()?;
         // A session that is missing from the view does not count as ended, because it may have been opened since.
         let has_ended = |session| matches!(view.session(session), Ok(Some(record)) if record.ended.is_some());
         let holders = self.leases.pass_time(step, has_ended);
@@ -76,7 +76,7 @@ impl Evictor {
             }
         }
         if trims {
-            let view = self.read_path.metadata.view()?;
+            let view = self.read_path.context.metadata.view()?;
             let through = view.index();
             for (session, inodes) in self.leases.trim_records(&view.write_leases()?, through) {
                 // If this fails, the next check finds the same difference.
@@ -90,7 +90,7 @@ impl Evictor {
     async fn evict(&self, view: &View, session: SessionId, silence: Duration) -> Result<(), Failure> {
         if self.change(session, LeaseRecordChange::Evict).await {
             self.leases
-                .evict(session, self.read_path.metadata.position().index);
+                .evict(session, self.read_path.context.metadata.position().index);
             let description = view.session(session)?.map(|record| record.description);
             warn!(
                 %session,

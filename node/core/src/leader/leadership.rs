@@ -26,8 +26,7 @@ use self::policy::{Candidate, Fitness, Policy};
 use crate::config::LEADER_PRIORITY_DEFAULT;
 use crate::membership::changes::{ChangeError, MembershipChanges};
 use crate::observe::health::{HealthMonitor, NodeSummary, NodeView};
-use crate::replication::PeerChunks;
-use quorumfs_consensus::Consensus;
+use crate::replication::Context;
 use quorumfs_runtime::ToEnd;
 use quorumfs_transport::Purpose;
 
@@ -55,10 +54,9 @@ pub enum Transfer {
 
 /// Moves leadership to the most suitable node.
 pub struct Leadership {
+    context: Arc<Context>,
     priority: u8,
-    consensus: Consensus,
     health: Arc<HealthMonitor>,
-    peers: Arc<PeerChunks>,
     changes: Arc<MembershipChanges>,
     distances: Mutex<Distances>,
     policy: Mutex<Policy>,
@@ -67,31 +65,36 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Creates the component for a node with this leader priority.
-    pub fn new(
+    /// Starts to look for the best leader. `priority` is this node's.
+    pub fn start(
+        context: &Arc<Context>,
         priority: u8,
-        consensus: &Consensus,
         health: &Arc<HealthMonitor>,
-        peers: &Arc<PeerChunks>,
         changes: &Arc<MembershipChanges>,
     ) -> Arc<Leadership> {
-        Arc::new(Leadership {
+        let leadership = Arc::new(Leadership {
+            context: context.clone(),
             priority,
-            consensus: consensus.clone(),
             health: health.clone(),
-            peers: peers.clone(),
             changes: changes.clone(),
             distances: Mutex::default(),
             policy: Mutex::default(),
             transferring: tokio::sync::Mutex::default(),
-        })
+        });
+        context
+            .tasks
+            .supervise("leadership", leadership.clone(), Self::run);
+        leadership
     }
 
     /// Returns what this node reports about itself as a possible leader.
     pub fn candidacy(&self) -> wire::Candidacy {
-        let voters = self.consensus.voter_sets();
-        let round_trip = self.distances.lock().to_majority(self.consensus.id(), &voters);
-        let since_slow_flush = self.consensus.time_since_slow_flush();
+        let voters = self.context.consensus.voter_sets();
+        let round_trip = self
+            .distances
+            .lock()
+            .to_majority(self.context.consensus.id(), &voters);
+        let since_slow_flush = self.context.consensus.time_since_slow_flush();
         wire::Candidacy {
             priority: self.priority.into(),
             majority_round_trip_us: round_trip.map(|time| time.as_micros() as u64),
@@ -106,7 +109,7 @@ impl Leadership {
             let members = self.health.members();
             let measured = self.health.shortest_round_trips();
             // The reports count a write when it commits. On a slow link, its chunks may be in transit for a minute before that.
-            if self.peers.is_busy()
+            if self.context.peers.is_busy()
                 || members
                     .iter()
                     .filter_map(|view| view.report.as_ref())
@@ -123,26 +126,27 @@ impl Leadership {
         let Ok(_turn) = self.transferring.try_lock() else {
             return;
         };
-        let term = self.consensus.term();
+        let term = self.context.consensus.term();
         let (own, mut others) = self.candidates(members);
-        let Some(own) = own.filter(|_| self.consensus.is_leader()) else {
+        let Some(own) = own.filter(|_| self.context.consensus.is_leader()) else {
             self.policy.lock().interrupt();
-            self.consensus.rank_successors(BTreeMap::new());
+            self.context.consensus.rank_successors(BTreeMap::new());
             return;
         };
-        self.consensus.rank_successors(policy::ranks(&others));
+        self.context.consensus.rank_successors(policy::ranks(&others));
         let is_blocked = |view: &&NodeView| {
             view.voter && view.report.as_ref().is_some_and(|report| report.is_bulk_blocked)
         };
         let blocked = Vec::from_iter(members.iter().filter(is_blocked).map(|view| view.id));
         // Fewer voters could not work without this node, and would only hand leadership back.
         if self
+            .context
             .consensus
             .voter_sets()
             .is_quorum(|voter| blocked.contains(voter))
             && self.why_not_now().is_none()
         {
-            let transfer = self.consensus.transfer_to_any(blocked).await;
+            let transfer = self.context.consensus.transfer_to_any(blocked).await;
             warn!(
                 ?transfer,
                 "large packets do not pass between this node and a majority; giving up leadership"
@@ -193,10 +197,12 @@ impl Leadership {
 
     async fn transfer_on_request(&self, slot: Option<u16>) -> Result<Transfer, ChangeError> {
         let _turn = self.transferring.lock().await;
-        let own = self.consensus.id().slot;
+        let own = self.context.consensus.id().slot;
         self.changes.must_lead()?;
         if slot == Some(own) {
-            self.policy.lock().pin(Instant::now(), self.consensus.term());
+            self.policy
+                .lock()
+                .pin(Instant::now(), self.context.consensus.term());
             info!("this node was chosen as leader by an administrator; automatic transfers are suspended");
             return Ok(Transfer::Done(own));
         }
@@ -222,9 +228,9 @@ impl Leadership {
 
     /// Returns why this leader must not start a transfer now.
     fn why_not_now(&self) -> Option<&'static str> {
-        if self.consensus.has_begun_transfer() {
+        if self.context.consensus.has_begun_transfer() {
             Some("leadership is already being transferred")
-        } else if self.consensus.voter_sets().are_changing() {
+        } else if self.context.consensus.voter_sets().are_changing() {
             Some("the set of voters is being changed")
         } else {
             None
@@ -250,10 +256,10 @@ impl Leadership {
     }
 
     async fn begin_transfer(&self, to: NodeId) -> Result<(), String> {
-        if !self.consensus.wait_until_current(to).await {
+        if !self.context.consensus.wait_until_current(to).await {
             return Err("it does not keep up with the log".to_string());
         }
-        let begun = self.consensus.transfer_leadership(to).await;
+        let begun = self.context.consensus.transfer_leadership(to).await;
         begun.map_err(|error| error.to_string())
     }
 
@@ -263,14 +269,14 @@ impl Leadership {
         info!(to = slot, "transferring leadership at an administrator's request");
         let takeover = async {
             loop {
-                if let Some(leader) = self.consensus.leader().filter(|leader| leader.id == to) {
+                if let Some(leader) = self.context.consensus.leader().filter(|leader| leader.id == to) {
                     return leader;
                 }
                 tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
             }
         };
         let Ok(leader) = tokio::time::timeout(TAKEOVER_TIMEOUT, takeover).await else {
-            return Transfer::Failed(match self.consensus.leader() {
+            return Transfer::Failed(match self.context.consensus.leader() {
                 Some(other) => format!("node {slot} did not take over; node {} leads", other.id.slot),
                 None => format!("node {slot} did not take over; an election is in progress"),
             });
@@ -300,7 +306,7 @@ impl Leadership {
 
     /// Returns this node (if its status report is available) and the other voters.
     fn candidates(&self, members: &[NodeView]) -> (Option<Candidate>, Vec<Candidate>) {
-        let own = members.iter().find(|view| view.id == self.consensus.id());
+        let own = members.iter().find(|view| view.id == self.context.consensus.id());
         let own = own.filter(|view| view.report.is_some());
         let applied = own.and_then(|view| view.report.as_ref());
         let applied = applied.map_or(0, |report| report.applied_index);
@@ -318,7 +324,7 @@ impl Leadership {
         };
         let others = members
             .iter()
-            .filter(|view| view.voter && view.id != self.consensus.id());
+            .filter(|view| view.voter && view.id != self.context.consensus.id());
         (own.map(candidate), others.map(candidate).collect())
     }
 
@@ -334,12 +340,17 @@ impl Leadership {
             return Fitness::Unfit("its disk is full".to_string());
         }
         let unapplied = leader_applied.saturating_sub(report.applied_index);
-        let lag = self.consensus.lag_of(view.id).unwrap_or_default().max(unapplied);
+        let lag = self
+            .context
+            .consensus
+            .lag_of(view.id)
+            .unwrap_or_default()
+            .max(unapplied);
         if lag > LAG_ENTRIES_MAX {
             return Fitness::Unfit(format!("it is {lag} log entries behind"));
         }
         let unreachable = self.health.unreachable_from(view.id);
-        let voters = self.consensus.voter_sets();
+        let voters = self.context.consensus.voter_sets();
         if !voters.is_quorum(|voter| !unreachable.contains(voter)) {
             return Fitness::Unfit("it cannot reach a majority".to_string());
         }

@@ -56,7 +56,12 @@ impl MountAdministration {
                 .admit(SessionId(0), Admission::InTurn, || ShownInodes::Any)
                 .await;
             self.read_path.barrier().await?;
-            let view = self.read_path.metadata.view().map_err(Refusal::unavailable)?;
+            let view = self
+                .read_path
+                .context
+                .metadata
+                .view()
+                .map_err(Refusal::unavailable)?;
             if view
                 .mount_token(id)
                 .is_some_and(|known| known.secret == token.secret)

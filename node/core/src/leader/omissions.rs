@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_consensus::Consensus;
-use quorumfs_metadata::{Freeing, LogBody, MetadataStore};
+use quorumfs_metadata::{Freeing, LogBody};
 use tracing::{debug, info, warn};
 
 use super::compaction::{Compactor, Immovable};
 use super::snapshots::{CLOSING_TIME_MAX, SnapshotKeeper};
 use super::write::WritePath;
+use crate::replication::Context;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failed attempt to finish a purge, because each attempt scans the whole history.
@@ -27,10 +27,7 @@ const CHUNKS_MAX: usize = 2 << 10;
 
 /// Completes exclusions and purges.
 pub struct OmissionWorker {
-    /// Tells whether this node leads.
-    consensus: Consensus,
-    /// Holds the remaining work.
-    metadata: Arc<MetadataStore>,
+    context: Arc<Context>,
     /// Commits the steps.
     write_path: Arc<WritePath>,
     /// Removes purged bytes from chunks that other files still use.
@@ -42,16 +39,23 @@ pub struct OmissionWorker {
 }
 
 impl OmissionWorker {
-    /// Creates a worker, which is idle until [`OmissionWorker::run`].
-    pub fn new(compactor: Arc<Compactor>, snapshots: Arc<SnapshotKeeper>) -> Arc<OmissionWorker> {
-        Arc::new(OmissionWorker {
-            consensus: compactor.read_path.consensus.clone(),
-            metadata: compactor.read_path.metadata.clone(),
+    /// Starts to complete exclusions and purges while this node leads.
+    pub fn start(
+        context: &Arc<Context>,
+        compactor: Arc<Compactor>,
+        snapshots: &Arc<SnapshotKeeper>,
+    ) -> Arc<OmissionWorker> {
+        let omissions = Arc::new(OmissionWorker {
+            context: context.clone(),
             write_path: compactor.write_path.clone(),
             compactor,
-            snapshots,
+            snapshots: snapshots.clone(),
             obstacle: Mutex::default(),
-        })
+        });
+        context
+            .tasks
+            .supervise("snapshots-omissions", omissions.clone(), Self::run);
+        omissions
     }
 
     /// Returns why the latest purge cannot be finished, if this node leads and has tried.
@@ -78,7 +82,7 @@ impl OmissionWorker {
     async fn run_purges(&self) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if self.consensus.is_leader()
+            if self.context.consensus.is_leader()
                 && let Err(error) = self.finish_purge().await
             {
                 warn!(%error, "cannot free the data of a purged path now; will retry");
@@ -88,7 +92,7 @@ impl OmissionWorker {
     }
 
     async fn walk(&self) -> anyhow::Result<()> {
-        while self.consensus.is_leader() && self.metadata.view()?.has_walks()? {
+        while self.context.consensus.is_leader() && self.context.metadata.view()?.has_walks()? {
             let work_max = WALK_WORK_MAX;
             self.write_path
                 .housekeep(LogBody::WalkOmissions { work_max })
@@ -98,7 +102,7 @@ impl OmissionWorker {
     }
 
     async fn finish_purge(&self) -> anyhow::Result<()> {
-        let Some(index) = self.metadata.view()?.purge_to_finish()? else {
+        let Some(index) = self.context.metadata.view()?.purge_to_finish()? else {
             return Ok(());
         };
         self.wait_for_deleted_files(index).await?;
@@ -119,12 +123,12 @@ impl OmissionWorker {
 
     /// Waits until the files that were deleted before the purge have released their chunks, except for files that stay open.
     async fn wait_for_deleted_files(&self, index: u64) -> anyhow::Result<()> {
-        while self.is_due(index)? && self.metadata.view()?.is_removing_tree()? {
+        while self.is_due(index)? && self.context.metadata.view()?.is_removing_tree()? {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let (through, began) = (self.metadata.position().index, Instant::now());
+        let (through, began) = (self.context.metadata.position().index, Instant::now());
         while self.is_due(index)? {
-            let freeing = self.metadata.view()?.freeing(through)?;
+            let freeing = self.context.metadata.view()?.freeing(through)?;
             if freeing == Freeing::Complete
                 || (freeing == Freeing::WhenClosed && began.elapsed() > CLOSING_TIME_MAX)
             {
@@ -136,7 +140,8 @@ impl OmissionWorker {
     }
 
     fn is_due(&self, index: u64) -> anyhow::Result<bool> {
-        Ok(self.consensus.is_leader() && self.metadata.view()?.purge_to_finish()? == Some(index))
+        Ok(self.context.consensus.is_leader()
+            && self.context.metadata.view()?.purge_to_finish()? == Some(index))
     }
 
     /// Prunes, and then makes one pass over the chunks that may hold purged bytes.
@@ -144,7 +149,7 @@ impl OmissionWorker {
         self.snapshots.prune().await?;
         let (mut left, mut after) = (Immovable::default(), None);
         while self.is_due(index)? {
-            let mut chunks = self.metadata.view()?.purged_chunks(after, CHUNKS_MAX)?;
+            let mut chunks = self.context.metadata.view()?.purged_chunks(after, CHUNKS_MAX)?;
             if chunks.is_empty() && after.is_some() {
                 return Ok(left);
             }
@@ -159,7 +164,7 @@ impl OmissionWorker {
                     .await?;
             }
         }
-        if self.metadata.view()?.purge_to_finish()?.is_none() {
+        if self.context.metadata.view()?.purge_to_finish()?.is_none() {
             info!("the data of a purged path has been freed");
         }
         Ok(Immovable::default())

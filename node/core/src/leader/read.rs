@@ -28,17 +28,14 @@ use tokio::time::timeout;
 use tracing::{debug, error, warn};
 
 use crate::disk_reads::DiskReads;
-use crate::disks::Disks;
 use crate::integrity::repair::Repair;
-use crate::replication::PeerChunks;
+use crate::replication::Context;
 use crate::replication::messages::{get_error, get_response};
 use crate::replication::peers::{FetchError, PROGRESS_TIMEOUT};
-use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
-use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentError;
-use quorumfs_metadata::{Failure, MetadataStore, StorageFault, TokenId, View};
+use quorumfs_metadata::{Failure, StorageFault, TokenId, View};
 
 /// Time after which the next peer is queried as well, unless bytes are arriving. A client gives this node two seconds.
 const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
@@ -52,18 +49,10 @@ type QueryResult = (Result<Reply, FsError>, u64, Option<ShownInodes>);
 /// The read path of a node.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct ReadPath {
-    /// Confirms the leadership.
-    pub consensus: Consensus,
-    /// The metadata to read.
-    pub metadata: Arc<MetadataStore>,
-    /// The chunks of this node.
-    pub content: Arc<Disks>,
+    /// The log, the stores and the other members.
+    pub context: Arc<Context>,
     /// Separate threads for metadata reads, so that bulk reads do not delay lookups.
     pub query_reads: DiskReads,
-    /// The chunks of other nodes.
-    pub peers: Arc<PeerChunks>,
-    /// The nodes that should hold each chunk.
-    pub placement: Arc<Placement>,
     /// Fetches missing chunks.
     pub recovery: Arc<Recovery>,
     /// Repairs corrupt replicas.
@@ -83,10 +72,10 @@ impl ReadPath {
     pub async fn query(&self, query: &Query, token: Option<TokenId>) -> Result<QueryResult, Refusal> {
         let unreadable = |fault: StorageFault| {
             error!(%fault, "cannot read the metadata for a query");
-            self.consensus.unreadable(&fault);
+            self.context.consensus.unreadable(&fault);
             Refusal::unavailable(fault)
         };
-        let view = self.metadata.view().map_err(unreadable)?;
+        let view = self.context.metadata.view().map_err(unreadable)?;
         if let Some(token) = token
             && let Err(error) = Failure::split(view.check_query(token, query)).map_err(unreadable)?
         {
@@ -103,10 +92,10 @@ impl ReadPath {
     /// # Errors
     /// [`Refusal`] if it cannot be confirmed.
     pub async fn barrier(&self) -> Result<(), Refusal> {
-        if !self.consensus.is_leader() {
-            return Err(Refusal::not_leader(self.consensus.leader()));
+        if !self.context.consensus.is_leader() {
+            return Err(Refusal::not_leader(self.context.consensus.leader()));
         }
-        Ok(self.consensus.barrier().await?)
+        Ok(self.context.consensus.barrier().await?)
     }
 
     async fn answer_from(
@@ -149,12 +138,12 @@ impl ReadPath {
 
     /// Serves a client's read of a range of a chunk, widened to whole blocks; from a peer if this node cannot.
     pub async fn chunk(&self, id: ChunkId, offset: u32, length: u32) -> GetChunkResponse {
-        self.peers.note_foreground_work(length as usize);
+        self.context.peers.note_foreground_work(length as usize);
         let mut responded = Vec::new();
         let result = self.read_anywhere(id, offset, length, &mut responded).await;
         // With a table, most members lack any given chunk, and clients take a majority of `NotFound` for a deleted chunk.
         if matches!(result, Err(ContentError::NotFound { .. }))
-            && self.placement.table().is_some()
+            && self.context.placement.table().is_some()
             && self.is_referenced(id)
             && let Some(response) = self.inconclusive_response(&responded)
         {
@@ -165,9 +154,10 @@ impl ReadPath {
 
     /// Returns the response to a read whose search failed, unless all peers have `responded` that they lack the chunk.
     fn inconclusive_response(&self, responded: &[(NodeId, FetchError)]) -> Option<GetChunkResponse> {
-        let (voters, members) = self.consensus.voters_and_members();
-        let is_reached =
-            |node: &NodeId| *node == self.consensus.id() || responded.iter().any(|(peer, _)| peer == node);
+        let (voters, members) = self.context.consensus.voters_and_members();
+        let is_reached = |node: &NodeId| {
+            *node == self.context.consensus.id() || responded.iter().any(|(peer, _)| peer == node)
+        };
         let unreached = Vec::from_iter(
             members
                 .iter()
@@ -209,7 +199,7 @@ impl ReadPath {
         length: u32,
         responded: &mut Vec<(NodeId, FetchError)>,
     ) -> Result<ChunkRange, ContentError> {
-        let own = self.content.read_async(id, offset, length).await;
+        let own = self.context.content.read_async(id, offset, length).await;
         let reason = match own {
             Ok(range) => return Ok(range),
             Err(reason) => reason,
@@ -245,15 +235,15 @@ impl ReadPath {
 
     /// Whether a file refers to the chunk; also true if that cannot be found out.
     fn is_referenced(&self, id: ChunkId) -> bool {
-        let view = self.metadata.view().map_err(Failure::from);
+        let view = self.context.metadata.view().map_err(Failure::from);
         !matches!(view.and_then(|view| view.chunk(id)), Ok(None))
     }
 
     /// Whether `member` has been silent for as long as a fetch would wait. Without a table, a quorum always includes a holder, so
     /// a read never has to give up on one.
     fn is_down(&self, member: &Member) -> bool {
-        self.placement.view.silence_of(member.id) >= Some(PROGRESS_TIMEOUT)
-            && self.placement.table().is_some()
+        self.context.placement.view.silence_of(member.id) >= Some(PROGRESS_TIMEOUT)
+            && self.context.placement.table().is_some()
     }
 
     async fn fetch_from_peers(
@@ -264,7 +254,7 @@ impl ReadPath {
         is_referenced: bool,
         responded: &mut Vec<(NodeId, FetchError)>,
     ) -> Option<ChunkRange> {
-        let (order, mut asked) = (self.placement.fetch_order(id), FuturesUnordered::new());
+        let (order, mut asked) = (self.context.placement.fetch_order(id), FuturesUnordered::new());
         let mut members = order.iter();
         let patience = if is_referenced {
             NEXT_PEER_AFTER
@@ -274,11 +264,15 @@ impl ReadPath {
         let search = async move {
             let mut is_next_due = true;
             let (mut latest, mut pending) = (None, Vec::new());
-            let is_quiet = |member: &Member| self.peers.fetch_silence(member) >= patience / 2;
+            let is_quiet = |member: &Member| self.context.peers.fetch_silence(member) >= patience / 2;
             loop {
                 while is_next_due && let Some(member) = members.next() {
-                    asked
-                        .push(async move { (member.id, self.peers.fetch(member, id, offset, length).await) });
+                    asked.push(async move {
+                        (
+                            member.id,
+                            self.context.peers.fetch(member, id, offset, length).await,
+                        )
+                    });
                     latest = Some(member);
                     pending.push(member);
                     is_next_due = self.is_down(member);

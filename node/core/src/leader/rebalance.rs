@@ -15,8 +15,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_consensus::Consensus;
-use quorumfs_metadata::MetadataStore;
 use quorumfs_planner::absence::{Absences, Presence};
 use quorumfs_planner::balance::{self, Conditions, Goal};
 use quorumfs_planner::departure::headroom_percent;
@@ -29,9 +27,8 @@ use tracing::debug;
 use self::progress::Meter;
 use self::steps::Steps;
 use crate::membership::changes::{ChangeError, MembershipChanges};
-use crate::observe::clock::CommandClock;
 use crate::observe::health::{HealthMonitor, NodeSummary};
-use crate::replication::placement::Placement;
+use crate::replication::Context;
 
 pub use self::progress::RebalanceProgress;
 pub use self::records::MemberChange;
@@ -41,12 +38,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maintains the layout table.
 pub struct Rebalancer {
-    consensus: Consensus,
-    metadata: Arc<MetadataStore>,
-    placement: Arc<Placement>,
+    context: Arc<Context>,
     health: Arc<HealthMonitor>,
     changes: Arc<MembershipChanges>,
-    stamps: Arc<CommandClock>,
     wakeup: Notify,
     /// Held while an outlook is computed, so that each is computed once.
     planning: tokio::sync::Mutex<()>,
@@ -130,26 +124,27 @@ enum Next {
 }
 
 impl Rebalancer {
-    /// Creates the rebalancer, which is idle until [`Rebalancer::run`].
-    pub fn new(
-        (consensus, metadata): (&Consensus, &Arc<MetadataStore>),
-        placement: &Arc<Placement>,
-        (health, changes, stamps): (&Arc<HealthMonitor>, &Arc<MembershipChanges>, &Arc<CommandClock>),
+    /// Starts to watch the members, and to rebalance while this node leads.
+    pub fn start(
+        context: &Arc<Context>,
+        health: &Arc<HealthMonitor>,
+        changes: &Arc<MembershipChanges>,
     ) -> Arc<Rebalancer> {
-        Arc::new(Rebalancer {
-            consensus: consensus.clone(),
-            metadata: metadata.clone(),
-            placement: placement.clone(),
+        let rebalancer = Arc::new(Rebalancer {
+            context: context.clone(),
             health: health.clone(),
             changes: changes.clone(),
-            stamps: stamps.clone(),
 
             wakeup: Notify::new(),
             planning: tokio::sync::Mutex::default(),
             absences: Mutex::default(),
             outlook: Mutex::default(),
             meter: Mutex::default(),
-        })
+        });
+        context
+            .tasks
+            .supervise("rebalancer", rebalancer.clone(), Self::run);
+        rebalancer
     }
 
     /// Watches the members, and rebalances while this node leads; never returns.
@@ -170,7 +165,7 @@ impl Rebalancer {
     }
 
     fn observe(&self, led: Duration) {
-        let Some(table) = self.metadata.layout() else {
+        let Some(table) = self.context.metadata.layout() else {
             return;
         };
         let presence = |report: NodeSummary| Presence {
@@ -190,7 +185,7 @@ impl Rebalancer {
     async fn lead(&self) {
         let mut steps = Steps::default();
         loop {
-            if self.consensus.is_leader() {
+            if self.context.consensus.is_leader() {
                 match self.advance(&mut steps).await {
                     Ok(Next::Continue) => continue,
                     Ok(Next::Wait) => {}
@@ -256,13 +251,13 @@ impl Rebalancer {
 
     /// Returns the table, the configured number of replicas, and the voters to plan for.
     fn inputs(&self) -> Option<(Arc<LayoutTable>, u8, Vec<Slot>)> {
-        let table = self.metadata.layout()?;
-        let mut voters = Vec::from_iter(self.consensus.voters().iter().map(|voter| voter.slot));
+        let table = self.context.metadata.layout()?;
+        let mut voters = Vec::from_iter(self.context.consensus.voters().iter().map(|voter| voter.slot));
         if voters.len() == 2 {
             // Two voters are a step on the way to one. If the other is a witness, no groups may be enough for both.
             voters.retain(|slot| table.members.get(slot).is_none_or(|record| !record.is_witness()));
         }
-        Some((table, self.placement.replicas(), voters))
+        Some((table, self.context.placement.replicas(), voters))
     }
 
     fn reports(&self) -> Reports {

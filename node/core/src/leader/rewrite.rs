@@ -27,11 +27,10 @@ use tracing::{debug, info, warn};
 use crate::leader::read::ReadPath;
 use crate::leader::sessions::SessionTracker;
 use crate::leader::write::WritePath;
-use quorumfs_consensus::Consensus;
+use crate::replication::Context;
 use quorumfs_content::COMPACTION_COUNTER_MIN;
 use quorumfs_metadata::{
-    ApplyResult, COMMAND_FREED_EXTENTS_MAX, Failure, LogBody, MetadataStore, Run, Runs, SessionKey,
-    TooFragmented, View,
+    ApplyResult, COMMAND_FREED_EXTENTS_MAX, Failure, LogBody, Run, Runs, SessionKey, TooFragmented, View,
 };
 
 /// Lifetime of a session of this node.
@@ -46,8 +45,7 @@ const DESCRIPTION: &str = "rewriting of fragmented files";
 /// Copies file data to new chunks.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Rewriter {
-    consensus: Consensus,
-    metadata: Arc<MetadataStore>,
+    context: Arc<Context>,
     write_path: Arc<WritePath>,
     read_path: Arc<ReadPath>,
     sessions: Arc<SessionTracker>,
@@ -86,18 +84,16 @@ pub(super) enum Rewritten {
 impl Rewriter {
     /// Creates a rewriter.
     pub fn new(
-        consensus: Consensus,
-        metadata: Arc<MetadataStore>,
-        write_path: Arc<WritePath>,
-        read_path: Arc<ReadPath>,
-        sessions: Arc<SessionTracker>,
+        context: &Arc<Context>,
+        write_path: &Arc<WritePath>,
+        read_path: &Arc<ReadPath>,
+        sessions: &Arc<SessionTracker>,
     ) -> Arc<Rewriter> {
         Arc::new(Rewriter {
-            consensus,
-            metadata,
-            write_path,
-            read_path,
-            sessions,
+            context: context.clone(),
+            write_path: write_path.clone(),
+            read_path: read_path.clone(),
+            sessions: sessions.clone(),
             session: tokio::sync::Mutex::new(None),
             combining: tokio::sync::Mutex::new(()),
         })
@@ -289,7 +285,7 @@ impl Rewriter {
         &self,
         read: impl FnOnce(&View) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, String> {
-        let metadata = self.metadata.clone();
+        let metadata = self.context.metadata.clone();
         let result = quorumfs_runtime::blocking(move || read(&metadata.view()?)).await;
         match result {
             Ok(found) => found.map_err(|fault| fault.to_string()),
@@ -300,7 +296,7 @@ impl Rewriter {
     /// Returns the session that owns new chunks, opening one if necessary.
     async fn own_session(&self) -> Result<Arc<OwnSession>, String> {
         let mut own = self.session.lock().await;
-        let term = self.consensus.term();
+        let term = self.context.consensus.term();
         if let Some(session) = own.as_ref().filter(|session| session.term == term) {
             return Ok(Arc::clone(session));
         }

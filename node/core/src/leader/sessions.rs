@@ -23,10 +23,9 @@ use tracing::{info, warn};
 
 use crate::call_stream::CallStream;
 use crate::connection_info::Connection;
-use crate::observe::clock::CommandClock;
-use quorumfs_consensus::{Consensus, ProposeError};
-use quorumfs_metadata::{Failure, LogBody, LogCommand, MetadataStore, UnlinkedReply, View, level};
-use quorumfs_runtime::Tasks;
+use crate::replication::Context;
+use quorumfs_consensus::ProposeError;
+use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
 
 /// Interval at which the leader checks sessions.
 const CHECK_INTERVAL_MS: u64 = 500;
@@ -112,9 +111,7 @@ type PendingReply = (UnlinkedReply, oneshot::Sender<Result<(), Refusal>>);
 /// The session tracker of a node.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct SessionTracker {
-    consensus: Consensus,
-    metadata: Arc<MetadataStore>,
-    stamps: Arc<CommandClock>,
+    context: Arc<Context>,
     /// The last contact of each session that has called this leader recently.
     contacts: Mutex<HashMap<SessionId, Contact>>,
     answers: mpsc::Sender<PendingReply>,
@@ -124,27 +121,31 @@ pub struct SessionTracker {
 }
 
 impl SessionTracker {
-    /// Creates a tracker without sessions.
-    pub fn new(
-        consensus: Consensus,
-        metadata: Arc<MetadataStore>,
-        stamps: Arc<CommandClock>,
-    ) -> Arc<SessionTracker> {
+    /// Starts to check the sessions while this node leads.
+    pub fn start(context: &Arc<Context>) -> Arc<SessionTracker> {
         let (answers, answers_due) = mpsc::channel(REPLIES_PER_COMMAND_MAX);
-        Arc::new(SessionTracker {
-            consensus,
-            metadata,
-            stamps,
+        let tracker = Arc::new(SessionTracker {
+            context: context.clone(),
             contacts: Mutex::new(HashMap::new()),
             answers,
             answers_due: tokio::sync::Mutex::new(answers_due),
             freeable: Notify::new(),
-        })
+        });
+        context
+            .tasks
+            .supervise("sessions-expiry", tracker.clone(), Self::run_expiry);
+        context
+            .tasks
+            .supervise("sessions-answers", tracker.clone(), Self::run_replies);
+        context
+            .tasks
+            .supervise("sessions-reclaiming", tracker.clone(), Self::run_reclaiming);
+        tracker
     }
 
     /// Returns the time by which mount tokens expire.
     pub fn now(&self) -> Timestamp {
-        self.stamps.now()
+        self.context.stamps.now()
     }
 
     /// Records a call of `session` on a stream that acts for it.
@@ -198,7 +199,7 @@ impl SessionTracker {
             stream.comes_from(&request.local_addresses);
             contact.is_direct = stream.is_direct();
         });
-        let view = self.metadata.view().map_err(Refusal::unavailable)?;
+        let view = self.context.metadata.view().map_err(Refusal::unavailable)?;
         self.give_key(&view, session, stream)
             .await
             .map_err(Refusal::unavailable)?;
@@ -235,7 +236,7 @@ impl SessionTracker {
     /// # Errors
     /// [`Refusal`] if there are too many.
     pub fn admit_new(&self, session: SessionId) -> Result<(), Refusal> {
-        let view = self.metadata.view().map_err(Refusal::unavailable)?;
+        let view = self.context.metadata.view().map_err(Refusal::unavailable)?;
         let is_known = view.session(session).map_err(Refusal::unavailable)?.is_some();
         if is_known || view.living_count() < SESSIONS_LIVING_MAX {
             Ok(())
@@ -283,24 +284,21 @@ impl SessionTracker {
         decided.await.map_err(|_| stopped())?
     }
 
-    /// Starts the tasks that check sessions while this node leads.
-    pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
-        tasks.supervise("sessions-expiry", self.clone(), Self::run_expiry);
-        tasks.supervise("sessions-answers", self.clone(), Self::run_replies);
-        tasks.supervise("sessions-reclaiming", self.clone(), Self::run_reclaiming);
-    }
-
     async fn run_expiry(self: Arc<Self>) {
         let mut term: Option<Term> = None;
         let (mut checked_at, mut asked_at) = (Instant::now(), Instant::now());
         for check in 0u64.. {
             tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
-            let leads_in = self.consensus.claims_to_lead().then(|| self.consensus.term());
+            let leads_in = self
+                .context
+                .consensus
+                .claims_to_lead()
+                .then(|| self.context.consensus.term());
             if leads_in.is_none() || term.as_ref().is_some_and(|term| Some(term.number) != leads_in) {
                 term = None;
                 self.contacts.lock().clear();
             }
-            if !self.consensus.is_leader() {
+            if !self.context.consensus.is_leader() {
                 continue;
             }
             // A check is late if this leader had no quorum or its process was stopped. Sessions could not reach it during that
@@ -317,12 +315,12 @@ impl SessionTracker {
                 let term = match &mut term {
                     Some(term) => term,
                     none => {
-                        let number = self.consensus.term();
+                        let number = self.context.consensus.term();
                         info!(term = number, "this node leads");
                         none.insert(Term {
                             number,
                             since: Instant::now(),
-                            silences: self.metadata.view()?.silences(),
+                            silences: self.context.metadata.view()?.silences(),
                         })
                     }
                 };
@@ -339,13 +337,13 @@ impl SessionTracker {
     }
 
     async fn end_silent_sessions(&self, term: &Term) -> Result<(), Failure> {
-        let view = self.metadata.view()?;
+        let view = self.context.metadata.view()?;
         let mut silences = Vec::new();
         // A clock that has not been compared with the others must not let tokens expire.
-        let now = if self.stamps.is_compared() {
+        let now = if self.context.stamps.is_compared() {
             self.now()
         } else {
-            self.metadata.last_stamp()
+            self.context.metadata.last_stamp()
         };
         let revoked = view.revoked_sessions(now).into_iter();
         let mut over = Vec::from_iter(revoked.map(|session| (session, "its mount token is no longer valid")));
@@ -388,8 +386,8 @@ impl SessionTracker {
     }
 
     async fn forget_ended_sessions(&self) -> Result<(), Failure> {
-        let now = self.stamps.now();
-        for (session, record) in self.metadata.view()?.sessions()? {
+        let now = self.context.stamps.now();
+        for (session, record) in self.context.metadata.view()?.sessions()? {
             if record
                 .ended
                 .is_some_and(|ended| now.seconds - ended.seconds > RESULTS_KEPT_S)
@@ -402,7 +400,7 @@ impl SessionTracker {
 
     /// Requests a keep-alive from the sessions that have not yet reported on all unlinked inodes.
     fn request_keep_alives(&self, asked_at: &mut Instant) -> Result<(), Failure> {
-        let view = self.metadata.view()?;
+        let view = self.context.metadata.view()?;
         let pause = Duration::from_millis(view.living_count() as u64 * 1_000 / ASKED_PER_S_MAX);
         if view.feature_level() < level::BOUNDED_WORK || asked_at.elapsed() < pause {
             return Ok(());
@@ -439,7 +437,7 @@ impl SessionTracker {
     async fn run_reclaiming(self: Arc<Self>) {
         loop {
             let began = Instant::now();
-            let freed = if self.consensus.is_leader() {
+            let freed = if self.context.consensus.is_leader() {
                 self.reclaim_some().await
             } else {
                 Ok(Freed::Everything)
@@ -461,7 +459,7 @@ impl SessionTracker {
 
     async fn reclaim_some(&self) -> Result<Freed, Failure> {
         use futures::StreamExt as _;
-        let view = self.metadata.view()?;
+        let view = self.context.metadata.view()?;
         if view.feature_level() >= level::BOUNDED_WORK {
             let (work_max, entries_max) = (RECLAIM_WORK_MAX, COUNTED_ENTRIES_MAX);
             let step = if view.has_reclaimable()? {
@@ -505,11 +503,7 @@ impl SessionTracker {
     }
 
     async fn propose(&self, body: LogBody) -> Result<(), ProposeError> {
-        let command = LogCommand {
-            stamp: self.stamps.stamp().await,
-            body,
-        };
-        self.consensus.propose(command).await.map(drop)
+        self.context.propose(body).await.map(drop)
     }
 }
 

@@ -18,20 +18,20 @@ use anyhow::bail;
 use bytesize::ByteSize;
 use jiff::tz::TimeZone;
 use parking_lot::Mutex;
-use quorumfs_consensus::Consensus;
-use quorumfs_metadata::{ApplyResult, ClockReading, LogBody, MetadataStore, SnapshotSpace, View};
+use quorumfs_metadata::{ApplyResult, ClockReading, LogBody, SnapshotSpace, View};
 use quorumfs_planner::gate::{self, SnapshotDeletion};
 use quorumfs_planner::space::SpaceView;
 use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::{Name, Query};
-use quorumfs_runtime::{Tasks, blocking};
+use quorumfs_runtime::blocking;
 use serde::Serialize;
 
 use self::stopwatch::Stopwatch;
 use super::retention::{Ages, Retention, WORTH_FREEING_BYTES};
 use super::write::WritePath;
 use crate::integrity::sweep::Sweeper;
-use crate::observe::clock::{ClockMonitor, CommandClock, uptime};
+use crate::observe::clock::{ClockMonitor, uptime};
+use crate::replication::Context;
 use crate::replication::space::SpaceMonitor;
 
 pub(super) use self::freeing::CLOSING_TIME_MAX;
@@ -65,14 +65,12 @@ pub struct SnapshotUse {
 /// Runs the snapshot schedule and frees deleted snapshots.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct SnapshotKeeper {
-    consensus: Consensus,
-    metadata: Arc<MetadataStore>,
+    context: Arc<Context>,
     write_path: Arc<WritePath>,
     space: Arc<SpaceMonitor>,
     /// Whether a cluster without a schedule gets the default one.
     begins_schedule: bool,
     sweeper: Arc<Sweeper>,
-    stamps: Arc<CommandClock>,
     clock: Arc<ClockMonitor>,
     /// The uptime at which snapshots were last read, and last used by a restore.
     read_at: Mutex<HashMap<SnapshotId, Duration>>,
@@ -101,21 +99,20 @@ struct Scan {
 impl SnapshotKeeper {
     /// Creates the component and starts its background tasks.
     pub fn start(
-        tasks: &Arc<Tasks>,
-        (consensus, metadata): (Consensus, Arc<MetadataStore>),
-        (write_path, space): (Arc<WritePath>, Arc<SpaceMonitor>),
-        (sweeper, stamps, clock): (Arc<Sweeper>, Arc<CommandClock>, Arc<ClockMonitor>),
+        context: &Arc<Context>,
+        write_path: &Arc<WritePath>,
+        space: &Arc<SpaceMonitor>,
+        sweeper: &Arc<Sweeper>,
+        clock: &Arc<ClockMonitor>,
         begins_schedule: bool,
     ) -> Arc<SnapshotKeeper> {
         let keeper = Arc::new(SnapshotKeeper {
-            consensus,
-            metadata,
-            write_path,
-            space,
+            context: context.clone(),
+            write_path: write_path.clone(),
+            space: space.clone(),
             begins_schedule,
-            sweeper,
-            stamps,
-            clock,
+            sweeper: sweeper.clone(),
+            clock: clock.clone(),
             read_at: Mutex::default(),
             restored_at: Mutex::default(),
             leads_since: Mutex::default(),
@@ -126,9 +123,15 @@ impl SnapshotKeeper {
             deleting: tokio::sync::Mutex::default(),
             last_scan: tokio::sync::Mutex::default(),
         });
-        tasks.supervise("snapshots-schedule", keeper.clone(), SnapshotKeeper::run_schedule);
-        tasks.supervise("snapshots-freeing", keeper.clone(), SnapshotKeeper::run_freeing);
-        tasks.supervise("snapshots-counting", keeper.clone(), SnapshotKeeper::run_counting);
+        context
+            .tasks
+            .supervise("snapshots-schedule", keeper.clone(), SnapshotKeeper::run_schedule);
+        context
+            .tasks
+            .supervise("snapshots-freeing", keeper.clone(), SnapshotKeeper::run_freeing);
+        context
+            .tasks
+            .supervise("snapshots-counting", keeper.clone(), SnapshotKeeper::run_counting);
         keeper
     }
 
@@ -172,7 +175,11 @@ impl SnapshotKeeper {
     pub fn in_use(&self) -> SnapshotUse {
         let total = self.figures().total();
         SnapshotUse {
-            count: self.metadata.view().map_or(0, |view| view.snapshots().count()),
+            count: self
+                .context
+                .metadata
+                .view()
+                .map_or(0, |view| view.snapshots().count()),
             kept_bytes: total.data_bytes(),
             kept_rows: total.rows,
         }
@@ -204,7 +211,7 @@ impl SnapshotKeeper {
 
     /// Returns the permit to delete automatic snapshots, if they exceed their cap.
     fn over_cap(&self, figures: &SnapshotSpace) -> Option<SnapshotDeletion> {
-        let view = self.metadata.view().ok()?;
+        let view = self.context.metadata.view().ok()?;
         let cap_percent = view.snapshot_settings().cap_percent?.into();
         let automatic = view
             .snapshots()
@@ -217,7 +224,7 @@ impl SnapshotKeeper {
 
     /// Returns the reason if scheduled snapshots are paused.
     pub fn why_paused(&self) -> Option<String> {
-        let view = self.metadata.view().ok()?;
+        let view = self.context.metadata.view().ok()?;
         view.schedule().ok()?.filter(|schedule| schedule.count() > 0)?;
         let reason = match view.snapshots().count() {
             SNAPSHOTS_MAX.. => "the maximum number of snapshots has been reached",
@@ -236,7 +243,11 @@ impl SnapshotKeeper {
 
     /// Returns for how long this node has led, if it does.
     fn led_for(&self) -> Option<Duration> {
-        let term = self.consensus.is_leader().then(|| self.consensus.term())?;
+        let term = self
+            .context
+            .consensus
+            .is_leader()
+            .then(|| self.context.consensus.term())?;
         let (mut since, now) = (self.leads_since.lock(), uptime());
         since.take_if(|(known, _)| *known != term);
         Some(now.saturating_sub(since.get_or_insert((term, now)).1))
@@ -249,10 +260,10 @@ impl SnapshotKeeper {
     fn now(&self) -> anyhow::Result<ClockReading> {
         let mut stopwatch = self.stopwatch.lock();
         // Take the view under the lock, because an outdated record would restart the count.
-        let view = self.metadata.view()?;
+        let view = self.context.metadata.view()?;
         let now = stopwatch.read(
             view.retention().clock,
-            self.stamps.now(),
+            self.context.stamps.now(),
             uptime().as_secs().cast_signed(),
         );
         let mut skew = self.skew.lock();
@@ -272,17 +283,17 @@ impl SnapshotKeeper {
             view.schedule()
                 .is_ok_and(|schedule| schedule.unwrap_or_default().count() == 0)
         };
-        self.metadata.view().is_ok_and(is_off)
+        self.context.metadata.view().is_ok_and(is_off)
     }
 
     /// Whether NTP and the wall clock agree with that date. Peers are no witnesses, because they usually share a time source.
     fn is_date_confirmed(&self) -> bool {
         let jumped_at = self.skew.lock().1;
-        self.clock.confirms_date(jumped_at) && !self.stamps.is_far_ahead_of_wall_clock()
+        self.clock.confirms_date(jumped_at) && !self.context.stamps.is_far_ahead_of_wall_clock()
     }
 
     fn retention(&self) -> anyhow::Result<Retention> {
-        let view = self.metadata.view()?;
+        let view = self.context.metadata.view()?;
         let schedule = view.schedule()?.unwrap_or_default();
         let zone = schedule
             .time_zone
@@ -338,7 +349,7 @@ impl SnapshotKeeper {
     /// Returns figures that account for every deleted snapshot, and are at most `pause_per_scan` times as old as their scan was long.
     async fn count(&self, pause_per_scan: u32) -> anyhow::Result<Arc<SnapshotSpace>> {
         let mut last = self.last_scan.lock().await;
-        let (view, began) = (self.metadata.view()?, Instant::now());
+        let (view, began) = (self.context.metadata.view()?, Instant::now());
         let snapshots_deleted = view.snapshots_deleted();
         let is_recent = |scan: &Scan| {
             scan.snapshots_deleted == snapshots_deleted && scan.ended.elapsed() < scan.took * pause_per_scan
@@ -360,7 +371,7 @@ impl SnapshotKeeper {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let has_history = |view: View| view.snapshots().next().is_some() || view.snapshots_deleted() > 0;
-            if !self.metadata.view().is_ok_and(has_history) {
+            if !self.context.metadata.view().is_ok_and(has_history) {
                 continue;
             }
             let began = Instant::now();
@@ -371,9 +382,9 @@ impl SnapshotKeeper {
             }
             let figures = self.figures();
             let state = (
-                self.metadata.position().index,
+                self.context.metadata.position().index,
                 figures.index(),
-                self.stamps.now().seconds / 60,
+                self.context.stamps.now().seconds / 60,
             );
             if published.replace(state) != Some(state)
                 && let Ok(retention) = self.retention()

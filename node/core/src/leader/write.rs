@@ -38,15 +38,12 @@ use self::chain::{Head, ReplicaError, Replicator};
 use self::holders::Holders;
 use super::leases::Leases;
 use super::support::{Support, support_of};
-use crate::disks::Disks;
-use crate::observe::clock::CommandClock;
 use crate::observe::metrics::Metrics;
-use crate::replication::PeerChunks;
+use crate::replication::Context;
 use crate::replication::peers::STALL_TIME;
-use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::space::SpaceMonitor;
-use quorumfs_consensus::{Consensus, ProposeError};
+use quorumfs_consensus::ProposeError;
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, SessionKey, Token, TokenId, TooFragmented, level};
 
 /// Maximum time to wait for peers to report their chunks, while fewer than a quorum have responded.
@@ -60,16 +57,12 @@ const PUT_ATTEMPTS_MAX: u32 = 16;
 /// The write path of a node.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct WritePath {
+    context: Arc<Context>,
     /// Advances while writes wait for space, and counts as progress of pushes too.
     pub waiting: Activity,
-    consensus: Consensus,
-    content: Arc<Disks>,
     replicator: Arc<Replicator>,
-    peers: Arc<PeerChunks>,
-    placement: Arc<Placement>,
     space: Arc<SpaceMonitor>,
     leases: Arc<Leases>,
-    stamps: Arc<CommandClock>,
     metrics: Arc<Metrics>,
     holders: Mutex<Holders>,
 }
@@ -91,31 +84,19 @@ pub enum PutError {
 impl WritePath {
     /// Creates the write path.
     pub fn new(
-        consensus: Consensus,
-        (content, recovery): (Arc<Disks>, Arc<Recovery>),
-        peers: Arc<PeerChunks>,
-        placement: Arc<Placement>,
-        (space, leases): (Arc<SpaceMonitor>, Arc<Leases>),
-        stamps: Arc<CommandClock>,
-        metrics: Arc<Metrics>,
+        context: &Arc<Context>,
+        recovery: &Arc<Recovery>,
+        space: &Arc<SpaceMonitor>,
+        leases: &Arc<Leases>,
+        metrics: &Arc<Metrics>,
     ) -> Arc<WritePath> {
         Arc::new(WritePath {
-            waiting: peers.push_progress().part(),
-            replicator: Replicator::new(
-                consensus.clone(),
-                recovery,
-                peers.clone(),
-                placement.clone(),
-                metrics.clone(),
-            ),
-            consensus,
-            content,
-            peers,
-            placement,
-            space,
-            leases,
-            stamps,
-            metrics,
+            context: context.clone(),
+            waiting: context.peers.push_progress().part(),
+            replicator: Replicator::new(context, recovery, metrics),
+            space: space.clone(),
+            leases: leases.clone(),
+            metrics: metrics.clone(),
             holders: Mutex::new(Holders::default()),
         })
     }
@@ -139,7 +120,7 @@ impl WritePath {
 
     /// Like [`WritePath::put_chunk`], but leaves it to the disks to decide whether there is space.
     pub(super) async fn put_admitted(&self, chunk: Chunk) -> Result<(), PutError> {
-        let (id, term) = (chunk.id(), self.consensus.term());
+        let (id, term) = (chunk.id(), self.context.consensus.term());
         // The chunk may already be stored, if the client is retrying after a lost response.
         if !self.not_on_quorum(&[id]).is_empty() {
             let holders = self.replicate(chunk, Head::Leader).await?;
@@ -170,20 +151,20 @@ impl WritePath {
         claimed: &[NodeId],
     ) -> Result<bool, PutError> {
         let mut work = self.leases.begin_work(id.session);
-        self.peers.note_foreground_work(length as usize);
+        self.context.peers.note_foreground_work(length as usize);
         if claimed.is_empty() {
             work.has_succeeded = true;
             return Ok(false);
         }
         self.admit(id, length, place).await?;
-        let term = self.consensus.term();
+        let term = self.context.consensus.term();
         let confirm = async |member: Member| {
-            let holds = if member.id == self.consensus.id() {
-                self.content.holds(id)
+            let holds = if member.id == self.context.consensus.id() {
+                self.context.content.holds(id)
             } else {
                 let answer = tokio::time::timeout(
-                    self.peers.patience(VERIFY_TIMEOUT),
-                    self.peers.ask_for_receipt(&member, id, false),
+                    self.context.peers.patience(VERIFY_TIMEOUT),
+                    self.context.peers.ask_for_receipt(&member, id, false),
                 );
                 // After a timeout the client sends the chunk here, and should not wait for the same node again.
                 let answer = answer.await.inspect_err(|_| self.replicator.suspect(member.id));
@@ -191,7 +172,7 @@ impl WritePath {
             };
             holds.then_some(member.id)
         };
-        let mut members = self.consensus.members();
+        let mut members = self.context.consensus.members();
         members.retain(|member| claimed.contains(&member.id));
         let confirmed = futures::future::join_all(members.into_iter().map(confirm)).await;
         self.holders
@@ -211,8 +192,8 @@ impl WritePath {
         {
             return Err(PutError::NoSpace);
         }
-        if !self.consensus.is_leader() {
-            return Err(PutError::NotLeader(self.consensus.leader()));
+        if !self.context.consensus.is_leader() {
+            return Err(PutError::NotLeader(self.context.consensus.leader()));
         }
         self.space.accept(u64::from(length));
         Ok(())
@@ -238,7 +219,7 @@ impl WritePath {
                 reason: format!("the command is out of bounds: {error}"),
             }));
         }
-        let support = support_of(&mutation.command, self.placement.feature_level());
+        let support = support_of(&mutation.command, self.context.placement.feature_level());
         if support == Support::Later {
             return Ok(Refusal::unavailable("not all members are known to run this version yet").into());
         }
@@ -278,7 +259,7 @@ impl WritePath {
                 return Ok(ClientResponse::Refused(Refusal::PutAgain { chunks: unconfirmed }));
             }
             // Only the log knows whether a rename needs space.
-            let spare = (!self.consensus.has_room()).then(|| Box::new(mutation.clone()));
+            let spare = (!self.context.consensus.has_room()).then(|| Box::new(mutation.clone()));
             match self.decide_with(grant, LogBody::Call(mutation), &stored).await {
                 Ok(ApplyResult::TooFragmented(fragmented)) => return Err(fragmented),
                 // Usually a confirmation has only expired. Then no chunk is listed, and the client repeats just the command.
@@ -340,7 +321,7 @@ impl WritePath {
     /// Returns the timestamp that a change would get now, which is at least that of every earlier change. Returns `None` until the
     /// clock has been compared with a majority.
     pub fn time(&self) -> Option<Timestamp> {
-        self.stamps.told()
+        self.context.stamps.told()
     }
 
     /// Opens a session. If `key` is given, it is stored to authenticate the session's client. A session with a mount `token` needs
@@ -354,7 +335,7 @@ impl WritePath {
     ) -> ClientResponse {
         // Limit the length: the description is only informational, and must be stored even on a full disk.
         description.truncate(description.floor_char_boundary(SESSION_DESCRIPTION_BYTES_MAX));
-        let has_keys = self.placement.feature_level() >= level::BOUNDED_WORK;
+        let has_keys = self.context.placement.feature_level() >= level::BOUNDED_WORK;
         let body = match (key, token) {
             (Some(key), Some(token)) => LogBody::OpenScopedSession {
                 session,
@@ -388,7 +369,7 @@ impl WritePath {
     /// Sets the number of replicas of each chunk. The effective number is limited by the number of nodes that store data.
     pub async fn set_replicas(&self, replicas: u8) -> ClientResponse {
         // Below this level the command has no effect.
-        if self.placement.feature_level() < level::AUDITS {
+        if self.context.placement.feature_level() < level::AUDITS {
             return Refusal::unavailable("not all members are known to support chunk placement yet").into();
         }
         self.propose(LogBody::SetReplicas { replicas }).await
@@ -396,7 +377,7 @@ impl WritePath {
 
     /// Creates, replaces or revokes an HTTP API token.
     pub async fn set_token(&self, id: TokenId, token: Option<Token>) -> ClientResponse {
-        if self.placement.feature_level() < level::TOKENS {
+        if self.context.placement.feature_level() < level::TOKENS {
             return Refusal::unavailable("not all members are known to support tokens yet").into();
         }
         self.propose(LogBody::SetToken { id, token }).await
@@ -431,7 +412,7 @@ impl WritePath {
         body: LogBody,
         stored: &[ChunkId],
     ) -> Result<ApplyResult, ProposeError> {
-        let stamp = self.stamps.stamp().await;
+        let stamp = self.context.stamps.stamp().await;
         let inline_bytes = match &body {
             LogBody::Call(mutation) => mutation.command.inline_bytes() as u64,
             _ => 0,
@@ -441,6 +422,7 @@ impl WritePath {
         // The holders may have been replaced while the command waited for admission.
         let still_held = || stored.is_empty() || self.not_on_quorum(stored).is_empty();
         let decided = self
+            .context
             .consensus
             .propose_if(command, grant == Grant::MetadataReserve, still_held)
             .await;
@@ -480,7 +462,7 @@ impl WritePath {
         if stored.is_empty() {
             return Vec::new();
         }
-        let term = self.consensus.term();
+        let term = self.context.consensus.term();
         let unknown = self.not_on_quorum(stored);
         if unknown.is_empty() {
             return unknown;
@@ -489,30 +471,32 @@ impl WritePath {
             chunks = unknown.len(),
             "asking the peers which chunks of another term they hold"
         );
-        let own = self.consensus.id();
+        let own = self.context.consensus.id();
         let mut holders: HashMap<ChunkId, BTreeSet<NodeId>> = HashMap::new();
         for id in &unknown {
-            let here = self.content.holds(*id).then_some(own);
+            let here = self.context.content.holds(*id).then_some(own);
             holders.insert(*id, here.into_iter().collect());
         }
         let others: Vec<Member> = self
+            .context
             .consensus
             .members()
             .into_iter()
             .filter(|member| member.id != own)
             .collect();
         let ask = |member| {
-            self.peers
+            self.context
+                .peers
                 .held(member, &unknown)
                 .map(move |answer| (member, answer))
         };
         let mut answers = FuturesUnordered::from_iter(others.iter().map(ask));
-        let (quorum, mut answered) = (self.placement.quorum(), BTreeSet::from([own]));
+        let (quorum, mut answered) = (self.context.placement.quorum(), BTreeSet::from([own]));
         let is_quorum = |nodes: &BTreeSet<NodeId>| quorum.is_enough(|node| nodes.contains(node));
         while !holders.values().all(is_quorum) {
             // The previous leader may never respond. Resending the chunks is faster than waiting for the full timeout.
             let patience = if is_quorum(&answered) {
-                self.peers.patience(STALL_TIME)
+                self.context.peers.patience(STALL_TIME)
             } else {
                 HELD_TIMEOUT
             };
@@ -537,7 +521,7 @@ impl WritePath {
 
     /// Returns the chunks that are not known to be on a quorum.
     fn not_on_quorum(&self, stored: &[ChunkId]) -> Vec<ChunkId> {
-        let (term, quorum) = (self.consensus.term(), self.placement.quorum());
+        let (term, quorum) = (self.context.consensus.term(), self.context.placement.quorum());
         let known = self.holders.lock();
         known.not_on_quorum(stored, term, &quorum, Instant::now())
     }

@@ -30,15 +30,13 @@ use tracing::{debug, info};
 
 use self::departure::Departures;
 use crate::config::MEMBERS_MAX;
-use crate::observe::clock::CommandClock;
 use crate::observe::health::HealthMonitor;
-use crate::replication::placement::Placement;
+use crate::replication::Context;
 use crate::replication::rpc;
 use crate::replication::survey::Surveyor;
-use quorumfs_consensus::{Consensus, FormerVoters, MembershipError, ProposeError};
-use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore};
-use quorumfs_runtime::Tasks;
-use quorumfs_transport::{Peer, Purpose, Transport};
+use quorumfs_consensus::{FormerVoters, MembershipError, ProposeError};
+use quorumfs_metadata::{ApplyResult, LogBody};
+use quorumfs_transport::{Peer, Purpose};
 
 pub use self::removal::{Gone, TheirData};
 
@@ -91,12 +89,8 @@ impl From<MembershipError> for ChangeError {
 /// Adds, promotes and removes members while this node leads.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct MembershipChanges {
-    consensus: Consensus,
-    metadata: Arc<MetadataStore>,
-    placement: Arc<Placement>,
-    transport: Arc<Transport>,
+    context: Arc<Context>,
     health: Arc<HealthMonitor>,
-    stamps: Arc<CommandClock>,
     pub(crate) surveyor: Surveyor,
     /// Serializes changes, so that one change cannot rely on nodes that another removes.
     changing: tokio::sync::Mutex<()>,
@@ -107,27 +101,20 @@ pub struct MembershipChanges {
 }
 
 impl MembershipChanges {
-    /// Creates the component. It does no background work until [`MembershipChanges::start`] is called.
-    pub fn new(
-        consensus: Consensus,
-        metadata: Arc<MetadataStore>,
-        placement: Arc<Placement>,
-        transport: Arc<Transport>,
-        health: Arc<HealthMonitor>,
-        stamps: Arc<CommandClock>,
-    ) -> Arc<MembershipChanges> {
-        Arc::new(MembershipChanges {
-            surveyor: Surveyor::new(consensus.clone(), placement.clone(), transport.clone()),
-            consensus,
-            metadata,
-            placement,
-            transport,
-            health,
-            stamps,
+    /// Starts to promote learners and to carry out removals while this node leads.
+    pub fn start(context: &Arc<Context>, health: &Arc<HealthMonitor>) -> Arc<MembershipChanges> {
+        let changes = Arc::new(MembershipChanges {
+            context: context.clone(),
+            surveyor: Surveyor::new(context),
+            health: health.clone(),
             changing: tokio::sync::Mutex::new(()),
             rejoining: tokio::sync::Mutex::default(),
             departures: Mutex::default(),
-        })
+        });
+        context
+            .tasks
+            .supervise(CHANGES_TASK, changes.clone(), Self::run_promotions);
+        changes
     }
 
     /// Waits for any change of the membership in progress, and keeps others from starting while the result lives.
@@ -143,7 +130,7 @@ impl MembershipChanges {
         if_silent: IfSilent,
     ) -> Result<Vec<Member>, ChangeError> {
         self.must_lead()?;
-        let view = self.metadata.view();
+        let view = self.context.metadata.view();
         let level = view
             .map_err(|fault| ChangeError::Unavailable(fault.to_string()))?
             .feature_level();
@@ -154,11 +141,11 @@ impl MembershipChanges {
             )));
         }
         let _turn = self.changing.lock().await;
-        let members = self.consensus.members();
+        let members = self.context.consensus.members();
         if members.iter().any(|known| known.id == member.id) {
             return Ok(members);
         }
-        let voters = self.consensus.voters();
+        let voters = self.context.consensus.voters();
         for known in &members {
             let same_slot = known.id.slot == member.id.slot;
             if known.addresses.grpc == member.addresses.grpc && !same_slot {
@@ -172,12 +159,12 @@ impl MembershipChanges {
             }
             self.require_gone(known, member, if_silent).await?;
             if !voters.contains(&known.id) {
-                self.consensus.remove_learners([known.id].into()).await?;
+                self.context.consensus.remove_learners([known.id].into()).await?;
             }
         }
         let slots = BTreeSet::from_iter(members.iter().map(|known| known.id.slot));
         let is_new_slot = !slots.contains(&member.id.slot);
-        let (limit, remedy) = if self.placement.enabled_table().is_some() || self.awaits_table() {
+        let (limit, remedy) = if self.context.placement.enabled_table().is_some() || self.awaits_table() {
             (MEMBERS_MAX, "")
         } else {
             (PAUSED_MEMBERS_MAX, ", or run `quorumfs layout enable`")
@@ -192,8 +179,8 @@ impl MembershipChanges {
             self.keep(member.id.slot).await?;
         }
         info!(node = %member.id, address = member.addresses.grpc, "a node joins as a learner");
-        self.consensus.add_learner(member.clone()).await?;
-        Ok(self.consensus.members())
+        self.context.consensus.add_learner(member.clone()).await?;
+        Ok(self.context.consensus.members())
     }
 
     /// Checks that `new` may take the slot of the member `known`.
@@ -214,7 +201,7 @@ impl MembershipChanges {
         // A new node at the member's own address is the same machine, with a new disk or with its old state quarantined.
         if found == Ok(new.id)
             || if_silent == IfSilent::Replace
-            || self.placement.view.silence_of(known.id) >= Some(SLOT_KEPT)
+            || self.context.placement.view.silence_of(known.id) >= Some(SLOT_KEPT)
         {
             return Ok(());
         }
@@ -235,10 +222,10 @@ impl MembershipChanges {
         self.cancel_removal(&[found.id.slot].into()).await?;
         let invitation = wire::InviteRequest {
             node: Some(found.clone().into()),
-            cluster_id: bytes::Bytes::copy_from_slice(&self.consensus.cluster().0),
+            cluster_id: bytes::Bytes::copy_from_slice(&self.context.consensus.cluster().0),
             members: members.into_iter().map(Into::into).collect(),
         };
-        let peer = self.transport.peer_at(address, Purpose::Control);
+        let peer = self.context.transport.peer_at(address, Purpose::Control);
         rpc::call(peer, HELLO_TIMEOUT, |mut peer| async move {
             peer.invite(invitation).await
         })
@@ -247,19 +234,14 @@ impl MembershipChanges {
         Ok(found)
     }
 
-    /// Starts the task that promotes learners and carries out removals while this node leads.
-    pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
-        tasks.supervise(CHANGES_TASK, self.clone(), Self::run_promotions);
-    }
-
     async fn run_promotions(self: Arc<Self>) {
         let mut told = String::new();
         loop {
             tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
-            if !self.consensus.claims_to_lead() {
+            if !self.context.consensus.claims_to_lead() {
                 *self.departures.lock() = Departures::default();
             }
-            if !self.consensus.is_leader() {
+            if !self.context.consensus.is_leader() {
                 continue;
             }
             match self.promote().await {
@@ -277,28 +259,28 @@ impl MembershipChanges {
     }
 
     async fn promote(&self) -> Result<(), ChangeError> {
-        if self.consensus.voter_sets().are_changing() {
+        if self.context.consensus.voter_sets().are_changing() {
             // Finish an interrupted change. The lock waits for any change that this leader has in progress.
             let _turn = self.changing.lock().await;
             let former = match self.latest_table().await? {
                 Some(_) => FormerVoters::Stay,
                 None => FormerVoters::Leave,
             };
-            self.consensus.finish_change(former).await?;
+            self.context.consensus.finish_change(former).await?;
         }
-        if let Some(table) = self.metadata.layout() {
+        if let Some(table) = self.context.metadata.layout() {
             return self.follow_table(&table).await;
         }
-        let present = LayoutTable::paused(self.placement.hashed_group());
+        let present = LayoutTable::paused(self.context.placement.hashed_group());
         self.adjust_voters(&present, &BTreeSet::new()).await
     }
 
     /// Returns the layout table, including all changes that earlier leaders have committed.
     pub(crate) async fn latest_table(&self) -> Result<Option<Arc<LayoutTable>>, ChangeError> {
-        let confirmed = self.consensus.barrier().await;
+        let confirmed = self.context.consensus.barrier().await;
         self.must_lead()?;
         confirmed.map_err(|error| ChangeError::Unavailable(error.to_string()))?;
-        Ok(self.metadata.layout())
+        Ok(self.context.metadata.layout())
     }
 
     /// Logs a change of the table whose epoch is `based_on`. Returns false if another change came first.
@@ -307,11 +289,11 @@ impl MembershipChanges {
         based_on: u64,
         change: LayoutChange,
     ) -> Result<bool, ChangeError> {
-        let command = LogCommand {
-            stamp: self.stamps.stamp().await,
-            body: LogBody::ChangeLayout { based_on, change },
-        };
-        match self.consensus.propose(command).await {
+        match self
+            .context
+            .propose(LogBody::ChangeLayout { based_on, change })
+            .await
+        {
             Ok(ApplyResult::Outcome(Err(FsError::Stale))) => Ok(false),
             Ok(ApplyResult::Outcome(Err(error))) => Err(ChangeError::Refused(format!(
                 "the layout table cannot be changed: {error}"
@@ -334,26 +316,26 @@ impl MembershipChanges {
                 .into_iter()
                 .filter_map(|view| view.report?.profile)
         };
-        self.placement.enabled_table().is_none() && profiles().any(|profile| profile.begins_table)
+        self.context.placement.enabled_table().is_none() && profiles().any(|profile| profile.begins_table)
     }
 
     /// Whether the member in `slot` is a witness.
     pub fn is_witness(&self, slot: u16) -> bool {
-        let table = self.metadata.layout();
+        let table = self.context.metadata.layout();
         table.is_some_and(|table| table.members.get(&slot).is_some_and(|record| record.is_witness()))
     }
 
     pub(crate) fn must_lead(&self) -> Result<(), ChangeError> {
-        if self.consensus.is_leader() {
+        if self.context.consensus.is_leader() {
             Ok(())
         } else {
-            Err(ChangeError::NotLeader(self.consensus.leader()))
+            Err(ChangeError::NotLeader(self.context.consensus.leader()))
         }
     }
 
     /// Returns the identity and the supported feature level of the node at `address`.
     async fn identify(&self, address: &str) -> Result<(Member, u32), String> {
-        let peer = self.transport.peer_at(address, Purpose::Control);
+        let peer = self.context.transport.peer_at(address, Purpose::Control);
         let hello = rpc::call(peer, HELLO_TIMEOUT, |mut peer| async move {
             peer.hello(wire::HelloRequest::default()).await
         })
@@ -365,7 +347,8 @@ impl MembershipChanges {
 
     /// Returns a connection to `member`.
     pub fn peer_of(&self, member: &Member, purpose: Purpose) -> Result<Peer, String> {
-        self.transport
+        self.context
+            .transport
             .member(member, purpose)
             .map_err(|error| error.to_string())
     }

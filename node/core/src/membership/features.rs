@@ -11,6 +11,7 @@ use std::time::Duration;
 use tracing::{info, warn};
 
 use crate::observe::clock::CommandClock;
+use crate::replication::Context;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::Consensus;
 use quorumfs_metadata::{ClusterKey, LogBody, LogCommand, MetadataStore, level};
@@ -21,19 +22,20 @@ const POLL_INTERVAL_MS: u64 = 1_000;
 const FIRST_POLL_INTERVAL_MS: u64 = 50;
 
 /// Raises the level when possible; never returns.
-pub async fn run(
-    consensus: Consensus,
-    metadata: Arc<MetadataStore>,
-    space: Arc<SpaceMonitor>,
-    stamps: Arc<CommandClock>,
-) {
+pub async fn run((context, space): (Arc<Context>, Arc<SpaceMonitor>)) {
+    let Context {
+        consensus,
+        metadata,
+        stamps,
+        ..
+    } = &*context;
     let mut pause_ms = FIRST_POLL_INTERVAL_MS;
     loop {
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         if !consensus.is_leader() {
             continue;
         }
-        create_cluster_key(&consensus, &metadata, &stamps).await;
+        create_cluster_key(consensus, metadata, stamps).await;
         let now = match metadata.view() {
             Ok(view) => view.feature_level(),
             Err(error) => {
@@ -58,7 +60,7 @@ pub async fn run(
             Ok(_) => info!(level, "the feature level was raised: all members support it"),
             Err(error) => warn!(%error, level, "cannot raise the feature level; will retry"),
         }
-        create_cluster_key(&consensus, &metadata, &stamps).await;
+        create_cluster_key(consensus, metadata, stamps).await;
     }
 }
 

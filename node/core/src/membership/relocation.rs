@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::replication::Context;
 use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, Member, NodeId};
 use tracing::{info, warn};
 
-use quorumfs_consensus::Consensus;
 use quorumfs_transport::{MemberAddress, Transport};
 
 /// Maximum number of unverified addresses: one per member, with a margin for wrong ones.
@@ -23,11 +23,10 @@ const CLAIMS_MAX: usize = crate::config::MEMBERS_MAX;
 
 /// The current addresses of the members.
 pub struct Relocations {
+    context: Arc<Context>,
     own: Member,
     /// The addresses from `--members`; `None` with `--join`.
     configured: Option<Vec<String>>,
-    consensus: Consensus,
-    transport: Arc<Transport>,
     /// New addresses that members have claimed and that are not verified yet.
     claims: Mutex<BTreeSet<String>>,
     /// Members that were found at an address other than the recorded one.
@@ -38,17 +37,11 @@ pub struct Relocations {
 
 impl Relocations {
     /// Creates the tracker. `own` has this node's configured addresses, and `configured` is the `--members` list, if there is one.
-    pub fn new(
-        own: &Member,
-        configured: Option<Vec<String>>,
-        consensus: &Consensus,
-        transport: &Arc<Transport>,
-    ) -> Arc<Relocations> {
+    pub fn new(context: &Arc<Context>, own: &Member, configured: Option<Vec<String>>) -> Arc<Relocations> {
         Arc::new(Relocations {
+            context: context.clone(),
             own: own.clone(),
             configured,
-            consensus: consensus.clone(),
-            transport: transport.clone(),
             claims: Mutex::default(),
             moved: Mutex::default(),
             is_removed: AtomicBool::new(false),
@@ -71,12 +64,12 @@ impl Relocations {
 
     /// Returns the connections of this node.
     pub fn transport(&self) -> &Transport {
-        &self.transport
+        &self.context.transport
     }
 
     /// Queues a member's claimed address for verification, if it differs from the recorded one.
     pub fn claim(&self, claimed: &Member) {
-        let members = self.consensus.members();
+        let members = self.context.consensus.members();
         let is_new = members
             .iter()
             .any(|known| known.id == claimed.id && known.addresses != claimed.addresses);
@@ -89,8 +82,8 @@ impl Relocations {
     /// Describes how this node's settings differ from the cluster's membership, and how to fix them. The difference is harmless as
     /// long as one configured address is correct.
     pub fn outdated_settings(&self) -> Option<String> {
-        let (configured, voters) = (self.configured.as_ref()?, self.consensus.voters());
-        let mut recorded = self.consensus.members();
+        let (configured, voters) = (self.configured.as_ref()?, self.context.consensus.voters());
+        let mut recorded = self.context.consensus.members();
         let has_voter = |slot| voters.iter().any(|voter| voter.slot == slot);
         recorded.retain(|member| voters.contains(&member.id) || !has_voter(member.id.slot));
         if !recorded.iter().any(|member| member.id == self.own.id) {
@@ -105,20 +98,20 @@ impl Relocations {
 
     /// Whether this node leads or follows, and no member is known or claims to be at a new address.
     pub(super) fn is_settled(&self) -> bool {
-        self.consensus.why_not_participating().is_none()
+        self.context.consensus.why_not_participating().is_none()
             && self.claims.lock().is_empty()
             && self.moved.lock().is_empty()
     }
 
     /// Returns the members as this node knows them.
     pub fn members(&self) -> Vec<Member> {
-        self.consensus.members()
+        self.context.consensus.members()
     }
 
     /// Returns the recorded addresses of the members, and takes the addresses queued by [`Relocations::claim`] since the last call.
     pub fn addresses_to_ask(&self) -> BTreeSet<String> {
         let mut addresses = std::mem::take(&mut *self.claims.lock());
-        let members = self.consensus.members();
+        let members = self.context.consensus.members();
         addresses.extend(members.into_iter().map(|member| member.addresses.grpc));
         addresses
     }
@@ -127,14 +120,14 @@ impl Relocations {
     /// nodes have the same identity.
     pub async fn settle(&self, mut found: Vec<Member>) -> Option<String> {
         found.push(self.own.clone());
-        let recorded = self.consensus.members();
+        let recorded = self.context.consensus.members();
         let moved = {
             let mut moved = self.moved.lock();
             note(&mut moved, &recorded, &found);
             moved.clone()
         };
         self.direct_requests(&moved);
-        if !moved.is_empty() && self.consensus.is_leader() {
+        if !moved.is_empty() && self.context.consensus.is_leader() {
             self.record(&moved).await;
             self.direct_requests(&moved);
         }
@@ -142,13 +135,13 @@ impl Relocations {
     }
 
     fn direct_requests(&self, moved: &BTreeMap<NodeId, Addresses>) {
-        let members = self.consensus.members().into_iter();
+        let members = self.context.consensus.members().into_iter();
         let places = members.map(|member| {
             let recorded = member.addresses.grpc;
             let found = moved.get(&member.id).map_or(&recorded, |now| &now.grpc).clone();
             (member.id, MemberAddress { recorded, found })
         });
-        self.transport.set_places(places.collect());
+        self.context.transport.set_places(places.collect());
     }
 
     async fn record(&self, moved: &BTreeMap<NodeId, Addresses>) {
@@ -156,7 +149,7 @@ impl Relocations {
             id: *id,
             addresses: addresses.clone(),
         });
-        match self.consensus.set_addresses(members.collect()).await {
+        match self.context.consensus.set_addresses(members.collect()).await {
             Ok(()) => {
                 for (node, Addresses { grpc, http }) in moved {
                     info!(%node, grpc, http, "the cluster has recorded a node's new addresses");

@@ -4,7 +4,6 @@
 //! only reported, in [`ClockMonitor::report`] and in the log. The node never sets the system clock; that is left to the host, for
 //! example to chrony.
 
-mod command_clock;
 mod filter;
 mod ntp;
 
@@ -18,8 +17,8 @@ use tracing::{info, warn};
 use self::filter::ClockFilter;
 use self::ntp::NtpServers;
 
-pub use self::command_clock::{CommandClock, uptime};
 pub use self::filter::ClockState;
+pub use crate::command_clock::{CommandClock, uptime};
 
 use crate::wall_clock::unix_ms_ago;
 

@@ -37,13 +37,11 @@ use self::encoding::{VIEWS_MAX, node_from_wire, view_from_wire, view_to_wire};
 use self::members::{Committed, Confirmation};
 use self::merged::{AgedView, Belief, Merged, View};
 use self::peer_health::{Change, HealthState, PeerHealth};
-use crate::observe::clock::{ClockMonitor, CommandClock};
-use crate::replication::placement::Placement;
+use crate::observe::clock::ClockMonitor;
+use crate::replication::Context;
 use crate::replication::rpc;
 use crate::replication::space::SpaceMonitor;
-use quorumfs_consensus::Consensus;
-use quorumfs_runtime::Tasks;
-use quorumfs_transport::{Purpose, Transport};
+use quorumfs_transport::Purpose;
 
 pub use self::disks::DiskSummary;
 pub use self::members::{NodeSummary, NodeView};
@@ -64,14 +62,11 @@ const FRESH_ROUNDS: u32 = 3;
 /// Polls the members of the cluster and keeps the results.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct HealthMonitor {
+    context: Arc<Context>,
     own: NodeId,
     interval: Duration,
-    consensus: Consensus,
-    transport: Arc<Transport>,
     clock: Arc<ClockMonitor>,
-    stamps: Arc<CommandClock>,
     pub(crate) space: Arc<SpaceMonitor>,
-    placement: Arc<Placement>,
     // One entry per member, including this node. The lock is never held across an await.
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     confirmation: Mutex<Option<Confirmation>>,
@@ -116,23 +111,17 @@ enum Round {
 impl HealthMonitor {
     /// Creates a monitor that probes every `interval`, once it [starts](HealthMonitor::start).
     pub fn new(
+        context: &Arc<Context>,
         interval: Duration,
-        consensus: Consensus,
-        transport: Arc<Transport>,
-        clock: Arc<ClockMonitor>,
-        stamps: Arc<CommandClock>,
-        space: Arc<SpaceMonitor>,
-        placement: Arc<Placement>,
+        clock: &Arc<ClockMonitor>,
+        space: &Arc<SpaceMonitor>,
     ) -> Arc<HealthMonitor> {
         Arc::new(HealthMonitor {
-            own: consensus.id(),
+            context: context.clone(),
+            own: context.consensus.id(),
             interval,
-            consensus,
-            transport,
-            clock,
-            stamps,
-            space,
-            placement,
+            clock: clock.clone(),
+            space: space.clone(),
             peers: Mutex::default(),
             confirmation: Mutex::default(),
             committed: Mutex::default(),
@@ -142,7 +131,8 @@ impl HealthMonitor {
     }
 
     /// Starts polling. The monitor also polls its own node, which must be ready to respond.
-    pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
+    pub fn start(self: &Arc<Self>) {
+        let tasks = &self.context.tasks;
         tasks.supervise_until_done(
             "health-clocks",
             self.clone(),
@@ -156,7 +146,7 @@ impl HealthMonitor {
         let first = [Round::Probe, Round::Status, Round::Bulk].map(|round| self.poll(round, Duration::ZERO));
         let mut pending = FuturesUnordered::from_iter(first);
         while let Some((round, pause)) = pending.next().await {
-            let members = self.consensus.members();
+            let members = self.context.consensus.members();
             self.peers
                 .lock()
                 .retain(|id, _| members.iter().any(|member| member.id == *id));
@@ -212,15 +202,15 @@ impl HealthMonitor {
     }
 
     fn others(&self) -> Vec<Member> {
-        let members = self.consensus.members().into_iter();
+        let members = self.context.consensus.members().into_iter();
         members.filter(|member| member.id != self.own).collect()
     }
 
     /// Fetches the peers' clocks immediately if this node becomes leader before its probes have reached a majority, because commands
     /// wait for the first clock comparison. These extra probes do not affect the peers' health states.
     async fn compare_clocks_before_stamping(self: Arc<Self>) {
-        while !self.stamps.is_compared() {
-            if self.consensus.is_leader() {
+        while !self.context.stamps.is_compared() {
+            if self.context.consensus.is_leader() {
                 let asked = self.others().into_iter().map(|member| {
                     let monitor = self.clone();
                     async move {
@@ -257,7 +247,7 @@ impl HealthMonitor {
     async fn probe_and_record(&self, member: Member) {
         let outcome = self.ask_for_clock(&member).await;
         let now = Instant::now();
-        self.placement.view.update(member.id, |known| {
+        self.context.placement.view.update(member.id, |known| {
             known.silent_since = outcome.is_err().then(|| known.silent_since.unwrap_or(now))
         });
         let change = {
@@ -287,7 +277,7 @@ impl HealthMonitor {
 
     /// Sends one probe.
     async fn probe(&self, member: &Member, leadership: Leadership) -> Result<wire::ProbeResponse, String> {
-        let peer = self.transport.peer(member, Purpose::Raft);
+        let peer = self.context.transport.peer(member, Purpose::Raft);
         let request = wire::ProbeRequest {
             from: Some(self.own.into()),
             views: self.views_for(Some(member.id), Message::Probe),
@@ -332,10 +322,10 @@ impl HealthMonitor {
 
     /// Checks within 2 s that the leader (this node or another) is reachable and that a quorum confirms its leadership.
     async fn request_confirmation(&self) -> Result<(), String> {
-        if self.consensus.is_leader() {
+        if self.context.consensus.is_leader() {
             return self.confirm_leadership().await;
         }
-        let leader = self.consensus.leader().ok_or("no leader is known")?;
+        let leader = self.context.consensus.leader().ok_or("no leader is known")?;
         let slot = leader.id.slot;
         match self.probe(&leader, Leadership::Confirm).await {
             Err(reason) => Err(format!("the leader, node {slot}, is unreachable: {reason}")),
@@ -346,7 +336,7 @@ impl HealthMonitor {
 
     async fn confirm_leadership(&self) -> Result<(), String> {
         let timeout = Duration::from_millis(CONFIRM_TIMEOUT_MS);
-        match tokio::time::timeout(timeout, self.consensus.barrier()).await {
+        match tokio::time::timeout(timeout, self.context.consensus.barrier()).await {
             Err(_) => Err(format!(
                 "no quorum confirmed the leader within {CONFIRM_TIMEOUT_MS} ms"
             )),
@@ -485,12 +475,12 @@ impl HealthMonitor {
         let (wall, now) = (SystemTime::now(), Instant::now());
         let clocks = self.clocks_of_others(now);
         // Commands wait for this comparison, so it must not need more nodes than they do.
-        let voters = self.consensus.voter_sets();
+        let voters = self.context.consensus.voter_sets();
         let is_majority = voters.iter().next().is_some()
             && voters.is_quorum(|voter| *voter == self.own || clocks.contains_key(voter));
         let others: Vec<SystemTime> = clocks.into_values().collect();
-        if self.stamps.compare(wall, now, others) {
-            match self.stamps.ahead() {
+        if self.context.stamps.compare(wall, now, others) {
+            match self.context.stamps.ahead() {
                 Some(ahead) => warn!(
                     ahead_ms = ahead.as_millis() as u64,
                     "the clock of this node is ahead of its peers' clocks, and is not used for timestamps"
@@ -501,9 +491,9 @@ impl HealthMonitor {
             }
         }
         if is_majority {
-            self.stamps.note_compared();
+            self.context.stamps.note_compared();
         }
-        self.stamps.is_compared()
+        self.context.stamps.is_compared()
     }
 }
 

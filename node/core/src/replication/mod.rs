@@ -5,6 +5,7 @@
 //! [`messages`] converts chunks to and from messages. [`recovery`] fetches the chunks that this node lacks. [`survey`] asks
 //! the members whether they have their groups. [`view`] records what is known of each member.
 
+mod context;
 pub mod lost;
 pub mod messages;
 pub mod names;
@@ -19,4 +20,5 @@ pub mod survey;
 mod tests;
 pub mod view;
 
+pub use context::Context;
 pub use peers::{FetchError, HeldError, PeerChunks, PushError, Receipt, ReplicaCheck};

@@ -18,6 +18,7 @@ use quorumfs_planner::quorum::ContentQuorum;
 pub use quorumfs_proto::layout::Layout;
 use quorumfs_proto::layout::{GROUP_COUNT, Group, GroupId, LayoutTable, Slot};
 use quorumfs_proto::{ChunkId, Member, NodeId};
+use quorumfs_runtime::Tasks;
 use tokio::sync::watch;
 use tracing::error;
 
@@ -150,11 +151,15 @@ pub struct Placement {
 
 impl Placement {
     /// Creates the placement from the current metadata.
-    pub fn new(consensus: Consensus, metadata: Arc<MetadataStore>) -> Arc<Placement> {
+    pub(super) fn start(
+        tasks: &Arc<Tasks>,
+        consensus: Consensus,
+        metadata: Arc<MetadataStore>,
+    ) -> Arc<Placement> {
         let (position, replicas, table) = metadata.position_and_replicas();
         let own = consensus.id();
         let snapshot = Arc::new(applied(&position, replicas, table));
-        Arc::new(Placement {
+        let placement = Arc::new(Placement {
             own,
             metadata,
             consensus,
@@ -168,7 +173,9 @@ impl Placement {
             held_lock: Mutex::new(()),
             next_voters: Mutex::default(),
             view: MemberView::default(),
-        })
+        });
+        tasks.supervise("placement", placement.clone(), Self::run);
+        placement
     }
 
     /// Returns the current placement.

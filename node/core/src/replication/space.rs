@@ -25,19 +25,18 @@ use quorumfs_proto::{Member, NodeId};
 use quorumfs_wire as wire;
 use tracing::{info, warn};
 
-use super::placement::{Placement, PlacementSnapshot};
+use super::context::Context;
+use super::placement::PlacementSnapshot;
 use super::recovery::Recovery;
-use crate::disks::{DiskState, Disks};
+use crate::disks::DiskState;
 use quorumfs_blocks::disk::DiskSpace;
 use quorumfs_blocks::disk::reserve::Reserve;
-use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentOptions;
-use quorumfs_metadata::MetadataStore;
 use quorumfs_planner::reports::{NodeSpace, QuorumSpace, Reports};
 use quorumfs_planner::space::SpaceView;
 use quorumfs_planner::spread::Spread;
 use quorumfs_planner::thresholds::{AMPLE_BYTES, FULL_BYTES, RESUME_BYTES};
-use quorumfs_transport::{Peer, Purpose, Transport};
+use quorumfs_transport::{Peer, Purpose};
 
 pub use self::demand::{Demand, Outlook, Waiter};
 pub use self::figures::ClusterSpace;
@@ -67,15 +66,11 @@ struct LeaderReport {
 /// Tracks the free space of this node and the cluster.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct SpaceMonitor {
+    context: Arc<Context>,
     /// The writes that wait for space.
     pub demand: Demand,
     /// Bytes that only unprotected snapshots retain.
     reclaimable_bytes: AtomicU64,
-    consensus: Consensus,
-    content: Arc<Disks>,
-    placement: Arc<Placement>,
-    metadata: Arc<MetadataStore>,
-    transport: Arc<Transport>,
     recovery: Arc<Recovery>,
     own: Mutex<NodeSpace>,
     /// Bytes of data that this node has accepted as leader since its start.
@@ -93,15 +88,8 @@ pub struct SpaceMonitor {
 }
 
 impl SpaceMonitor {
-    /// Creates the monitor and checks the disk of this node once.
-    pub fn new(
-        consensus: Consensus,
-        content: Arc<Disks>,
-        placement: Arc<Placement>,
-        metadata: Arc<MetadataStore>,
-        transport: Arc<Transport>,
-        recovery: Arc<Recovery>,
-    ) -> Arc<SpaceMonitor> {
+    /// Measures this node's disks, and starts to follow the space of all members.
+    pub fn start(context: &Arc<Context>, recovery: &Arc<Recovery>) -> Arc<SpaceMonitor> {
         let own = Mutex::new(NodeSpace {
             has_content_space: true,
             has_log_space: true,
@@ -109,14 +97,10 @@ impl SpaceMonitor {
             ..NodeSpace::default()
         });
         let monitor = SpaceMonitor {
+            context: context.clone(),
             demand: Demand::default(),
             reclaimable_bytes: AtomicU64::new(0),
-            consensus,
-            content,
-            placement,
-            metadata,
-            transport,
-            recovery,
+            recovery: recovery.clone(),
             accepted_bytes: AtomicU64::new(0),
             own,
             evaluation: Mutex::new(None),
@@ -126,7 +110,9 @@ impl SpaceMonitor {
             asked: tokio::sync::Notify::new(),
         };
         monitor.check_own_disk();
-        Arc::new(monitor)
+        let monitor = Arc::new(monitor);
+        context.tasks.supervise("space", monitor.clone(), Self::run);
+        monitor
     }
 
     /// Checks periodically; never returns.
@@ -134,7 +120,7 @@ impl SpaceMonitor {
         let mut before = None;
         loop {
             self.check_own_disk();
-            let now = (self.metadata.position().index, self.own());
+            let now = (self.context.metadata.position().index, self.own());
             let is_idle = before.replace(now) == Some(now)
                 && self
                     .view()
@@ -145,7 +131,7 @@ impl SpaceMonitor {
             } else {
                 Duration::ZERO
             };
-            if self.consensus.is_leader() {
+            if self.context.consensus.is_leader() {
                 self.leading_since.lock().get_or_insert_with(Instant::now);
                 self.ask_peers(age_max, CHECK_INTERVAL).await;
                 self.transfer_leadership_if_full().await;
@@ -164,7 +150,7 @@ impl SpaceMonitor {
     /// Records a peer's request for the free space. A follower sends such a request when its own space has changed, so an idle
     /// leader polls its peers in turn.
     pub fn note_asked(&self) {
-        if self.consensus.is_leader() {
+        if self.context.consensus.is_leader() {
             self.asked.notify_one();
         }
     }
@@ -177,12 +163,13 @@ impl SpaceMonitor {
     /// Returns how much file data this node's disks could hold if they were empty.
     pub fn own_usable_bytes(&self) -> u64 {
         let active = self
+            .context
             .content
             .list()
             .into_iter()
             .filter(|disk| disk.state == DiskState::Active);
         let reserve_bytes: u64 = active.map(|disk| reserve_of(disk.capacity_bytes)).sum();
-        let kept_bytes = reserve_bytes + self.consensus.empty_log_bytes();
+        let kept_bytes = reserve_bytes + self.context.consensus.empty_log_bytes();
         self.own()
             .capacity_bytes
             .saturating_sub(kept_bytes)
@@ -191,10 +178,10 @@ impl SpaceMonitor {
 
     /// Records that the disk of `node` refused a write: it counts as full until the next report.
     pub fn note_disk_full(&self, node: NodeId) {
-        if node == self.consensus.id() {
+        if node == self.context.consensus.id() {
             self.own.lock().has_content_space = false;
         } else {
-            self.placement.view.update(node, |known| {
+            self.context.placement.view.update(node, |known| {
                 if let Some((_, space)) = &mut known.space {
                     space.has_content_space = false;
                 }
@@ -265,11 +252,17 @@ impl SpaceMonitor {
     /// Returns the bytes of file data that `fallocate` has reserved.
     fn reserved_bytes(&self) -> u64 {
         // The error can be ignored, because corrupt metadata stops the node.
-        self.metadata.view().map_or(0, |view| view.reserved_bytes())
+        self.context
+            .metadata
+            .view()
+            .map_or(0, |view| view.reserved_bytes())
     }
 
     fn sessions(&self) -> u64 {
-        self.metadata.view().map_or(0, |view| view.living_count() as u64)
+        self.context
+            .metadata
+            .view()
+            .map_or(0, |view| view.living_count() as u64)
     }
 
     fn accepted_bytes(&self) -> u64 {
@@ -282,10 +275,10 @@ impl SpaceMonitor {
     }
 
     fn decide(&self, as_leader: impl FnOnce(&Reports) -> QuorumSpace) -> QuorumSpace {
-        if self.consensus.is_leader() {
+        if self.context.consensus.is_leader() {
             return as_leader(&self.view().present);
         }
-        let leader = self.consensus.leader().map(|member| member.id);
+        let leader = self.context.consensus.leader().map(|member| member.id);
         match &*self.leader_report.lock() {
             Some(report) if report.is_full && Some(report.leader) == leader && is_fresh(report.at) => {
                 QuorumSpace::Full
@@ -296,7 +289,7 @@ impl SpaceMonitor {
 
     /// Evaluates the reports, including this node's.
     fn view(&self) -> Arc<SpaceView> {
-        let is_leader = self.consensus.is_leader();
+        let is_leader = self.context.consensus.is_leader();
         let is_new_leader = is_leader && self.leading_since.lock().is_none_or(is_fresh);
         let mut evaluation = self.evaluation.lock();
         // A new leader must not decide on what it concluded as a follower.
@@ -306,11 +299,11 @@ impl SpaceMonitor {
         {
             return Arc::clone(reports);
         }
-        let quorum = self.placement.quorum();
-        let mut nodes = BTreeMap::from([(self.consensus.id(), self.own())]);
-        let mut last_known = BTreeMap::from([(self.consensus.id().slot, self.own())]);
-        let placement = self.placement.snapshot();
-        for (id, known) in self.placement.view.of(&quorum.members) {
+        let quorum = self.context.placement.quorum();
+        let mut nodes = BTreeMap::from([(self.context.consensus.id(), self.own())]);
+        let mut last_known = BTreeMap::from([(self.context.consensus.id().slot, self.own())]);
+        let placement = self.context.placement.snapshot();
+        for (id, known) in self.context.placement.view.of(&quorum.members) {
             let Some((at, space)) = known.space.filter(|_| !placement.is_replaced(id)) else {
                 continue;
             };
@@ -333,7 +326,7 @@ impl SpaceMonitor {
 
     /// Returns the summary of the current layout.
     pub fn spread(&self) -> Arc<Spread> {
-        let snapshot = self.placement.snapshot();
+        let snapshot = self.context.placement.snapshot();
         let mut known = self.spread.lock();
         known.take_if(|(of, _)| !Arc::ptr_eq(of, &snapshot));
         let (_, spread) = known.get_or_insert_with(|| {
@@ -348,7 +341,7 @@ impl SpaceMonitor {
 
     /// Returns the available bytes of each reporting node in ascending order, while followers of older releases may need them.
     pub fn available_bytes_of_all(&self) -> Vec<u64> {
-        if self.placement.feature_level() >= quorumfs_proto::level::LAYOUT {
+        if self.context.placement.feature_level() >= quorumfs_proto::level::LAYOUT {
             return Vec::new();
         }
         let mut all = Vec::from_iter(
@@ -364,7 +357,7 @@ impl SpaceMonitor {
 
     fn check_own_disk(&self) {
         let accepted_before = self.accepted_bytes();
-        let space = match self.content.space() {
+        let space = match self.context.content.space() {
             Ok(space) => space,
             Err(error) => {
                 warn!(%error, "cannot determine the free disk space");
@@ -374,7 +367,7 @@ impl SpaceMonitor {
         let (before, available_bytes) = (self.own(), space.space_bytes);
         let needed = |had_space| if had_space { FULL_BYTES } else { RESUME_BYTES };
         let has_content_space = available_bytes >= needed(before.has_content_space);
-        let disks = self.content.list();
+        let disks = self.context.content.list();
         let home = disks.iter().find(|disk| disk.is_home);
         let home_bytes = home.map_or(available_bytes, |home| home.free_bytes);
         let added_available_bytes = available_bytes.saturating_sub(home_bytes);
@@ -386,10 +379,10 @@ impl SpaceMonitor {
             capacity_bytes: space.capacity_bytes,
             available_bytes,
             added_available_bytes,
-            stored_bytes: self.content.counts().1,
+            stored_bytes: self.context.content.counts().1,
             has_content_space,
-            has_log_space: self.consensus.has_room() && !is_only_home_full,
-            has_metadata_reserve: self.consensus.has_metadata_reserve(),
+            has_log_space: self.context.consensus.has_room() && !is_only_home_full,
+            has_metadata_reserve: self.context.consensus.has_metadata_reserve(),
             has_lost_disk: omits_disk(
                 space.capacity_bytes,
                 disks.iter().map(|disk| (disk.state.name(), disk.capacity_bytes)),
@@ -416,7 +409,7 @@ impl SpaceMonitor {
         if better.is_empty() {
             return;
         }
-        match self.consensus.transfer_to_any(better).await {
+        match self.context.consensus.transfer_to_any(better).await {
             Ok(to) => info!(
                 to = to.slot,
                 "the disk of this node is full; transferring leadership"
@@ -433,12 +426,13 @@ impl SpaceMonitor {
         let began = Instant::now();
         self.ask_peers(Duration::ZERO, 2 * CHECK_INTERVAL).await;
         let mut peers = self
+            .context
             .consensus
             .members()
             .into_iter()
-            .filter(|member| member.id != self.consensus.id());
+            .filter(|member| member.id != self.context.consensus.id());
         peers.try_fold(quorumfs_proto::level::NEWEST, |level, member| {
-            let known = self.placement.view.get(member.id);
+            let known = self.context.placement.view.get(member.id);
             (known.space?.0 >= began).then_some(level.min(known.feature_level))
         })
     }
@@ -446,14 +440,15 @@ impl SpaceMonitor {
     /// Polls the peers that are full or whose reports are at least `age_max` old.
     async fn ask_peers(&self, age_max: Duration, patience: Duration) {
         let has_report = |id| {
-            self.placement
+            self.context
+                .placement
                 .view
                 .get(id)
                 .space
                 .is_some_and(|(at, space)| space.has_space() && at.elapsed() < age_max)
         };
-        let mut members = self.consensus.members();
-        members.retain(|member| member.id != self.consensus.id() && !has_report(member.id));
+        let mut members = self.context.consensus.members();
+        members.retain(|member| member.id != self.context.consensus.id() && !has_report(member.id));
         futures::future::join_all(members.into_iter().map(|member| self.ask(member, patience))).await;
     }
 
@@ -464,13 +459,18 @@ impl SpaceMonitor {
                 .as_ref()
                 .is_some_and(|report| report.leader == id && !report.is_full && report.at.elapsed() < age_max)
         };
-        if let Some(leader) = self.consensus.leader().filter(|leader| !has_report(leader.id)) {
+        if let Some(leader) = self
+            .context
+            .consensus
+            .leader()
+            .filter(|leader| !has_report(leader.id))
+        {
             self.ask(leader, CHECK_INTERVAL).await;
         }
     }
 
     async fn ask(&self, member: Member, patience: Duration) {
-        if let Ok(peer) = self.transport.member(&member, Purpose::Control) {
+        if let Ok(peer) = self.context.transport.member(&member, Purpose::Control) {
             let status = self.poll(member.id, peer, wire::NodeStatusRequest { brief: true });
             // The health monitor reports peers that are down.
             let _ = tokio::time::timeout(patience, status).await;
@@ -488,7 +488,7 @@ impl SpaceMonitor {
         // Polls may overlap, and an older report must not replace a newer one.
         let at = Instant::now();
         let status = peer.node_status(request).await?.into_inner();
-        if node == self.consensus.id() {
+        if node == self.context.consensus.id() {
             return Ok(status);
         }
         let disks = status
@@ -506,13 +506,18 @@ impl SpaceMonitor {
             has_metadata_reserve: status.has_metadata_reserve,
             has_lost_disk: omits_disk(status.capacity_bytes, disks),
         };
-        self.placement.view.update(node, |known| {
+        self.context.placement.view.update(node, |known| {
             if known.space.is_none_or(|(other, _)| other <= at) {
                 (known.space, known.feature_level) = (Some((at, space)), status.feature_level);
             }
         });
         *self.evaluation.lock() = None;
-        if self.consensus.leader().is_some_and(|leader| leader.id == node) {
+        if self
+            .context
+            .consensus
+            .leader()
+            .is_some_and(|leader| leader.id == node)
+        {
             let mut report = self.leader_report.lock();
             report.take_if(|known| known.at <= at);
             report.get_or_insert(LeaderReport {

@@ -10,14 +10,13 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use quorumfs_consensus::Consensus;
 use quorumfs_planner::quorum::{counts, is_group_durable};
 use quorumfs_proto::NodeId;
 use quorumfs_proto::layout::{GroupId, LayoutTable, Slot};
-use quorumfs_transport::{Purpose, Transport};
+use quorumfs_transport::Purpose;
 use quorumfs_wire::ContentCompleteRequest;
 
-use super::placement::Placement;
+use super::context::Context;
 pub use super::recovery::Lack;
 use super::rpc;
 
@@ -70,18 +69,14 @@ pub struct Secured {
 
 /// Makes surveys on the leader.
 pub struct Surveyor {
-    consensus: Consensus,
-    placement: Arc<Placement>,
-    transport: Arc<Transport>,
+    context: Arc<Context>,
 }
 
 impl Surveyor {
     /// Creates a surveyor, which has no state of its own.
-    pub fn new(consensus: Consensus, placement: Arc<Placement>, transport: Arc<Transport>) -> Surveyor {
+    pub fn new(context: &Arc<Context>) -> Surveyor {
         Surveyor {
-            consensus,
-            placement,
-            transport,
+            context: context.clone(),
         }
     }
 
@@ -100,10 +95,14 @@ impl Surveyor {
     pub async fn secure(&self, voters: &BTreeSet<NodeId>) -> Result<Secured, String> {
         let slots = Vec::from_iter(voters.iter().map(|voter| voter.slot));
         // The first check spares the writers a stricter rule and a pause while the second has no chance.
-        let table = self.placement.table().ok_or("the cluster has no layout table")?;
+        let table = self
+            .context
+            .placement
+            .table()
+            .ok_or("the cluster has no layout table")?;
         self.check_groups(&table, &slots).await?;
-        let (voters, term) = (Arc::new(voters.clone()), self.consensus.term());
-        self.placement.require_also(&voters);
+        let (voters, term) = (Arc::new(voters.clone()), self.context.consensus.term());
+        self.context.placement.require_also(&voters);
         let checked = tokio::time::timeout(STRICT_TIMEOUT, self.check_after_commands(&slots)).await;
         let survey = checked.map_err(|_| "the members did not confirm their data in time")??;
         let on_absent_disks = survey
@@ -125,20 +124,26 @@ impl Surveyor {
     pub fn recheck(&self, secured: &Secured) -> Result<(), String> {
         let voters = Vec::from_iter(secured.voters.iter().map(|voter| voter.slot));
         let is_allowed = self
+            .context
             .placement
             .table()
             .is_some_and(|table| has_enough_holders(&table, &voters));
-        if self.consensus.term() != secured.term || !is_allowed {
+        if self.context.consensus.term() != secured.term || !is_allowed {
             return Err("the leader or the layout has just changed".into());
         }
         Ok(())
     }
 
     async fn check_after_commands(&self, voters: &[Slot]) -> Result<Survey, String> {
-        let table = self.placement.table().ok_or("the cluster has no layout table")?;
-        self.consensus.drain_proposals().await;
+        let table = self
+            .context
+            .placement
+            .table()
+            .ok_or("the cluster has no layout table")?;
+        self.context.consensus.drain_proposals().await;
         // The barrier covers the commands of earlier leaders.
-        self.consensus
+        self.context
+            .consensus
             .barrier()
             .await
             .map_err(|error| error.to_string())?;
@@ -179,15 +184,17 @@ impl Surveyor {
     }
 
     async fn ask(&self, slot: Slot, table_epoch: u64) -> Result<Lack, String> {
-        let snapshot = self.placement.snapshot();
+        let snapshot = self.context.placement.snapshot();
         let layout = snapshot.newest().ok_or("the cluster has no members yet")?;
         let node = layout.node_in(slot);
         let member = self
+            .context
             .consensus
             .members()
             .into_iter()
             .find(|member| Some(member.id) == node);
         let peer = self
+            .context
             .transport
             .member(&member.ok_or("it is not a member")?, Purpose::Control);
         let request = ContentCompleteRequest {
@@ -197,7 +204,7 @@ impl Surveyor {
                 .filter(|_| table_epoch == 0)
                 .map(|node| (*node).into())
                 .collect(),
-            through_index: self.placement.applied_index(),
+            through_index: self.context.placement.applied_index(),
             table_epoch,
         };
         let answer = rpc::call(peer, CHECK_TIMEOUT, |mut peer| async move {

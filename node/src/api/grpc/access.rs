@@ -75,6 +75,7 @@ pub(super) fn admit<T>(
 
 fn view_of(parts: &Components) -> Result<View, Status> {
     parts
+        .context
         .metadata
         .view()
         .map_err(|_| Status::unavailable("this node cannot read its metadata"))
@@ -110,7 +111,7 @@ impl Confinement {
             return Err(mount_token::Refuser::attach(
                 status,
                 filesystem_id(&view).as_deref().unwrap_or("none"),
-                parts.consensus.members().len(),
+                parts.context.consensus.members().len(),
             ));
         };
         let Some(key) = view.cluster_key().filter(|_| view.is_mount_token_ready(id)) else {
@@ -137,7 +138,7 @@ impl Confinement {
             return Err(Status::unauthenticated(ended("was revoked")));
         }
         if self.token.expires.is_some() && self.token.has_expired(parts.sessions.now()) {
-            let is_certain = parts.consensus.is_leader() && parts.write_path.time().is_some();
+            let is_certain = parts.context.consensus.is_leader() && parts.write_path.time().is_some();
             let message = ended("has expired");
             return Err(if is_certain {
                 Status::unauthenticated(message)
@@ -184,7 +185,7 @@ impl Confinement {
         let RecallScope::Inodes(inodes) = &mut recall.scope else {
             return;
         };
-        let view = parts.metadata.view();
+        let view = parts.context.metadata.view();
         for recalled in inodes.iter_mut().filter(|recalled| !recalled.names.is_empty()) {
             if !view.as_ref().is_ok_and(|view| self.covers(view, recalled.inode)) {
                 recalled.names.clear();

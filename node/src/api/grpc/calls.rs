@@ -178,7 +178,7 @@ pub(super) fn origin_of(node: &Node, session: SessionId) -> Origin {
 }
 
 fn description_of(node: &Node, session: SessionId) -> Option<String> {
-    let view = node.parts()?.metadata.view().ok()?;
+    let view = node.parts()?.context.metadata.view().ok()?;
     // Read errors are ignored here. The code that needs the data reports them.
     Some(view.session(session).ok()??.description)
 }
@@ -195,8 +195,8 @@ async fn execute(
     let Some(parts) = node.parts() else {
         return Err(Refusal::unavailable(node.not_ready()));
     };
-    if !parts.consensus.is_leader() {
-        return Err(Refusal::not_leader(parts.consensus.leader()));
+    if !parts.context.consensus.is_leader() {
+        return Err(Refusal::not_leader(parts.context.consensus.leader()));
     }
     let _waiting = may_wait_for_others(&call)
         .then(|| stream.admit_waiting())
@@ -305,7 +305,7 @@ async fn execute(
                 let reason = String::from("the reply lists more inodes than were queried");
                 return Err(Refusal::Invalid { reason });
             }
-            let view = parts.metadata.view().map_err(Failure::from);
+            let view = parts.context.metadata.view().map_err(Failure::from);
             let held = view
                 .and_then(|view| visible(&view, stream.token(), held))
                 .map_err(|fault| unreadable(&fault))?;
@@ -337,7 +337,7 @@ fn may_wait_for_others(call: &ClientRequest) -> bool {
 async fn check_session(parts: &Components, stream: &CallStream, session: SessionId) -> Result<(), Refusal> {
     let authenticate = || {
         stream
-            .authenticate(&parts.metadata, session)
+            .authenticate(&parts.context.metadata, session)
             .map_err(|fault| unreadable(&fault))?
     };
     match authenticate() {
@@ -362,13 +362,13 @@ fn unreadable(fault: &Failure) -> Refusal {
 /// # Errors
 /// [`Refusal`] if this node cannot be confirmed as leader.
 pub(super) async fn enter_term(node: &Node, parts: &Components) -> Result<(), Refusal> {
-    let term = parts.consensus.term();
+    let term = parts.context.consensus.term();
     if parts.leases.has_entered(term) {
         return Ok(());
     }
     // The barrier ensures that the view includes sessions opened just before the previous leader failed.
     parts.read_path.barrier().await?;
-    let view = parts.metadata.view().map_err(Refusal::unavailable)?;
+    let view = parts.context.metadata.view().map_err(Refusal::unavailable)?;
     let mounts = view
         .living_sessions()
         .filter(|session| !view.only_makes_content(*session) && origin_of(node, *session) == Origin::Mount);
@@ -389,7 +389,7 @@ async fn begin_lease_call(
     request: &wire::CallRequest,
 ) -> Result<Option<LeaseCall>, Refusal> {
     enter_term(node, parts).await?;
-    let lapse_in_ms = if request.lease_term == parts.consensus.term() {
+    let lapse_in_ms = if request.lease_term == parts.context.consensus.term() {
         request.earlier_leases_lapse_in_ms
     } else {
         request.leases_lapse_in_ms
@@ -397,7 +397,11 @@ async fn begin_lease_call(
     parts
         .leases
         .report(session, Duration::from_millis(lapse_in_ms.into()));
-    let begin = || parts.leases.begin_call(session, stream, parts.consensus.term());
+    let begin = || {
+        parts
+            .leases
+            .begin_call(session, stream, parts.context.consensus.term())
+    };
     Ok(request.takes_leases.then(begin))
 }
 
@@ -413,6 +417,7 @@ async fn open_session(
     // Enter the term before the session exists. It has no leases from an earlier leader, so calls should not wait for it.
     enter_term(node, parts).await?;
     let was_known = parts
+        .context
         .metadata
         .view()
         .map_err(Failure::from)
@@ -467,7 +472,7 @@ fn session_state(
     answers_unlinked: bool,
     asked_min: usize,
 ) -> Result<Option<(SessionState, Option<wire::UnlinkedQuestion>)>, Failure> {
-    let view = parts.metadata.view()?;
+    let view = parts.context.metadata.view()?;
     match view.session(session)? {
         Some(record) if record.ended.is_none() => {}
         _ => return Ok(None),

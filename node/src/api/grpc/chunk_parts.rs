@@ -27,12 +27,15 @@ pub(super) async fn get_parts(read_path: &ReadPath, request: &GetChunkRequest) -
             "the request has too many ranges or bytes".to_string(),
         );
     }
-    read_path.peers.note_foreground_work(request.bytes() as usize);
-    let mut parts = read_parts(&read_path.content, &request.parts).await;
+    read_path
+        .context
+        .peers
+        .note_foreground_work(request.bytes() as usize);
+    let mut parts = read_parts(&read_path.context.content, &request.parts).await;
     let has_failed = |(response, part): (&GetChunkResponse, &ChunkPart)| match response.status() {
         ChunkStatus::Corrupt | ChunkStatus::Unavailable => true,
         // The chunk may have moved to another disk meanwhile.
-        ChunkStatus::NotFound => id_of(*part).is_some_and(|id| read_path.content.contains(id)),
+        ChunkStatus::NotFound => id_of(*part).is_some_and(|id| read_path.context.content.contains(id)),
         _ => false,
     };
     let failed_at = parts.iter().zip(&request.parts).position(has_failed);

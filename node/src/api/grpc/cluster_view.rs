@@ -33,7 +33,7 @@ pub(super) async fn publish(
             let Some(notices) = notices.upgrade() else {
                 return;
             };
-            if let Some(parts) = node.parts().filter(|parts| parts.consensus.is_leader()) {
+            if let Some(parts) = node.parts().filter(|parts| parts.context.consensus.is_leader()) {
                 client.update(parts, allows_stand_ins, &notices);
             }
         }
@@ -53,7 +53,7 @@ struct ClientState {
 
 impl ClientState {
     fn update(&mut self, parts: &Components, allows_stand_ins: bool, notices: &Sender<Notice>) {
-        let placement = parts.placement.snapshot();
+        let placement = parts.context.placement.snapshot();
         let table = placement.table().filter(|_| !placement.is_everywhere());
         if table.is_some_and(|table| !self.update_groups(table, notices)) {
             return;
@@ -64,9 +64,16 @@ impl ClientState {
         // A stand-in is a holder that receives a chunk from the client in place of the leader. Stand-ins do not help if all chunks
         // have the same holders and the leader is one of them: each link carries each byte once, whichever node heads the chain.
         let is_spread = placement.stable().is_some_and(Layout::is_spread);
-        let leader_holds_nothing = table.is_some() && !self.holders.contains(&parts.consensus.id().slot);
+        let leader_holds_nothing =
+            table.is_some() && !self.holders.contains(&parts.context.consensus.id().slot);
         let view = ClusterView {
-            members: parts.consensus.members().into_iter().map(Into::into).collect(),
+            members: parts
+                .context
+                .consensus
+                .members()
+                .into_iter()
+                .map(Into::into)
+                .collect(),
             voters: holders.map(|holder| (*holder).into()).collect(),
             replicas: placement.newest().map_or(0, Layout::copies) as u32,
             checks_allocations: true,

@@ -168,7 +168,7 @@ impl FileSystem for FileSystemService {
         request: Request<Streaming<wire::PutChunkRequest>>,
     ) -> Rpc<ReplyStream<wire::PutChunkResponse>> {
         let confinement = admit(self.node.clone(), &request).await?;
-        let peers = self.node.parts().map(|parts| &parts.read_path.peers);
+        let peers = self.node.parts().map(|parts| &parts.context.peers);
         let (pushes, inbound) = peers
             .map(|peers| (peers.push_progress(), peers.inbound.clone()))
             .unwrap_or_default();
@@ -258,21 +258,34 @@ impl FileSystem for FileSystemService {
             Some(parts) => {
                 // Clients follow the leader that most nodes name. Members without a vote could outnumber the voters, and keep naming a
                 // deposed leader for as long as they are partitioned from the new one.
-                let abstains = parts.placement.table().is_some()
-                    && !parts.consensus.is_leader()
+                let abstains = parts.context.placement.table().is_some()
+                    && !parts.context.consensus.is_leader()
                     && !parts
+                        .context
                         .consensus
                         .voters_and_members()
                         .0
-                        .contains(&parts.consensus.id());
+                        .contains(&parts.context.consensus.id());
                 wire::DiscoverResponse {
                     cluster_id: Bytes::copy_from_slice(&parts.cluster.0),
                     node: own,
-                    leader: parts.consensus.leader().filter(|_| !abstains).map(Into::into),
-                    members: parts.consensus.members().into_iter().map(Into::into).collect(),
+                    leader: parts
+                        .context
+                        .consensus
+                        .leader()
+                        .filter(|_| !abstains)
+                        .map(Into::into),
+                    members: parts
+                        .context
+                        .consensus
+                        .members()
+                        .into_iter()
+                        .map(Into::into)
+                        .collect(),
                     abstains,
                     grant,
                     filesystem: parts
+                        .context
                         .metadata
                         .view()
                         .ok()
@@ -335,7 +348,7 @@ async fn read_chunk(parts: &Components, request: &wire::GetChunkRequest) -> wire
     };
     if request.accepts_place {
         // If the chunk cannot be located, fall through: the read path diagnoses the error and finds another replica.
-        if let Some(place) = parts.content.place(id).await {
+        if let Some(place) = parts.context.content.place(id).await {
             return place_response(place);
         }
     }

@@ -134,7 +134,7 @@ impl Peer for PeerService {
         let (mut asker_is_member, mut asker_was_removed, mut leader) = (None, false, None);
         if let (Some(parts), Some(from)) = (self.node.parts(), from) {
             parts.relocations.claim(&from);
-            let consensus = &parts.consensus;
+            let consensus = &parts.context.consensus;
             asker_is_member = Some(consensus.members().iter().any(|member| member.id == from.id));
             if ClusterId::from_bytes(&request.cluster_id) == Some(parts.cluster) {
                 asker_was_removed = consensus.confirms_removal(from.id).await;
@@ -329,7 +329,7 @@ impl Peer for PeerService {
         let slot = request.get_ref().slot.map(u16::try_from).transpose();
         let slot = slot.map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
         let mut response = wire::MoveLeadershipResponse {
-            previous_slot: parts.consensus.id().slot.into(),
+            previous_slot: parts.context.consensus.id().slot.into(),
             ..wire::MoveLeadershipResponse::default()
         };
         match parts.leadership.transfer(slot).await {
@@ -480,16 +480,25 @@ impl Peer for PeerService {
     async fn read_index(&self, request: Request<wire::ReadIndexRequest>) -> Rpc<wire::ReadIndexResponse> {
         let parts = self.admit(&request)?;
         let refused = |error: BarrierError| Status::unavailable(error.to_string());
-        parts.consensus.barrier().await.map_err(refused)?;
+        parts.context.consensus.barrier().await.map_err(refused)?;
         Ok(Response::new(wire::ReadIndexResponse {
-            index: parts.metadata.position().index,
+            index: parts.context.metadata.position().index,
         }))
     }
 
     async fn node_status(&self, request: Request<wire::NodeStatusRequest>) -> Rpc<wire::NodeStatusResponse> {
         let parts = self.admit(&request)?;
         let space = parts.space.own();
-        let disks = || Vec::from_iter(parts.content.list().into_iter().map(wire::MemberDisk::from));
+        let disks = || {
+            Vec::from_iter(
+                parts
+                    .context
+                    .content
+                    .list()
+                    .into_iter()
+                    .map(wire::MemberDisk::from),
+            )
+        };
         // Omit the field `node`: no version reads it, and it would make up a third of this frequent message.
         let brief = wire::NodeStatusResponse {
             capacity_bytes: space.capacity_bytes,
@@ -502,8 +511,8 @@ impl Peer for PeerService {
             has_metadata_reserve: space.has_metadata_reserve,
             disks: if space.has_lost_disk { disks() } else { Vec::new() },
             available_bytes_of_all: parts.space.available_bytes_of_all(),
-            cluster_full: parts.consensus.is_leader() && !parts.space.quorum_has_space(),
-            applied_index: parts.metadata.position().index,
+            cluster_full: parts.context.consensus.is_leader() && !parts.space.quorum_has_space(),
+            applied_index: parts.context.metadata.position().index,
             feature_level: level::NEWEST,
             ..wire::NodeStatusResponse::default()
         };
@@ -515,7 +524,7 @@ impl Peer for PeerService {
         let aside = self
             .node
             .trouble()
-            .or_else(|| parts.consensus.why_not_participating());
+            .or_else(|| parts.context.consensus.why_not_participating());
         let is_counting_missing = !parts.recovery.knows_what_is_missing();
         let reading = self.node.reading_of(parts);
         let (now, indicators) = (reading.throughput, reading.indicators);
@@ -545,9 +554,9 @@ impl Peer for PeerService {
             candidacy: Some(parts.leadership.candidacy()),
             misses_only_new: parts.recovery.misses_only_new() || parts.recovery.misses_only_planned(),
             is_counting_missing,
-            flushed_index: Some(parts.consensus.flushed_index()),
+            flushed_index: Some(parts.context.consensus.flushed_index()),
             bulk_blocked_term: parts.health.bulk_blocked_term(),
-            lost: LostChunks::report(&parts.recovery.lost(), &parts.placement.snapshot()),
+            lost: LostChunks::report(&parts.recovery.lost(), &parts.context.placement.snapshot()),
             uptime_ms: self.node.metrics().uptime().as_millis() as u64,
             aside: Some(aside.unwrap_or_default()),
             ..brief

@@ -84,11 +84,11 @@ impl PutBudget {
         // A stand-in needs no outbox because it shares the load with the other nodes. A single-node cluster forwards nothing.
         if request.as_stand_in
             || request.payload.len() < BULK_BYTES_MIN
-            || parts.consensus.members().len() == 1
+            || parts.context.consensus.members().len() == 1
         {
             return None;
         }
-        parts.read_path.peers.outbox.enter(request.chunk?.into()).await
+        parts.context.peers.outbox.enter(request.chunk?.into()).await
     }
 }
 

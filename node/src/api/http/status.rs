@@ -205,16 +205,16 @@ pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
     let Some(parts) = node.parts() else {
         return nothing;
     };
-    let consensus = parts.consensus.status();
+    let consensus = parts.context.consensus.status();
     let space = parts.space.own();
     let recovery = parts.recovery.status();
-    let content = parts.content.flush_counts();
+    let content = parts.context.content.flush_counts();
     StatusReport {
         cluster_id: Some(parts.cluster.to_string()),
         role: consensus.role.into(),
         is_leader: consensus.role == Role::Leader,
-        leader: parts.consensus.leader().as_ref().map(about),
-        members: parts.consensus.members().iter().map(about).collect(),
+        leader: parts.context.consensus.leader().as_ref().map(about),
+        members: parts.context.consensus.members().iter().map(about).collect(),
         outdated_settings: parts.relocations.outdated_settings(),
         term: Some(consensus.term),
         applied_index: consensus.applied,
@@ -251,7 +251,7 @@ pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
 }
 
 fn frees_directories(parts: &Components) -> Result<bool, Failure> {
-    parts.metadata.view()?.is_removing_tree()
+    parts.context.metadata.view()?.is_removing_tree()
 }
 
 impl From<Role> for StatusRole {

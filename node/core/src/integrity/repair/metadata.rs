@@ -50,7 +50,7 @@ impl Repair {
         let mut pacer = Pacer::new(self.bytes_per_s());
         let (mut rows, mut bytes, mut from) = (0, 0, None);
         loop {
-            let metadata = self.parts.metadata.clone();
+            let metadata = self.context.metadata.clone();
             let read = quorumfs_runtime::blocking(move || metadata.check(from, SLICE_BYTES));
             let read: Result<Checked, StorageFault> = read.await.map_err(|panic| panic.to_string())?;
             let read = read.map_err(|fault| fault.to_string())?;

@@ -26,20 +26,15 @@ use tracing::{debug, error, info, warn};
 
 use self::scrub_pass::{Flush, ScrubPass};
 use crate::config::ScrubPolicy;
-use crate::disks::Disks;
 use crate::observe::clock::uptime;
 use crate::rate::Pacer;
-use crate::replication::PeerChunks;
+use crate::replication::Context;
 use crate::replication::names::FileNameCache;
-use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::recovery::ledger::WalkReason;
 use crate::wall_clock::unix_ms;
-use quorumfs_consensus::Consensus;
 use quorumfs_content::{ContentError, Quarantined};
-use quorumfs_metadata::{ChunkRecord, MetadataStore};
-use quorumfs_runtime::Tasks;
-use quorumfs_transport::Transport;
+use quorumfs_metadata::ChunkRecord;
 
 pub use self::metadata::MetadataCheck;
 pub use self::status::RepairStatus;
@@ -90,28 +85,11 @@ pub struct RepairOptions {
     pub cursor_file: PathBuf,
 }
 
-/// The components of the node that repair uses.
-pub struct RepairComponents {
-    /// Tracks the members.
-    pub consensus: Consensus,
-    /// Records the referenced chunks and their checksums.
-    pub metadata: Arc<MetadataStore>,
-    /// The local chunk store.
-    pub content: Arc<Disks>,
-    /// The chunks of other nodes.
-    pub peers: Arc<PeerChunks>,
-    /// The nodes that should hold each chunk.
-    pub placement: Arc<Placement>,
-    /// Fetches replacements for quarantined replicas.
-    pub recovery: Arc<Recovery>,
-    /// The connection to the leader, to learn the commit index.
-    pub transport: Arc<Transport>,
-}
-
 /// Scrubs and repairs this node's replicas.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Repair {
-    parts: RepairComponents,
+    context: Arc<Context>,
+    recovery: Arc<Recovery>,
     options: RepairOptions,
     // Locked to change a few numbers; never during I/O.
     state: Mutex<RepairState>,
@@ -166,7 +144,7 @@ enum LocalCheck {
 
 impl Repair {
     /// Creates the component. It does not scrub until [`Repair::start`] is called.
-    pub fn new(parts: RepairComponents, options: RepairOptions) -> Arc<Repair> {
+    pub fn start(context: &Arc<Context>, recovery: &Arc<Recovery>, options: RepairOptions) -> Arc<Repair> {
         let mut pass = ScrubPass::load(&options.cursor_file);
         pass.add_downtime(unix_ms());
         let state = RepairState {
@@ -174,9 +152,10 @@ impl Repair {
             aged_at: uptime(),
             ..RepairState::default()
         };
-        Arc::new(Repair {
-            names: FileNameCache::new(parts.metadata.clone()),
-            parts,
+        let repair = Arc::new(Repair {
+            names: FileNameCache::new(context.metadata.clone()),
+            context: context.clone(),
+            recovery: recovery.clone(),
             options,
             state: Mutex::new(state),
             scrubbing: AtomicBool::new(false),
@@ -184,7 +163,15 @@ impl Repair {
             metadata_check: Mutex::default(),
             verified_chunks: AtomicU64::new(0),
             verified_bytes: AtomicU64::new(0),
-        })
+        });
+        context
+            .tasks
+            .supervise("repair-settling", repair.clone(), Self::run_settling);
+        context.tasks.supervise("scrub", repair.clone(), Self::run_scrub);
+        context
+            .tasks
+            .supervise("metadata-check", repair.clone(), Self::run_metadata_checks);
+        repair
     }
 
     /// Reports that this node's replica of `id` is corrupt. The replica is checked again. If it is corrupt, it is no longer served
@@ -199,7 +186,7 @@ impl Repair {
 
     fn quarantine(&self, id: ChunkId, reason: &str) {
         let named = self.named(id).map(|record| record.sha256);
-        match self.parts.content.quarantine(id, named) {
+        match self.context.content.quarantine(id, named) {
             Ok(Quarantined::Quarantine) => self.count_corrupt(id, reason),
             Ok(Quarantined::Healthy) => {
                 debug!(chunk = %id, reason, "a replica reported as corrupt is intact")
@@ -228,23 +215,16 @@ impl Repair {
             }
             fits
         };
-        self.parts.recovery.request_fetch(id);
+        self.recovery.request_fetch(id);
         if !fits {
-            self.parts.recovery.request_comparison(WalkReason::ContentLost);
+            self.recovery.request_comparison(WalkReason::ContentLost);
         }
         self.settle_soon.notify_one();
     }
 
-    /// Starts the tasks that scrub and that count replaced replicas.
-    pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
-        tasks.supervise("repair-settling", self.clone(), Self::run_settling);
-        tasks.supervise("scrub", self.clone(), Self::run_scrub);
-        tasks.supervise("metadata-check", self.clone(), Self::run_metadata_checks);
-    }
-
     /// Returns the [`cost_bytes`] of a pass over all held chunks.
     fn pass_bytes(&self) -> u64 {
-        let (chunks, bytes) = self.parts.content.counts();
+        let (chunks, bytes) = self.context.content.counts();
         cost_bytes(chunks, bytes)
     }
 
@@ -301,7 +281,7 @@ impl Repair {
         self.state.lock().aged_pass().begin(unix_ms());
         loop {
             let after = self.state.lock().pass.cursor;
-            let mut page = self.parts.content.ids_after(after, PAGE_CHUNKS);
+            let mut page = self.context.content.ids_after(after, PAGE_CHUNKS);
             if page.is_empty() {
                 self.end_scrub_pass();
                 return Ok(());
@@ -315,7 +295,7 @@ impl Repair {
                 let (rest, bytes) = slice.await.map_err(|panic| panic.to_string())??;
                 page = rest;
                 // The bytes have already been read, so apply the rate limit afterwards.
-                let slowdown = if self.parts.peers.is_busy() {
+                let slowdown = if self.context.peers.is_busy() {
                     BUSY_SLOWDOWN
                 } else {
                     1
@@ -342,7 +322,7 @@ impl Repair {
             }
             done += 1;
             // Charge for corrupt replicas too, so that a failing disk is not loaded more heavily than a healthy one.
-            bytes += cost_bytes(1, self.parts.content.length(*id).map_or(0, u64::from));
+            bytes += cost_bytes(1, self.context.content.length(*id).map_or(0, u64::from));
             let length = match self.check_replica(*id) {
                 LocalCheck::Healthy(length) => length,
                 LocalCheck::Missing => 0,
@@ -373,7 +353,7 @@ impl Repair {
     /// Reads the replica of `id` from disk and checks it. Blocking.
     fn check_replica(&self, id: ChunkId) -> LocalCheck {
         let named = self.named(id);
-        match self.parts.content.verify(id) {
+        match self.context.content.verify(id) {
             Ok((sha256, length)) => {
                 if named.is_some_and(|named| named.sha256 != sha256 || named.length != length) {
                     // This is not a disk error: different data was stored under the same ID, and this node cannot tell which is
@@ -395,7 +375,7 @@ impl Repair {
     }
 
     fn named(&self, id: ChunkId) -> Option<ChunkRecord> {
-        let view = self.parts.metadata.view().ok()?;
+        let view = self.context.metadata.view().ok()?;
         view.chunk(id).ok()?
     }
 
@@ -445,10 +425,10 @@ impl Repair {
         let mut repaired = Vec::new();
         let mut obsolete = Vec::new();
         for id in waiting {
-            if self.parts.content.holds(id) {
+            if self.context.content.holds(id) {
                 repaired.push(id);
-            } else if let Ok(view) = self.parts.metadata.view()
-                && (matches!(view.chunk(id), Ok(None)) || !self.parts.placement.should_hold(id))
+            } else if let Ok(view) = self.context.metadata.view()
+                && (matches!(view.chunk(id), Ok(None)) || !self.context.placement.should_hold(id))
             {
                 obsolete.push(id);
             }
@@ -457,7 +437,7 @@ impl Repair {
             return;
         }
         for ids in [&repaired, &obsolete] {
-            if let Err(error) = self.parts.content.discard_quarantined(ids) {
+            if let Err(error) = self.context.content.discard_quarantined(ids) {
                 debug!(%error, "cannot free the space of corrupt replicas");
             }
         }

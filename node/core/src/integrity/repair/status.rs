@@ -79,10 +79,10 @@ impl Repair {
     pub fn status(self: &Arc<Self>, lost: LostChunks) -> RepairStatus {
         let lost_chunks = lost.ids.len() as u64;
         let files = self.names.files_of(|| lost.ids);
-        let (held_chunks, held_bytes) = self.parts.content.counts();
+        let (held_chunks, held_bytes) = self.context.content.counts();
         let whole = cost_bytes(held_chunks, held_bytes);
         let (rate, interval, due_in) = (self.bytes_per_s(), self.interval(), self.due_in());
-        let quarantined = self.parts.content.quarantined_files();
+        let quarantined = self.context.content.quarantined_files();
         let state = self.state.lock();
         let pass = state.pass;
         let left = whole.saturating_sub(cost_bytes(pass.chunks, pass.bytes));
@@ -118,7 +118,7 @@ impl Repair {
                 .collect(),
             last_error: state.last_error.clone(),
             metadata_check: self.metadata_check.lock().clone(),
-            trouble: self.parts.consensus.trouble(),
+            trouble: self.context.consensus.trouble(),
         }
     }
 }

@@ -14,7 +14,6 @@ use super::{LocalCheck, Repair};
 use crate::replication::ReplicaCheck;
 use crate::replication::peers::VERIFY_IDS_MAX;
 use quorumfs_metadata::{Failure, StorageFault};
-use quorumfs_transport::Purpose;
 
 /// Maximum number of chunks per request, which cover up to 2 GiB. For a file with more chunks, the response says where to continue.
 const CHUNKS_MAX: usize = 2048;
@@ -24,8 +23,6 @@ const EXTENTS_PAGE: u32 = 1024;
 const REPAIR_WAIT_MS: u64 = 15_000;
 /// Interval between checks for completed repairs.
 const REPAIR_TICK_MS: u64 = 200;
-/// Maximum wait to learn the commit index and to apply up to it.
-const UP_TO_DATE_MS: u64 = 3_000;
 
 /// Why a file was not verified.
 #[derive(Debug, thiserror::Error)]
@@ -166,15 +163,15 @@ impl Repair {
         from: u64,
     ) -> Result<FileResult, VerifyError> {
         // Catch up, so that a newly created file is found. Without a leader, fall back to the local state.
-        if let Err(reason) = self.come_up_to_date().await {
+        if let Err(reason) = self.context.catch_up().await {
             debug!(reason, "verifying a file with the state of this node alone");
         }
         let repair = Arc::clone(self);
         let wanted = quorumfs_runtime::blocking(move || repair.chunks_of(&path, from))
             .await
             .map_err(|panic| VerifyError::Internal(panic.to_string()))??;
-        let members = self.parts.consensus.members();
-        let snapshot = self.parts.placement.snapshot();
+        let members = self.context.consensus.members();
+        let snapshot = self.context.placement.snapshot();
         // A file lacks no replica just because a rebalance has not reached it yet.
         let belongs =
             |id: ChunkId, node: NodeId| snapshot.should_hold(id, node) && !snapshot.is_moving_to(id, node);
@@ -200,7 +197,7 @@ impl Repair {
             let look = |id: &ChunkId| match repair.check_replica(*id) {
                 LocalCheck::Healthy(_) => ReplicaCheck::Healthy,
                 LocalCheck::Missing => {
-                    repair.parts.recovery.request_fetch(*id);
+                    repair.recovery.request_fetch(*id);
                     ReplicaCheck::Missing
                 }
                 LocalCheck::Bad(reason) => {
@@ -220,11 +217,11 @@ impl Repair {
     async fn ask(self: &Arc<Self>, member: &Member, ids: &[ChunkId]) -> Vec<ReplicaCheck> {
         let mut verdicts = Vec::with_capacity(ids.len());
         for page in ids.chunks(VERIFY_IDS_MAX) {
-            if member.id == self.parts.consensus.id() {
+            if member.id == self.context.consensus.id() {
                 verdicts.extend(self.verify_own(page.to_vec()).await);
                 continue;
             }
-            match self.parts.peers.verify(member, page).await {
+            match self.context.peers.verify(member, page).await {
                 Ok(said) => verdicts.extend(said),
                 Err(error) => {
                     // Skip the remaining pages, which would fail too.
@@ -257,10 +254,10 @@ impl Repair {
                 .filter(|(_, done)| !**done)
                 .map(|(id, _)| *id)
                 .collect();
-            let held = if member.id == self.parts.consensus.id() {
-                open.iter().map(|id| self.parts.content.holds(*id)).collect()
+            let held = if member.id == self.context.consensus.id() {
+                open.iter().map(|id| self.context.content.holds(*id)).collect()
             } else {
-                match self.parts.peers.held(member, &open).await {
+                match self.context.peers.held(member, &open).await {
                     Ok(held) => held,
                     Err(error) => {
                         debug!(%error, "cannot ask a node whether it has repaired its replicas");
@@ -272,7 +269,7 @@ impl Repair {
             for (id, held) in open.into_iter().zip(held) {
                 repaired.insert(id, held);
             }
-            let lost = self.parts.recovery.lost();
+            let lost = self.recovery.lost();
             if repaired.iter().all(|(id, done)| *done || lost.contains(id)) {
                 break;
             }
@@ -281,7 +278,7 @@ impl Repair {
     }
 
     fn chunks_of(&self, path: &[Name], from: u64) -> Result<Wanted, VerifyError> {
-        let view = self.parts.metadata.view()?;
+        let view = self.context.metadata.view()?;
         let attributes = view.resolve(InodeNumber::ROOT, path)?;
         let mut wanted = Wanted {
             known_to: attributes.size,
@@ -307,38 +304,6 @@ impl Repair {
             }
             at = page.known_to;
         }
-    }
-
-    /// Waits until this node has applied everything that was acknowledged before the call.
-    ///
-    /// # Errors
-    /// The reason, if that takes more than a few seconds or no quorum confirms the leader.
-    pub async fn come_up_to_date(&self) -> Result<(), String> {
-        let reach = async {
-            let consensus = &self.parts.consensus;
-            if consensus.is_leader() {
-                return consensus.barrier().await.map_err(|error| error.to_string());
-            }
-            let leader = consensus.leader().ok_or("no leader is known")?;
-            let mut peer = self
-                .parts
-                .transport
-                .peer(&leader, Purpose::Control)
-                .map_err(|error| error.to_string())?;
-            let answer = peer.read_index(quorumfs_wire::ReadIndexRequest {}).await;
-            let goal = answer.map_err(|status| status.to_string())?.into_inner().index;
-            while self.parts.metadata.position().index < goal {
-                tokio::time::sleep(Duration::from_millis(2)).await;
-            }
-            Ok(())
-        };
-        tokio::time::timeout(Duration::from_millis(UP_TO_DATE_MS), reach)
-            .await
-            .unwrap_or_else(|_| {
-                Err(format!(
-                    "this node did not catch up with the leader within {UP_TO_DATE_MS} ms"
-                ))
-            })
     }
 }
 

@@ -145,7 +145,7 @@ impl Rebalancer {
 
     /// Returns the remaining seconds of a member's maintenance.
     pub fn maintenance_s(&self, record: &MemberRecord) -> Option<u64> {
-        let (until_s, now_s) = (record.maintenance_until_s?, self.stamps.now().seconds);
+        let (until_s, now_s) = (record.maintenance_until_s?, self.context.stamps.now().seconds);
         (until_s > now_s).then(|| until_s.abs_diff(now_s))
     }
 
@@ -160,7 +160,7 @@ impl Rebalancer {
                     .to_string()
             }));
         };
-        let (table, awaited) = (&outlook.table, self.placement.quorum().awaited());
+        let (table, awaited) = (&outlook.table, self.context.placement.quorum().awaited());
         let members = table.members.iter().filter(|(slot, _)| !awaited.contains(slot));
         let notices = members.filter_map(|(&slot, record)| {
             let silence = self.absences.lock().silence(slot);

@@ -30,12 +30,15 @@ impl Rebalancer {
     /// Gives the cluster a table of its present placement, once all members support that.
     pub(super) async fn begin_paused(&self) -> Result<(), ChangeError> {
         // Without its own report, this node cannot tell whether it has bootstrapped the cluster with weights and zones.
-        if self.placement.feature_level() >= level::PAUSED_LAYOUT
+        if self.context.placement.feature_level() >= level::PAUSED_LAYOUT
             && self.reports().values().any(Option::is_some)
         {
             let _turn = self.settled_turn().await?;
-            self.propose(0, LayoutChange::BeginPaused(self.placement.hashed_group()))
-                .await?;
+            self.propose(
+                0,
+                LayoutChange::BeginPaused(self.context.placement.hashed_group()),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -43,22 +46,22 @@ impl Rebalancer {
     /// Puts the weights and zones of the members' settings into effect.
     pub async fn enable(&self) -> Result<(), ChangeError> {
         self.changes.must_lead()?;
-        if self.placement.feature_level() < level::LAYOUT {
+        if self.context.placement.feature_level() < level::LAYOUT {
             return Err(ChangeError::Refused(
                 "not all members are known to support a layout table: upgrade and start all of them, then try again".to_string(),
             ));
         }
-        while self.placement.enabled_table().is_none() {
+        while self.context.placement.enabled_table().is_none() {
             self.health.refresh().await;
             let _turn = self.settled_turn().await?;
-            let (based_on, change) = match self.metadata.layout() {
+            let (based_on, change) = match self.context.metadata.layout() {
                 Some(table) if !table.is_paused() => break,
                 Some(table) => (
                     table.epoch,
                     LayoutChange::Resume(self.configured_records(&table)?),
                 ),
                 None => {
-                    let group = self.placement.hashed_group();
+                    let group = self.context.placement.hashed_group();
                     let members = self.configured_records(&LayoutTable::paused(group.clone()))?;
                     (0, LayoutChange::Begin { members, group })
                 }
@@ -73,7 +76,7 @@ impl Rebalancer {
     /// Keeps the voters from changing while the result lives.
     async fn settled_turn(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, ChangeError> {
         let turn = self.changes.turn().await;
-        if self.consensus.voter_sets().are_changing() {
+        if self.context.consensus.voter_sets().are_changing() {
             return Err(ChangeError::Unavailable(
                 "the voters are changing; try again".to_string(),
             ));
@@ -86,7 +89,7 @@ impl Rebalancer {
         let reports = self.reports().into_iter();
         let mut members =
             BTreeMap::from_iter(reports.filter_map(|(slot, report)| Some((slot, first_record(&report?)?))));
-        let voters = self.consensus.voters();
+        let voters = self.context.consensus.voters();
         for (slot, old) in &paused.members {
             if old.participation != Participation::In {
                 members.insert(*slot, old.clone());
@@ -135,7 +138,7 @@ impl Rebalancer {
     /// Suspends rebuilding for the member during `duration`, even if it has begun. `None` ends the maintenance.
     pub async fn set_maintenance(&self, slot: Slot, duration: Option<Duration>) -> Result<(), ChangeError> {
         let seconds = duration.map(|duration| i64::try_from(duration.as_secs()).unwrap_or(i64::MAX));
-        let until_s = seconds.map(|seconds| self.stamps.now().seconds.saturating_add(seconds));
+        let until_s = seconds.map(|seconds| self.context.stamps.now().seconds.saturating_add(seconds));
         self.edit_record(slot, |_, record| {
             record.maintenance_until_s = until_s;
             if until_s.is_some() {
@@ -176,7 +179,7 @@ impl Rebalancer {
             }
             return Some((slot, record));
         }
-        let now_s = self.stamps.now().seconds;
+        let now_s = self.context.stamps.now().seconds;
         self.absences
             .lock()
             .next_change(table, &outlook.goal, now_s, is_rebuilding)
@@ -250,7 +253,7 @@ impl Rebalancer {
     async fn confirmed_table(&self) -> Result<Arc<LayoutTable>, ChangeError> {
         self.changes.must_lead()?;
         self.changes.latest_table().await?;
-        self.placement.enabled_table().ok_or_else(|| {
+        self.context.placement.enabled_table().ok_or_else(|| {
             if self.changes.awaits_table() {
                 ChangeError::Unavailable("the cluster is creating its layout table; try again".to_string())
             } else {

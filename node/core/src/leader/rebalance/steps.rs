@@ -107,6 +107,7 @@ impl Rebalancer {
             return Ok(Next::Wait);
         }
         let chunks = self
+            .context
             .metadata
             .view()
             .ok()

@@ -44,29 +44,29 @@ impl SnapshotKeeper {
 
     async fn follow_schedule(&self, done: &mut Done) -> anyhow::Result<()> {
         let now = self.now()?;
-        let level = self.metadata.view()?.feature_level();
+        let level = self.context.metadata.view()?.feature_level();
         let Some(led_for) = self
             .led_for()
-            .filter(|_| level >= level::SNAPSHOTS && self.stamps.is_compared())
+            .filter(|_| level >= level::SNAPSHOTS && self.context.stamps.is_compared())
         else {
             *done = Done::default();
             return Ok(());
         };
-        if self.begins_schedule && self.metadata.view()?.schedule()?.is_none() {
+        if self.begins_schedule && self.context.metadata.view()?.schedule()?.is_none() {
             self.change(SnapshotAction::BeginSchedule(Schedule::USUAL))
                 .await?;
         }
         if level >= level::SPACE {
-            if let Some(_following) = self.stamps.return_to_wall_clock(now.observed_s) {
+            if let Some(_following) = self.context.stamps.return_to_wall_clock(now.observed_s) {
                 self.write_path.housekeep(LogBody::SetTimeBack).await?;
                 warn!("the date was in the future and has been corrected; timestamps follow it again");
             }
             self.record_time().await?;
         }
-        let minute = self.stamps.now().seconds / 60;
+        let minute = self.context.stamps.now().seconds / 60;
         if done.taken_minute != Some(minute) && self.why_paused().is_none() {
             if let Some(name) = self.retention()?.due_name()
-                && self.metadata.view()?.has_changed_since_snapshot()?
+                && self.context.metadata.view()?.has_changed_since_snapshot()?
             {
                 self.change(SnapshotAction::Create(name, SnapshotKind::Automatic))
                     .await?;
@@ -97,7 +97,7 @@ impl SnapshotKeeper {
 
     /// Logs the time and the state of the schedule, unless the last record is still good.
     async fn record_time(&self) -> anyhow::Result<()> {
-        let view = self.metadata.view()?;
+        let view = self.context.metadata.view()?;
         let reading = self.now()?;
         let state = self.schedule_state(&view, reading)?;
         if let Some(last) = view.retention().clock.recorded {
@@ -155,7 +155,7 @@ impl SnapshotKeeper {
 
     /// Locks the snapshot of the last midnight, if the settings say so. The snapshot of `minute` must have been taken.
     async fn lock_daily(&self, minute: i64) -> anyhow::Result<()> {
-        let days = self.metadata.view()?.snapshot_settings().lock_days;
+        let days = self.context.metadata.view()?.snapshot_settings().lock_days;
         let retention = self.retention()?;
         let Some((snapshot, midnight_s)) = retention.daily().filter(|_| retention.now.date_s / 60 == minute)
         else {
@@ -165,7 +165,7 @@ impl SnapshotKeeper {
             seconds: midnight_s + i64::from(days) * DAY_S,
             nanoseconds: 0,
         };
-        let known = self.metadata.view()?.locked_until(snapshot.id);
+        let known = self.context.metadata.view()?.locked_until(snapshot.id);
         // The end is stored in observed time, so its date moves with small corrections of the clock.
         if until.seconds
             > known

@@ -96,7 +96,7 @@ impl WritePath {
             return false;
         }
         let mut waiter = self.space.demand.enter(reserved_bytes, free_bytes());
-        while self.consensus.is_leader() && !fits() {
+        while self.context.consensus.is_leader() && !fits() {
             if waiter.is_hopeless(free_bytes()) {
                 return false;
             }

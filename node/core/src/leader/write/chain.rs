@@ -23,7 +23,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorumfs_consensus::Consensus;
 use quorumfs_content::ContentError;
 use quorumfs_flow::BULK_BYTES_MIN;
 use quorumfs_measure::Ending;
@@ -35,11 +34,11 @@ use tracing::debug;
 use super::targets::Targets;
 use crate::observe::metrics::Metrics;
 use crate::observe::metrics::replication::{ReplicaPlace, ReplicationSpan};
+use crate::replication::Context;
 use crate::replication::peers::STALL_TIME;
-use crate::replication::placement::Placement;
 use crate::replication::recovery::Recovery;
 use crate::replication::view::Trouble;
-use crate::replication::{PeerChunks, PushError, Receipt};
+use crate::replication::{PushError, Receipt};
 
 /// Interval between checks of a slow transfer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -77,10 +76,8 @@ pub(super) enum Head {
 
 /// Replicates the chunks of which this node is the head.
 pub(super) struct Replicator {
-    consensus: Consensus,
+    context: Arc<Context>,
     recovery: Arc<Recovery>,
-    peers: Arc<PeerChunks>,
-    placement: Arc<Placement>,
     metrics: Arc<Metrics>,
     /// The number of unfinished bulk transfers to each peer that has any.
     backlog: Mutex<HashMap<NodeId, usize>>,
@@ -127,18 +124,14 @@ struct Replica {
 
 impl Replicator {
     pub(super) fn new(
-        consensus: Consensus,
-        recovery: Arc<Recovery>,
-        peers: Arc<PeerChunks>,
-        placement: Arc<Placement>,
-        metrics: Arc<Metrics>,
+        context: &Arc<Context>,
+        recovery: &Arc<Recovery>,
+        metrics: &Arc<Metrics>,
     ) -> Arc<Replicator> {
         Arc::new(Replicator {
-            consensus,
-            recovery,
-            peers,
-            placement,
-            metrics,
+            context: context.clone(),
+            recovery: recovery.clone(),
+            metrics: metrics.clone(),
             backlog: Mutex::default(),
         })
     }
@@ -153,16 +146,16 @@ impl Replicator {
         chunk: Chunk,
         head: Head,
     ) -> Result<BTreeSet<NodeId>, Vec<(NodeId, ReplicaError)>> {
-        let (quorum, members) = (self.placement.quorum(), self.consensus.members());
+        let (quorum, members) = (self.context.placement.quorum(), self.context.consensus.members());
         let member = |node: &NodeId| members.iter().find(|member| member.id == *node).cloned();
         let (snapshot, suspects) = (
-            self.placement.snapshot(),
-            self.placement.view.having(Trouble::Failed),
+            self.context.placement.snapshot(),
+            self.context.placement.view.having(Trouble::Failed),
         );
         // Otherwise a write would wait for a machine without power each time that the suspicion expires.
         for node in suspects
             .iter()
-            .filter(|node| self.placement.view.silence_of(**node).is_some())
+            .filter(|node| self.context.placement.view.silence_of(**node).is_some())
         {
             self.suspect(*node);
         }
@@ -228,7 +221,7 @@ impl Replicator {
 
     /// Prefers other nodes to `node` for a while, because it did not respond.
     pub(super) fn suspect(&self, node: NodeId) {
-        self.placement.view.note(node, Trouble::Failed);
+        self.context.placement.view.note(node, Trouble::Failed);
     }
 
     /// Arranges `targets` into chains. A node that gets the chunk directly is a chain of its own. `is_spread` says that there are
@@ -236,18 +229,18 @@ impl Replicator {
     fn chains(&self, mut targets: Vec<Member>, is_bulk: bool, is_spread: bool) -> Vec<Vec<Member>> {
         let backlog = self.backlog.lock().clone();
         let mut chained = Vec::new();
-        if is_bulk && (is_spread || !backlog.is_empty() || self.peers.is_own_link_slow()) {
-            let overloaded = self.placement.view.having(Trouble::Overloaded);
+        if is_bulk && (is_spread || !backlog.is_empty() || self.context.peers.is_own_link_slow()) {
+            let overloaded = self.context.placement.view.having(Trouble::Overloaded);
             let (own, unchained) = (
-                self.consensus.id(),
-                self.placement.view.having(Trouble::BrokeChain),
+                self.context.consensus.id(),
+                self.context.placement.view.having(Trouble::BrokeChain),
             );
             chained
                 .extend(targets.extract_if(.., |member| member.id != own && !unchained.contains(&member.id)));
             chained.sort_by_cached_key(|Member { id, .. }| {
                 (
                     overloaded.contains(id),
-                    self.peers.is_lagging(*id),
+                    self.context.peers.is_lagging(*id),
                     backlog.get(id).copied(),
                 )
             });
@@ -299,7 +292,7 @@ impl Drop for Replica {
 
 impl Replica {
     fn is_own(&self) -> bool {
-        self.member.id == self.of.head.consensus.id()
+        self.member.id == self.of.head.context.consensus.id()
     }
 
     fn counts_as_backlog(&self) -> bool {
@@ -324,12 +317,14 @@ impl Replica {
                 Err(PushError::QueueFull { .. } | PushError::NoSpace { .. }) => self
                     .of
                     .head
+                    .context
                     .placement
                     .view
                     .note(self.member.id, Trouble::Overloaded),
                 Err(_) => self
                     .of
                     .head
+                    .context
                     .placement
                     .view
                     .note(self.member.id, Trouble::BrokeChain),
@@ -372,7 +367,7 @@ impl Replica {
 
     /// Pushes the chunk directly. While the client waits, the push waits for space in the queue to the node.
     async fn push(&self, rest: &[NodeId]) -> Result<Receipt, PushError> {
-        let peers = &self.of.head.peers;
+        let peers = &self.of.head.context.peers;
         let pushing = async {
             let mut turn = None;
             loop {
@@ -398,7 +393,7 @@ impl Replica {
     async fn watch_push(&self) -> Infallible {
         sleep(STALL_TIME).await;
         let notice_lag = async {
-            while !self.of.head.peers.is_lagging(self.member.id) {
+            while !self.of.head.context.peers.is_lagging(self.member.id) {
                 sleep(CHECK_INTERVAL).await;
             }
             self.report_lag();
@@ -412,6 +407,7 @@ impl Replica {
             let answer = self
                 .of
                 .head
+                .context
                 .peers
                 .ask_for_receipt(&self.member, self.of.chunk.id(), true);
             if let Some(receipt) = answer.await? {
@@ -432,8 +428,8 @@ impl Replica {
             },
             () = self.chain_break(&mut relay) => {
                 // The relay may have stopped forwarding because it has finished, so check with the receiver.
-                let patience = head.peers.patience_with(relay.member.id, CHECK_INTERVAL);
-                match timeout(patience, head.peers.ask_for_receipt(&self.member, id, false)).await {
+                let patience = head.context.peers.patience_with(relay.member.id, CHECK_INTERVAL);
+                match timeout(patience, head.context.peers.ask_for_receipt(&self.member, id, false)).await {
                     Ok(Ok(Some(receipt))) => return Ok(receipt),
                     Ok(Ok(None)) => relay.member.id,
                     Ok(Err(_)) | Err(_) => {
@@ -444,7 +440,7 @@ impl Replica {
             }
         };
         debug!(target: "chunks", chunk = %id, node = self.member.id.slot, avoided = at_fault.slot, "the replication chain is broken; pushing the chunk directly");
-        head.placement.view.note(at_fault, Trouble::BrokeChain);
+        head.context.placement.view.note(at_fault, Trouble::BrokeChain);
         self.push(&[]).await
     }
 
@@ -457,15 +453,21 @@ impl Replica {
             sleep(CHECK_INTERVAL).await;
             // A relay whose own link is slow makes progress and cannot tell that others are faster.
             let is_awaited = !self.of.events.is_closed();
-            if is_awaited && self.of.head.peers.would_outpace_relay(began.elapsed()) {
+            if is_awaited && self.of.head.context.peers.would_outpace_relay(began.elapsed()) {
                 return;
             }
             let answer = self
                 .of
                 .head
+                .context
                 .peers
                 .ask_for_receipt(&relay.member, self.of.chunk.id(), false);
-            let patience = self.of.head.peers.patience_with(relay.member.id, RELAY_TIMEOUT);
+            let patience = self
+                .of
+                .head
+                .context
+                .peers
+                .patience_with(relay.member.id, RELAY_TIMEOUT);
             let Ok(Ok(receipt)) = timeout(patience, answer).await else {
                 // Sending fails if the client's result is already known.
                 let _ = self.of.events.send((relay.member.id, Event::Silent));

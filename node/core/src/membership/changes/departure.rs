@@ -46,23 +46,26 @@ impl MembershipChanges {
     }
 
     pub(super) fn copies_in(&self, table: &LayoutTable) -> usize {
-        let voter_count = voters::wanted_count(table, self.consensus.voters().len());
-        replica_count(table, self.placement.replicas(), voter_count)
+        let voter_count = voters::wanted_count(table, self.context.consensus.voters().len());
+        replica_count(table, self.context.placement.replicas(), voter_count)
     }
 
     /// Returns the number of replicas that each chunk has once the data is rebalanced.
     pub fn wanted_copies(&self) -> usize {
-        let table = self.metadata.layout();
-        table.map_or_else(|| self.placement.copies(), |table| self.copies_in(&table))
+        let table = self.context.metadata.layout();
+        table.map_or_else(|| self.context.placement.copies(), |table| self.copies_in(&table))
     }
 
     /// Returns the slots that are meant to vote, or for which that is not decided yet.
     pub fn wanted_voters(&self) -> BTreeSet<Slot> {
         let mut slots = self.member_slots();
-        if let Some(table) = self.placement.enabled_table()
+        if let Some(table) = self.context.placement.enabled_table()
             && slots.iter().all(|slot| table.members.contains_key(slot))
         {
-            slots = voters::wanted(&table, &BTreeSet::from_iter(slots_of(&self.consensus.voters())));
+            slots = voters::wanted(
+                &table,
+                &BTreeSet::from_iter(slots_of(&self.context.consensus.voters())),
+            );
         }
         slots
     }
@@ -84,7 +87,8 @@ impl MembershipChanges {
     }
 
     pub(super) fn member_slots(&self) -> BTreeSet<Slot> {
-        self.consensus
+        self.context
+            .consensus
             .members()
             .iter()
             .map(|member| member.id.slot)
@@ -95,7 +99,13 @@ impl MembershipChanges {
     pub(super) fn departing(&self) -> BTreeSet<Slot> {
         // A slot enters the table before it leaves the requests, so this order cannot miss it.
         let mut slots = self.departures.lock().requested.clone();
-        slots.extend(self.metadata.layout().iter().flat_map(|table| leaving_in(table)));
+        slots.extend(
+            self.context
+                .metadata
+                .layout()
+                .iter()
+                .flat_map(|table| leaving_in(table)),
+        );
         &slots & &self.member_slots()
     }
 
@@ -104,7 +114,7 @@ impl MembershipChanges {
     async fn rebuild_dead(&self, table: &LayoutTable, requested: &BTreeSet<Slot>) -> Result<(), ChangeError> {
         let goal = || Goal {
             copies: self.copies_in(table),
-            voters: slots_of(&self.consensus.voters()),
+            voters: slots_of(&self.context.consensus.voters()),
         };
         let takes_groups = |slot: Slot| table.members.get(&slot).is_some_and(MemberRecord::takes_groups);
         let dead = requested.iter().find(|slot| {
@@ -117,7 +127,13 @@ impl MembershipChanges {
 
     /// Marks the requested members as leaving once they have no vote.
     async fn mark_leaving(&self, table: &LayoutTable) -> Result<(), ChangeError> {
-        let votes = |slot: Slot| self.consensus.voter_sets().iter().any(|voter| voter.slot == slot);
+        let votes = |slot: Slot| {
+            self.context
+                .consensus
+                .voter_sets()
+                .iter()
+                .any(|voter| voter.slot == slot)
+        };
         let _turn = self.changing.lock().await;
         for slot in leaving_in(table) {
             // A manual recovery can make a leaving member the only voter.
@@ -140,7 +156,7 @@ impl MembershipChanges {
     async fn release_drained(&self, table: &LayoutTable) -> Result<(), ChangeError> {
         let mut drained = &leaving_in(table) & &self.member_slots();
         drained.retain(|slot| !has_groups(table, *slot));
-        let voters = self.consensus.voters();
+        let voters = self.context.consensus.voters();
         // Two voters are a step on the way to one, and the removal is not done before that.
         if drained.is_empty() || voters.len() == 2 {
             return Ok(());
@@ -201,7 +217,7 @@ impl MembershipChanges {
         let _turn = self.changing.lock().await;
         let lost = &self.departures.lock().lost & &leaving_in(table);
         self.release_lost(lost).await?;
-        let (members, latest) = (self.member_slots(), self.metadata.layout());
+        let (members, latest) = (self.member_slots(), self.context.metadata.layout());
         let table = latest.as_deref().unwrap_or(table);
         for (slot, record) in table.members.iter().filter(|(slot, _)| !members.contains(slot)) {
             match record.participation {
@@ -224,9 +240,10 @@ impl MembershipChanges {
     }
 
     async fn release(&self, Release { slots, evidence, .. }: &Release) -> Result<(), ChangeError> {
-        let mut learners = BTreeSet::from_iter(self.consensus.members().iter().map(|member| member.id));
+        let mut learners =
+            BTreeSet::from_iter(self.context.consensus.members().iter().map(|member| member.id));
         learners.retain(|learner| slots.contains(&learner.slot));
-        self.consensus.remove_learners(learners).await?;
+        self.context.consensus.remove_learners(learners).await?;
         self.departures.lock().lost.retain(|slot| !slots.contains(slot));
         info!(?slots, evidence, "nodes have left the cluster");
         Ok(())

@@ -22,7 +22,7 @@ impl MembershipChanges {
         self.must_lead()?;
         let mut let_go = self.rejoining.lock().await;
         let unavailable = ChangeError::Unavailable;
-        let reached = self.metadata.position().index;
+        let reached = self.context.metadata.position().index;
         if reached < applied {
             return Err(unavailable(format!(
                 "no other node has applied entry {applied} either; the leader has applied up to {reached}"
@@ -31,13 +31,17 @@ impl MembershipChanges {
         if let Some((before, at)) = *let_go
             && before != node
             && at.elapsed() < REJOIN_SPACING
-            && self.consensus.voter_sets().contains(&before)
+            && self.context.consensus.voter_sets().contains(&before)
         {
             return Err(unavailable(format!(
                 "node {before} is being rebuilt, and only one node can be rebuilt at a time"
             )));
         }
-        self.consensus.quorum_without(node).await.map_err(unavailable)?;
+        self.context
+            .consensus
+            .quorum_without(node)
+            .await
+            .map_err(unavailable)?;
         *let_go = Some((node, Instant::now()));
         info!(%node, "a majority is intact without this node: it may discard its state");
         Ok(())

@@ -46,7 +46,7 @@ impl MembershipChanges {
         self.must_lead()?;
         let deadline = tokio::time::Instant::now() + REMOVAL_WAIT;
         let table = self.latest_table().await?;
-        let awaited = slots & &self.placement.quorum().awaited();
+        let awaited = slots & &self.context.placement.quorum().awaited();
         if let (Some(slot), TheirData::Needed) = (awaited.first(), data) {
             return Err(ChangeError::Refused(format!(
                 "node {slot} has not returned since the recovery, and may have the only replica of some data: let it rejoin, or \
@@ -85,6 +85,7 @@ impl MembershipChanges {
         let _turn = self.changing.lock().await;
         if data == TheirData::Lost
             && self
+                .context
                 .consensus
                 .voter_sets()
                 .iter()
@@ -129,7 +130,7 @@ impl MembershipChanges {
 
     /// While the planner is paused, only voters store data, so no removal may cost a remaining member its vote.
     fn require_odd_voters(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
-        let voters = BTreeSet::from_iter(slots_of(&self.consensus.voters()));
+        let voters = BTreeSet::from_iter(slots_of(&self.context.consensus.voters()));
         let staying = &(&self.member_slots() - slots) - &self.departing();
         let left = voters.difference(slots).count();
         if left.is_multiple_of(2) && staying.is_subset(&voters) {
@@ -176,8 +177,8 @@ impl MembershipChanges {
             tokio::time::sleep(WATCH_INTERVAL).await;
             let departing = self.departing();
             let remaining = slots & &self.member_slots();
-            if !self.consensus.claims_to_lead() {
-                return Err(ChangeError::NotLeader(self.consensus.leader()));
+            if !self.context.consensus.claims_to_lead() {
+                return Err(ChangeError::NotLeader(self.context.consensus.leader()));
             }
             if remaining.is_empty() {
                 // The membership shows a change before it is committed.
@@ -243,9 +244,9 @@ impl MembershipChanges {
 
     /// Describes how the removal of `slots` would lower the replica count or the fault tolerance.
     pub fn removal_warning(&self, slots: &BTreeSet<Slot>) -> Option<String> {
-        let table = self.metadata.layout()?;
+        let table = self.context.metadata.layout()?;
         let after = with_leaving(&table, &(slots | &self.departing()));
-        let current = slots_of(&self.consensus.voters());
+        let current = slots_of(&self.context.consensus.voters());
         let next = Vec::from_iter(voters::wanted(&after, &current.iter().copied().collect()));
         let tolerated = |voters: &[Slot]| voters.len().saturating_sub(1) / 2;
         let mut losses = Vec::new();
@@ -270,7 +271,7 @@ impl MembershipChanges {
 
     /// Returns what the removals are waiting for, if there are any.
     pub fn pending_removal(&self) -> Option<String> {
-        let (table, slots) = (self.metadata.layout()?, self.departing());
+        let (table, slots) = (self.context.metadata.layout()?, self.departing());
         if slots.is_empty() {
             return None;
         }

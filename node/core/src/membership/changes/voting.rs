@@ -29,7 +29,7 @@ impl MembershipChanges {
         table: &LayoutTable,
         departing: &BTreeSet<Slot>,
     ) -> Result<(), ChangeError> {
-        let (current, members) = (self.consensus.voters(), self.consensus.members());
+        let (current, members) = (self.context.consensus.voters(), self.context.consensus.members());
         if current
             .iter()
             .any(|voter| !table.members.contains_key(&voter.slot))
@@ -53,7 +53,7 @@ impl MembershipChanges {
                 )
             })?;
             if current.len() == 2
-                && next == Voters::from([self.consensus.id()])
+                && next == Voters::from([self.context.consensus.id()])
                 && !groups_allow(table, &current, &next)
             {
                 // The departing voter keeps its groups for as long as it votes, so a member that stays must take the second vote.
@@ -97,9 +97,10 @@ impl MembershipChanges {
 
     /// Returns the members that keep up with the log: this leader, and then the others by their priority.
     fn able_to_vote(&self) -> Vec<NodeId> {
-        let own = self.consensus.id();
+        let own = self.context.consensus.id();
         let keeps_up = |id| {
-            self.consensus
+            self.context
+                .consensus
                 .lag_of(id)
                 .is_some_and(|lag| lag <= LAG_ENTRIES_MAX)
         };
@@ -120,14 +121,14 @@ impl MembershipChanges {
         mut next: Voters,
         ready: &[NodeId],
     ) -> Result<(), ChangeError> {
-        let own = self.consensus.id();
+        let own = self.context.consensus.id();
         require_majority(&next, ready)?;
         if !next.contains(&own) {
             let mut successors = Vec::from_iter(next.intersection(current).copied());
             successors.retain(|node| ready.contains(node));
-            successors.sort_by_key(|node| self.consensus.lag_of(*node));
+            successors.sort_by_key(|node| self.context.consensus.lag_of(*node));
             if !successors.is_empty() {
-                let transferred = self.consensus.transfer_to_any(successors).await;
+                let transferred = self.context.consensus.transfer_to_any(successors).await;
                 let to = transferred.map_err(|error| ChangeError::Unavailable(error.to_string()))?;
                 info!(%to, "transferring leadership, because this node is to lose its vote");
                 return Ok(());
@@ -160,14 +161,16 @@ impl MembershipChanges {
         let _turn = self.changing.lock().await;
         require_majority(&next, &self.able_to_vote())?;
         let latest = self.latest_table().await?;
-        if self.consensus.voters() != *current || latest.is_some_and(|latest| latest.members != table.members)
+        if self.context.consensus.voters() != *current
+            || latest.is_some_and(|latest| latest.members != table.members)
         {
             return Err(ChangeError::Unavailable("the members have changed".to_string()));
         }
         if let Some(secured) = &secured {
             self.surveyor.recheck(secured).map_err(ChangeError::Unavailable)?;
         }
-        self.consensus
+        self.context
+            .consensus
             .change_voters(next.clone(), FormerVoters::Stay)
             .await?;
         info!(voters = ?slots_of(&next), "the cluster has new voters");

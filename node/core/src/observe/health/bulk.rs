@@ -41,12 +41,12 @@ impl HealthMonitor {
 
     /// Tests the link if that is due.
     pub(super) async fn test_bulk_link(&self) {
-        let status = self.consensus.status();
+        let status = self.context.consensus.status();
         let is_known = matches!(*self.bulk.lock(), LastTest::Passed(index, at) if index == status.committed && at.elapsed() < IDLE_INTERVAL);
         if !is_known {
-            let leader = status
-                .leader
-                .filter(|leader| leader.id != self.own && self.consensus.voters().contains(&self.own));
+            let leader = status.leader.filter(|leader| {
+                leader.id != self.own && self.context.consensus.voters().contains(&self.own)
+            });
             let result = match leader {
                 None => LastTest::None,
                 // A single failure may have been a pause of the leader or an outage that has just ended.
@@ -64,8 +64,8 @@ impl HealthMonitor {
     /// Whether a large probe of `leader` fails, and a small one then succeeds.
     async fn drops_large_probe(&self, leader: &Member) -> bool {
         let (Ok(mut peer), Ok(arrivals)) = (
-            self.transport.member(leader, Purpose::Bulk),
-            self.transport.arrivals(leader, Purpose::Bulk),
+            self.context.transport.member(leader, Purpose::Bulk),
+            self.context.transport.arrivals(leader, Purpose::Bulk),
         ) else {
             return false;
         };

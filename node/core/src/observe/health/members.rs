@@ -217,7 +217,7 @@ impl HealthMonitor {
     /// Returns the pause before the next round of status requests.
     pub(super) fn status_interval(&self) -> Duration {
         let is_calm = self.why_no_leader().is_none() && self.members().iter().all(NodeView::is_settled);
-        match self.consensus.members().len() as u32 {
+        match self.context.consensus.members().len() as u32 {
             ..=3 if is_calm => CALM_INTERVAL,
             _ if is_calm => LARGE_CALM_INTERVAL,
             members => (INTERVAL_PER_MEMBER * members).clamp(TROUBLED_INTERVAL, CALM_INTERVAL),
@@ -227,7 +227,7 @@ impl HealthMonitor {
     /// Requests every member's status now, and confirms the leader if the reports leave doubt. Takes at most 4 s.
     pub async fn refresh(&self) {
         let (began, due) = (Instant::now(), self.index_due());
-        let members = self.consensus.members();
+        let members = self.context.consensus.members();
         let requests = members.iter().map(|member| self.request_status(member, due));
         let reports = futures::future::join_all(requests).await;
         // Publish all reports of the round atomically, because the leader compares the members' applied indexes. Rounds can
@@ -243,8 +243,8 @@ impl HealthMonitor {
         let mut sound = self.members();
         sound.retain(NodeView::participates);
         let is_sound = |id: &NodeId| sound.iter().any(|member| member.id == *id);
-        let looks_led =
-            sound.iter().any(|member| member.leader) && self.consensus.voter_sets().is_quorum(is_sound);
+        let looks_led = sound.iter().any(|member| member.leader)
+            && self.context.consensus.voter_sets().is_quorum(is_sound);
         if !looks_led || self.why_no_leader().is_some() {
             self.confirm_leader().await;
         }
@@ -253,10 +253,11 @@ impl HealthMonitor {
     /// Returns an index that every working follower has applied by now; `None` until this node has followed long enough to know one.
     fn index_due(&self) -> Option<u64> {
         let now = self
+            .context
             .consensus
             .status()
             .committed
-            .filter(|_| self.consensus.why_not_participating().is_none());
+            .filter(|_| self.context.consensus.why_not_participating().is_none());
         let mut committed = self.committed.lock();
         if committed
             .next
@@ -272,12 +273,12 @@ impl HealthMonitor {
 
     /// Asks the leader to confirm its leadership with a quorum, within 2 s. [`Self::why_no_leader`] returns the result.
     pub async fn confirm_leader(&self) {
-        let (began, term) = (Instant::now(), self.consensus.term());
-        let failure = match self.consensus.why_not_participating() {
+        let (began, term) = (Instant::now(), self.context.consensus.term());
+        let failure = match self.context.consensus.why_not_participating() {
             None => self.request_confirmation().await.err(),
             not_participating => not_participating,
         };
-        let committed = self.consensus.status().committed;
+        let committed = self.context.consensus.status().committed;
         let mut last = self.confirmation.lock();
         // An attempt that timed out may finish after a newer one.
         if last.as_ref().is_none_or(|last| last.began < began) {
@@ -292,8 +293,8 @@ impl HealthMonitor {
 
     /// Returns why commands cannot be committed through this node, or `None` if they can.
     pub fn why_no_leader(&self) -> Option<String> {
-        self.consensus.why_not_participating().or_else(|| {
-            let now = self.consensus.status();
+        self.context.consensus.why_not_participating().or_else(|| {
+            let now = self.context.consensus.status();
             let last = self.confirmation.lock();
             let holds = |last: &&Confirmation| (last.term, last.committed) == (now.term, now.committed);
             last.as_ref().filter(holds)?.failure.clone()
@@ -302,9 +303,9 @@ impl HealthMonitor {
 
     /// Returns the current members in slot order, with their latest reports.
     pub fn members(&self) -> Vec<NodeView> {
-        let leader = self.consensus.leader().map(|leader| leader.id);
-        let voters = self.consensus.voters();
-        let mut members = self.consensus.members();
+        let leader = self.context.consensus.leader().map(|leader| leader.id);
+        let voters = self.context.consensus.voters();
+        let mut members = self.context.consensus.members();
         members.sort_by_key(|member| member.id);
         let peers = self.peers.lock();
         let view = |Member { id, addresses }| {
@@ -334,7 +335,7 @@ impl HealthMonitor {
             .get(&member.id)
             .and_then(|peer| peer.report().cloned());
         let lacked = previous.as_ref().and_then(|said| said.lacks_since);
-        let peer = self.transport.member(member, Purpose::Control);
+        let peer = self.context.transport.member(member, Purpose::Control);
         let asked = Instant::now();
         let status = rpc::call(peer, REQUEST_TIMEOUT, |peer| async move {
             let request = wire::NodeStatusRequest { brief: false };
@@ -345,17 +346,19 @@ impl HealthMonitor {
         })
         .await
         .inspect_err(|_| {
-            self.placement
+            self.context
+                .placement
                 .view
                 .update(member.id, |known| known.unanswered_at = Some(asked))
         })?;
         let catches_up_since = catches_up_since(previous.as_ref(), &status);
         let reached = status.applied_index.min(status.flushed_index.unwrap_or(u64::MAX));
         let stuck_for = self
+            .context
             .placement
             .view
             .update(member.id, |known| known.note_progress(reached, index_due));
-        let is_bulk_blocked = status.bulk_blocked_term == self.consensus.term().max(1);
+        let is_bulk_blocked = status.bulk_blocked_term == self.context.consensus.term().max(1);
         let not_participating = match status.aside {
             Some(reason) if !reason.is_empty() => Some(reason),
             Some(_) if is_bulk_blocked => Some(

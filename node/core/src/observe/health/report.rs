@@ -223,7 +223,7 @@ impl HealthMonitor {
         let mut clocks = self.clocks_of_others(now);
         clocks.insert(self.own, SystemTime::now());
         problems.extend(clocks_apart(&clocks.into_iter().collect::<Vec<_>>()));
-        if let Some(ahead) = self.stamps.ahead() {
+        if let Some(ahead) = self.context.stamps.ahead() {
             problems.push(format!(
                 "node {} does not use its clock for timestamps, because it is {} ahead of the other nodes",
                 self.own.slot,

@@ -72,11 +72,12 @@ impl Recovery {
         let id = chunk.id();
         let forward = chain.split_first().and_then(|(next, rest)| {
             let next = self
+                .context
                 .consensus
                 .members()
                 .into_iter()
                 .find(|member| member.id == *next)?;
-            self.peers.push(&next, &chunk, rest).ok()
+            self.context.peers.push(&next, &chunk, rest).ok()
         });
         let is_forwarding = forward.is_some();
         if let Some(forward) = forward {
@@ -95,9 +96,9 @@ impl Recovery {
     pub async fn answer_await(&self, id: ChunkId, wait: bool) -> PutChunkResponse {
         // Register before checking the store, so that an arrival in between is not missed.
         let result = wait.then(|| self.arrivals.expect(id));
-        if self.content.holds(id) {
+        if self.context.content.holds(id) {
             return PutChunkResponse {
-                is_forwarding: self.peers.is_forwarding(id),
+                is_forwarding: self.context.peers.is_forwarding(id),
                 ..put_response(&Ok(()))
             };
         }

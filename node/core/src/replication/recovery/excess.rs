@@ -156,7 +156,7 @@ impl Recovery {
     async fn drop_untracked(self: &Arc<Self>) -> Result<u64, String> {
         let (mut after, mut freed, mut silent) = (None, 0, BTreeSet::new());
         loop {
-            let metadata = self.metadata.clone();
+            let metadata = self.context.metadata.clone();
             let page =
                 quorumfs_runtime::blocking(move || metadata.view()?.chunks_after(after, PAGE_CHUNKS)).await;
             let page = page
@@ -166,8 +166,9 @@ impl Recovery {
                 return Ok(freed);
             };
             after = Some(*last);
-            let (snapshot, own) = (self.placement.snapshot(), self.consensus.id());
-            let is_excess = |id: &ChunkId| !snapshot.should_hold(*id, own) && self.content.contains(*id);
+            let (snapshot, own) = (self.context.placement.snapshot(), self.context.consensus.id());
+            let is_excess =
+                |id: &ChunkId| !snapshot.should_hold(*id, own) && self.context.content.contains(*id);
             let excess = Vec::from_iter(page.iter().map(|(id, _)| *id).filter(is_excess));
             for batch in excess.chunks(BATCH_CHUNKS) {
                 freed += self.drop_batch(batch.to_vec(), &mut silent).await?;
@@ -185,12 +186,12 @@ impl Recovery {
         batch: Vec<ChunkId>,
         silent: &mut BTreeSet<NodeId>,
     ) -> Result<u64, String> {
-        let snapshot = self.placement.snapshot();
+        let snapshot = self.context.placement.snapshot();
         let excess = self
             .still_excess(batch, &snapshot)
             .map_err(|error| error.to_string())?;
         // Without a table, all replicas are kept while voters change, and on a node that is not a voter.
-        let own = self.consensus.id();
+        let own = self.context.consensus.id();
         let Some(layout) = snapshot.stable().filter(|layout| layout.nodes().contains(&own)) else {
             return Err("the members are changing".to_string());
         };
@@ -202,8 +203,9 @@ impl Recovery {
         let (recovery, epoch) = (Arc::clone(self), snapshot.epoch);
         let dropping = quorumfs_runtime::blocking(move || {
             let dropped = recovery
+                .context
                 .placement
-                .drop_replicas_at(epoch, || recovery.content.discard(&confirmed));
+                .drop_replicas_at(epoch, || recovery.context.content.discard(&confirmed));
             match dropped {
                 Some(Ok(_)) => {
                     let count = confirmed.len() as u64;
@@ -227,12 +229,13 @@ impl Recovery {
         batch: Vec<ChunkId>,
         snapshot: &PlacementSnapshot,
     ) -> Result<Vec<ChunkId>, Failure> {
-        let own = self.consensus.id();
-        let view = self.metadata.view()?;
+        let own = self.context.consensus.id();
+        let view = self.context.metadata.view()?;
         let (mut excess, mut settled) = (Vec::new(), Vec::new());
         for id in batch {
-            let is_excess =
-                !snapshot.should_hold(id, own) && self.content.contains(id) && view.chunk(id)?.is_some();
+            let is_excess = !snapshot.should_hold(id, own)
+                && self.context.content.contains(id)
+                && view.chunk(id)?.is_some();
             if is_excess { &mut excess } else { &mut settled }.push(id);
         }
         self.excess.remove(settled);
@@ -248,7 +251,7 @@ impl Recovery {
         silent: &mut BTreeSet<NodeId>,
     ) -> Vec<ReplicaDrop> {
         let permitted = |chunks: Holders| {
-            let (quorum, replicas) = (self.placement.quorum(), self.placement.replicas());
+            let (quorum, replicas) = (self.context.placement.quorum(), self.context.placement.replicas());
             chunks
                 .into_iter()
                 .filter_map(move |(id, holders)| gate::drop_replica(&quorum, replicas, id, holders))
@@ -260,7 +263,7 @@ impl Recovery {
         chunks.retain(|_, holders| holders.len() >= layout.copies() && holders.is_disjoint(silent));
         // The cheap check comes first, because a chunk that one holder lacks is tried again every few seconds.
         for check in [Check::HeldUnder(epoch), Check::Intact] {
-            let (members, asked) = (self.consensus.members(), &chunks);
+            let (members, asked) = (self.context.consensus.members(), &chunks);
             let responses = members.iter().map(|member| async move {
                 let ids = Vec::from_iter(asked.keys().copied().filter(|id| asked[id].contains(&member.id)));
                 (member.id, self.confirmed_by(member, ids, check).await)
@@ -284,11 +287,11 @@ impl Recovery {
         let passed = match check {
             _ if ids.is_empty() => Vec::new(),
             Check::HeldUnder(epoch) => {
-                let (its_epoch, held) = self.peers.held_under_epoch(member, &ids).await.ok()?;
+                let (its_epoch, held) = self.context.peers.held_under_epoch(member, &ids).await.ok()?;
                 if its_epoch == epoch { held } else { Vec::new() }
             }
             Check::Intact => {
-                let checks = self.peers.verify(member, &ids).await.ok()?;
+                let checks = self.context.peers.verify(member, &ids).await.ok()?;
                 checks
                     .iter()
                     .map(|check| *check == ReplicaCheck::Healthy)

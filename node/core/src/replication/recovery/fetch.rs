@@ -54,13 +54,13 @@ enum FetchOutcome {
 pub(super) async fn run(recovery: Arc<Recovery>) {
     let slots = Arc::new(Semaphore::new(FETCHES_MAX));
     let window = Window::new(FETCH_BYTES_MIN, FETCH_BYTES_MAX);
-    let mut yielding = Yielding::new(Instant::now(), recovery.consensus.effects_through());
+    let mut yielding = Yielding::new(Instant::now(), recovery.context.consensus.effects_through());
     loop {
         if yielding.is_batch_full() {
             let began = Instant::now();
             drop(slots.acquire_many(FETCHES_MAX as u32).await);
             yielding.add(0, began.elapsed());
-            tokio::time::sleep(yielding.take_rest(recovery.placement.table().as_deref())).await;
+            tokio::time::sleep(yielding.take_rest(recovery.context.placement.table().as_deref())).await;
         }
         let next = recovery.ledger.lock().next(Instant::now());
         let (id, length) = match next {
@@ -74,21 +74,24 @@ pub(super) async fn run(recovery: Arc<Recovery>) {
             recovery.ledger.lock().defer(id, Instant::now() + EXPECTED_DELAY);
             continue;
         }
-        if recovery.content.contains(id) {
+        if recovery.context.content.contains(id) {
             recovery.finish(id, &FetchOutcome::Stored);
             continue;
         }
-        let (snapshot, own) = (recovery.placement.snapshot(), recovery.consensus.id());
+        let (snapshot, own) = (
+            recovery.context.placement.snapshot(),
+            recovery.context.consensus.id(),
+        );
         if !snapshot.should_hold(id, own) {
             recovery.finish(id, &FetchOutcome::Elsewhere);
             // A replaced plan can leave the whole ledger to be skipped.
             tokio::task::yield_now().await;
             continue;
         }
-        let yields = recovery.peers.is_busy()
-            || recovery.peers.is_source_busy()
+        let yields = recovery.context.peers.is_busy()
+            || recovery.context.peers.is_source_busy()
             || (snapshot.is_moving_to(id, own)
-                && yielding.is_log_busy(Instant::now(), recovery.consensus.effects_through()));
+                && yielding.is_log_busy(Instant::now(), recovery.context.consensus.effects_through()));
         let pause = recovery.pace.lock().take(Instant::now(), u64::from(length));
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
@@ -141,7 +144,9 @@ impl Recovery {
         let mut ledger = self.ledger.lock();
         match outcome {
             // The walk for a newer placement may just have found the chunk in the ledger.
-            FetchOutcome::Elsewhere if self.placement.should_hold(id) => ledger.defer(id, Instant::now()),
+            FetchOutcome::Elsewhere if self.context.placement.should_hold(id) => {
+                ledger.defer(id, Instant::now())
+            }
             FetchOutcome::Stored | FetchOutcome::NotNeeded | FetchOutcome::Elsewhere => ledger.remove(id),
             FetchOutcome::NotFound(whereabouts) => ledger.postpone(id, Instant::now(), *whereabouts),
             FetchOutcome::Failed => ledger.postpone(id, Instant::now(), Whereabouts::Unknown),
@@ -153,10 +158,11 @@ impl Recovery {
 
     /// Fetches one chunk if it is still referenced and missing.
     async fn fetch(&self, id: ChunkId, length: u32) -> FetchOutcome {
-        if self.content.contains(id) {
+        if self.context.content.contains(id) {
             return FetchOutcome::Stored;
         }
         let record = match self
+            .context
             .metadata
             .view()
             .map_err(Into::into)
@@ -174,6 +180,7 @@ impl Recovery {
         let mut responses = BTreeSet::new();
         for member in self.fetch_order(id) {
             match self
+                .context
                 .peers
                 .fetch_whole(&member, id, record.length, record.sha256)
                 .await
@@ -181,13 +188,13 @@ impl Recovery {
                 Ok(chunk) => return self.store(chunk).await,
                 Err(error) => {
                     if matches!(error, FetchError::Unreachable { .. }) {
-                        self.placement.view.note(member.id, Trouble::Failed);
+                        self.context.placement.view.note(member.id, Trouble::Failed);
                     }
                     responses.insert(match error {
                         FetchError::NotFound { lacks_disk: true, .. } => Whereabouts::AbsentDisk,
                         FetchError::NotFound { .. } | FetchError::Corrupt { .. } => Whereabouts::Nowhere,
                         // Its successor responds for the slot, and would never get the vote if this silence counted.
-                        _ if self.placement.snapshot().is_replaced(member.id) => continue,
+                        _ if self.context.placement.snapshot().is_replaced(member.id) => continue,
                         FetchError::Refused { .. } | FetchError::Unreachable { .. } => Whereabouts::Unknown,
                     });
                     reasons.push(format!("node {}: {error}", member.id.slot));
@@ -203,21 +210,21 @@ impl Recovery {
 
     async fn store(&self, chunk: quorumfs_proto::Chunk) -> FetchOutcome {
         let (id, bytes) = (chunk.id(), chunk.payload().len() as u64);
-        match self.content.put(chunk).await {
+        match self.context.content.put(chunk).await {
             Ok(()) => {
                 debug!(target: "chunks", chunk = %id, "the missing replica was fetched");
                 self.fetched_chunks.fetch_add(1, Ordering::Relaxed);
                 self.fetched_bytes.fetch_add(bytes, Ordering::Relaxed);
                 self.rate.lock().add(Instant::now(), bytes);
                 // The plan may have been replaced during the fetch, and the walk for the new one may be over.
-                if !self.placement.should_hold(id) {
+                if !self.context.placement.should_hold(id) {
                     self.excess.add(id);
                 }
                 FetchOutcome::Stored
             }
             Err(ContentError::NoSpace) => {
                 // A quarantined replica of this chunk may be occupying the space.
-                let content = self.content.clone();
+                let content = self.context.content.clone();
                 if let Ok(Err(error)) =
                     quorumfs_runtime::blocking(move || content.discard_quarantined(&[id])).await
                 {
@@ -234,8 +241,8 @@ impl Recovery {
 
     /// Returns the other members in the order in which to fetch `id` from them.
     fn fetch_order(&self, id: ChunkId) -> Vec<Member> {
-        let mut others = self.placement.fetch_order(id);
-        let unresponsive = self.placement.view.having(Trouble::Failed);
+        let mut others = self.context.placement.fetch_order(id);
+        let unresponsive = self.context.placement.view.having(Trouble::Failed);
         others.sort_by_key(|member| unresponsive.contains(&member.id));
         others
     }

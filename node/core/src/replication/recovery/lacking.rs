@@ -42,11 +42,11 @@ impl Recovery {
     /// # Errors
     /// The reason why this node cannot tell.
     pub async fn lack(&self, epoch: u64, voters: &[NodeId], through_index: u64) -> Result<Lack, String> {
-        let (own, through_index) = (self.consensus.id(), through_index.max(epoch));
+        let (own, through_index) = (self.context.consensus.id(), through_index.max(epoch));
         let deadline = Instant::now() + PATIENCE;
         let (snapshot, (missing, totals, on_absent_disks)) = loop {
-            let is_applied = self.metadata.position().index >= through_index;
-            let snapshot = self.placement.snapshot();
+            let is_applied = self.context.metadata.position().index >= through_index;
+            let snapshot = self.context.placement.snapshot();
             let listed = self
                 .current_ledger(&snapshot, through_index)
                 .map(|ledger| (ledger.obtainable(), ledger.missing(), ledger.on_absent_disks()));
@@ -84,7 +84,7 @@ impl Recovery {
         let mut awaited = Vec::from_iter(missing.extract_if(.., |(id, _)| is_awaited(*id)));
         awaited.retain(|(id, _)| snapshot.should_hold(*id, own));
         missing.extend(self.wait_for_arrival(awaited).await?);
-        let content = self.content.clone();
+        let content = self.context.content.clone();
         if !matches!(
             quorumfs_runtime::blocking(move || content.sync()).await,
             Ok(Ok(()))
@@ -107,11 +107,12 @@ impl Recovery {
         let deadline = Instant::now() + PATIENCE;
         while (1..=AWAITED_CHUNKS_MAX).contains(&missing.len()) && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let view = self.metadata.view().map_err(|fault| fault.to_string())?;
+            let view = self.context.metadata.view().map_err(|fault| fault.to_string())?;
             // A chunk also leaves the ledger when the placement changes, which does not excuse it.
             let is_tracked = |id| self.ledger.lock().contains(id);
             missing.retain(|(id, _)| {
-                !self.content.contains(*id) && (is_tracked(*id) || !matches!(view.chunk(*id), Ok(None)))
+                !self.context.content.contains(*id)
+                    && (is_tracked(*id) || !matches!(view.chunk(*id), Ok(None)))
             });
         }
         Ok(missing)
@@ -125,11 +126,11 @@ impl Recovery {
     ) -> Option<MutexGuard<'_, Ledger>> {
         self.note_members();
         if *self.compared_under.lock() != Some(snapshot.share_version)
-            || self.consensus.effects_through() < through_index
+            || self.context.consensus.effects_through() < through_index
         {
             return None;
         }
-        let (sent, dropped) = self.consensus.effects_sent_and_dropped();
+        let (sent, dropped) = self.context.consensus.effects_sent_and_dropped();
         if self.effects_handled.load(Ordering::Acquire) < sent {
             return None;
         }
@@ -141,7 +142,7 @@ impl Recovery {
         }
         // A walk begins under the ledger's lock, and a newer placement removes chunks from the ledger.
         let is_current = !self.walking.load(Ordering::Acquire)
-            && self.placement.snapshot().share_version == snapshot.share_version;
+            && self.context.placement.snapshot().share_version == snapshot.share_version;
         is_current.then_some(ledger)
     }
 }

@@ -32,20 +32,20 @@ impl Recovery {
     pub(super) async fn run_log_release(self: Arc<Self>) {
         loop {
             tokio::time::sleep(Duration::from_millis(ASK_INTERVAL_MS)).await;
-            if self.consensus.take_stored_late() {
+            if self.context.consensus.take_stored_late() {
                 // These chunks were stored after their entries were applied, so they have not been checked for excess replicas.
                 self.request_comparison(WalkReason::MoreMissing);
             }
             let mut after = None;
             let mut released = 0;
             loop {
-                let batch = self.consensus.kept_by_log(after, BATCH_CHUNKS);
+                let batch = self.context.consensus.kept_by_log(after, BATCH_CHUNKS);
                 let Some(last) = batch.last() else { break };
                 after = Some(*last);
                 let ids: Vec<ChunkId> = batch.into_iter().map(|(_, id)| id).collect();
                 let held = self.held_by_enough_others(&ids).await;
                 released += held.len();
-                self.consensus.release_from_log(&held);
+                self.context.consensus.release_from_log(&held);
             }
             if released > 0 {
                 info!(
@@ -58,12 +58,12 @@ impl Recovery {
 
     /// Returns the chunks in `ids` that a quorum has on disk, without this node.
     async fn held_by_enough_others(&self, ids: &[ChunkId]) -> Vec<ChunkId> {
-        let own = self.consensus.id();
-        let members = self.consensus.members().into_iter();
+        let own = self.context.consensus.id();
+        let members = self.context.consensus.members().into_iter();
         let answers = members
             .filter(|member| member.id != own)
             .map(|member| async move {
-                match self.peers.held(&member, ids).await {
+                match self.context.peers.held(&member, ids).await {
                     Ok(held) => Some((member.id, held)),
                     Err(error) => {
                         debug!(%error, "a node did not report which chunks it holds");
@@ -78,7 +78,7 @@ impl Recovery {
             }
         }
         // This is read after the query, so that a member that has begun to leave meanwhile does not count.
-        let quorum = voters::anticipating(self.placement.quorum());
+        let quorum = voters::anticipating(self.context.placement.quorum());
         holders.retain(|_, holders| quorum.is_enough(|node| holders.contains(node)));
         holders.into_keys().collect()
     }

@@ -33,16 +33,13 @@ use tracing::{info, warn};
 use self::arrivals::Arrivals;
 use self::excess::ExcessReplicas;
 use self::ledger::{FetchTime, Ledger, Totals, WalkReason};
+use super::context::Context;
 use super::names::FileNameCache;
-use crate::disks::Disks;
 use crate::rate::{Pacer, RateMeter};
-use crate::replication::PeerChunks;
-use crate::replication::placement::Placement;
 use crate::wall_clock::unix_ms;
-use quorumfs_consensus::{AppliedEffects, Consensus};
+use quorumfs_consensus::AppliedEffects;
 use quorumfs_content::ContentError;
-use quorumfs_metadata::{Failure, MetadataStore};
-use quorumfs_runtime::Tasks;
+use quorumfs_metadata::Failure;
 
 pub use self::lacking::Lack;
 pub use self::offer::{OfferError, OfferOutcome};
@@ -60,11 +57,7 @@ const CATCH_UP_MS_MAX: u64 = 5_000;
 /// Fetches missing chunks and deletes excess replicas.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Recovery {
-    consensus: Consensus,
-    metadata: Arc<MetadataStore>,
-    content: Arc<Disks>,
-    peers: Arc<PeerChunks>,
-    placement: Arc<Placement>,
+    context: Arc<Context>,
     // Locked only for one chunk or a page of chunks; never during I/O.
     ledger: Mutex<Ledger>,
     excess: ExcessReplicas,
@@ -89,22 +82,11 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Creates the component with a fetch rate limit of `bytes_per_s`. It is idle until [`Recovery::start`].
-    pub fn new(
-        consensus: Consensus,
-        metadata: Arc<MetadataStore>,
-        content: Arc<Disks>,
-        peers: Arc<PeerChunks>,
-        placement: Arc<Placement>,
-        bytes_per_s: u64,
-    ) -> Arc<Recovery> {
-        Arc::new(Recovery {
-            consensus,
-            names: FileNameCache::new(metadata.clone()),
-            metadata,
-            content,
-            peers,
-            placement,
+    /// Starts to fetch missing chunks, at up to `bytes_per_s`, and to delete excess ones.
+    pub fn start(context: &Arc<Context>, bytes_per_s: u64) -> Arc<Recovery> {
+        let recovery = Arc::new(Recovery {
+            context: context.clone(),
+            names: FileNameCache::new(context.metadata.clone()),
             ledger: Mutex::new(Ledger::new()),
             excess: ExcessReplicas::default(),
             arrivals: Arrivals::default(),
@@ -122,12 +104,34 @@ impl Recovery {
             last_complete_pass: Mutex::new(None),
             complete_passes: AtomicU64::new(0),
             members: Mutex::default(),
-        })
+        });
+        context
+            .tasks
+            .supervise("recovery-surplus", recovery.clone(), Self::run_excess_removal);
+        context
+            .tasks
+            .supervise("recovery-log", recovery.clone(), Self::run_log_release);
+        context
+            .tasks
+            .supervise("recovery-placement", recovery.clone(), Self::follow_placement);
+        let disks = (recovery.clone(), recovery.context.content.generation());
+        context
+            .tasks
+            .supervise("recovery-disks", disks, |(recovery, generation)| {
+                recovery.follow_disks(generation)
+            });
+        context
+            .tasks
+            .supervise("recovery-passes", recovery.clone(), Self::run_passes);
+        context
+            .tasks
+            .supervise("recovery-fetches", recovery.clone(), fetch::run);
+        recovery
     }
 
     /// Fetches `id` now if this node should hold it and a file refers to it. Reads the metadata, so it blocks.
     pub fn request_fetch(&self, id: ChunkId) {
-        if self.placement.should_hold(id) {
+        if self.context.placement.should_hold(id) {
             self.schedule_fetch(id, FetchTime::Urgent, WalkReason::ContentLost);
         }
     }
@@ -153,10 +157,10 @@ impl Recovery {
         match effects {
             AppliedEffects::Entries { named, dead, .. } => {
                 let due = Instant::now() + Duration::from_millis(ARRIVAL_GRACE_MS);
-                let snapshot = self.placement.snapshot();
+                let snapshot = self.context.placement.snapshot();
                 for id in named {
-                    let wanted = snapshot.should_hold(*id, self.consensus.id());
-                    match (self.content.contains(*id), wanted) {
+                    let wanted = snapshot.should_hold(*id, self.context.consensus.id());
+                    match (self.context.content.contains(*id), wanted) {
                         (true, true) | (false, false) => {}
                         (true, false) => self.excess.add(*id),
                         (false, true) => {
@@ -178,9 +182,9 @@ impl Recovery {
     pub async fn store_replica(self: &Arc<Self>, chunk: Chunk) -> Result<(), ContentError> {
         let id = chunk.id();
         if id.counter < quorumfs_content::COMPACTION_COUNTER_MIN {
-            self.peers.note_foreground_work(chunk.payload().len());
+            self.context.peers.note_foreground_work(chunk.payload().len());
         }
-        self.content.put(chunk).await?;
+        self.context.content.put(chunk).await?;
         self.note_if_excess(id).await;
         Ok(())
     }
@@ -188,7 +192,7 @@ impl Recovery {
     /// Detects a substitute replica that arrives after its chunk was referenced, too late for [`Recovery::on_applied`] to mark it as
     /// excess.
     async fn note_if_excess(self: &Arc<Self>, id: ChunkId) {
-        if self.placement.should_hold(id) {
+        if self.context.placement.should_hold(id) {
             return;
         }
         let recovery = Arc::clone(self);
@@ -241,7 +245,7 @@ impl Recovery {
 
     /// Retries the missing chunks if a node has joined since the last call: it may have those that nobody else has.
     fn note_members(&self) {
-        let members = BTreeSet::from_iter(self.consensus.members().iter().map(|member| member.id));
+        let members = BTreeSet::from_iter(self.context.consensus.members().iter().map(|member| member.id));
         let mut known = self.members.lock();
         if !known.is_empty() && !members.is_subset(&known) {
             self.ledger.lock().retry_now();
@@ -250,22 +254,9 @@ impl Recovery {
         *known = members;
     }
 
-    /// Starts the tasks of recovery.
-    pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
-        tasks.supervise("recovery-surplus", self.clone(), Self::run_excess_removal);
-        tasks.supervise("recovery-log", self.clone(), Self::run_log_release);
-        tasks.supervise("recovery-placement", self.clone(), Self::follow_placement);
-        let disks = (self.clone(), self.content.generation());
-        tasks.supervise("recovery-disks", disks, |(recovery, generation)| {
-            recovery.follow_disks(generation)
-        });
-        tasks.supervise("recovery-passes", self.clone(), Self::run_passes);
-        tasks.supervise("recovery-fetches", self.clone(), fetch::run);
-    }
-
     /// Requests a complete pass whenever the placement assigns other chunks to this node.
     async fn follow_placement(self: Arc<Self>) {
-        let mut changes = self.placement.changes();
+        let mut changes = self.context.placement.changes();
         let mut version = 0;
         while let Ok(next) = changes
             .wait_for(|now| now.share_version != version)
@@ -315,10 +306,10 @@ impl Recovery {
     /// Checks whether delayed chunks have arrived, or checks all referenced chunks if a walk is requested. Blocking.
     fn pass(&self) -> Result<(), Failure> {
         let (began, began_unix_ms) = (Instant::now(), unix_ms());
-        if let Err(error) = self.content.home().check_files() {
+        if let Err(error) = self.context.content.home().check_files() {
             warn!(%error, "the check of the chunk files failed");
         }
-        let dropped = self.consensus.effects_sent_and_dropped().1;
+        let dropped = self.context.consensus.effects_sent_and_dropped().1;
         let reason = {
             let mut ledger = self.ledger.lock();
             ledger.note_dropped_effects(dropped);
@@ -371,22 +362,23 @@ impl Recovery {
         // Read the placement before the view, so that chunks referenced later are checked against this placement or a newer one.
         // This also waits for a deletion under an older placement, whose chunks would otherwise count as held.
         let (_, began_with) = self
+            .context
             .placement
-            .with_epoch(|| self.placement.snapshot().share_version);
+            .with_epoch(|| self.context.placement.snapshot().share_version);
         let mut is_unchanged = true;
-        let view = self.metadata.view()?;
-        let own = self.consensus.id();
+        let view = self.context.metadata.view()?;
+        let own = self.context.consensus.id();
         let mut named = Totals::default();
         let mut after = None;
         loop {
-            let snapshot = self.placement.snapshot();
+            let snapshot = self.context.placement.snapshot();
             is_unchanged &= snapshot.share_version == began_with;
             let page = view.chunks_after(after, PAGE_CHUNKS)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             for (id, record) in &page {
                 named.add(record.length);
-                match (self.content.contains(*id), snapshot.should_hold(*id, own)) {
+                match (self.context.content.contains(*id), snapshot.should_hold(*id, own)) {
                     (false, true) if snapshot.is_moving_to(*id, own) => {
                         self.ledger.lock().add(*id, record.length, FetchTime::Last)
                     }
@@ -405,14 +397,14 @@ impl Recovery {
     /// Checks the first `max` delayed chunks, and stops tracking those that have arrived. Returns the number examined.
     fn remove_arrived(&self, max: usize) -> u64 {
         let delayed = self.ledger.lock().delayed(max);
-        for id in delayed.iter().filter(|id| self.content.contains(**id)) {
+        for id in delayed.iter().filter(|id| self.context.content.contains(**id)) {
             self.ledger.lock().remove(*id);
         }
         delayed.len() as u64
     }
 
     fn length_if_referenced(&self, id: ChunkId) -> Result<Option<u32>, Failure> {
-        let record = self.metadata.view()?.chunk(id)?;
+        let record = self.context.metadata.view()?.chunk(id)?;
         Ok(record.map(|record| record.length))
     }
 }

@@ -51,17 +51,21 @@ impl Recovery {
         if hashed.map_err(|panic| failed(panic.to_string()))? != sha256 {
             return Err(OfferError::WrongDigest);
         }
-        let view = self.metadata.view().map_err(|fault| failed(fault.to_string()))?;
+        let view = self
+            .context
+            .metadata
+            .view()
+            .map_err(|fault| failed(fault.to_string()))?;
         let record = view.chunk(id).map_err(|fault| failed(fault.to_string()))?;
         let record = record.ok_or(OfferError::NotNamed)?;
         if record.sha256 != sha256 || record.length as usize != payload.len() {
             return Err(OfferError::OtherContent);
         }
-        if self.content.holds(id) {
+        if self.context.content.holds(id) {
             return Ok(OfferOutcome::AlreadyHeld);
         }
         let chunk = Chunk::with_sha256(id, sha256, payload).map_err(|bad| failed(bad.to_string()))?;
-        match self.content.put(chunk).await {
+        match self.context.content.put(chunk).await {
             Ok(()) => {
                 self.ledger.lock().remove(id);
                 Ok(OfferOutcome::Stored)

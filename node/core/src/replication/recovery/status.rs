@@ -113,28 +113,31 @@ impl Recovery {
 
     /// Whether a rebalance explains the missing chunks, so that none of them has fewer replicas because of this node.
     pub fn misses_only_planned(&self) -> bool {
-        self.placement.table().is_some_and(|table| !table.plan.is_empty())
+        self.context
+            .placement
+            .table()
+            .is_some_and(|table| !table.plan.is_empty())
             && self.ledger.lock().queues_only_moves()
     }
 
     /// Whether the list of missing chunks is up to date with the entries that this node has applied.
     pub fn knows_what_is_missing(&self) -> bool {
-        self.effects_handled.load(Ordering::Acquire) >= self.consensus.effects_sent_and_dropped().0
+        self.effects_handled.load(Ordering::Acquire) >= self.context.consensus.effects_sent_and_dropped().0
             && self.ledger.lock().walk_requested().is_none()
             && !self.walking.load(Ordering::Acquire)
     }
 
     /// Returns the bytes of the chunks that files and snapshots refer to; 0 until they have been counted.
     pub fn referenced_bytes(&self) -> u64 {
-        let now = self.metadata.view().ok().map(|view| view.named_change());
+        let now = self.context.metadata.view().ok().map(|view| view.named_change());
         now.and_then(|now| self.ledger.lock().named(now))
             .map_or(0, |named| named.bytes)
     }
 
     /// Returns the status. The cost does not depend on the amount of data.
     pub fn status(&self) -> RecoveryStatus {
-        let (held_chunks, held_bytes) = self.content.counts();
-        let view = self.metadata.view().ok();
+        let (held_chunks, held_bytes) = self.context.content.counts();
+        let view = self.context.metadata.view().ok();
         let now = view.as_ref().map(|view| view.named_change());
         let total_files = view.map_or(0, |view| view.inode_count().saturating_sub(1));
         let (named, missing, lost, walk_requested) = {
@@ -157,7 +160,7 @@ impl Recovery {
             referenced_bytes: named.unwrap_or_default().bytes,
             held_chunks,
             held_bytes,
-            replica_count: self.placement.copies(),
+            replica_count: self.context.placement.copies(),
             excess_chunks: self.excess.count(),
             missing_chunks: missing.chunks,
             missing_bytes: missing.bytes,
@@ -171,7 +174,7 @@ impl Recovery {
             last_pass: self.last_pass.lock().clone(),
             last_complete_pass: self.last_complete_pass.lock().clone(),
             complete_passes: self.complete_passes.load(Ordering::Acquire),
-            trouble: self.consensus.trouble(),
+            trouble: self.context.consensus.trouble(),
         }
     }
 
@@ -197,7 +200,7 @@ impl Recovery {
 
     /// Waits until recovery has processed all entries applied before the call and no walk is due. Gives up after [`CATCH_UP_MS_MAX`].
     async fn caught_up(&self) {
-        let sent = self.consensus.effects_sent_and_dropped().0;
+        let sent = self.context.consensus.effects_sent_and_dropped().0;
         let pending = || {
             self.effects_handled.load(Ordering::Acquire) < sent
                 || self.walking.load(Ordering::Acquire)

@@ -10,14 +10,15 @@ use super::{QuorumSpace, SpaceMonitor};
 impl SpaceMonitor {
     /// Whether `session` belongs to the leader's background work.
     pub fn is_background(&self, session: SessionId) -> bool {
-        self.metadata
+        self.context
+            .metadata
             .view()
             .is_ok_and(|view| view.only_makes_content(session))
     }
 
     /// Returns the first deleted files that are kept for `session`, in ascending order.
     pub fn held_by(&self, session: SessionId) -> Vec<InodeNumber> {
-        let view = self.metadata.view().ok();
+        let view = self.context.metadata.view().ok();
         view.and_then(|view| {
             view.unlinked_held_by(session, InodeNumber(0), HELD_ASKED_MAX)
                 .ok()
@@ -27,7 +28,17 @@ impl SpaceMonitor {
 
     /// Returns the bytes that `command` reserves at least, assuming that all space of its files lies within the reserved ranges.
     pub fn newly_reserved_bytes(&self, command: &Command) -> u64 {
-        let occupied = |inode| Some(self.metadata.view().ok()?.attributes(inode).ok()?.allocated_bytes);
+        let occupied = |inode| {
+            Some(
+                self.context
+                    .metadata
+                    .view()
+                    .ok()?
+                    .attributes(inode)
+                    .ok()?
+                    .allocated_bytes,
+            )
+        };
         let reserved = command.operations.iter().map(|operation| match operation {
             Operation::Allocate {
                 inode,
@@ -49,7 +60,7 @@ impl SpaceMonitor {
         };
         let quotas = inode
             .number()
-            .and_then(|inode| self.metadata.view().ok()?.quotas(inode).ok());
+            .and_then(|inode| self.context.metadata.view().ok()?.quotas(inode).ok());
         quotas.iter().flatten().any(|quota| {
             quota
                 .limits
@@ -60,7 +71,7 @@ impl SpaceMonitor {
 
     /// Whether all `written` file ranges were reserved with `fallocate`, and the disks are not physically full.
     pub fn has_reserved(&self, written: &[(InodeNumber, Range<u64>)]) -> bool {
-        let Ok(view) = self.metadata.view() else {
+        let Ok(view) = self.context.metadata.view() else {
             return false;
         };
         let is_set_aside = |(inode, range): &(InodeNumber, Range<u64>)| {

@@ -37,7 +37,7 @@ pub(super) fn store(
     };
     let reports = reports_for(&request, Activity::default());
     Box::pin(answer_calls(
-        wire::chunk_stream::receive(request, parts.read_path.peers.inbound.clone()),
+        wire::chunk_stream::receive(request, parts.context.peers.inbound.clone()),
         CHUNKS_PER_STREAM_MAX,
         (),
         reports,
@@ -71,8 +71,8 @@ pub(super) fn read(
     parts: &Components,
     requests: Streaming<wire::GetChunkRequest>,
 ) -> ReplyStream<wire::GetChunkResponse> {
-    let (content, repair) = (parts.content.clone(), parts.repair.clone());
-    let peers = parts.read_path.peers.clone();
+    let (content, repair) = (parts.context.content.clone(), parts.repair.clone());
+    let peers = parts.context.peers.clone();
     let answer = move |request: wire::GetChunkRequest| {
         let (content, repair) = (content.clone(), repair.clone());
         let is_busy = peers.is_busy();
@@ -107,7 +107,7 @@ pub(super) async fn held(
     parts: &Components,
     request: wire::HeldChunksRequest,
 ) -> Result<wire::HeldChunksResponse, Status> {
-    let (content, placement) = (parts.content.clone(), parts.placement.clone());
+    let (content, placement) = (parts.context.content.clone(), parts.context.placement.clone());
     let chunks = request.chunks;
     if chunks.len() > HELD_IDS_MAX {
         return Err(Status::invalid_argument(format!(

@@ -35,10 +35,10 @@ async fn execute(
     parts: &Components,
     request: AdministerMountsRequest,
 ) -> Result<AdministerMountsResponse, Refusal> {
-    if !parts.consensus.is_leader() {
-        return Err(Refusal::not_leader(parts.consensus.leader()));
+    if !parts.context.consensus.is_leader() {
+        return Err(Refusal::not_leader(parts.context.consensus.leader()));
     }
-    if parts.placement.feature_level() < level::MOUNT_TOKENS {
+    if parts.context.placement.feature_level() < level::MOUNT_TOKENS {
         return Err(Refusal::unavailable(
             "not all members are known to support mount tokens yet",
         ));

@@ -77,16 +77,21 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     )
 )]
 pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisks>, ApiError> {
-    let disks = parts(&node)?.content.list().into_iter().map(|disk| LocalDisk {
-        path: disk.path.display().to_string(),
-        home: disk.is_home,
-        state: disk.state.name(),
-        problem: disk.problem,
-        capacity_bytes: disk.capacity_bytes,
-        available_bytes: disk.free_bytes,
-        stored_bytes: disk.used_bytes,
-        chunks: disk.chunks,
-    });
+    let disks = parts(&node)?
+        .context
+        .content
+        .list()
+        .into_iter()
+        .map(|disk| LocalDisk {
+            path: disk.path.display().to_string(),
+            home: disk.is_home,
+            state: disk.state.name(),
+            problem: disk.problem,
+            capacity_bytes: disk.capacity_bytes,
+            available_bytes: disk.free_bytes,
+            stored_bytes: disk.used_bytes,
+            chunks: disk.chunks,
+        });
     Ok(Json(LocalDisks {
         slot: node.own().id.slot,
         disks: disks.collect(),

@@ -233,7 +233,7 @@ async fn forward(node: &Node, slot: u16, change: Change) -> Result<Json<LayoutVi
     };
     call_leader(node, ask).await?;
     let parts = parts(node)?;
-    parts.repair.come_up_to_date().await.map_err(|reason| {
+    parts.context.catch_up().await.map_err(|reason| {
         ApiError::unavailable(format!(
             "the change was made, but this node cannot show it yet: {reason}"
         ))

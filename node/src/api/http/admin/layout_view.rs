@@ -54,12 +54,12 @@ pub(super) struct LayoutMember {
 
 impl LayoutView {
     pub(super) fn of(parts: &Components) -> LayoutView {
-        let table = parts.placement.enabled_table();
+        let table = parts.context.placement.enabled_table();
         let table = table.as_deref();
         LayoutView {
             enabled: table.is_some(),
             epoch: table.map_or(0, |table| table.epoch),
-            replica_count: parts.placement.copies(),
+            replica_count: parts.context.placement.copies(),
             rebuild_after_s: table.and_then(|table| table.settings.rebuild_after_s()),
             members: table.map(|table| members(parts, table)).unwrap_or_default(),
             rebalance: parts
@@ -72,7 +72,7 @@ impl LayoutView {
 }
 
 fn members(parts: &Components, table: &LayoutTable) -> Vec<LayoutMember> {
-    let (voters, views) = (parts.consensus.voters(), parts.health.members());
+    let (voters, views) = (parts.context.consensus.voters(), parts.health.members());
     let members = table.members.iter().map(|(&slot, record)| LayoutMember {
         slot,
         zone: record.zone.clone(),
@@ -102,9 +102,10 @@ pub(super) fn hardware_report(node: &Node, parts: &Components) -> HardwareReport
     let rebalance = rebalance.unwrap_or_default();
     let own = members
         .iter()
-        .find(|member| member.slot == parts.consensus.id().slot);
+        .find(|member| member.slot == parts.context.consensus.id().slot);
     HardwareReport {
         disks: parts
+            .context
             .content
             .list()
             .into_iter()

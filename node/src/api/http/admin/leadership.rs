@@ -82,7 +82,7 @@ pub(super) async fn transfer(
         return Err(ApiError::unavailable(response.failure));
     }
     // A status request that follows this one should show the new leader.
-    let consensus = &parts(&node)?.consensus;
+    let consensus = &parts(&node)?.context.consensus;
     let known_leader = || consensus.leader().map(|leader| u32::from(leader.id.slot));
     let deadline = Instant::now() + NEWS_TIMEOUT;
     while known_leader() != Some(response.slot) && Instant::now() < deadline {

@@ -128,7 +128,7 @@ pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<Membershi
 
 fn view(node: &Node) -> Result<MembershipView, ApiError> {
     let parts = parts(node)?;
-    let consensus = &parts.consensus;
+    let consensus = &parts.context.consensus;
     let voters = consensus.voters();
     let changes = &parts.membership_changes;
     let (wanted, copies) = (changes.wanted_voters(), changes.wanted_copies());
@@ -147,12 +147,12 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
         .collect();
     members.sort_by_key(|member| (member.slot, !member.voter));
     // A learner never receives the log entry that removes it.
-    let is_removed = parts.relocations.is_removed() && parts.metadata.layout().is_some();
+    let is_removed = parts.relocations.is_removed() && parts.context.metadata.layout().is_some();
     members.retain(|member| !is_removed || member.slot != consensus.id().slot);
     Ok(MembershipView {
         members,
         failures_tolerated: consensus.voter_sets().failures_tolerated(),
-        replicas: parts.placement.replicas(),
+        replicas: parts.context.placement.replicas(),
         replica_count: copies,
         copies,
         removal: changes.pending_removal().filter(|_| !is_removed),
@@ -278,7 +278,7 @@ pub(super) async fn remove(
             StatusCode::OK
         }
         (false, false) => {
-            let caveat = match parts(&node)?.metadata.layout() {
+            let caveat = match parts(&node)?.context.metadata.layout() {
                 Some(_) => "",
                 None => "; if the leader changes, repeat the request",
             };
@@ -352,7 +352,7 @@ pub(super) async fn set_replicas(
     // The leader has applied the change. Wait for this node to apply it too, so that the response reflects it.
     let parts = parts(&node)?;
     let deadline = Instant::now() + LEADER_TIMEOUT;
-    while parts.placement.replicas() != replicas && Instant::now() < deadline {
+    while parts.context.placement.replicas() != replicas && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     view(&node).map(Json)
@@ -373,7 +373,7 @@ where
     let mut reason = "no leader is known".to_string();
     let mut has_lost_leader = false;
     while Instant::now() < deadline {
-        let leader: Option<Member> = parts.consensus.leader();
+        let leader: Option<Member> = parts.context.consensus.leader();
         let peer = leader.map(|leader| parts.membership_changes.peer_of(&leader, Purpose::Control));
         let sent_at = Instant::now();
         match peer {

@@ -146,7 +146,7 @@ fn inputs(report: MetricsReport, parts: &Components) -> Inputs {
     };
     Inputs {
         nodes: report.raft.voters,
-        replicas: parts.placement.replicas(),
+        replicas: parts.context.placement.replicas(),
         inline_bytes_max: INLINE_BYTES_MAX,
         commits: report.raft.commit_latency,
         log_flushes: report.raft.flush_latency,

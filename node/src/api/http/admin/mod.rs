@@ -92,12 +92,12 @@ fn parts(node: &Node) -> Result<&Components, ApiError> {
 
 /// Returns a metadata view that includes all acknowledged changes.
 async fn current_view(parts: &Components) -> Result<View, ApiError> {
+    parts.context.catch_up().await.map_err(ApiError::unavailable)?;
     parts
-        .repair
-        .come_up_to_date()
-        .await
-        .map_err(ApiError::unavailable)?;
-    parts.metadata.view().map_err(|fault| refusal(fault.into()))
+        .context
+        .metadata
+        .view()
+        .map_err(|fault| refusal(fault.into()))
 }
 
 /// Returns the current view, and the directory at `path` in it. Fails with 404 if it does not exist.

@@ -61,6 +61,7 @@ pub(super) async fn create(node: &Node, id: TokenId, token: &MountToken) -> Resu
     })?;
     let is_ready = || {
         parts
+            .context
             .metadata
             .view()
             .is_ok_and(|view| view.is_mount_token_ready(id))
@@ -79,13 +80,13 @@ pub(super) async fn revoke(node: &Node, id: TokenId) -> Result<(), ApiError> {
     };
     forward(node, Action::SetToken(request)).await??;
     // The token is revoked even if this fails; this node then only lists it a little longer.
-    let _ = parts(node)?.repair.come_up_to_date().await;
+    let _ = parts(node)?.context.catch_up().await;
     Ok(())
 }
 
 /// Returns all that a machine needs to mount with the secret `token`.
 pub(super) fn mount_string(parts: &Components, token: String) -> String {
-    let members = parts.consensus.members().into_iter();
+    let members = parts.context.consensus.members().into_iter();
     let mut addresses = Vec::from_iter(members.map(|member| member.addresses.grpc));
     // While a node is being replaced, two members have its address.
     addresses.dedup();

@@ -171,7 +171,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     )
 )]
 pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, ApiError> {
-    let view = parts(&node)?.metadata.view().map_err(unreadable)?;
+    let view = parts(&node)?.context.metadata.view().map_err(unreadable)?;
     let mut tokens = Vec::new();
     for (id, token) in view.tokens().map_err(unreadable)? {
         tokens.push((token.created, TokenView::new(id, &token)));
@@ -329,7 +329,7 @@ pub(super) async fn revoke(
 }
 
 async fn is_mount_token(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
-    let mut view = parts.metadata.view().map_err(unreadable)?;
+    let mut view = parts.context.metadata.view().map_err(unreadable)?;
     if view.mount_token(id).is_none() && !is_known(parts, id)? {
         // A node that lags must not report that a working token does not exist.
         view = confirmed_view(parts).await?;
@@ -338,7 +338,7 @@ async fn is_mount_token(parts: &Components, id: TokenId) -> Result<bool, ApiErro
 }
 
 fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
-    let view = parts.metadata.view().map_err(unreadable)?;
+    let view = parts.context.metadata.view().map_err(unreadable)?;
     Ok(view.token(id).map_err(unreadable)?.is_some())
 }
 

@@ -61,7 +61,7 @@ impl Freshness {
 
 /// Returns whether this node has caught up. It stops waiting for a leader that has been replaced.
 async fn catch_up(parts: &Components) -> bool {
-    let leader = || parts.consensus.leader().map(|leader| leader.id);
+    let leader = || parts.context.consensus.leader().map(|leader| leader.id);
     let asked = leader();
     let replaced = async {
         while leader() == asked {
@@ -69,7 +69,7 @@ async fn catch_up(parts: &Components) -> bool {
         }
     };
     tokio::select! {
-        result = parts.repair.come_up_to_date() => result.is_ok(),
+        result = parts.context.catch_up() => result.is_ok(),
         () = replaced => false,
     }
 }

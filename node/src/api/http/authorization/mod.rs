@@ -179,7 +179,7 @@ impl Authorizer {
         let Some(parts) = self.node.parts() else {
             return Err(ApiError::unavailable(self.node.not_ready()));
         };
-        parts.metadata.view().map_err(|fault| unreadable(&fault))
+        parts.context.metadata.view().map_err(|fault| unreadable(&fault))
     }
 }
 

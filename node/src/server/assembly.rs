@@ -1,0 +1,191 @@
+//! Creates a node's components, each after those that it uses. A `start` function also starts the component's background work.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use futures::FutureExt as _;
+use quorumfs_consensus::AppliedEffects;
+use quorumfs_node_core::config::Config;
+use quorumfs_node_core::disk_reads::DiskReads;
+use quorumfs_node_core::disks::DiskManager;
+use quorumfs_node_core::integrity::audit::Auditor;
+use quorumfs_node_core::integrity::repair::{Repair, RepairOptions};
+use quorumfs_node_core::integrity::sweep::Sweeper;
+use quorumfs_node_core::leader::calls::LeaderCalls;
+use quorumfs_node_core::leader::compaction::Compactor;
+use quorumfs_node_core::leader::eviction::Evictor;
+use quorumfs_node_core::leader::leadership::Leadership;
+use quorumfs_node_core::leader::leases::Leases;
+use quorumfs_node_core::leader::names::NamesInUse;
+use quorumfs_node_core::leader::omissions::OmissionWorker;
+use quorumfs_node_core::leader::read::ReadPath;
+use quorumfs_node_core::leader::rebalance::Rebalancer;
+use quorumfs_node_core::leader::rewrite::Rewriter;
+use quorumfs_node_core::leader::sessions::SessionTracker;
+use quorumfs_node_core::leader::snapshots::SnapshotKeeper;
+use quorumfs_node_core::leader::write::WritePath;
+use quorumfs_node_core::membership::bootstrap::watch_members;
+use quorumfs_node_core::membership::changes::MembershipChanges;
+use quorumfs_node_core::membership::features;
+use quorumfs_node_core::membership::relocation::Relocations;
+use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_core::observe::clock::ClockMonitor;
+use quorumfs_node_core::observe::health::HealthMonitor;
+use quorumfs_node_core::replication::Context;
+use quorumfs_node_core::replication::recovery::Recovery;
+use quorumfs_node_core::replication::space::SpaceMonitor;
+use tokio::sync::{Mutex, mpsc};
+use tracing::{debug, warn};
+
+use super::stores::start_mover;
+
+/// What exists once the stores are open and Raft runs.
+pub(super) struct OpenState {
+    pub context: Arc<Context>,
+    pub disk_manager: Arc<DiskManager>,
+    /// Raft reports to the leases from its first entry on.
+    pub leases: Arc<Leases>,
+    pub applied: mpsc::Receiver<AppliedEffects>,
+}
+
+pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> Components {
+    let (context, leases, tasks) = (&state.context, state.leases, node.tasks());
+
+    // This node's replicas.
+    let recovery = Recovery::start(context, config.recovery_bytes_per_s);
+    let space = SpaceMonitor::start(context, &recovery);
+    let scrub = RepairOptions {
+        policy: config.scrub,
+        cursor_file: config.data.join("scrub"),
+    };
+    let repair = Repair::start(context, &recovery, scrub);
+    let sweeper = Sweeper::start(context, &repair, Duration::from_secs(config.sweep_interval_s));
+    start_mover(tasks, context.content.clone(), repair.clone());
+    let receivers = (
+        Arc::new(Mutex::new(state.applied)),
+        recovery.clone(),
+        sweeper.clone(),
+    );
+    tasks.supervise("applied-effects", receivers, |(applied, recovery, sweeper)| {
+        dispatch_effects(applied, recovery, sweeper)
+    });
+
+    // The members.
+    let clock = ClockMonitor::new(config.ntp.clone(), Duration::from_millis(config.ntp_interval_ms));
+    tasks.supervise_until_done("clock", clock.clone(), ClockMonitor::run);
+    let probe_interval = Duration::from_millis(config.probe_interval_ms);
+    let health = HealthMonitor::new(context, probe_interval, &clock, &space);
+    let membership_changes = MembershipChanges::start(context, &health);
+    tasks.supervise("feature-level", (context.clone(), space.clone()), features::run);
+
+    // The clients' requests, and the leader's maintenance.
+    let sessions = SessionTracker::start(context);
+    let write_path = WritePath::new(context, &recovery, &space, &leases, node.metrics());
+    let read_path = Arc::new(ReadPath {
+        context: context.clone(),
+        begins_schedule: config.usual_schedule,
+        query_reads: DiskReads::default(),
+        recovery: recovery.clone(),
+        repair: repair.clone(),
+        space: space.clone(),
+    });
+    let rewriter = Rewriter::new(context, &write_path, &read_path, &sessions);
+    let snapshots = SnapshotKeeper::start(
+        context,
+        &write_path,
+        &space,
+        &sweeper,
+        &clock,
+        config.usual_schedule,
+    );
+    let compactor = Arc::new(Compactor {
+        rewriter: rewriter.clone(),
+        read_path: read_path.clone(),
+        write_path: write_path.clone(),
+        metrics: node.metrics().clone(),
+    });
+    tasks.supervise("rewriting", compactor.clone(), Compactor::run);
+    let evictor = Arc::new(Evictor {
+        leases: leases.clone(),
+        sessions: sessions.clone(),
+        read_path: read_path.clone(),
+        write_path: write_path.clone(),
+    });
+    tasks.supervise("write-leases", evictor, Evictor::run);
+
+    Components {
+        cluster: context.consensus.cluster(),
+        certificates: context.transport.certificates(),
+        auditor: start_auditor(context, config, node.clone()),
+        relocations: start_relocations(context, config, node),
+        leadership: Leadership::start(context, config.leader_priority, &health, &membership_changes),
+        rebalancer: Rebalancer::start(context, &health, &membership_changes),
+        omissions: OmissionWorker::start(context, compactor, &snapshots),
+        calls: LeaderCalls {
+            leases: leases.clone(),
+            names: NamesInUse::default(),
+            removing: Default::default(),
+            rewriter,
+            write_path: write_path.clone(),
+            read_path: read_path.clone(),
+            snapshots: snapshots.clone(),
+        },
+        context: state.context,
+        disk_manager: state.disk_manager,
+        write_path,
+        snapshots,
+        read_path,
+        recovery,
+        repair,
+        sweeper,
+        space,
+        leases,
+        membership_changes,
+        sessions,
+        health,
+    }
+}
+
+fn start_auditor(context: &Arc<Context>, config: &Config, node: Arc<Node>) -> Arc<Auditor> {
+    let interval = Duration::from_secs(config.audit_interval_s);
+    Auditor::start(context, interval, move |index| {
+        if let Err(failed) = node.directory().note_contradicted(index) {
+            warn!(%failed, "cannot record that the metadata differs from the majority's");
+        }
+    })
+}
+
+fn start_relocations(context: &Arc<Context>, config: &Config, node: &Node) -> Arc<Relocations> {
+    let configured = config.bootstraps.then(|| config.members.clone());
+    let relocations = Relocations::new(context, node.own(), configured);
+    let watched = (config.clone(), node.waiting_for().clone(), relocations.clone());
+    let (tasks, cluster) = (node.tasks(), context.consensus.cluster());
+    tasks.supervise("members", watched, move |(config, waiting_for, relocations)| {
+        watch_members(config, cluster, waiting_for, relocations)
+    });
+    relocations
+}
+
+/// Tells recovery and the sweeper which chunks the applied entries have referenced or released.
+async fn dispatch_effects(
+    applied: Arc<Mutex<mpsc::Receiver<AppliedEffects>>>,
+    recovery: Arc<Recovery>,
+    sweeper: Arc<Sweeper>,
+) {
+    let mut applied = applied.lock().await;
+    while let Some(effects) = applied.recv().await {
+        if let AppliedEffects::Entries { index, named, dead } = &effects {
+            for chunk in named {
+                debug!(target: "chunks", %chunk, index, "a file refers to it");
+            }
+            for chunk in dead {
+                debug!(target: "chunks", %chunk, index, "no file refers to it any more");
+            }
+            sweeper.dead(dead);
+        }
+        recovery.on_applied(&effects);
+    }
+    // The node is stopping. Returning would be reported as a task failure.
+    std::future::pending().await
+}
