@@ -7,10 +7,10 @@
 mod abandoned_uploads;
 mod assembly;
 mod first_log;
-mod history;
 mod listeners;
 mod log_only;
 mod own_client;
+mod reporting;
 mod shutdown;
 mod stores;
 
@@ -27,7 +27,7 @@ use tracing::info;
 
 use self::assembly::{OpenState, assemble};
 use self::first_log::begin_log;
-use self::history::keep_history;
+
 pub use self::listeners::Listeners;
 use self::listeners::{serve_grpc, serve_http, service_ended};
 use self::log_only::LogOnly;
@@ -46,7 +46,6 @@ use quorumfs_node_core::membership::bootstrap::find_membership;
 use quorumfs_node_core::membership::formats::{LOG_DIRECTORY, METADATA_FILE};
 use quorumfs_node_core::membership::rejoin::{Permission, RejoinRequest, StateDiscarded};
 use quorumfs_node_core::node::{Components, Node};
-use quorumfs_node_core::observe::metrics::{Metrics, summary};
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::Certificates;
@@ -121,22 +120,11 @@ async fn serve_with(
         "node starts"
     );
     if let Some(tls) = &tls {
-        tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
+        tls.follow_files(&tasks);
     }
     let transport = Arc::new(Transport::new(tls.clone()));
     let node = Arc::new(Node::new(own, &config, directory, tasks));
-    node.start_notifier();
-
-    let summary_interval = Duration::from_secs(config.metrics_summary_s);
-    node.tasks()
-        .supervise("metrics-samples", node.metrics().clone(), Metrics::run);
-    let watched = Arc::downgrade(&node);
-    node.tasks()
-        .supervise("metrics-summary", watched.clone(), move |node| {
-            summary::run(summary_interval, move || node.upgrade()?.reading())
-        });
-    node.tasks()
-        .supervise_until_done("history", watched, keep_history);
+    reporting::start(&node, Duration::from_secs(config.metrics_summary_s));
     let (stop, stopped) = watch::channel(false);
     let (begin_stop, stopping) = watch::channel(false);
     let (client, closing) = watch::channel(ClientHandle::Connecting {

@@ -31,7 +31,6 @@ const CORE_LAYERS: &[&str] = &[
     "private_files",
     "rate",
     "disk_reads",
-    "wall_clock",
     "numbered",
 ];
 

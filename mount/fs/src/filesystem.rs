@@ -19,8 +19,8 @@ use quorumfs_client::{LeaseHolder, LockHolder};
 use quorumfs_proto::lease::RecalledInode;
 use quorumfs_proto::statistics::CacheStatistics;
 use quorumfs_proto::{FsError, InodeNumber, SessionId};
+use quorumfs_runtime::Step;
 use quorumfs_runtime::Tasks;
-use tokio::time::MissedTickBehavior;
 
 pub use self::data::{Allocation, WritePosition};
 pub use self::namespace::{Detached, MovedDirectories};
@@ -282,15 +282,16 @@ impl<C: Cluster> Filesystem<C> {
         Work: Future<Output = ()> + Send + 'static,
     {
         let period = tick_period(&self.options);
-        tasks.supervise_until_done(name, Arc::downgrade(self), move |weak| async move {
-            let mut interval = tokio::time::interval(period);
-            interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            loop {
-                interval.tick().await;
-                let Some(filesystem) = weak.upgrade() else { return };
+        tasks
+            .worker(name, &Arc::downgrade(self))
+            .now_and_every(period)
+            .start(move |weak| async move {
+                let Some(filesystem) = weak.upgrade() else {
+                    return Ok(Step::Done);
+                };
                 work(filesystem).await;
-            }
-        });
+                Ok(Step::Idle)
+            });
     }
 
     /// Connects the kernel, which knows of uses of an inode other than open files. Without it, only open files keep an inode alive.

@@ -50,7 +50,7 @@ pub(super) async fn connect(
 ) -> Result<Connected, ServeError> {
     let tasks = Arc::new(Tasks::default());
     if let Some(tls) = &contact.tls {
-        tasks.supervise("certificates", tls.clone(), Certificates::follow_files);
+        tls.follow_files(&tasks);
     }
     let client = Client::connect(ClientOptions {
         addresses: contact.addresses,

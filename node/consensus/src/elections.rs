@@ -11,9 +11,9 @@
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorumfs_runtime::{Step, StepResult};
 
 use super::log::VoteStep;
-use super::options::Timings;
 use super::types::Vote;
 use super::{Consensus, Ordering};
 
@@ -96,19 +96,17 @@ impl Consensus {
         self.update_election_switch();
     }
 
-    /// Campaigns at the default interval until there is a leader, regardless of the configured election timeout. The initial
+    /// Campaigns unless there is a leader, regardless of the configured election timeout. The initial
     /// members start together and each votes for itself, so their first election usually fails.
-    pub async fn hasten_first_election(self) {
-        loop {
-            tokio::time::sleep(Duration::from_millis(Timings::default().election_ms_min)).await;
-            if self.metrics().current_leader.is_some() {
-                return;
-            }
-            // A pre-vote cannot depose an existing leader.
-            if self.may_campaign() && self.0.raft.trigger().elect(true).await.is_err() {
-                return;
-            }
+    pub async fn hasten_first_election(self) -> StepResult {
+        if self.metrics().current_leader.is_some() {
+            return Ok(Step::Done);
         }
+        // A pre-vote cannot depose an existing leader.
+        if self.may_campaign() && self.0.raft.trigger().elect(true).await.is_err() {
+            return Ok(Step::Done);
+        }
+        Ok(Step::Idle)
     }
 
     /// Tells openraft whether this node may campaign now. Called periodically, because pauses expire.

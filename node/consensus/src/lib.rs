@@ -68,6 +68,7 @@ use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, RaftError};
 use openraft::{Raft, RaftMetrics};
 use parking_lot::Mutex;
 use quorumfs_proto::{ChunkId, ClusterId, Member, codec};
+use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
@@ -104,8 +105,6 @@ pub use self::transfer::SteppedDown;
 pub use self::voters::VoterSets;
 pub use self::wal::{WalError, WalOptions};
 
-/// Interval at which openraft's task is checked.
-const ALIVE_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time that a command waits for admission before it is refused as busy.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The unit of admission; the smallest command takes one.
@@ -332,13 +331,19 @@ impl Consensus {
         let tasks = &self.0.options.tasks;
         let tasks = [
             tasks.supervise_until_done("consensus-recovery", self.clone(), Self::note_recovery),
-            tasks.supervise_until_done("consensus-stop", self.clone(), Self::note_stop),
+            tasks
+                .worker("consensus-stop", self)
+                .now_and_every(maintenance::TICK)
+                .start(Self::note_stop),
             tasks.supervise(
                 "consensus-barrier",
                 (self.clone(), network),
                 |(consensus, network)| consensus.run_barrier(network),
             ),
-            tasks.supervise("consensus-maintenance", self.clone(), Self::run_maintenance),
+            tasks
+                .worker("consensus-maintenance", self)
+                .now_and_every(maintenance::TICK)
+                .start_with_state(Self::maintain),
         ];
         self.0.tasks.lock().extend(tasks);
     }
@@ -351,17 +356,13 @@ impl Consensus {
 
     /// Detects that openraft has stopped, which it does after a storage failure or a panic. This task polls, because waking on
     /// every change of openraft's metrics would add work to each call, and a panic does not change the metrics.
-    async fn note_stop(self) {
-        loop {
-            match self.0.raft.with_raft_state(|_| ()).await {
-                Ok(()) => tokio::time::sleep(ALIVE_INTERVAL).await,
-                Err(Fatal::Stopped) => return,
-                Err(fatal) => {
-                    self.0.fatal.raise("run the consensus", fatal);
-                    return;
-                }
-            }
+    async fn note_stop(self) -> StepResult {
+        match self.0.raft.with_raft_state(|_| ()).await {
+            Ok(()) => return Ok(Step::Idle),
+            Err(Fatal::Stopped) => {}
+            Err(fatal) => drop(self.0.fatal.raise("run the consensus", fatal)),
         }
+        Ok(Step::Done)
     }
 
     /// Creates the cluster. All `members` must have empty logs, so this succeeds only once.

@@ -20,11 +20,12 @@ use std::time::{Duration, Instant};
 use openraft::async_runtime::WatchReceiver;
 use quorumfs_blocks::disk::{Disk, reserve};
 use quorumfs_metadata::{LogBody, LogCommand};
+use quorumfs_runtime::{Step, StepResult};
 
 use super::{Consensus, Ordering};
 
 /// Interval of the maintenance. It also bounds the delay until a hanging flush is noticed.
-const TICK: Duration = Duration::from_millis(200);
+pub(super) const TICK: Duration = Duration::from_millis(200);
 /// Minimum time between two requests for a snapshot or a purge.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 /// Replaces [`REQUEST_INTERVAL`] while the log's reserve is used up and a snapshot would free space.
@@ -68,27 +69,37 @@ struct LogRequests {
     quiet_keep_bytes: Option<u64>,
 }
 
+/// What the maintenance keeps between its steps.
+#[derive(Default)]
+pub(super) struct Maintenance {
+    requests: LogRequests,
+    last_transfer: Last,
+    disk: Option<Arc<Disk>>,
+}
+
 impl Consensus {
-    pub(super) async fn run_maintenance(self) {
-        let (mut requests, mut last_transfer) = (LogRequests::default(), Last::default());
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut disk = None;
-        loop {
-            tick.tick().await;
-            self.update_election_switch();
-            disk = disk.or_else(|| Disk::of(&self.0.options.directory).ok().map(Arc::new));
-            self.check_free_space(disk.clone()).await;
-            // A node with unreliable metadata does not purge its log, which may be all that it has left (see
-            // `StateMachine::stall_or_fail`). Only the disk's capacity bounds the log then.
-            if self.trouble().is_some() {
-                continue;
-            }
-            self.check_quiet(&mut requests).await;
-            self.bound_log(&mut requests).await;
-            self.end_streams_that_block_purge(&mut requests);
-            self.transfer_if_slow(&mut last_transfer).await;
+    pub(super) async fn maintain(self, state: &mut Maintenance) -> StepResult {
+        let Maintenance {
+            requests,
+            last_transfer,
+            disk,
+        } = state;
+
+        self.update_election_switch();
+        *disk = disk
+            .take()
+            .or_else(|| Disk::of(&self.0.options.directory).ok().map(Arc::new));
+        self.check_free_space(disk.clone()).await;
+        // A node with unreliable metadata does not purge its log, which may be all that it has left (see
+        // `StateMachine::stall_or_fail`). Only the disk's capacity bounds the log then.
+        if self.trouble().is_some() {
+            return Ok(Step::Idle);
         }
+        self.check_quiet(requests).await;
+        self.bound_log(requests).await;
+        self.end_streams_that_block_purge(requests);
+        self.transfer_if_slow(last_transfer).await;
+        Ok(Step::Idle)
     }
 
     /// Returns the space that even an empty log occupies: the current file and the reserve.

@@ -13,7 +13,7 @@
 //! # Layers
 //!
 //! Each module imports only from those after it: [`node`], [`leader`], [`integrity`], [`membership`], [`observe`], [`replication`],
-//! [`disks`], [`config`], [`call_stream`], [`connection_info`], [`logging`], [`private_files`], [`rate`], [`disk_reads`], [`wall_clock`].
+//! [`disks`], [`config`], [`call_stream`], [`connection_info`], [`logging`], [`private_files`], [`rate`], [`disk_reads`].
 //!
 //! # Log filters
 //!
@@ -36,4 +36,3 @@ pub mod observe;
 pub mod private_files;
 mod rate;
 pub mod replication;
-pub mod wall_clock;

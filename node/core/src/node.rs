@@ -30,7 +30,7 @@ use crate::membership::first_layout::OwnProfile;
 use crate::membership::identity::{DataDirectory, Membership};
 use crate::membership::relocation::Relocations;
 use crate::observe::cluster_health::{ClusterHealth, Facts, Hardware, Obstacle, assess};
-use crate::observe::health::{HealthMonitor, POLLING_TASK};
+use crate::observe::health::HealthMonitor;
 use crate::observe::history::History;
 use crate::observe::metrics::Metrics;
 use crate::observe::metrics::report::{ClusterIndicators, MetricsReport, Sources};
@@ -259,20 +259,9 @@ impl Node {
         }
     }
 
-    /// Starts to send notifications, if the node has a webhook.
-    pub fn start_notifier(self: &Arc<Self>) {
-        let Some(notifier) = self.notifier.clone() else {
-            return;
-        };
-        let shared = (notifier, Arc::downgrade(self));
-        self.tasks.supervise("notifications", shared, |(notifier, node)| {
-            notifier.run(move || {
-                let node = node.upgrade()?;
-                // A node that is starting or was removed knows nothing about the cluster.
-                let is_outside = matches!(node.obstacle(), Some(Obstacle::Starting(_) | Obstacle::Removed));
-                (!is_outside).then(|| node.observation())
-            })
-        });
+    /// Whether the node is starting or was removed, and so knows nothing about the cluster.
+    pub fn is_outside(&self) -> bool {
+        matches!(self.obstacle(), Some(Obstacle::Starting(_) | Obstacle::Removed))
     }
 
     /// Recommends protecting snapshots from mounts, once all nodes support that.
@@ -436,13 +425,12 @@ impl Node {
         &self.tasks
     }
 
-    /// Reports on the background tasks. Two are also listed under a released name that monitoring may rely on.
+    /// Reports on the background tasks. One is also listed under a released name that monitoring may rely on.
     pub fn task_reports(&self) -> Vec<TaskReport> {
         let mut reports = self.tasks.report();
-        for (current, name) in [(POLLING_TASK, "survey"), (CHANGES_TASK, "membership-removals")] {
-            let task = reports.iter().find(|task| task.name == current).cloned();
-            reports.extend(task.map(|task| TaskReport { name, ..task }));
-        }
+        let task = reports.iter().find(|task| task.name == CHANGES_TASK).cloned();
+        let name = "membership-removals";
+        reports.extend(task.map(|task| TaskReport { name, ..task }));
         reports
     }
 

@@ -3,23 +3,27 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use anyhow::Context as _;
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::s3::AbandonedUploads;
+use quorumfs_runtime::{Step, StepResult};
 
 const INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Runs forever. Without unfinished uploads, a pass is one local read.
-pub(super) async fn run((node, gateway): (Arc<Node>, Gateway)) {
-    let mut abandoned = AbandonedUploads::default();
-    loop {
-        tokio::time::sleep(INTERVAL).await;
-        let leader = node.parts().filter(|parts| parts.context.consensus.is_leader());
-        let buckets = leader.map(|parts| parts.context.metadata.view()?.upload_buckets());
-        match buckets {
-            Some(Ok(buckets)) => abandoned.pass(&gateway, buckets, SystemTime::now().into()).await,
-            Some(Err(error)) => tracing::warn!(%error, "cannot search for abandoned S3 uploads"),
-            None => {}
-        }
+/// Starts the job. Without unfinished uploads, a pass is one local read.
+pub(super) fn start(node: &Arc<Node>, gateway: &Gateway) {
+    node.tasks()
+        .worker("abandoned-uploads", &(node.clone(), gateway.clone()))
+        .every(INTERVAL)
+        .start_with_state(pass);
+}
+
+async fn pass((node, gateway): (Arc<Node>, Gateway), abandoned: &mut AbandonedUploads) -> StepResult {
+    if let Some(parts) = node.parts().filter(|parts| parts.context.consensus.is_leader()) {
+        let buckets = parts.context.metadata.view()?.upload_buckets();
+        let buckets = buckets.context("cannot search for abandoned S3 uploads")?;
+        abandoned.pass(&gateway, buckets, SystemTime::now().into()).await;
     }
+    Ok(Step::Idle)
 }

@@ -73,11 +73,11 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
 
     // The members.
     let clock = ClockMonitor::new(config.ntp.clone(), Duration::from_millis(config.ntp_interval_ms));
-    tasks.supervise_until_done("clock", clock.clone(), ClockMonitor::run);
+    clock.start(tasks);
     let probe_interval = Duration::from_millis(config.probe_interval_ms);
     let health = HealthMonitor::new(context, probe_interval, &clock, &space);
     let membership_changes = MembershipChanges::start(context, &health);
-    tasks.supervise("feature-level", (context.clone(), space.clone()), features::run);
+    features::start(context, &space);
 
     // The clients' requests, and the leader's maintenance.
     let sessions = SessionTracker::start(context);
@@ -105,14 +105,14 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
         write_path: write_path.clone(),
         metrics: node.metrics().clone(),
     });
-    tasks.supervise("rewriting", compactor.clone(), Compactor::run);
+    compactor.start();
     let evictor = Arc::new(Evictor {
         leases: leases.clone(),
         sessions: sessions.clone(),
         read_path: read_path.clone(),
         write_path: write_path.clone(),
     });
-    tasks.supervise("write-leases", evictor, Evictor::run);
+    evictor.start();
 
     Components {
         cluster: context.consensus.cluster(),

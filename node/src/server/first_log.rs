@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use quorumfs_consensus::Timings;
 use quorumfs_consensus::{Consensus, ConsensusError};
 use quorumfs_node_core::config::Config;
 use quorumfs_node_core::membership::identity::Membership;
 use quorumfs_node_core::node::Node;
 use quorumfs_proto::Member;
-use tracing::warn;
+use quorumfs_runtime::{Step, StepResult};
 
 /// Interval at which a new node checks whether its log has been initialized.
-const TOOK_PART_INTERVAL_MS: u64 = 250;
+const TOOK_PART_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Bootstraps the cluster if this node's log is empty. Every initial member does this, with the same result.
 async fn bootstrap(consensus: &Consensus, initial_members: Vec<Member>) -> anyhow::Result<()> {
@@ -27,17 +28,15 @@ async fn bootstrap(consensus: &Consensus, initial_members: Vec<Member>) -> anyho
 }
 
 /// Records in the data directory that a log exists. If the log later disappears, the node knows that it has lost its Raft state.
-async fn note_took_part(node: Arc<Node>, consensus: Consensus) {
-    while !node.directory().took_part() {
-        if !consensus.is_empty() {
-            let directory = node.clone();
-            let noted = quorumfs_runtime::blocking(move || directory.directory().note_took_part()).await;
-            if let Ok(Err(failed)) = noted {
-                warn!(%failed, "cannot record that this node has a log");
-            }
+async fn note_took_part((node, consensus): (Arc<Node>, Consensus)) -> StepResult {
+    if !node.directory().took_part() {
+        if consensus.is_empty() {
+            return Ok(Step::Idle);
         }
-        tokio::time::sleep(Duration::from_millis(TOOK_PART_INTERVAL_MS)).await;
+        let noted = quorumfs_runtime::blocking(move || node.directory().note_took_part()).await?;
+        noted.context("cannot record that this node has a log")?;
     }
+    Ok(Step::Done)
 }
 
 /// Gives a new cluster its first entry, and records that this node has a log as soon as it has one.
@@ -60,14 +59,15 @@ pub(super) async fn begin_log(
     let logged = (node.clone(), consensus.clone());
     let tasks = node.tasks();
     if is_new && config.election_ms.is_some() && membership.initial_members.last() == Some(node.own()) {
-        tasks.supervise_until_done(
-            "first-election",
-            consensus.clone(),
-            Consensus::hasten_first_election,
-        );
+        let usual_timeout = Duration::from_millis(Timings::default().election_ms_min);
+        tasks
+            .worker("first-election", consensus)
+            .every(usual_timeout)
+            .start(Consensus::hasten_first_election);
     }
-    tasks.supervise_until_done("took-part", logged, |(node, consensus)| {
-        note_took_part(node, consensus)
-    });
+    tasks
+        .worker("took-part", &logged)
+        .now_and_every(TOOK_PART_INTERVAL)
+        .start(note_took_part);
     Ok(())
 }

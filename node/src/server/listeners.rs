@@ -199,11 +199,7 @@ pub async fn serve_http(
         timeouts: limits.timeouts,
     };
     let gateway = Gateway::new(&state);
-    node.tasks().supervise(
-        "abandoned-uploads",
-        (node.clone(), gateway.clone()),
-        super::abandoned_uploads::run,
-    );
+    super::abandoned_uploads::start(&node, &gateway);
     let own = (!config.open).then(|| OwnToken::load_or_make(&config.data));
     let own = own.transpose().context("cannot create this node's admin token")?;
     let authorizer = Arc::new(Authorizer::new(

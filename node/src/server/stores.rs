@@ -55,7 +55,7 @@ pub async fn open_disks(
         }),
     };
     let manager = DiskManager::open(disks.clone(), owner, config.disks.clone()).await?;
-    node.tasks().supervise("disks", manager.clone(), DiskManager::run);
+    manager.start(node.tasks());
     Ok(manager)
 }
 
@@ -68,7 +68,7 @@ pub fn start_mover(tasks: &Arc<Tasks>, disks: Arc<Disks>, repair: Arc<Repair>) {
             Box::pin(async move { repair.report_corrupt(id, reason).await })
         }),
     };
-    tasks.supervise("disks-mover", Arc::new(mover), Mover::run);
+    mover.start(tasks);
 }
 
 /// Opens both stores. A metadata error is returned separately, because log-only mode still needs the chunk store.

@@ -1,4 +1,4 @@
-//! Runtime support that nodes and mounts share: supervised background tasks, the [`mount_table`], the [`mount_string`], and
+//! Runtime support that nodes and mounts share: supervised tasks and [`Worker`]s, the [`mount_table`], the [`mount_string`], and
 //! [`tls`] with certificates that are reloaded when their files change.
 //!
 //! This crate does not know what the tasks do or what a certificate permits.
@@ -8,6 +8,9 @@ pub mod mount_table;
 mod tasks;
 pub mod tls;
 mod to_end;
+pub mod wall_clock;
+mod worker;
 
 pub use self::tasks::*;
 pub use self::to_end::ToEnd;
+pub use self::worker::{Leader, Step, StepFn, StepResult, Worker};

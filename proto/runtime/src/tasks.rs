@@ -12,14 +12,16 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::error;
+
+use crate::wall_clock::unix_ms;
 
 /// Pause between the first failure and the restart; doubled with each further failure.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -58,6 +60,19 @@ pub struct TaskReport {
     pub failures: u64,
     /// The reason of the last failure.
     pub last_error: Option<String>,
+    /// Why the last step of a running task has to be repeated, for example for lack of a quorum.
+    pub retry_reason: Option<String>,
+}
+
+/// The pauses between attempts that keep failing.
+#[derive(Default)]
+pub(crate) struct Backoff(Duration);
+
+impl Backoff {
+    pub(crate) fn take(&mut self) -> Duration {
+        self.0 = (self.0 * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.0
+    }
 }
 
 /// Whether a task may return.
@@ -80,6 +95,7 @@ type Wrap = dyn Fn(&'static str, Work) -> Work + Send + Sync;
 pub struct Tasks {
     reports: Mutex<BTreeMap<&'static str, TaskReport>>,
     wrap: Option<Box<Wrap>>,
+    origin: OnceLock<tokio::time::Instant>,
 }
 
 impl fmt::Debug for Tasks {
@@ -146,7 +162,7 @@ impl Tasks {
     }
 
     async fn run(self: Arc<Self>, name: &'static str, returns: Returns, make: Box<dyn Fn() -> Work + Send>) {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::default();
         loop {
             let began = Instant::now();
             self.begins(name);
@@ -169,16 +185,20 @@ impl Tasks {
                 Err(panicked) => panicked.to_string(),
             };
             if began.elapsed() >= STEADY_AFTER {
-                pause = PAUSE_MIN;
+                backoff = Backoff::default();
             }
             self.change(name, |report| {
                 report.state = TaskState::Waiting;
                 report.failures += 1;
                 report.last_error = Some(reason);
             });
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            tokio::time::sleep(backoff.take()).await;
         }
+    }
+
+    /// Returns the time from which the workers count their intervals.
+    pub(crate) fn origin(&self) -> tokio::time::Instant {
+        *self.origin.get_or_init(tokio::time::Instant::now)
     }
 
     fn begins(&self, name: &'static str) {
@@ -190,12 +210,13 @@ impl Tasks {
             started_unix_ms,
             failures: 0,
             last_error: None,
+            retry_reason: None,
         });
         report.state = TaskState::Running;
         report.started_unix_ms = started_unix_ms;
     }
 
-    fn change(&self, name: &'static str, change: impl FnOnce(&mut TaskReport)) {
+    pub(crate) fn change(&self, name: &'static str, change: impl FnOnce(&mut TaskReport)) {
         if let Some(report) = self.reports.lock().get_mut(name) {
             change(report);
         }
@@ -225,11 +246,6 @@ fn spawn_blocking_erased(
     work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
 ) -> Blocking<Box<dyn Any + Send>> {
     Box::pin(tokio::task::spawn_blocking(work))
-}
-
-fn unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Installs a hook that logs each panic as one line, with the name of its task or thread. Call it once, after logging is set up.

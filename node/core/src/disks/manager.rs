@@ -17,6 +17,8 @@ use bytesize::ByteSize;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quorumfs_content::{ContentError, ContentStore};
+use quorumfs_runtime::Tasks;
+use quorumfs_runtime::{Step, StepResult};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
@@ -120,33 +122,38 @@ impl DiskManager {
         Ok(list.clone())
     }
 
-    /// Watches the disks, and opens missing ones once they are mounted. Never returns.
-    pub async fn run(self: Arc<Self>) {
-        let mut generation = self.disks.generation();
-        let mut watchdogs = BTreeMap::<PathBuf, Watchdog>::new();
-        for tick in 1_u64.. {
-            watchdogs.retain(|_, watchdog| watchdog.store.is_in_service());
-            if self.disks.is_single() && self.disks.absent.lock().is_empty() {
-                // The sender lives as long as `self`.
-                let _ = generation.changed().await;
-                continue;
-            }
-            for store in self.disks.stores().into_iter().skip(1) {
-                watchdogs
-                    .entry(store.path.clone())
-                    .or_insert_with(|| Watchdog::new(store))
-                    .tick();
-            }
-            self.close_failed(None);
-            if tick.is_multiple_of(CHECK_TICKS) {
-                for disk in self.disks.list() {
-                    if disk.state == DiskState::Missing {
-                        quorumfs_runtime::spawn(self.clone().open_disk(disk.path, None));
-                    }
+    /// Starts to watch the disks, and to open missing ones once they are mounted.
+    pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
+        tasks
+            .worker("disks", self)
+            .on(|manager| manager.disks.next_change())
+            .start_with_state(Self::watch);
+    }
+
+    async fn watch(
+        self: Arc<Self>,
+        (tick, watchdogs): &mut (u64, BTreeMap<PathBuf, Watchdog>),
+    ) -> StepResult {
+        *tick += 1;
+        watchdogs.retain(|_, watchdog| watchdog.store.is_in_service());
+        if self.disks.is_single() && self.disks.absent.lock().is_empty() {
+            return Ok(Step::Idle);
+        }
+        for store in self.disks.stores().into_iter().skip(1) {
+            watchdogs
+                .entry(store.path.clone())
+                .or_insert_with(|| Watchdog::new(store))
+                .tick();
+        }
+        self.close_failed(None);
+        if tick.is_multiple_of(CHECK_TICKS) {
+            for disk in self.disks.list() {
+                if disk.state == DiskState::Missing {
+                    quorumfs_runtime::spawn(self.clone().open_disk(disk.path, None));
                 }
             }
-            sleep(TICK).await;
         }
+        Ok(Step::Rest(TICK))
     }
 
     /// Adds the disk at `path`, reopens a failed or read-only one, or cancels its drain. `force` permits the root filesystem.

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use futures::future::{BoxFuture, join_all};
 use quorumfs_content::ContentError;
 use quorumfs_proto::{Chunk, ChunkId, Sha256};
+use quorumfs_runtime::Tasks;
+use quorumfs_runtime::{Step, StepResult};
 use tokio::time::sleep;
 use tracing::{debug, info};
 
@@ -39,32 +41,46 @@ pub struct Mover {
     pub report_corrupt: Box<dyn Fn(ChunkId, String) -> BoxFuture<'static, ()> + Send + Sync>,
 }
 
+#[derive(Default)]
+struct Progress {
+    /// The generation of the disks that was last searched for duplicates.
+    searched: Option<u64>,
+    relieved_at: Option<Instant>,
+}
+
 impl Mover {
-    /// Runs the mover; never returns.
-    pub async fn run(self: Arc<Self>) {
-        let mut generation = self.disks.generation();
-        let (mut searched, mut relieved_at) = (None, None::<Instant>);
-        loop {
-            let current = *generation.borrow_and_update();
-            if self.disks.is_single() {
-                // The sender lives as long as `self`.
-                let _ = generation.changed().await;
-                continue;
-            }
-            if searched.replace(current) != Some(current) {
-                self.remove_all_duplicates(&mut relieved_at).await;
-            }
-            if !self.disks.stores().iter().any(|store| store.is_stalled()) {
-                self.remove_duplicates(self.disks.duplicates.take()).await;
-            }
-            for store in self.disks.stores() {
-                if store.is_retiring() {
-                    self.drain(&store).await;
-                }
-            }
-            self.relieve_home(&mut relieved_at).await;
-            sleep(POLL_INTERVAL).await;
+    /// Starts the mover.
+    pub fn start(self, tasks: &Arc<Tasks>) {
+        tasks
+            .worker("disks-mover", &Arc::new(self))
+            .on(|mover| mover.disks.next_change())
+            .start_with_state(Self::step);
+    }
+
+    async fn step(
+        self: Arc<Self>,
+        Progress {
+            searched,
+            relieved_at,
+        }: &mut Progress,
+    ) -> StepResult {
+        let current = *self.disks.generation().borrow();
+        if self.disks.is_single() {
+            return Ok(Step::Idle);
         }
+        if searched.replace(current) != Some(current) {
+            self.remove_all_duplicates(relieved_at).await;
+        }
+        if !self.disks.stores().iter().any(|store| store.is_stalled()) {
+            self.remove_duplicates(self.disks.duplicates.take()).await;
+        }
+        for store in self.disks.stores() {
+            if store.is_retiring() {
+                self.drain(&store).await;
+            }
+        }
+        self.relieve_home(relieved_at).await;
+        Ok(Step::Rest(POLL_INTERVAL))
     }
 
     pub(super) async fn drain(&self, store: &Arc<Store>) {

@@ -10,6 +10,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use quorumfs_content::{
     Activity, ChunkPlace, ContentError, ContentStore, FlushCounts, Quarantined, Rewritten, Space,
@@ -95,6 +96,12 @@ impl Disks {
     /// more, so that chunks may have appeared or vanished unnoticed.
     pub fn generation(&self) -> watch::Receiver<u64> {
         self.generation.subscribe()
+    }
+
+    /// Resolves once the generation has changed after the call.
+    pub(super) fn next_change(&self) -> BoxFuture<'static, ()> {
+        let mut generation = self.generation();
+        Box::pin(async move { generation.changed().await.unwrap_or_default() })
     }
 
     /// Prepares a store for [`Disks::attach`]. Blocking.

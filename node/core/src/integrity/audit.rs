@@ -20,21 +20,23 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quorumfs_proto::{Member, NodeId, Sha256};
+use quorumfs_runtime::Leader as _;
+use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use serde::Serialize;
 use tokio::sync::watch;
 use tracing::{debug, error, warn};
 
-use self::schedule::{AuditState, Schedule, Step};
+use self::schedule::{Action, AuditState, Schedule};
 use crate::replication::Context;
 use crate::replication::rpc;
-use crate::wall_clock::unix_ms;
 use quorumfs_consensus::ProposeError;
 use quorumfs_metadata::{LogBody, StorageFault, View, level};
+use quorumfs_runtime::wall_clock::unix_ms;
 use quorumfs_transport::{Peer, Purpose};
 
-/// The interval at which the auditor checks for work.
-const POLL_INTERVAL_MS: u64 = 200;
+/// The interval at which the schedule is checked, and the delay of a digest after its log entry.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of recent digests kept for other nodes to query.
 const DIGESTS_KEPT: usize = 4;
 /// The interval between queries to members that have not supplied a digest yet.
@@ -111,10 +113,16 @@ impl Auditor {
         });
         context
             .tasks
-            .supervise("audit-comparing", auditor.clone(), Self::run_comparing);
+            .worker("audit-comparing", &auditor)
+            .on(|own| own.context.consensus.next_applied())
+            .gathering(POLL_INTERVAL)
+            .start(Self::take_part);
         context
             .tasks
-            .supervise("audit-schedule", auditor.clone(), Self::run_schedule);
+            .worker("audit-schedule", &auditor)
+            .every(POLL_INTERVAL)
+            .expecting_errors()
+            .start_with_state(Self::follow_schedule);
         auditor
     }
 
@@ -162,37 +170,29 @@ impl Auditor {
         }
     }
 
-    async fn run_schedule(self: Arc<Self>) {
-        let mut schedule = Schedule::new(self.interval, Instant::now());
-        loop {
-            tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
-            if self.context.consensus.take_suspicion() {
-                warn!("this node's metadata has inconsistent rows; requesting an audit");
-                schedule.suspect();
-            }
-            let last = self
-                .last
-                .lock()
-                .as_ref()
-                .map(|report| (report.index, report.digest_ms));
-            let state = AuditState {
-                leads_in: self
-                    .context
-                    .consensus
-                    .is_leader()
-                    .then(|| self.context.consensus.term()),
-                last,
-                is_comparing: self.is_comparing.load(Ordering::Relaxed),
-            };
-            let begun = match schedule.next(state, Instant::now()) {
-                None => continue,
-                Some(Step::Begin) => self.begin().await.map_err(|error| error.to_string()),
-                Some(Step::AskLeader) => self.ask_leader().await,
-            };
-            if let Err(error) = begun {
-                debug!(%error, "cannot start an audit; will retry");
-            }
+    async fn follow_schedule(self: Arc<Self>, schedule: &mut Option<Schedule>) -> StepResult {
+        let schedule = schedule.get_or_insert_with(|| Schedule::new(self.interval, Instant::now()));
+        if self.context.consensus.take_suspicion() {
+            warn!("this node's metadata has inconsistent rows; requesting an audit");
+            schedule.suspect();
         }
+        let last = self
+            .last
+            .lock()
+            .as_ref()
+            .map(|report| (report.index, report.digest_ms));
+        let state = AuditState {
+            leads_in: self.context.consensus.leads_in(),
+            last,
+            is_comparing: self.is_comparing.load(Ordering::Relaxed),
+        };
+        let begun = match schedule.next(state, Instant::now()) {
+            None => return Ok(Step::Idle),
+            Some(Action::Begin) => self.begin().await.map_err(|error| error.to_string()),
+            Some(Action::AskLeader) => self.ask_leader().await,
+        };
+        begun.map_err(|error| anyhow::anyhow!("cannot start an audit: {error}"))?;
+        Ok(Step::Idle)
     }
 
     /// Requests an audit from the leader.
@@ -203,45 +203,43 @@ impl Auditor {
         rpc::call(peer, REPLY_TIMEOUT, send).await.map(drop)
     }
 
-    async fn run_comparing(self: Arc<Self>) {
-        loop {
-            self.is_comparing.store(false, Ordering::Relaxed);
-            tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
-            let Some(view) = self.context.consensus.take_audited() else {
-                continue;
-            };
-            self.is_comparing.store(true, Ordering::Relaxed);
-            let (index, began) = (view.index(), Instant::now());
-            let digest = match quorumfs_runtime::blocking(move || digest(&view)).await {
-                Ok(Ok(digest)) => digest,
-                Ok(Err(fault)) => {
-                    error!(%fault, "cannot compute the digest of the metadata for an audit");
-                    self.context.consensus.unreadable(&fault);
-                    continue;
-                }
-                Err(panic) => {
-                    error!(%panic, "cannot compute the digest of the metadata for an audit");
-                    continue;
-                }
-            };
-            {
-                let mut digests = self.digests.lock();
-                digests.push_back((index, digest));
-                if digests.len() > DIGESTS_KEPT {
-                    digests.pop_front();
-                }
+    async fn take_part(self: Arc<Self>) -> StepResult {
+        self.is_comparing.store(false, Ordering::Relaxed);
+        let Some(view) = self.context.consensus.take_audited() else {
+            return Ok(Step::Idle);
+        };
+        self.is_comparing.store(true, Ordering::Relaxed);
+        let (index, began) = (view.index(), Instant::now());
+        let digest = match quorumfs_runtime::blocking(move || digest(&view)).await {
+            Ok(Ok(digest)) => digest,
+            Ok(Err(fault)) => {
+                error!(%fault, "cannot compute the digest of the metadata for an audit");
+                self.context.consensus.unreadable(&fault);
+                return Ok(Step::Busy);
             }
-            *self.last.lock() = Some(AuditReport {
-                index,
-                sha256: digest.to_string(),
-                outcome: None,
-                same: Vec::new(),
-                different: Vec::new(),
-                unix_ms: unix_ms(),
-                digest_ms: began.elapsed().as_millis() as u64,
-            });
-            self.compare(index, digest).await;
+            Err(panic) => {
+                error!(%panic, "cannot compute the digest of the metadata for an audit");
+                return Ok(Step::Busy);
+            }
+        };
+        {
+            let mut digests = self.digests.lock();
+            digests.push_back((index, digest));
+            if digests.len() > DIGESTS_KEPT {
+                digests.pop_front();
+            }
         }
+        *self.last.lock() = Some(AuditReport {
+            index,
+            sha256: digest.to_string(),
+            outcome: None,
+            same: Vec::new(),
+            different: Vec::new(),
+            unix_ms: unix_ms(),
+            digest_ms: began.elapsed().as_millis() as u64,
+        });
+        self.compare(index, digest).await;
+        Ok(Step::Busy)
     }
 
     /// Polls the other members for their digests until all have responded, a majority disagrees with this node, `QUERY_TIMEOUT_MS`

@@ -18,8 +18,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_proto::ChunkId;
+use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::{Notify, watch};
 use tracing::{debug, info, warn};
 
@@ -30,7 +32,7 @@ use quorumfs_content::{Activity, ContentError, Rewritten};
 use quorumfs_metadata::{Failure, SessionRecord, View};
 
 /// Time for which dead chunks are collected, so that their holes are punched in one batch.
-const GATHER_MS: u64 = 1_000;
+const GATHER_TIME: Duration = Duration::from_secs(1);
 /// Time until the other nodes have freed the same chunks, and have reported their free space.
 const REPORTED_AFTER: Duration = Duration::from_millis(1_800);
 /// Maximum number of dead chunks in the queue; more are left for a pass.
@@ -38,7 +40,7 @@ const QUEUE_CHUNKS_MAX: usize = 1 << 20;
 /// Chunks freed in one step: punching 1 MiB takes half a millisecond, and reads continue in between.
 const BATCH_CHUNKS: usize = 256;
 /// Interval between searches for sparse segments.
-const REWRITE_INTERVAL_MS: u64 = 10_000;
+const REWRITE_INTERVAL: Duration = Duration::from_secs(10);
 /// The chunk store is quiet if fewer bytes than this were stored or discarded in that interval.
 const QUIET_TURNOVER_BYTES: u64 = 1 << 20;
 /// Bytes moved in one compaction step, during which deletions wait.
@@ -135,16 +137,24 @@ impl Sweeper {
         });
         context
             .tasks
-            .supervise("sweep-passes", sweeper.clone(), Self::run_passes);
+            .worker("sweep-passes", &sweeper)
+            .every(interval)
+            .start_with_state(Self::sweep);
         context
             .tasks
             .supervise("sweep-hurried", sweeper.clone(), Self::run_hurried);
         context
             .tasks
-            .supervise("sweep-rewriting", sweeper.clone(), Self::run_rewriting);
+            .worker("sweep-rewriting", &sweeper)
+            .now_and_every(REWRITE_INTERVAL)
+            .on_notify(|sweeper| &sweeper.rewrite_wanted)
+            .start_with_state(Self::rewrite_segments);
         context
             .tasks
-            .supervise("sweep-discards", sweeper.clone(), Self::run_discards);
+            .worker("sweep-discards", &sweeper)
+            .on_notify(|sweeper| &sweeper.added)
+            .gathering(GATHER_TIME)
+            .start(Self::discard_queued);
         sweeper
     }
 
@@ -164,7 +174,7 @@ impl Sweeper {
         if self
             .discarded_at
             .lock()
-            .is_some_and(|at| at.elapsed() < Duration::from_millis(REWRITE_INTERVAL_MS))
+            .is_some_and(|at| at.elapsed() < REWRITE_INTERVAL)
         {
             self.rewrite_wanted.notify_one();
         }
@@ -213,20 +223,20 @@ impl Sweeper {
     }
 
     /// Discards the chunks that applied commands left dead.
-    async fn run_discards(self: Arc<Self>) {
-        loop {
-            self.added.notified().await;
-            tokio::time::sleep(Duration::from_millis(GATHER_MS)).await;
-            self.is_discarding.store(true, Ordering::Relaxed);
-            let dead = std::mem::take(&mut *self.queue.lock());
-            {
-                let known = &mut self.freed.lock().since_last_pass;
-                let room = FREED_REMEMBERED_MAX - known.len();
-                known.extend_from_slice(&dead[..dead.len().min(room)]);
-            }
-            self.discard(dead).await;
-            self.is_discarding.store(false, Ordering::Relaxed);
+    async fn discard_queued(self: Arc<Self>) -> StepResult {
+        if self.queue.lock().is_empty() {
+            return Ok(Step::Idle);
         }
+        self.is_discarding.store(true, Ordering::Relaxed);
+        let dead = std::mem::take(&mut *self.queue.lock());
+        {
+            let known = &mut self.freed.lock().since_last_pass;
+            let room = FREED_REMEMBERED_MAX - known.len();
+            known.extend_from_slice(&dead[..dead.len().min(room)]);
+        }
+        self.discard(dead).await;
+        self.is_discarding.store(false, Ordering::Relaxed);
+        Ok(Step::Idle)
     }
 
     /// Discards this node's replica of a chunk if the chunk is dead; returns the bytes of disk that were freed.
@@ -273,75 +283,64 @@ impl Sweeper {
         }
     }
 
-    async fn run_rewriting(self: Arc<Self>) {
-        let (mut checked_at, mut checked_bytes) = (Instant::now(), self.context.content.turnover_bytes());
-        let mut activity = Activity::Busy;
-        loop {
-            let turnover_bytes = self.context.content.turnover_bytes();
-            let is_busy = turnover_bytes.abs_diff(checked_bytes) >= QUIET_TURNOVER_BYTES;
-            if is_busy || checked_at.elapsed() >= Duration::from_millis(REWRITE_INTERVAL_MS) {
-                activity = if is_busy { Activity::Busy } else { Activity::Quiet };
-                (checked_at, checked_bytes) = (Instant::now(), turnover_bytes);
-            }
-            let (content, repair) = (self.context.content.clone(), self.repair.clone());
-            let rewritten = quorumfs_runtime::blocking(move || {
-                let rewritten = content.rewrite_sparse(REWRITE_SLICE_BYTES, activity)?;
-                repair.dropped(&rewritten.damaged);
-                Ok::<_, ContentError>(rewritten)
-            });
-            let moved = match rewritten.await {
-                Ok(Ok(rewritten)) => rewritten,
-                // Even a hole can need space. The space monitor reports the full disk.
-                Ok(Err(ContentError::NoSpace)) => Rewritten::default(),
-                Ok(Err(error)) => {
-                    warn!(%error, "cannot rewrite sparse segments");
-                    Rewritten::default()
-                }
-                Err(panic) => {
-                    warn!(%panic, "cannot rewrite sparse segments");
-                    Rewritten::default()
-                }
-            };
-            let pause_ms = match moved.moved_bytes {
-                0 => REWRITE_INTERVAL_MS,
-                _ => moved.moved_bytes * 1000 / REWRITE_BYTES_PER_S,
-            };
-            if moved.segments > 0 {
-                let Rewritten {
-                    segments,
-                    moved_bytes,
-                    freed_bytes,
-                    ..
-                } = moved;
-                info!(
-                    segments,
-                    moved_bytes, freed_bytes, "sparse segments were rewritten"
-                );
-            }
-            if moved.moved_bytes > 0 || moved.segments > 0 {
-                *self.discarded_at.lock() = Some(Instant::now());
-            }
-            let _ =
-                tokio::time::timeout(Duration::from_millis(pause_ms), self.rewrite_wanted.notified()).await;
+    async fn rewrite_segments(
+        self: Arc<Self>,
+        last_check: &mut Option<(Instant, u64, Activity)>,
+    ) -> StepResult {
+        let turnover_bytes = self.context.content.turnover_bytes();
+        let (checked_at, checked_bytes, mut activity) =
+            *last_check.get_or_insert((Instant::now(), turnover_bytes, Activity::Busy));
+        let is_busy = turnover_bytes.abs_diff(checked_bytes) >= QUIET_TURNOVER_BYTES;
+        if is_busy || checked_at.elapsed() >= REWRITE_INTERVAL {
+            activity = if is_busy { Activity::Busy } else { Activity::Quiet };
+            *last_check = Some((Instant::now(), turnover_bytes, activity));
         }
+        let (content, repair) = (self.context.content.clone(), self.repair.clone());
+        let rewritten = quorumfs_runtime::blocking(move || {
+            let rewritten = content.rewrite_sparse(REWRITE_SLICE_BYTES, activity)?;
+            repair.dropped(&rewritten.damaged);
+            Ok::<_, ContentError>(rewritten)
+        });
+        let moved = match rewritten.await? {
+            // Even a hole can need space. The space monitor reports the full disk.
+            Err(ContentError::NoSpace) => Rewritten::default(),
+            rewritten => rewritten.context("cannot rewrite sparse segments")?,
+        };
+        if moved.segments > 0 {
+            let Rewritten {
+                segments,
+                moved_bytes,
+                freed_bytes,
+                ..
+            } = moved;
+            info!(
+                segments,
+                moved_bytes, freed_bytes, "sparse segments were rewritten"
+            );
+        }
+        if moved.moved_bytes > 0 || moved.segments > 0 {
+            *self.discarded_at.lock() = Some(Instant::now());
+        }
+
+        Ok(match moved.moved_bytes {
+            0 => Step::Idle,
+            bytes => Step::IdleFor(Duration::from_millis(bytes * 1000 / REWRITE_BYTES_PER_S)),
+        })
     }
 
-    async fn run_passes(self: Arc<Self>) {
-        let mut passes = Passes::default();
-        loop {
-            tokio::time::sleep(self.interval).await;
-            let came_late = self.free_what_came_late().await;
-            let freed = match self.pass(&mut passes).await {
-                Ok(freed) => came_late + freed,
-                Err(reason) => {
-                    debug!(reason, "the sweep cannot run now; the next pass tries again");
-                    came_late
-                }
-            };
-            if freed > 0 {
-                info!(chunks = freed, "chunks that no file refers to were freed");
+    async fn sweep(self: Arc<Self>, passes: &mut Passes) -> StepResult {
+        let came_late = self.free_what_came_late().await;
+        let freed = match self.pass(passes).await {
+            Ok(freed) => came_late + freed,
+            Err(reason) => {
+                debug!(reason, "the sweep cannot run now; the next pass tries again");
+                came_late
             }
+        };
+        if freed > 0 {
+            info!(chunks = freed, "chunks that no file refers to were freed");
         }
+        Ok(Step::Idle)
     }
 
     /// Frees replicas that arrived after their chunks had been freed, and returns their number.

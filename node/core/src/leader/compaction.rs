@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use quorumfs_metadata::{Failure, LogBody, Move, Plan, Prepared, Survey, SurveyCursor, View, level};
 use quorumfs_planner::thresholds::BACKGROUND_PERCENT;
 use quorumfs_proto::{ChunkId, InodeNumber};
+use quorumfs_runtime::{Step, StepResult};
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -129,7 +130,6 @@ impl Immovable {
 /// What the leader remembers within one term.
 #[derive(Default)]
 struct Schedule {
-    term: u64,
     files: BTreeMap<InodeNumber, Progress>,
     last_file: Option<InodeNumber>,
     all: Progress,
@@ -140,30 +140,26 @@ struct Schedule {
 }
 
 impl Compactor {
-    /// Never returns.
-    pub async fn run(self: Arc<Self>) {
-        let (consensus, mut schedule) = (&self.read_path.context.consensus, Schedule::default());
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            if schedule.term != consensus.term() {
-                schedule = Schedule {
-                    term: consensus.term(),
-                    ..Schedule::default()
-                };
-            }
-            if !consensus.is_leader() {
-                let mut report = self.metrics.compaction.lock();
-                (report.active, report.dead_bytes) = (false, 0);
-                continue;
-            }
-            if self.read_path.context.placement.feature_level() >= level::SPACE
-                && self.may_write()
-                && let Err(reason) = self.round(&mut schedule).await
-            {
-                debug!(reason, "cannot compact now; the next round tries again");
-            }
-            self.rewriter.end_session_after(Duration::ZERO).await;
+    /// Starts to compact while this node leads.
+    pub fn start(self: &Arc<Self>) {
+        let context = &self.read_path.context;
+        context
+            .tasks
+            .worker("rewriting", self)
+            .every(CHECK_INTERVAL)
+            .while_leading(&context.consensus)
+            .expecting_errors()
+            .start_with_state(Self::step);
+    }
+
+    async fn step(self: Arc<Self>, schedule: &mut Schedule) -> StepResult {
+        let mut result = Ok(());
+        if self.read_path.context.placement.feature_level() >= level::SPACE && self.may_write() {
+            result = self.round(schedule).await;
         }
+        self.rewriter.end_session_after(Duration::ZERO).await;
+        result.map_err(|reason| anyhow::anyhow!("cannot compact: {reason}"))?;
+        Ok(Step::Idle)
     }
 
     async fn round(&self, schedule: &mut Schedule) -> Result<(), String> {

@@ -12,9 +12,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use quorumfs_metadata::{Failure, LeaseRecordChange, LogBody, View};
 use quorumfs_proto::SessionId;
 use quorumfs_proto::limits::LEASE_MS;
+use quorumfs_runtime::{Step, StepResult};
 use tracing::warn;
 
 use super::leases::Leases;
@@ -44,19 +46,28 @@ pub struct Evictor {
 }
 
 impl Evictor {
-    /// Checks periodically; never returns.
-    pub async fn run(self: Arc<Self>) {
-        let consensus = &self.read_path.context.consensus;
-        for check in 0u64.. {
-            let began = Instant::now();
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            if consensus.is_leader() && self.leases.has_entered(consensus.term()) {
-                let step = began.elapsed().min(2 * CHECK_INTERVAL);
-                if let Err(error) = self.check(step, check.is_multiple_of(CHECKS_PER_TRIM)).await {
-                    warn!(%error, "cannot check the write leases; the next check tries again");
-                }
-            }
+    /// Starts to check the holders while this node leads.
+    pub fn start(self: &Arc<Self>) {
+        let context = &self.read_path.context;
+        context
+            .tasks
+            .worker("write-leases", self)
+            .now_and_every(CHECK_INTERVAL)
+            .while_leading(&context.consensus)
+            .start_with_state(Self::step);
+    }
+
+    async fn step(self: Arc<Self>, (checks, idle_since): &mut (u64, Option<Instant>)) -> StepResult {
+        let mut result = Ok(());
+        if let Some(since) = idle_since
+            && self.leases.has_entered(self.read_path.context.consensus.term())
+        {
+            let passed = since.elapsed().min(2 * CHECK_INTERVAL);
+            result = self.check(passed, checks.is_multiple_of(CHECKS_PER_TRIM)).await;
         }
+        (*checks, *idle_since) = (*checks + 1, Some(Instant::now()));
+        result.context("cannot check the write leases")?;
+        Ok(Step::Idle)
     }
 
     async fn check(&self, step: Duration, trims: bool) -> Result<(), Failure> {

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_proto::{Member, NodeId};
+use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use tracing::{info, warn};
 
@@ -83,7 +84,9 @@ impl Leadership {
         });
         context
             .tasks
-            .supervise("leadership", leadership.clone(), Self::run);
+            .worker("leadership", &leadership)
+            .every(POLL_INTERVAL)
+            .start(Self::step);
         leadership
     }
 
@@ -102,24 +105,22 @@ impl Leadership {
         }
     }
 
-    /// Tracks round-trip times and, while this node leads, applies the automatic rule. Never returns.
-    pub async fn run(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let members = self.health.members();
-            let measured = self.health.shortest_round_trips();
-            // The reports count a write when it commits. On a slow link, its chunks may be in transit for a minute before that.
-            if self.context.peers.is_busy()
-                || members
-                    .iter()
-                    .filter_map(|view| view.report.as_ref())
-                    .any(is_busy)
-            {
-                self.distances.lock().note_load(Instant::now());
-            }
-            self.distances.lock().update(Instant::now(), measured);
-            self.transfer_if_better(&members).await;
+    /// Tracks round-trip times and, while this node leads, applies the automatic rule.
+    async fn step(self: Arc<Self>) -> StepResult {
+        let members = self.health.members();
+        let measured = self.health.shortest_round_trips();
+        // The reports count a write when it commits. On a slow link, its chunks may be in transit for a minute before that.
+        if self.context.peers.is_busy()
+            || members
+                .iter()
+                .filter_map(|view| view.report.as_ref())
+                .any(is_busy)
+        {
+            self.distances.lock().note_load(Instant::now());
         }
+        self.distances.lock().update(Instant::now(), measured);
+        self.transfer_if_better(&members).await;
+        Ok(Step::Idle)
     }
 
     async fn transfer_if_better(&self, members: &[NodeView]) {

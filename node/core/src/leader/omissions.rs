@@ -6,16 +6,19 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use parking_lot::Mutex;
-use quorumfs_metadata::{Freeing, LogBody};
-use tracing::{debug, info, warn};
+use quorumfs_metadata::{Freeing, LogBody, View};
+use quorumfs_runtime::{Step, StepResult};
+use tracing::{info, warn};
 
 use super::compaction::{Compactor, Immovable};
 use super::snapshots::{CLOSING_TIME_MAX, SnapshotKeeper};
 use super::write::WritePath;
 use crate::replication::Context;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two checks of the metadata while it keeps changing.
+const GATHER_TIME: Duration = Duration::from_secs(1);
 /// The pause after a failed attempt to finish a purge, because each attempt scans the whole history.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// While only immovable chunks are left, the pause doubles up to this limit. A new purge ends it.
@@ -38,6 +41,36 @@ pub struct OmissionWorker {
     obstacle: Mutex<Option<(u64, String)>>,
 }
 
+/// The progress of the purge that is being finished.
+#[derive(Default)]
+struct Purge {
+    index: u64,
+    /// The log index and the time at which no deleted tree was left.
+    trees_removed: Option<(u64, Instant)>,
+    /// The start and the length of the pause after an attempt that left immovable chunks.
+    pause: Option<(Instant, Duration)>,
+}
+
+impl Purge {
+    /// Returns how to wait if no attempt is due. The first one waits until the files that were deleted before the purge have released
+    /// their chunks, except for files that stay open.
+    fn wait(&mut self, view: &View) -> anyhow::Result<Option<Step>> {
+        let rest_of = |time: Duration, began: Instant| time.checked_sub(began.elapsed()).map(Step::IdleFor);
+        if let Some((began, pause)) = self.pause {
+            return Ok(rest_of(pause, began));
+        }
+        if self.trees_removed.is_none() && view.is_removing_tree()? {
+            return Ok(Some(Step::Idle));
+        }
+        let (through, began) = *self.trees_removed.get_or_insert((view.index(), Instant::now()));
+        Ok(match view.freeing(through)? {
+            Freeing::Complete => None,
+            Freeing::WhenClosed => rest_of(CLOSING_TIME_MAX, began),
+            _ => Some(Step::Idle),
+        })
+    }
+}
+
 impl OmissionWorker {
     /// Starts to complete exclusions and purges while this node leads.
     pub fn start(
@@ -54,7 +87,20 @@ impl OmissionWorker {
         });
         context
             .tasks
-            .supervise("snapshots-omissions", omissions.clone(), Self::run);
+            .worker("snapshots-omissions", &omissions)
+            .on(|own| own.context.consensus.next_applied())
+            .gathering(GATHER_TIME)
+            .while_leading(&context.consensus)
+            .expecting_errors()
+            .start(Self::walk);
+        // A separate job, so that a chunk that cannot be compacted yet does not delay an exclusion.
+        context
+            .tasks
+            .worker("snapshots-purges", &omissions)
+            .on(|own| own.context.consensus.next_applied())
+            .gathering(GATHER_TIME)
+            .while_leading(&context.consensus)
+            .start_with_state(Self::purge);
         omissions
     }
 
@@ -64,79 +110,54 @@ impl OmissionWorker {
         self.is_due(index).ok()?.then_some(text)
     }
 
-    /// Runs until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        // The two run side by side, so that a chunk that cannot be compacted yet does not delay an exclusion.
-        tokio::join!(self.run_walks(), self.run_purges());
-    }
-
-    async fn run_walks(&self) {
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if let Err(error) = self.walk().await {
-                debug!(%error, "cannot continue an exclusion or a purge now; will retry");
-            }
+    async fn walk(self: Arc<Self>) -> StepResult {
+        if !self.context.metadata.view()?.has_walks()? {
+            return Ok(Step::Idle);
         }
+        let work_max = WALK_WORK_MAX;
+        let walked = self
+            .write_path
+            .housekeep(LogBody::WalkOmissions { work_max })
+            .await;
+        walked.context("cannot continue an exclusion or a purge")?;
+        Ok(Step::Busy)
     }
 
-    async fn run_purges(&self) {
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if self.context.consensus.is_leader()
-                && let Err(error) = self.finish_purge().await
-            {
-                warn!(%error, "cannot free the data of a purged path now; will retry");
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-        }
-    }
-
-    async fn walk(&self) -> anyhow::Result<()> {
-        while self.context.consensus.is_leader() && self.context.metadata.view()?.has_walks()? {
-            let work_max = WALK_WORK_MAX;
-            self.write_path
-                .housekeep(LogBody::WalkOmissions { work_max })
-                .await?;
-        }
-        Ok(())
-    }
-
-    async fn finish_purge(&self) -> anyhow::Result<()> {
-        let Some(index) = self.context.metadata.view()?.purge_to_finish()? else {
-            return Ok(());
+    async fn purge(self: Arc<Self>, state: &mut Purge) -> StepResult {
+        let view = self.context.metadata.view()?;
+        let Some(index) = view.purge_to_finish()? else {
+            return Ok(Step::Idle);
         };
-        self.wait_for_deleted_files(index).await?;
-        let mut pause = RETRY_PAUSE;
-        while self.is_due(index)? {
-            let obstacle = explain(&self.free_purged(index).await?);
-            *self.obstacle.lock() = obstacle.clone().map(|text| (index, text));
-            let Some(obstacle) = obstacle else { break };
+        if state.index != index {
+            *state = Purge {
+                index,
+                ..Purge::default()
+            };
+        }
+        if let Some(wait) = state.wait(&view)? {
+            return Ok(wait);
+        }
+        // A view keeps old pages in use, and the next part is long.
+        drop(view);
+        let obstacle = match self.free_purged(index).await {
+            Ok(left) => explain(&left),
+            Err(error) => {
+                warn!(%error, "cannot free the data of a purged path now; will retry");
+                *state = Purge::default();
+                return Ok(Step::Rest(RETRY_PAUSE));
+            }
+        };
+        *self.obstacle.lock() = obstacle.clone().map(|text| (index, text));
+        if let Some(obstacle) = obstacle {
             warn!("{obstacle}");
-            let began = Instant::now();
-            while began.elapsed() < pause && self.is_due(index)? {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            pause = (pause * 2).min(RETRY_PAUSE_MAX);
+            let pause = state
+                .pause
+                .map_or(RETRY_PAUSE, |(_, last)| (last * 2).min(RETRY_PAUSE_MAX));
+            state.pause = Some((Instant::now(), pause));
+        } else {
+            *state = Purge::default();
         }
-        Ok(())
-    }
-
-    /// Waits until the files that were deleted before the purge have released their chunks, except for files that stay open.
-    async fn wait_for_deleted_files(&self, index: u64) -> anyhow::Result<()> {
-        while self.is_due(index)? && self.context.metadata.view()?.is_removing_tree()? {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        let (through, began) = (self.context.metadata.position().index, Instant::now());
-        while self.is_due(index)? {
-            let freeing = self.context.metadata.view()?.freeing(through)?;
-            if freeing == Freeing::Complete
-                || (freeing == Freeing::WhenClosed && began.elapsed() > CLOSING_TIME_MAX)
-            {
-                break;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+        Ok(Step::Rest(GATHER_TIME))
     }
 
     fn is_due(&self, index: u64) -> anyhow::Result<bool> {

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_planner::absence::{Absences, Presence};
 use quorumfs_planner::balance::{self, Conditions, Goal};
@@ -21,6 +22,7 @@ use quorumfs_planner::departure::headroom_percent;
 use quorumfs_planner::space::SpaceView;
 use quorumfs_planner::voters;
 use quorumfs_proto::layout::{GROUP_COUNT, Group, LayoutChange, LayoutTable, Slot};
+use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::Notify;
 use tracing::debug;
 
@@ -117,12 +119,6 @@ impl Outlook {
 /// The latest report from the slot of each member; `None` if it is silent.
 type Reports = BTreeMap<Slot, Option<NodeSummary>>;
 
-/// Whether the leader has more to do immediately.
-enum Next {
-    Continue,
-    Wait,
-}
-
 impl Rebalancer {
     /// Starts to watch the members, and to rebalance while this node leads.
     pub fn start(
@@ -143,25 +139,29 @@ impl Rebalancer {
         });
         context
             .tasks
-            .supervise("rebalancer", rebalancer.clone(), Self::run);
+            .worker("rebalancer", &rebalancer)
+            .now_and_every(POLL_INTERVAL)
+            .on_notify(|rebalancer| &rebalancer.wakeup)
+            .while_leading(&context.consensus)
+            .expecting_errors()
+            .start_with_state(Self::lead);
+        context
+            .tasks
+            .worker("rebalancer-absences", &rebalancer)
+            .every(POLL_INTERVAL)
+            .start_with_state(Self::watch);
         rebalancer
     }
 
-    /// Watches the members, and rebalances while this node leads; never returns.
-    pub async fn run(self: Arc<Self>) {
-        futures::future::join(self.watch(), self.lead()).await;
-    }
-
-    async fn watch(&self) {
-        loop {
-            let began = Instant::now();
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let is_led = self.health.why_no_leader().is_none();
-            self.observe(if is_led { began.elapsed() } else { Duration::ZERO });
-            self.refresh().await;
-            // The estimate needs samples even while nobody asks for it.
-            self.progress();
-        }
+    async fn watch(self: Arc<Self>, idle_since: &mut Option<Instant>) -> StepResult {
+        let began = idle_since.unwrap_or_else(Instant::now);
+        let is_led = self.health.why_no_leader().is_none();
+        self.observe(if is_led { began.elapsed() } else { Duration::ZERO });
+        self.refresh().await;
+        // The estimate needs samples even while nobody asks for it.
+        self.progress();
+        *idle_since = Some(Instant::now());
+        Ok(Step::Idle)
     }
 
     fn observe(&self, led: Duration) {
@@ -182,33 +182,23 @@ impl Rebalancer {
         self.absences.lock().observe(&table, &members, led);
     }
 
-    async fn lead(&self) {
-        let mut steps = Steps::default();
-        loop {
-            if self.context.consensus.is_leader() {
-                match self.advance(&mut steps).await {
-                    Ok(Next::Continue) => continue,
-                    Ok(Next::Wait) => {}
-                    Err(error) => debug!(%error, "cannot change the layout table now"),
-                }
-            } else {
-                steps = Steps::default();
-            }
-            let _ = tokio::time::timeout(POLL_INTERVAL, self.wakeup.notified()).await;
-        }
+    async fn lead(self: Arc<Self>, steps: &mut Steps) -> StepResult {
+        self.advance(steps)
+            .await
+            .context("cannot change the layout table")
     }
 
     /// Makes at most one change to the table.
-    async fn advance(&self, steps: &mut Steps) -> Result<Next, ChangeError> {
+    async fn advance(&self, steps: &mut Steps) -> Result<Step, ChangeError> {
         if self.changes.awaits_table() && self.enable().await.is_ok() {
-            return Ok(Next::Continue);
+            return Ok(Step::Busy);
         }
         let Some(outlook) = self.outlook().await else {
-            return self.begin_paused().await.map(|()| Next::Wait);
+            return self.begin_paused().await.map(|()| Step::Idle);
         };
         if let Some((slot, record)) = self.next_record(&outlook, steps.is_rebuilding(&outlook)) {
             self.write_record(&outlook.table, slot, record).await?;
-            return Ok(Next::Continue);
+            return Ok(Step::Busy);
         }
         if outlook.table.plan.is_empty() {
             self.plan_step(&outlook, steps).await

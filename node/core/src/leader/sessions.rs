@@ -14,12 +14,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, SESSION_TIMEOUT_MS};
 use quorumfs_proto::{InodeNumber, Refusal, SessionId, Timestamp};
+use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use tokio::sync::{Notify, mpsc, oneshot};
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::call_stream::CallStream;
 use crate::connection_info::Connection;
@@ -28,7 +30,7 @@ use quorumfs_consensus::ProposeError;
 use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
 
 /// Interval at which the leader checks sessions.
-const CHECK_INTERVAL_MS: u64 = 500;
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Old records of ended sessions are deleted once in this many checks.
 const CHECKS_PER_FORGETTING: u64 = 120;
 /// Time for which the results of an ended session are kept, in seconds: a day.
@@ -133,13 +135,19 @@ impl SessionTracker {
         });
         context
             .tasks
-            .supervise("sessions-expiry", tracker.clone(), Self::run_expiry);
+            .worker("sessions-expiry", &tracker)
+            .every(CHECK_INTERVAL)
+            .start_with_state(Self::expire);
         context
             .tasks
             .supervise("sessions-answers", tracker.clone(), Self::run_replies);
         context
             .tasks
-            .supervise("sessions-reclaiming", tracker.clone(), Self::run_reclaiming);
+            .worker("sessions-reclaiming", &tracker)
+            .now_and_every(CHECK_INTERVAL)
+            .on_notify(|tracker| &tracker.freeable)
+            .while_leading(&context.consensus)
+            .start(Self::reclaim);
         tracker
     }
 
@@ -284,56 +292,52 @@ impl SessionTracker {
         decided.await.map_err(|_| stopped())?
     }
 
-    async fn run_expiry(self: Arc<Self>) {
-        let mut term: Option<Term> = None;
-        let (mut checked_at, mut asked_at) = (Instant::now(), Instant::now());
-        for check in 0u64.. {
-            tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
-            let leads_in = self
-                .context
-                .consensus
-                .claims_to_lead()
-                .then(|| self.context.consensus.term());
-            if leads_in.is_none() || term.as_ref().is_some_and(|term| Some(term.number) != leads_in) {
-                term = None;
-                self.contacts.lock().clear();
-            }
-            if !self.context.consensus.is_leader() {
-                continue;
-            }
-            // A check is late if this leader had no quorum or its process was stopped. Sessions could not reach it during that
-            // time, so at most two intervals count as their silence.
-            let gap = std::mem::replace(&mut checked_at, Instant::now()).elapsed();
-            if let Some(outage) = gap.checked_sub(Duration::from_millis(2 * CHECK_INTERVAL_MS)) {
-                term.iter_mut().for_each(|term| term.since += outage);
-                self.contacts
-                    .lock()
-                    .values_mut()
-                    .for_each(|contact| contact.pass_over(outage));
-            }
-            let done = async {
-                let term = match &mut term {
-                    Some(term) => term,
-                    none => {
-                        let number = self.context.consensus.term();
-                        info!(term = number, "this node leads");
-                        none.insert(Term {
-                            number,
-                            since: Instant::now(),
-                            silences: self.context.metadata.view()?.silences(),
-                        })
-                    }
-                };
-                self.end_silent_sessions(term).await?;
-                if check.is_multiple_of(CHECKS_PER_FORGETTING) {
-                    self.forget_ended_sessions().await?;
-                }
-                self.request_keep_alives(&mut asked_at)
-            };
-            if let Err(error) = done.await {
-                warn!(%error, "cannot check the sessions; the next check tries again");
-            }
+    async fn expire(self: Arc<Self>, Checks { term, count, times }: &mut Checks) -> StepResult {
+        let (checked_at, asked_at) = times.get_or_insert((Instant::now(), Instant::now()));
+        *count += 1;
+        let leads_in = self
+            .context
+            .consensus
+            .claims_to_lead()
+            .then(|| self.context.consensus.term());
+        if leads_in.is_none() || term.as_ref().is_some_and(|term| Some(term.number) != leads_in) {
+            *term = None;
+            self.contacts.lock().clear();
         }
+        if !self.context.consensus.is_leader() {
+            return Ok(Step::Idle);
+        }
+        // A check is late if this leader had no quorum or its process was stopped. Sessions could not reach it during that
+        // time, so at most two intervals count as their silence.
+        let gap = std::mem::replace(checked_at, Instant::now()).elapsed();
+        if let Some(outage) = gap.checked_sub(2 * CHECK_INTERVAL) {
+            term.iter_mut().for_each(|term| term.since += outage);
+            self.contacts
+                .lock()
+                .values_mut()
+                .for_each(|contact| contact.pass_over(outage));
+        }
+        let done = async {
+            let term = match term {
+                Some(term) => term,
+                none => {
+                    let number = self.context.consensus.term();
+                    info!(term = number, "this node leads");
+                    none.insert(Term {
+                        number,
+                        since: Instant::now(),
+                        silences: self.context.metadata.view()?.silences(),
+                    })
+                }
+            };
+            self.end_silent_sessions(term).await?;
+            if count.is_multiple_of(CHECKS_PER_FORGETTING) {
+                self.forget_ended_sessions().await?;
+            }
+            self.request_keep_alives(asked_at)
+        };
+        done.await.context("cannot check the sessions")?;
+        Ok(Step::Idle)
     }
 
     async fn end_silent_sessions(&self, term: &Term) -> Result<(), Failure> {
@@ -434,31 +438,9 @@ impl SessionTracker {
     }
 
     /// Frees unreachable data and counts usage for new quotas. While there is work, it runs at most half of the time.
-    async fn run_reclaiming(self: Arc<Self>) {
-        loop {
-            let began = Instant::now();
-            let freed = if self.context.consensus.is_leader() {
-                self.reclaim_some().await
-            } else {
-                Ok(Freed::Everything)
-            };
-            match freed {
-                Ok(Freed::Some) => tokio::time::sleep(began.elapsed()).await,
-                Ok(Freed::Everything) => {
-                    let interval = Duration::from_millis(CHECK_INTERVAL_MS);
-                    // Check again after either a notification or the timeout.
-                    let _ = tokio::time::timeout(interval, self.freeable.notified()).await;
-                }
-                Err(error) => {
-                    warn!(%error, "cannot look for data to free; the next check tries again");
-                    tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
-                }
-            }
-        }
-    }
-
-    async fn reclaim_some(&self) -> Result<Freed, Failure> {
+    async fn reclaim(self: Arc<Self>) -> StepResult {
         use futures::StreamExt as _;
+        let began = Instant::now();
         let view = self.context.metadata.view()?;
         if view.feature_level() >= level::BOUNDED_WORK {
             let (work_max, entries_max) = (RECLAIM_WORK_MAX, COUNTED_ENTRIES_MAX);
@@ -470,13 +452,13 @@ impl SessionTracker {
             };
             if let Some(step) = step {
                 return Ok(match self.propose(step).await {
-                    Ok(()) => Freed::Some,
+                    Ok(()) => Step::Rest(began.elapsed()),
                     // The next check, on this node or the next leader, tries again.
-                    Err(_) => Freed::Everything,
+                    Err(_) => Step::Idle,
                 });
             }
             if !view.has_orphans()? {
-                return Ok(Freed::Everything);
+                return Ok(Step::Idle);
             }
         }
         let commands = view.reclaimable(RECLAIM_INODES_MAX)?.into_iter().map(|inode| {
@@ -489,7 +471,7 @@ impl SessionTracker {
             .buffer_unordered(RECLAIM_CONCURRENCY)
             .for_each(|_| std::future::ready(()))
             .await;
-        Ok(Freed::Everything)
+        Ok(Step::Idle)
     }
 
     /// Proposes a command that the next check, on this node or the next leader, repeats if necessary. Returns whether
@@ -523,10 +505,13 @@ struct RecordedSilence {
     carried_ms: u64,
 }
 
-/// Whether there may be more to free.
-enum Freed {
-    Some,
-    Everything,
+/// What the expiry keeps between its checks. It outlasts a loss of the quorum, which does not end the term.
+#[derive(Default)]
+struct Checks {
+    term: Option<Term>,
+    count: u64,
+    /// The times of the last check, and of the last request for keep-alives.
+    times: Option<(Instant, Instant)>,
 }
 
 /// The action for a session.

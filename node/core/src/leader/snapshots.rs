@@ -24,6 +24,7 @@ use quorumfs_planner::space::SpaceView;
 use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::{Name, Query};
 use quorumfs_runtime::blocking;
+use quorumfs_runtime::{Step, StepResult};
 use serde::Serialize;
 
 use self::stopwatch::Stopwatch;
@@ -96,6 +97,13 @@ struct Scan {
     took: Duration,
 }
 
+#[derive(Default)]
+struct Counting {
+    rests_until: Option<Instant>,
+    /// The applied index, the index of the figures, and the minute for which the reclaimable space was last published.
+    published: Option<(u64, u64, i64)>,
+}
+
 impl SnapshotKeeper {
     /// Creates the component and starts its background tasks.
     pub fn start(
@@ -125,13 +133,21 @@ impl SnapshotKeeper {
         });
         context
             .tasks
-            .supervise("snapshots-schedule", keeper.clone(), SnapshotKeeper::run_schedule);
+            .worker("snapshots-schedule", &keeper)
+            .every(POLL_INTERVAL)
+            .expecting_errors()
+            .start_with_state(Self::follow_schedule);
         context
             .tasks
-            .supervise("snapshots-freeing", keeper.clone(), SnapshotKeeper::run_freeing);
+            .worker("snapshots-freeing", &keeper)
+            .every(POLL_INTERVAL)
+            .on_notify(|keeper| keeper.space.demand.arrivals())
+            .start_with_state(Self::free_if_needed);
         context
             .tasks
-            .supervise("snapshots-counting", keeper.clone(), SnapshotKeeper::run_counting);
+            .worker("snapshots-counting", &keeper)
+            .every(POLL_INTERVAL)
+            .start_with_state(Self::update_figures);
         keeper
     }
 
@@ -366,34 +382,37 @@ impl SnapshotKeeper {
         Ok(self.figures())
     }
 
-    async fn run_counting(self: Arc<Self>) {
-        let (mut rests_until, mut published) = (Instant::now(), None);
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let has_history = |view: View| view.snapshots().next().is_some() || view.snapshots_deleted() > 0;
-            if !self.context.metadata.view().is_ok_and(has_history) {
-                continue;
-            }
-            let began = Instant::now();
-            if began >= rests_until {
-                // Errors are ignored here, because corruption is reported where it is detected.
-                let _ = self.count(PAUSE_PER_SCAN).await;
-                rests_until = Instant::now() + began.elapsed() * PAUSE_PER_SCAN;
-            }
-            let figures = self.figures();
-            let state = (
-                self.context.metadata.position().index,
-                figures.index(),
-                self.context.stamps.now().seconds / 60,
-            );
-            if published.replace(state) != Some(state)
-                && let Ok(retention) = self.retention()
-            {
-                let deletable = BTreeSet::from_iter(self.deletable(&retention, Ages::Observed));
-                let bytes = figures.freed_by(|id| deletable.contains(&id)).data_bytes();
-                self.space
-                    .set_reclaimable(if bytes < WORTH_FREEING_BYTES { 0 } else { bytes });
-            }
+    async fn update_figures(
+        self: Arc<Self>,
+        Counting {
+            rests_until,
+            published,
+        }: &mut Counting,
+    ) -> StepResult {
+        let has_history = |view: View| view.snapshots().next().is_some() || view.snapshots_deleted() > 0;
+        if !self.context.metadata.view().is_ok_and(has_history) {
+            return Ok(Step::Idle);
         }
+        let began = Instant::now();
+        if Some(began) >= *rests_until {
+            // Errors are ignored here, because corruption is reported where it is detected.
+            let _ = self.count(PAUSE_PER_SCAN).await;
+            *rests_until = Some(Instant::now() + began.elapsed() * PAUSE_PER_SCAN);
+        }
+        let figures = self.figures();
+        let state = (
+            self.context.metadata.position().index,
+            figures.index(),
+            self.context.stamps.now().seconds / 60,
+        );
+        if published.replace(state) != Some(state)
+            && let Ok(retention) = self.retention()
+        {
+            let deletable = BTreeSet::from_iter(self.deletable(&retention, Ages::Observed));
+            let bytes = figures.freed_by(|id| deletable.contains(&id)).data_bytes();
+            self.space
+                .set_reclaimable(if bytes < WORTH_FREEING_BYTES { 0 } else { bytes });
+        }
+        Ok(Step::Idle)
     }
 }

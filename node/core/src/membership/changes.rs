@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use quorumfs_planner::voters::PAUSED_MEMBERS_MAX;
 use quorumfs_proto::layout::{LayoutChange, LayoutTable};
 use quorumfs_proto::{FsError, Member, NodeId};
+use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use tracing::{debug, info};
 
@@ -43,7 +44,7 @@ pub use self::removal::{Gone, TheirData};
 /// The name of the task that changes the voters and removes members.
 pub const CHANGES_TASK: &str = "membership-promotions";
 /// Interval at which the leader checks whether learners can become voters.
-const POLL_INTERVAL_MS: u64 = 500;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A learner that lags by more log entries than this is not considered for promotion.
 const LAG_ENTRIES_MAX: u64 = 1_024;
 /// Timeout of `Hello` and `Invite` requests.
@@ -113,7 +114,9 @@ impl MembershipChanges {
         });
         context
             .tasks
-            .supervise(CHANGES_TASK, changes.clone(), Self::run_promotions);
+            .worker(CHANGES_TASK, &changes)
+            .every(POLL_INTERVAL)
+            .start_with_state(Self::step);
         changes
     }
 
@@ -234,28 +237,25 @@ impl MembershipChanges {
         Ok(found)
     }
 
-    async fn run_promotions(self: Arc<Self>) {
-        let mut told = String::new();
-        loop {
-            tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
-            if !self.context.consensus.claims_to_lead() {
-                *self.departures.lock() = Departures::default();
-            }
-            if !self.context.consensus.is_leader() {
-                continue;
-            }
-            match self.promote().await {
-                Ok(()) => told.clear(),
-                Err(ChangeError::NotLeader(_)) => {}
-                Err(error) => {
-                    let reason = error.to_string();
-                    if reason != told {
-                        info!(reason, "the membership cannot change yet");
-                        told = reason;
-                    }
+    async fn step(self: Arc<Self>, told: &mut String) -> StepResult {
+        if !self.context.consensus.claims_to_lead() {
+            *self.departures.lock() = Departures::default();
+        }
+        if !self.context.consensus.is_leader() {
+            return Ok(Step::Idle);
+        }
+        match self.promote().await {
+            Ok(()) => told.clear(),
+            Err(ChangeError::NotLeader(_)) => {}
+            Err(error) => {
+                let reason = error.to_string();
+                if reason != *told {
+                    info!(reason, "the membership cannot change yet");
+                    *told = reason;
                 }
             }
         }
+        Ok(Step::Idle)
     }
 
     async fn promote(&self) -> Result<(), ChangeError> {

@@ -8,73 +8,58 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{info, warn};
+use tracing::info;
 
-use crate::observe::clock::CommandClock;
 use crate::replication::Context;
 use crate::replication::space::SpaceMonitor;
-use quorumfs_consensus::Consensus;
-use quorumfs_metadata::{ClusterKey, LogBody, LogCommand, MetadataStore, level};
+use anyhow::Context as _;
+use quorumfs_metadata::{ClusterKey, LogBody, level};
+use quorumfs_runtime::{Step, StepResult};
 
 /// Polling interval while the leader supports a higher level than the cluster's.
-const POLL_INTERVAL_MS: u64 = 1_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Polling interval in a new cluster, whose first clients are waiting for the level to be raised.
-const FIRST_POLL_INTERVAL_MS: u64 = 50;
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Raises the level when possible; never returns.
-pub async fn run((context, space): (Arc<Context>, Arc<SpaceMonitor>)) {
-    let Context {
-        consensus,
-        metadata,
-        stamps,
-        ..
-    } = &*context;
-    let mut pause_ms = FIRST_POLL_INTERVAL_MS;
-    loop {
-        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-        if !consensus.is_leader() {
-            continue;
-        }
-        create_cluster_key(consensus, metadata, stamps).await;
-        let now = match metadata.view() {
-            Ok(view) => view.feature_level(),
-            Err(error) => {
-                warn!(%error, "cannot read the feature level");
-                continue;
-            }
-        };
-        if now > level::FIRST {
-            pause_ms = POLL_INTERVAL_MS;
-        }
-        if now >= level::NEWEST {
-            continue;
-        }
-        let Some(level) = space.common_feature_level().await.filter(|level| *level > now) else {
-            continue;
-        };
-        let command = LogCommand {
-            stamp: stamps.stamp().await,
-            body: LogBody::RaiseFeatureLevel { level },
-        };
-        match consensus.propose(command).await {
-            Ok(_) => info!(level, "the feature level was raised: all members support it"),
-            Err(error) => warn!(%error, level, "cannot raise the feature level; will retry"),
-        }
-        create_cluster_key(consensus, metadata, stamps).await;
-    }
+/// Starts to raise the level while this node leads.
+pub fn start(context: &Arc<Context>, space: &Arc<SpaceMonitor>) {
+    context
+        .tasks
+        .worker("feature-level", &(context.clone(), space.clone()))
+        .now_and_every(POLL_INTERVAL)
+        .while_leading(&context.consensus)
+        .start(step);
 }
 
-/// Gives the cluster the key from which S3 secrets and share links are derived, unless it has one.
-async fn create_cluster_key(consensus: &Consensus, metadata: &MetadataStore, stamps: &CommandClock) {
-    let is_due = metadata
-        .view()
-        .is_ok_and(|view| view.feature_level() >= level::OBJECTS && view.cluster_key().is_none());
-    if !is_due {
-        return;
+async fn step((context, space): (Arc<Context>, Arc<SpaceMonitor>)) -> StepResult {
+    // A leader that has just started rejects commands until it has recovered its state.
+    if context.consensus.why_not_participating().is_some() {
+        return Ok(Step::Rest(FIRST_POLL_INTERVAL));
     }
-    let body = LogBody::SetClusterKey(ClusterKey(rand::random()));
-    let stamp = stamps.stamp().await;
-    if let Err(error) = consensus.propose(LogCommand { stamp, body }).await {
-        warn!(%error, "cannot create the cluster key; will retry");
+    let view = context.metadata.view()?;
+    let now = view.feature_level();
+    if now >= level::OBJECTS && view.cluster_key().is_none() {
+        // S3 secrets and share links are derived from this key.
+        let body = LogBody::SetClusterKey(ClusterKey(rand::random()));
+        context
+            .propose(body)
+            .await
+            .context("cannot create the cluster key")?;
     }
+    if now < level::NEWEST
+        && let Some(level) = space.common_feature_level().await.filter(|level| *level > now)
+    {
+        let body = LogBody::RaiseFeatureLevel { level };
+        context
+            .propose(body)
+            .await
+            .context("cannot raise the feature level")?;
+        info!(level, "the feature level was raised: all members support it");
+        return Ok(Step::Busy);
+    }
+    Ok(if now > level::FIRST {
+        Step::Idle
+    } else {
+        Step::Rest(FIRST_POLL_INTERVAL)
+    })
 }

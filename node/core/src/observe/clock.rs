@@ -20,7 +20,9 @@ use self::ntp::NtpServers;
 pub use self::filter::ClockState;
 pub use crate::command_clock::{CommandClock, uptime};
 
-use crate::wall_clock::unix_ms_ago;
+use quorumfs_runtime::Tasks;
+use quorumfs_runtime::wall_clock::unix_ms_ago;
+use quorumfs_runtime::{Step, StepResult};
 
 /// Compares this node's clock with the clocks of NTP servers.
 pub struct ClockMonitor {
@@ -84,23 +86,25 @@ impl ClockMonitor {
         })
     }
 
-    /// Queries the servers periodically. Returns only if there are none.
-    pub async fn run(self: Arc<Self>) {
+    /// Starts to query the servers, if there are any.
+    pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
+        tasks.worker("clock", self).start_with_state(Self::query);
+    }
+
+    async fn query(self: Arc<Self>, servers: &mut Option<NtpServers>) -> StepResult {
         if self.servers.is_empty() {
-            return;
+            return Ok(Step::Done);
         }
-        let mut servers = NtpServers::new(self.servers.clone());
-        loop {
-            let round = servers.ask().await;
-            let (worth_telling, pause) = {
-                let mut filter = self.filter.lock();
-                (filter.record(round), filter.pause(self.interval))
-            };
-            if worth_telling {
-                self.tell();
-            }
-            tokio::time::sleep(pause).await;
+        let servers = servers.get_or_insert_with(|| NtpServers::new(self.servers.clone()));
+        let round = servers.ask().await;
+        let (worth_telling, pause) = {
+            let mut filter = self.filter.lock();
+            (filter.record(round), filter.pause(self.interval))
+        };
+        if worth_telling {
+            self.tell();
         }
+        Ok(Step::Rest(pause))
     }
 
     fn tell(&self) {

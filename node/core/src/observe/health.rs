@@ -30,6 +30,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use quorumfs_proto::{Member, NodeId};
+use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use tracing::{info, warn};
 
@@ -47,15 +48,12 @@ pub use self::disks::DiskSummary;
 pub use self::members::{NodeSummary, NodeView};
 pub use self::report::HealthReport;
 
-/// The name of the task that runs the polling loop.
-pub const POLLING_TASK: &str = "health-probes";
-
 /// Timeout of probes and status requests. It is longer than an election timeout and shorter than the timeout of client calls.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a leadership confirmation. It is shorter than the request timeout, so the leader's error reaches the caller.
 const CONFIRM_TIMEOUT_MS: u64 = 1_500;
-/// Interval at which a node whose clock has not been compared checks whether it leads.
-const FIRST_COMPARISON_INTERVAL_MS: u64 = 50;
+/// Interval at which a leader whose clock has not been compared asks its peers again.
+const FIRST_COMPARISON_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of probe rounds for which a received view stays fresh.
 const FRESH_ROUNDS: u32 = 3;
 
@@ -100,14 +98,6 @@ impl Peer {
     }
 }
 
-/// The kind of request that a polling round sends.
-#[derive(Clone, Copy)]
-enum Round {
-    Probe,
-    Status,
-    Bulk,
-}
-
 impl HealthMonitor {
     /// Creates a monitor that probes every `interval`, once it [starts](HealthMonitor::start).
     pub fn new(
@@ -133,50 +123,43 @@ impl HealthMonitor {
     /// Starts polling. The monitor also polls its own node, which must be ready to respond.
     pub fn start(self: &Arc<Self>) {
         let tasks = &self.context.tasks;
-        tasks.supervise_until_done(
-            "health-clocks",
-            self.clone(),
-            Self::compare_clocks_before_stamping,
-        );
-        tasks.supervise(POLLING_TASK, self.clone(), Self::run);
+        tasks
+            .worker("health-clocks", self)
+            .now_and_every(FIRST_COMPARISON_INTERVAL)
+            .start(Self::compare_clocks_before_stamping);
+        // The jobs are separate, so that a timeout in one does not delay the others.
+        tasks.worker("health-probes", self).start(Self::probe_all);
+        tasks.worker("survey", self).start(async |monitor: Arc<Self>| {
+            monitor.refresh().await;
+            monitor.forget_former_members();
+            Ok(Step::Rest(monitor.status_interval()))
+        });
+        tasks
+            .worker("health-bulk", self)
+            .start(async |monitor: Arc<Self>| {
+                monitor.test_bulk_link().await;
+                Ok(Step::Rest(bulk::BUSY_INTERVAL))
+            });
     }
 
-    /// The polling loop. One round of each kind is always pending, so a timeout in one kind does not delay the others.
-    async fn run(self: Arc<Self>) {
-        let first = [Round::Probe, Round::Status, Round::Bulk].map(|round| self.poll(round, Duration::ZERO));
-        let mut pending = FuturesUnordered::from_iter(first);
-        while let Some((round, pause)) = pending.next().await {
-            let members = self.context.consensus.members();
-            self.peers
-                .lock()
-                .retain(|id, _| members.iter().any(|member| member.id == *id));
-            pending.push(self.poll(round, pause));
-        }
+    /// Probes every peer once.
+    async fn probe_all(self: Arc<Self>) -> StepResult {
+        let began = Instant::now();
+        let probes = self
+            .others()
+            .into_iter()
+            .map(|member| self.probe_and_record(member));
+        futures::future::join_all(probes).await;
+        self.compare_clocks();
+        self.forget_former_members();
+        Ok(Step::Rest(self.interval.saturating_sub(began.elapsed())))
     }
 
-    /// Runs one round after `pause`. Returns its kind and the pause before the next such round.
-    async fn poll(&self, round: Round, pause: Duration) -> (Round, Duration) {
-        tokio::time::sleep(pause).await;
-        match round {
-            Round::Probe => {
-                let began = Instant::now();
-                let probes = self
-                    .others()
-                    .into_iter()
-                    .map(|member| self.probe_and_record(member));
-                futures::future::join_all(probes).await;
-                self.compare_clocks();
-                (round, self.interval.saturating_sub(began.elapsed()))
-            }
-            Round::Bulk => {
-                self.test_bulk_link().await;
-                (round, bulk::BUSY_INTERVAL)
-            }
-            Round::Status => {
-                self.refresh().await;
-                (round, self.status_interval())
-            }
-        }
+    fn forget_former_members(&self) {
+        let members = self.context.consensus.members();
+        self.peers
+            .lock()
+            .retain(|id, _| members.iter().any(|member| member.id == *id));
     }
 
     /// Returns the monitor of this node's clock.
@@ -208,27 +191,28 @@ impl HealthMonitor {
 
     /// Fetches the peers' clocks immediately if this node becomes leader before its probes have reached a majority, because commands
     /// wait for the first clock comparison. These extra probes do not affect the peers' health states.
-    async fn compare_clocks_before_stamping(self: Arc<Self>) {
-        while !self.context.stamps.is_compared() {
-            if self.context.consensus.is_leader() {
-                let asked = self.others().into_iter().map(|member| {
-                    let monitor = self.clone();
-                    async move {
-                        let answer = monitor.ask_for_clock(&member).await.ok()?;
-                        Some((member, answer.1))
-                    }
-                });
-                let mut asked: FuturesUnordered<_> = asked.collect();
-                while !self.compare_clocks()
-                    && let Some(answer) = asked.next().await
-                {
-                    if let Some((member, wall)) = answer {
-                        self.peers.lock().entry(member.id).or_default().wall = Some(wall);
-                    }
+    async fn compare_clocks_before_stamping(self: Arc<Self>) -> StepResult {
+        if self.context.stamps.is_compared() {
+            return Ok(Step::Done);
+        }
+        if self.context.consensus.is_leader() {
+            let asked = self.others().into_iter().map(|member| {
+                let monitor = self.clone();
+                async move {
+                    let answer = monitor.ask_for_clock(&member).await.ok()?;
+                    Some((member, answer.1))
+                }
+            });
+            let mut asked: FuturesUnordered<_> = asked.collect();
+            while !self.compare_clocks()
+                && let Some(answer) = asked.next().await
+            {
+                if let Some((member, wall)) = answer {
+                    self.peers.lock().entry(member.id).or_default().wall = Some(wall);
                 }
             }
-            tokio::time::sleep(Duration::from_millis(FIRST_COMPARISON_INTERVAL_MS)).await;
         }
+        Ok(Step::Idle)
     }
 
     /// Sends one probe. Returns the round-trip time, the peer's clock, and the instant at which the peer read its clock.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tracing::debug;
 use utoipa::ToSchema;
 
-use crate::wall_clock::unix_ms;
+use quorumfs_runtime::wall_clock::unix_ms;
 
 /// File name of the history in the data directory.
 const FILE: &str = "history.json";

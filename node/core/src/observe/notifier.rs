@@ -58,9 +58,9 @@ pub struct Notifier {
     error: Mutex<Option<String>>,
 }
 
-/// The state of the notifier's loop.
+/// What the notifier keeps between its steps.
 #[derive(Default)]
-struct Progress {
+pub struct Progress {
     own: Shared,
     damping: Damping,
     ticks: u32,
@@ -107,21 +107,22 @@ impl Notifier {
         async move { message.send(&self.webhook).await }.boxed()
     }
 
-    /// Sends the changes in the results of `observe`, which returns `None` while the node has nothing to say. Never returns.
-    pub(crate) async fn run(self: Arc<Self>, observe: impl Fn() -> Option<Observation>) {
+    /// Returns the interval between steps.
+    pub fn tick(&self) -> Duration {
+        self.tick
+    }
+
+    /// Returns the state for the first step.
+    pub fn resume(&self) -> Progress {
         let mut progress = Progress::default();
         progress.own.ledger = self.load();
         // The resolver stores the address, so that a failure that includes the name server can still be reported.
         quorumfs_flow::RESOLVER.prefetch(self.host());
-        loop {
-            tokio::time::sleep(self.tick).await;
-            if let Some(seen) = observe() {
-                self.step(&mut progress, &seen).await;
-            }
-        }
+        progress
     }
 
-    async fn step(&self, progress: &mut Progress, seen: &Observation) {
+    /// Sends the changes in `seen`, once they have lasted.
+    pub async fn step(&self, progress: &mut Progress, seen: &Observation) {
         let Progress {
             own,
             damping,

@@ -19,6 +19,7 @@ pub use quorumfs_proto::layout::Layout;
 use quorumfs_proto::layout::{GROUP_COUNT, Group, GroupId, LayoutTable, Slot};
 use quorumfs_proto::{ChunkId, Member, NodeId};
 use quorumfs_runtime::Tasks;
+use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::watch;
 use tracing::error;
 
@@ -26,8 +27,8 @@ use super::view::MemberView;
 use quorumfs_consensus::{Consensus, members_at, voters_at};
 use quorumfs_metadata::{MetadataStore, Position, Replicas};
 
-/// Interval at which the placement is checked for changes.
-const CHECK_INTERVAL_MS: u64 = 250;
+/// Minimum time between two checks of the placement while entries are being applied.
+const GATHER_TIME: Duration = Duration::from_millis(125);
 
 /// The placement at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -174,7 +175,11 @@ impl Placement {
             next_voters: Mutex::default(),
             view: MemberView::default(),
         });
-        tasks.supervise("placement", placement.clone(), Self::run);
+        tasks
+            .worker("placement", &placement)
+            .on(|placement| placement.consensus.next_applied())
+            .gathering(GATHER_TIME)
+            .start(Self::publish);
         placement
     }
 
@@ -302,15 +307,12 @@ impl Placement {
         self.changes.subscribe()
     }
 
-    /// Publishes changes; never returns.
-    pub async fn run(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
-            let snapshot = self.snapshot();
-            self.changes.send_if_modified(|published| {
-                !Arc::ptr_eq(&std::mem::replace(published, snapshot), published)
-            });
-        }
+    /// Publishes the placement if it has changed.
+    async fn publish(self: Arc<Self>) -> StepResult {
+        let snapshot = self.snapshot();
+        self.changes
+            .send_if_modified(|published| !Arc::ptr_eq(&std::mem::replace(published, snapshot), published));
+        Ok(Step::Idle)
     }
 }
 

@@ -16,12 +16,13 @@ mod figures;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_proto::limits::QUEUE_BYTES_MAX;
 use quorumfs_proto::{Member, NodeId};
+use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use tracing::{info, warn};
 
@@ -85,6 +86,7 @@ pub struct SpaceMonitor {
     leader_report: Mutex<Option<LeaderReport>>,
     /// Wakes an idle leader, so that it polls its peers.
     asked: tokio::sync::Notify,
+    was_asked: AtomicBool,
 }
 
 impl SpaceMonitor {
@@ -108,49 +110,55 @@ impl SpaceMonitor {
             leading_since: Mutex::new(None),
             leader_report: Mutex::new(None),
             asked: tokio::sync::Notify::new(),
+            was_asked: AtomicBool::new(false),
         };
         monitor.check_own_disk();
         let monitor = Arc::new(monitor);
-        context.tasks.supervise("space", monitor.clone(), Self::run);
+        context
+            .tasks
+            .worker("space", &monitor)
+            .now_and_every(CHECK_INTERVAL)
+            .on_notify(|monitor| &monitor.asked)
+            .start_with_state(Self::check);
         monitor
     }
 
-    /// Checks periodically; never returns.
-    pub async fn run(self: Arc<Self>) {
-        let mut before = None;
-        loop {
-            self.check_own_disk();
-            let now = (self.context.metadata.position().index, self.own());
-            let is_idle = before.replace(now) == Some(now)
-                && self
-                    .view()
-                    .present
-                    .holders_keep_free(AMPLE_BYTES, self.reserved_bytes(), 0);
-            let age_max = if is_idle {
-                IDLE_REPORT_AGE_MAX
-            } else {
-                Duration::ZERO
-            };
-            if self.context.consensus.is_leader() {
-                self.leading_since.lock().get_or_insert_with(Instant::now);
-                self.ask_peers(age_max, CHECK_INTERVAL).await;
-                self.transfer_leadership_if_full().await;
-            } else {
-                *self.leading_since.lock() = None;
-                self.ask_leader(age_max).await;
-            }
-            tokio::select! {
-                biased;
-                () = self.asked.notified(), if is_idle => before = None,
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
-            }
+    /// Measures the local disks, and polls the peers or the leader.
+    async fn check(self: Arc<Self>, before: &mut Option<(u64, NodeSpace)>) -> StepResult {
+        self.check_own_disk();
+        let now = (self.context.metadata.position().index, self.own());
+        let was_asked = self.was_asked.swap(false, Ordering::Relaxed);
+        let is_idle = before.replace(now) == Some(now)
+            && !was_asked
+            && self
+                .view()
+                .present
+                .holders_keep_free(AMPLE_BYTES, self.reserved_bytes(), 0);
+        let age_max = if is_idle {
+            IDLE_REPORT_AGE_MAX
+        } else {
+            Duration::ZERO
+        };
+        if self.context.consensus.is_leader() {
+            self.leading_since.lock().get_or_insert_with(Instant::now);
+            self.ask_peers(age_max, CHECK_INTERVAL).await;
+            self.transfer_leadership_if_full().await;
+        } else {
+            *self.leading_since.lock() = None;
+            self.ask_leader(age_max).await;
         }
+        Ok(if is_idle {
+            Step::Idle
+        } else {
+            Step::Rest(CHECK_INTERVAL)
+        })
     }
 
     /// Records a peer's request for the free space. A follower sends such a request when its own space has changed, so an idle
     /// leader polls its peers in turn.
     pub fn note_asked(&self) {
         if self.context.consensus.is_leader() {
+            self.was_asked.store(true, Ordering::Relaxed);
             self.asked.notify_one();
         }
     }

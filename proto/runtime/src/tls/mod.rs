@@ -23,6 +23,9 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tracing::{info, warn};
 
+use crate::tasks::Tasks;
+use crate::worker::{Step, StepResult};
+
 use self::material::{Material, Texts};
 pub use self::material::{install_crypto_provider, uris_of};
 
@@ -105,24 +108,28 @@ impl Certificates {
         Ok(Arc::new(Certificates { files: None, present }))
     }
 
-    /// Reloads changed files, and logs a persistent problem once a day. Never returns.
-    pub async fn follow_files(self: Arc<Self>) {
-        let mut told: Option<(String, Instant)> = None;
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let own = self.clone();
-            let problem = match crate::tasks::blocking(move || own.reload()).await {
-                Ok(Err(error)) => Some(format!("{error:#}; the previous certificates stay in use")),
-                _ => ending(self.ends_unix_s()).map(|ends| format!("the TLS certificate {ends}")),
-            };
-            told = told.filter(|(said, at)| {
-                Some(said) == problem.as_ref() && at.elapsed() < Duration::from_hours(24)
-            });
-            if let (Some(problem), None) = (problem, &told) {
-                warn!("{problem}");
-                told = Some((problem, Instant::now()));
-            }
+    /// Starts to reload changed files, and to log a persistent problem once a day.
+    pub fn follow_files(self: &Arc<Self>, tasks: &Arc<Tasks>) {
+        tasks
+            .worker("certificates", self)
+            .every(POLL_INTERVAL)
+            .start_with_state(Self::check_files);
+    }
+
+    async fn check_files(self: Arc<Self>, told: &mut Option<(String, Instant)>) -> StepResult {
+        let own = self.clone();
+        let problem = match crate::tasks::blocking(move || own.reload()).await {
+            Ok(Err(error)) => Some(format!("{error:#}; the previous certificates stay in use")),
+            _ => ending(self.ends_unix_s()).map(|ends| format!("the TLS certificate {ends}")),
+        };
+        *told = told
+            .take()
+            .filter(|(said, at)| Some(said) == problem.as_ref() && at.elapsed() < Duration::from_hours(24));
+        if let (Some(problem), None) = (problem, &told) {
+            warn!("{problem}");
+            *told = Some((problem, Instant::now()));
         }
+        Ok(Step::Idle)
     }
 
     fn reload(&self) -> anyhow::Result<()> {

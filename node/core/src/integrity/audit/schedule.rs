@@ -18,7 +18,7 @@ const SPACING_DIGESTS: u32 = 20;
 
 /// The next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum Action {
     /// Begin an audit.
     Begin,
     /// Request an audit from the leader.
@@ -69,7 +69,7 @@ impl Schedule {
     }
 
     /// Returns the action that is due at `now`.
-    pub fn next(&mut self, state: AuditState, now: Instant) -> Option<Step> {
+    pub fn next(&mut self, state: AuditState, now: Instant) -> Option<Action> {
         let AuditState {
             leads_in,
             last,
@@ -107,8 +107,8 @@ impl Schedule {
         }
         self.stepped = Some(now);
         Some(match self.leads_since {
-            Some(_) => Step::Begin,
-            None => Step::AskLeader,
+            Some(_) => Action::Begin,
+            None => Action::AskLeader,
         })
     }
 }
@@ -133,7 +133,7 @@ mod tests {
         start: Instant,
         seconds: std::ops::Range<u64>,
         of: AuditState,
-    ) -> Vec<(u64, Step)> {
+    ) -> Vec<(u64, Action)> {
         let at = |second| start + Duration::from_secs(second);
         let steps = seconds.filter_map(|second| Some((second, schedule.next(of, at(second))?)));
         steps.collect()
@@ -144,10 +144,10 @@ mod tests {
         let start = Instant::now();
         let mut schedule = Schedule::new(INTERVAL, start);
         let leads = state(Some(3), None);
-        assert_eq!(steps(&mut schedule, start, 0..31, leads), [(30, Step::Begin)]);
+        assert_eq!(steps(&mut schedule, start, 0..31, leads), [(30, Action::Begin)]);
         let compared = state(Some(3), Some((7, 10)));
         let hours = steps(&mut schedule, start, 31..40_000, compared);
-        assert_eq!(hours, [(31 + 6 * 3600, Step::Begin)]);
+        assert_eq!(hours, [(31 + 6 * 3600, Action::Begin)]);
         let again = state(Some(5), Some((9, 10)));
         assert_eq!(
             steps(&mut schedule, start, 40_000..40_200, again),
@@ -157,7 +157,7 @@ mod tests {
         let third = state(Some(6), Some((9, 10)));
         assert_eq!(
             steps(&mut schedule, start, 40_200..40_290, third),
-            [(40_230, Step::Begin)]
+            [(40_230, Action::Begin)]
         );
     }
 
@@ -169,7 +169,7 @@ mod tests {
         let asked = steps(&mut schedule, start, 0..125, follows);
         assert_eq!(
             asked,
-            [(60, Step::AskLeader), (120, Step::AskLeader)],
+            [(60, Action::AskLeader), (120, Action::AskLeader)],
             "until it is heard"
         );
         let mut schedule = Schedule::new(INTERVAL, start);
@@ -195,7 +195,7 @@ mod tests {
         assert_eq!(steps(&mut schedule, start, 0..1, compared), []);
         schedule.suspect();
         let asked = steps(&mut schedule, start, 1..500, compared);
-        assert_eq!(asked, [(200, Step::AskLeader), (400, Step::AskLeader)]);
+        assert_eq!(asked, [(200, Action::AskLeader), (400, Action::AskLeader)]);
         let again = state(None, Some((8, 10_000)));
         assert_eq!(
             steps(&mut schedule, start, 500..2_000, again),

@@ -9,11 +9,12 @@ use tracing::{debug, warn};
 
 use super::{LastError, Repair};
 use crate::rate::Pacer;
-use crate::wall_clock::unix_ms;
 use quorumfs_metadata::{Checked, StorageFault};
+use quorumfs_runtime::wall_clock::unix_ms;
+use quorumfs_runtime::{Step, StepResult};
 
 /// Time from the end of one check to the start of the next.
-const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Bytes of rows read between two checks of the rate.
 const SLICE_BYTES: u64 = 1 << 20;
 
@@ -29,21 +30,19 @@ pub struct MetadataCheck {
 }
 
 impl Repair {
-    /// Checks the metadata repeatedly; never returns.
-    pub(super) async fn run_metadata_checks(self: Arc<Self>) {
-        loop {
-            match self.check_metadata().await {
-                Ok(check) => {
-                    debug!(?check, "the metadata on the disk is intact");
-                    *self.metadata_check.lock() = Some(check);
-                }
-                Err(message) => {
-                    warn!(message, "cannot check the metadata on the disk");
-                    self.state.lock().last_error = Some(LastError::now(message));
-                }
+    /// Checks the metadata, and records the result for the status.
+    pub(super) async fn record_metadata_check(self: Arc<Self>) -> StepResult {
+        match self.check_metadata().await {
+            Ok(check) => {
+                debug!(?check, "the metadata on the disk is intact");
+                *self.metadata_check.lock() = Some(check);
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            Err(message) => {
+                warn!(message, "cannot check the metadata on the disk");
+                self.state.lock().last_error = Some(LastError::now(message));
+            }
         }
+        Ok(Step::Idle)
     }
 
     async fn check_metadata(&self) -> Result<MetadataCheck, String> {

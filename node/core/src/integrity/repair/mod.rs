@@ -19,8 +19,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_proto::ChunkId;
+use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::Notify;
 use tracing::{debug, error, info, warn};
 
@@ -32,9 +34,9 @@ use crate::replication::Context;
 use crate::replication::names::FileNameCache;
 use crate::replication::recovery::Recovery;
 use crate::replication::recovery::ledger::WalkReason;
-use crate::wall_clock::unix_ms;
 use quorumfs_content::{ContentError, Quarantined};
 use quorumfs_metadata::ChunkRecord;
+use quorumfs_runtime::wall_clock::unix_ms;
 
 pub use self::metadata::MetadataCheck;
 pub use self::status::RepairStatus;
@@ -56,7 +58,7 @@ const SAVE_INTERVAL_MS: u64 = 5_000;
 /// The factor by which the scrub slows down while this node transfers bulk data for clients.
 const BUSY_SLOWDOWN: u64 = 4;
 /// Interval between checks for replacement replicas.
-const SETTLE_TICK_MS: u64 = 100;
+const SETTLE_TICK: Duration = Duration::from_millis(100);
 
 /// The most recent error.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, utoipa::ToSchema)]
@@ -166,11 +168,18 @@ impl Repair {
         });
         context
             .tasks
-            .supervise("repair-settling", repair.clone(), Self::run_settling);
-        context.tasks.supervise("scrub", repair.clone(), Self::run_scrub);
+            .worker("repair-settling", &repair)
+            .on_notify(|repair| &repair.settle_soon)
+            .start(Self::count_repairs);
         context
             .tasks
-            .supervise("metadata-check", repair.clone(), Self::run_metadata_checks);
+            .worker("scrub", &repair)
+            .start_with_state(Self::scrub_if_due);
+        context
+            .tasks
+            .worker("metadata-check", &repair)
+            .now_and_every(metadata::CHECK_INTERVAL)
+            .start(Self::record_metadata_check);
         repair
     }
 
@@ -245,33 +254,25 @@ impl Repair {
         self.interval().saturating_sub(Duration::from_millis(pass.age_ms))
     }
 
-    async fn run_scrub(self: Arc<Self>) {
+    async fn scrub_if_due(self: Arc<Self>, has_begun: &mut bool) -> StepResult {
+        let is_first = !std::mem::replace(has_begun, true);
+        let mut outcome = Ok(());
         // Where passes are frequent anyway, one at startup finds the corruption from a crash without delay.
-        if self.interval() > ScrubPolicy::SHORT_INTERVAL {
-            self.wait_until_due().await;
-        }
-        loop {
+        if self.due_in().is_zero() || (is_first && self.interval() <= ScrubPolicy::SHORT_INTERVAL) {
             self.scrubbing.store(true, Ordering::Release);
-            let outcome = self.scrub().await;
+            outcome = self.scrub().await;
             self.scrubbing.store(false, Ordering::Release);
-            self.save().await;
-            if let Err(reason) = outcome {
+        }
+        self.save().await;
+        let pause = match outcome {
+            Ok(()) => self.due_in(),
+            Err(reason) => {
                 warn!(reason, "the scrub pass is interrupted, and continues shortly");
-                tokio::time::sleep(self.interval().min(ScrubPolicy::SHORT_INTERVAL)).await;
+                self.interval()
             }
-            self.wait_until_due().await;
-        }
-    }
-
-    /// Waits in steps, because the interval changes with the data, and a restart must find the time that has passed.
-    async fn wait_until_due(&self) {
-        loop {
-            tokio::time::sleep(self.due_in().min(ScrubPolicy::SHORT_INTERVAL)).await;
-            if self.due_in().is_zero() {
-                return;
-            }
-            self.save().await;
-        }
+        };
+        // The wait has steps, because the interval changes with the data, and a restart must find the time that has passed.
+        Ok(Step::Rest(pause.min(ScrubPolicy::SHORT_INTERVAL)))
     }
 
     /// Verifies held chunks from the cursor to the end of the scrub pass.
@@ -406,17 +407,13 @@ impl Repair {
         }
     }
 
-    async fn run_settling(self: Arc<Self>) {
-        loop {
-            if self.state.lock().under_repair.is_empty() {
-                self.settle_soon.notified().await;
-            }
-            let repair = Arc::clone(&self);
-            if let Err(panic) = quorumfs_runtime::blocking(move || repair.settle()).await {
-                warn!(%panic, "cannot count the repaired replicas");
-            }
-            tokio::time::sleep(Duration::from_millis(SETTLE_TICK_MS)).await;
+    async fn count_repairs(self: Arc<Self>) -> StepResult {
+        if self.state.lock().under_repair.is_empty() {
+            return Ok(Step::Idle);
         }
+        let settled = quorumfs_runtime::blocking(move || self.settle()).await;
+        settled.context("cannot count the repaired replicas")?;
+        Ok(Step::Rest(SETTLE_TICK))
     }
 
     /// Counts and deletes the quarantined replicas that have been replaced or are no longer needed. Blocking.

@@ -18,9 +18,10 @@ use quorumfs_planner::departure::has_groups;
 use quorumfs_proto::layout::{
     GROUP_COUNT, Group, GroupId, LayoutChange, LayoutTable, MemberRecord, Participation, Slot,
 };
+use quorumfs_runtime::Step;
 use tracing::{debug, info, warn};
 
-use super::{Next, Outlook, POLL_INTERVAL, Rebalancer, Reports, compute};
+use super::{Outlook, POLL_INTERVAL, Rebalancer, Reports, compute};
 use crate::membership::changes::ChangeError;
 
 /// A receiver may be silent for this long, which is enough to restart the process, before its groups leave the plan.
@@ -93,18 +94,18 @@ impl Rebalancer {
         &self,
         outlook: &Arc<Outlook>,
         steps: &mut Steps,
-    ) -> Result<Next, ChangeError> {
+    ) -> Result<Step, ChangeError> {
         let Outlook { table, goal, .. } = &**outlook;
         let tried = steps
             .basis
             .as_ref()
             .filter(|(old, _)| Arc::ptr_eq(old, outlook) && table.plan.is_empty());
         if tried.is_some() && outlook.is_at_rest {
-            return Ok(Next::Wait);
+            return Ok(Step::Idle);
         }
         let mut conditions = self.conditions(table, &self.reports());
         if tried.is_some_and(|(_, blocked)| *blocked == conditions.blocked(table)) {
-            return Ok(Next::Wait);
+            return Ok(Step::Idle);
         }
         let chunks = self
             .context
@@ -115,7 +116,7 @@ impl Rebalancer {
         let is_empty = chunks.is_some_and(|chunks| chunks.is_empty());
         if !is_empty && self.group_bytes() == 0.0 {
             // This node has just started and is still counting the data, so it cannot tell what fits.
-            return Ok(Next::Wait);
+            return Ok(Step::Idle);
         }
         if !outlook.is_at_rest && conditions.room.values().any(|room| *room < GROUP_COUNT) {
             // The reports may predate the previous step.
@@ -151,7 +152,7 @@ impl Rebalancer {
                 .propose(table.epoch, LayoutChange::Plan(plan.clone()))
                 .await?
         {
-            return Ok(Next::Continue);
+            return Ok(Step::Busy);
         }
         steps.can_rebuild = plan.iter().any(|(id, new)| {
             conditions.doubt(*id, current(table, *id)) == 0
@@ -169,7 +170,7 @@ impl Rebalancer {
         } else if !is_empty && !plan.is_empty() && !std::mem::replace(&mut steps.is_moving, true) {
             info!("rebalancing has begun");
         }
-        Ok(if is_new { Next::Continue } else { Next::Wait })
+        Ok(if is_new { Step::Busy } else { Step::Idle })
     }
 
     /// Asks the receivers of the current step once, and commits, reduces or replaces the step if it is time to.
@@ -177,7 +178,7 @@ impl Rebalancer {
         &self,
         outlook: &Arc<Outlook>,
         steps: &mut Steps,
-    ) -> Result<Next, ChangeError> {
+    ) -> Result<Step, ChangeError> {
         let table = &*outlook.table;
         if steps.basis.is_none() {
             (steps.basis, steps.can_rebuild) = (Some((outlook.clone(), BTreeSet::new())), true);
@@ -190,7 +191,7 @@ impl Rebalancer {
         if viable != table.plan {
             debug!(groups = table.plan.len() - viable.len(), "groups leave the plan");
             self.propose(table.epoch, LayoutChange::Plan(viable)).await?;
-            return Ok(Next::Continue);
+            return Ok(Step::Busy);
         }
         let confirmers = BTreeMap::from_iter(
             table
@@ -203,10 +204,10 @@ impl Rebalancer {
         let survey = tokio::select! {
             biased;
             survey = self.changes.surveyor.survey(table, asked.clone()) => survey,
-            () = self.interruption(outlook, &asked) => return Ok(Next::Continue),
+            () = self.interruption(outlook, &asked) => return Ok(Step::Busy),
         };
         if !self.is_current(outlook) {
-            return Ok(Next::Continue);
+            return Ok(Step::Busy);
         }
         let is_confirmed = |id: &GroupId| confirmers[id].iter().all(|slot| survey.has_group(*slot, *id));
         let (done, open): (Vec<GroupId>, Vec<GroupId>) = table.plan.keys().copied().partition(is_confirmed);
@@ -218,7 +219,7 @@ impl Rebalancer {
             let is_fetching = busy.any(|report| report.recovery_seconds_to_go.is_some());
             // Each commit makes members compare their chunks with the metadata, so the finished groups wait for the rest.
             if !steps.is_stalled(survey.missing_bytes(), is_fetching) {
-                return Ok(Next::Wait);
+                return Ok(Step::Idle);
             }
         }
         if done.is_empty() {
@@ -237,7 +238,7 @@ impl Rebalancer {
         }
         steps.stalls_in_row = 0;
         self.propose(table.epoch, LayoutChange::Commit(done)).await?;
-        Ok(Next::Continue)
+        Ok(Step::Busy)
     }
 
     /// Returns the planned moves that are still allowed, and whose receivers can complete them.

@@ -15,9 +15,10 @@ use quorumfs_planner::gate::{self, SnapshotDeletion};
 use quorumfs_proto::limits::{KEEP_ALIVE_INTERVAL_MS, SESSION_TIMEOUT_MS};
 use quorumfs_proto::snapshot::{SnapshotId, SnapshotKind};
 use quorumfs_runtime::blocking;
+use quorumfs_runtime::{Step, StepResult};
 use tracing::{debug, warn};
 
-use super::{PAUSE_PER_SCAN, POLL_INTERVAL, SnapshotKeeper, uptime};
+use super::{PAUSE_PER_SCAN, SnapshotKeeper, uptime};
 use crate::leader::retention::{Ages, select_useful};
 use crate::replication::space::Outlook;
 
@@ -48,7 +49,7 @@ type Selection = Option<(BTreeSet<SnapshotId>, SnapshotDeletion)>;
 
 /// The state that a leader keeps from round to round.
 #[derive(Default)]
-struct Rounds {
+pub(super) struct Rounds {
     /// The number of snapshots that had been deleted when the last complete pruning began.
     pruned_for: usize,
     rests_until: Option<Instant>,
@@ -80,33 +81,30 @@ impl Expected {
 }
 
 impl SnapshotKeeper {
-    pub(super) async fn run_freeing(self: Arc<Self>) {
-        let (mut rounds, demand) = (Rounds::default(), &self.space.demand);
-        loop {
-            let interval = if demand.has_waiters() {
-                URGENT_INTERVAL
-            } else {
-                POLL_INTERVAL
-            };
-            let _ = tokio::time::timeout(interval, demand.arrival()).await;
-            let began = Instant::now();
-            let is_pressed =
-                demand.has_waiters() || self.is_short_of_space() || self.shortage(None).is_some();
-            if is_pressed {
-                let _ = tokio::time::timeout(URGENT_INTERVAL, self.sweeper.hurry()).await;
-            } else {
-                (rounds.releasing, rounds.unreleased) = (None, None);
-            }
-            if self.led_for().is_none() {
-                (rounds.releasing, rounds.unreleased) = (None, None);
-                continue;
-            }
-            let outlook = self.free(&mut rounds, is_pressed).await.unwrap_or_else(|error| {
+    pub(super) async fn free_if_needed(self: Arc<Self>, rounds: &mut Rounds) -> StepResult {
+        let demand = &self.space.demand;
+
+        let began = Instant::now();
+        let is_pressed = demand.has_waiters() || self.is_short_of_space() || self.shortage(None).is_some();
+        if is_pressed {
+            let _ = tokio::time::timeout(URGENT_INTERVAL, self.sweeper.hurry()).await;
+        } else {
+            (rounds.releasing, rounds.unreleased) = (None, None);
+        }
+        if self.led_for().is_none() {
+            (rounds.releasing, rounds.unreleased) = (None, None);
+        } else {
+            let outlook = self.free(rounds, is_pressed).await.unwrap_or_else(|error| {
                 debug!(%error, "cannot free the space of snapshots now; will retry");
                 Outlook::Uncertain
             });
             demand.publish(began, outlook);
         }
+        Ok(if demand.has_waiters() {
+            Step::IdleFor(URGENT_INTERVAL)
+        } else {
+            Step::Idle
+        })
     }
 
     async fn free(&self, rounds: &mut Rounds, is_pressed: bool) -> anyhow::Result<Outlook> {

@@ -10,9 +10,10 @@ use quorumfs_metadata::{ClockReading, LogBody, ObservedClock, ScheduleState, Vie
 use quorumfs_planner::gate;
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::snapshot::{Schedule, SnapshotAction, SnapshotKind};
-use tracing::{debug, info, warn};
+use quorumfs_runtime::{Step, StepResult};
+use tracing::{info, warn};
 
-use super::{POLL_INTERVAL, SnapshotKeeper, uptime};
+use super::{SnapshotKeeper, uptime};
 use crate::leader::retention::{Ages, DAY_S, Retention};
 
 /// A snapshot that was read within this time does not expire.
@@ -25,24 +26,14 @@ const DOUBTFUL_INTERVAL_S: i64 = 4 * 3600;
 
 /// The work that this leader has completed.
 #[derive(Default)]
-struct Done {
+pub(super) struct Done {
     taken_minute: Option<i64>,
     expired: Option<(i64, Ages)>,
     doubtful_at_s: Option<i64>,
 }
 
 impl SnapshotKeeper {
-    pub(super) async fn run_schedule(self: Arc<Self>) {
-        let mut done = Done::default();
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if let Err(error) = self.follow_schedule(&mut done).await {
-                debug!(%error, "cannot run the snapshot schedule now; will retry");
-            }
-        }
-    }
-
-    async fn follow_schedule(&self, done: &mut Done) -> anyhow::Result<()> {
+    pub(super) async fn follow_schedule(self: Arc<Self>, done: &mut Done) -> StepResult {
         let now = self.now()?;
         let level = self.context.metadata.view()?.feature_level();
         let Some(led_for) = self
@@ -50,7 +41,7 @@ impl SnapshotKeeper {
             .filter(|_| level >= level::SNAPSHOTS && self.context.stamps.is_compared())
         else {
             *done = Done::default();
-            return Ok(());
+            return Ok(Step::Idle);
         };
         if self.begins_schedule && self.context.metadata.view()?.schedule()?.is_none() {
             self.change(SnapshotAction::BeginSchedule(Schedule::USUAL))
@@ -77,7 +68,7 @@ impl SnapshotKeeper {
         // With the schedule off, the user has asked for the snapshots to go, so they expire by the date once it is confirmed.
         let is_off = self.is_schedule_off();
         if led_for < READERS_KNOWN_AFTER {
-            return Ok(());
+            return Ok(Step::Idle);
         }
         let ages = || {
             if is_off && self.is_date_steady() {
@@ -92,7 +83,7 @@ impl SnapshotKeeper {
             self.expire(&retention, ages, done).await?;
             done.expired = Some((minute, ages));
         }
-        Ok(())
+        Ok(Step::Idle)
     }
 
     /// Logs the time and the state of the schedule, unless the last record is still good.

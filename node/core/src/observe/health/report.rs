@@ -9,7 +9,7 @@ use super::HealthMonitor;
 use super::merged::{AgedView, Belief, Merged};
 use super::peer_health::HealthState;
 use crate::observe::clock::{ClockBelief, ClockReport, ClockState, whole_ms};
-use crate::wall_clock::unix_ms_ago;
+use quorumfs_runtime::wall_clock::unix_ms_ago;
 
 /// A clock that differs from the median of all members' clocks by more than this is reported, regardless of its NTP state.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);

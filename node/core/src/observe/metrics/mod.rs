@@ -30,6 +30,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock};
 use quorumfs_measure::{CallCounter, Ending, HistogramSnapshot};
 use quorumfs_proto::{ClientResponse, Command, SessionId};
+use quorumfs_runtime::Step;
+use quorumfs_runtime::Tasks;
 
 use kinds::{Endpoint, OperationKind, Origin, RefusalKind};
 use mounts::Mounts;
@@ -39,7 +41,7 @@ use window::Window;
 /// Maximum number of sessions whose origin is cached. The cache is cleared when it is full.
 const ORIGINS_MAX: usize = 16 << 10;
 /// Interval of the samples.
-const SAMPLE_INTERVAL_MS: u64 = 1_000;
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// All counters of a node. Takes about 600 KiB.
 #[derive(quorumfs_macros::ThreadSafe)]
@@ -233,12 +235,15 @@ impl Metrics {
         origin
     }
 
-    /// Samples once a second; never returns.
-    pub async fn run(self: Arc<Self>) {
-        loop {
-            self.sample();
-            tokio::time::sleep(Duration::from_millis(SAMPLE_INTERVAL_MS)).await;
-        }
+    /// Starts to take the samples.
+    pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
+        tasks
+            .worker("metrics-samples", self)
+            .now_and_every(SAMPLE_INTERVAL)
+            .start(async |metrics: Arc<Self>| {
+                metrics.sample();
+                Ok(Step::Idle)
+            });
     }
 
     fn sample(&self) {

@@ -7,46 +7,41 @@ use tracing::info;
 use super::kinds::{Endpoint, OperationKind};
 use super::report::{HttpRow, MetricsReport, NOT_ON_FILES, OperationRow, WRITING};
 
-/// Logs one line for each `interval` with activity. Never returns. `read` returns `None` while the node is starting.
-pub async fn run(interval: Duration, read: impl Fn() -> Option<MetricsReport>) {
-    let mut before = [0; 7];
-    loop {
-        tokio::time::sleep(interval).await;
-        let Some(report) = read() else { continue };
-        let now = totals(&report.operations, &report.http, report.replication.chunks);
-        if now == before {
-            continue;
-        }
-        let [
-            operations,
-            failures,
-            read_bytes,
-            written_bytes,
-            http_requests,
-            http_failures,
-            chunks,
-        ] = std::array::from_fn(|at| now[at] - before[at]);
-        before = now;
-        let (quorum, commit) = (
-            report.replication.time_to_quorum.latency(),
-            report.raft.commit_latency.latency(),
-        );
-        info!(
-            seconds = interval.as_secs(),
-            operations,
-            failures,
-            read_bytes,
-            written_bytes,
-            http_requests,
-            http_failures,
-            chunks,
-            quorum_p50_us = quorum.p50_us,
-            quorum_p99_us = quorum.p99_us,
-            commit_p50_us = commit.p50_us,
-            commit_p99_us = commit.p99_us,
-            "summary of operations since the last line; latencies are since the start"
-        );
+/// Logs one line if there was activity in the `interval` since the totals were `before`.
+pub fn log(report: &MetricsReport, interval: Duration, before: &mut [u64; 7]) {
+    let now = totals(&report.operations, &report.http, report.replication.chunks);
+    if now == *before {
+        return;
     }
+    let [
+        operations,
+        failures,
+        read_bytes,
+        written_bytes,
+        http_requests,
+        http_failures,
+        chunks,
+    ] = std::array::from_fn(|at| now[at] - before[at]);
+    *before = now;
+    let (quorum, commit) = (
+        report.replication.time_to_quorum.latency(),
+        report.raft.commit_latency.latency(),
+    );
+    info!(
+        seconds = interval.as_secs(),
+        operations,
+        failures,
+        read_bytes,
+        written_bytes,
+        http_requests,
+        http_failures,
+        chunks,
+        quorum_p50_us = quorum.p50_us,
+        quorum_p99_us = quorum.p99_us,
+        commit_p50_us = commit.p50_us,
+        commit_p99_us = commit.p99_us,
+        "summary of operations since the last line; latencies are since the start"
+    );
 }
 
 /// Returns the totals in the order of the log line. Keep-alives and status requests are excluded, because they also occur when idle.

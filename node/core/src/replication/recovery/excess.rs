@@ -11,6 +11,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use quorumfs_planner::gate::{self, ReplicaDrop};
 use quorumfs_proto::{ChunkId, Member, NodeId};
+use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::Notify;
 use tracing::{debug, info, warn};
 
@@ -24,9 +25,9 @@ const EXCESS_CHUNKS_MAX: usize = 256 << 10;
 /// Chunks deleted in one step, during which queries of held chunks wait.
 const BATCH_CHUNKS: usize = VERIFY_IDS_MAX;
 /// Delay before each round of deletions, because a new chunk takes a moment to reach its holders.
-const GATHER_MS: u64 = 1_000;
+pub(super) const GATHER_TIME: Duration = Duration::from_secs(1);
 /// Delay after a round that left excess replicas behind, for example because an assigned node did not have a chunk yet.
-const RETRY_MS: u64 = 5_000;
+const RETRY_PAUSE: Duration = Duration::from_secs(6);
 /// The pause after a scan as a multiple of its duration. Scans repeat for as long as too many excess replicas must be kept.
 const SCAN_REST_FACTOR: u32 = 20;
 
@@ -47,7 +48,7 @@ enum Check {
 pub(super) struct ExcessReplicas {
     // Locked only for one chunk or a batch of chunks.
     state: Mutex<State>,
-    added: Notify,
+    pub(super) added: Notify,
 }
 
 #[derive(Default)]
@@ -103,40 +104,38 @@ impl ExcessReplicas {
 }
 
 impl Recovery {
-    /// Deletes excess replicas; never returns.
-    pub(super) async fn run_excess_removal(self: Arc<Self>) {
-        let mut next_scan = Instant::now();
-        loop {
-            if self.excess.is_empty() {
-                self.excess.added.notified().await;
-            }
-            tokio::time::sleep(Duration::from_millis(GATHER_MS)).await;
-            let mut dropped = self.drop_tracked().await;
-            // Tracked replicas that must be kept, for example while their holder is down, must not hold up the untracked ones.
-            let began = Instant::now();
-            let is_stuck = self.excess.count() > EXCESS_CHUNKS_MAX as u64 / 2;
-            if let Ok(tracked) = dropped
-                && (!is_stuck || began >= next_scan)
-                && self.excess.set_overflowed(false)
-            {
-                dropped = self.drop_untracked().await.map(|untracked| tracked + untracked);
-                next_scan = Instant::now() + SCAN_REST_FACTOR * began.elapsed();
-                if dropped.is_err() {
-                    self.excess.set_overflowed(true);
-                }
-            }
-            match dropped {
-                Ok(0) => {}
-                Ok(chunks) => info!(
-                    chunks,
-                    "excess replicas were deleted; the assigned nodes hold them"
-                ),
-                Err(reason) => debug!(%reason, "excess replicas are kept until the next attempt"),
-            }
-            if self.excess.count() > 0 {
-                tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+    /// Deletes the excess replicas that may go.
+    pub(super) async fn remove_excess(self: Arc<Self>, next_scan: &mut Option<Instant>) -> StepResult {
+        if self.excess.is_empty() {
+            return Ok(Step::Idle);
+        }
+        let mut dropped = self.drop_tracked().await;
+        // Tracked replicas that must be kept, for example while their holder is down, must not hold up the untracked ones.
+        let began = Instant::now();
+        let is_stuck = self.excess.count() > EXCESS_CHUNKS_MAX as u64 / 2;
+        if let Ok(tracked) = dropped
+            && (!is_stuck || Some(began) >= *next_scan)
+            && self.excess.set_overflowed(false)
+        {
+            dropped = self.drop_untracked().await.map(|untracked| tracked + untracked);
+            *next_scan = Some(Instant::now() + SCAN_REST_FACTOR * began.elapsed());
+            if dropped.is_err() {
+                self.excess.set_overflowed(true);
             }
         }
+        match dropped {
+            Ok(0) => {}
+            Ok(chunks) => info!(
+                chunks,
+                "excess replicas were deleted; the assigned nodes hold them"
+            ),
+            Err(reason) => debug!(%reason, "excess replicas are kept until the next attempt"),
+        }
+        Ok(match self.excess.count() {
+            0 if self.excess.is_empty() => Step::Idle,
+            0 => Step::Rest(GATHER_TIME),
+            _ => Step::Rest(RETRY_PAUSE),
+        })
     }
 
     /// Tries to delete each tracked excess chunk once; returns the number of deleted chunks.

@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorumfs_planner::voters;
 use quorumfs_proto::{ChunkId, NodeId};
+use quorumfs_runtime::{Step, StepResult};
 use tracing::{debug, info};
 
 use super::Recovery;
@@ -22,38 +23,36 @@ use super::ledger::WalkReason;
 use crate::replication::peers::HELD_IDS_MAX;
 
 /// Interval at which peers are polled while this node has inline data only in its log.
-const ASK_INTERVAL_MS: u64 = 1_000;
+pub(super) const ASK_INTERVAL: Duration = Duration::from_secs(1);
 /// Chunks in one query.
 const BATCH_CHUNKS: usize = 4096;
 const _: () = assert!(BATCH_CHUNKS <= HELD_IDS_MAX);
 
 impl Recovery {
-    /// Releases data from the log when enough other nodes hold it; never returns.
-    pub(super) async fn run_log_release(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(Duration::from_millis(ASK_INTERVAL_MS)).await;
-            if self.context.consensus.take_stored_late() {
-                // These chunks were stored after their entries were applied, so they have not been checked for excess replicas.
-                self.request_comparison(WalkReason::MoreMissing);
-            }
-            let mut after = None;
-            let mut released = 0;
-            loop {
-                let batch = self.context.consensus.kept_by_log(after, BATCH_CHUNKS);
-                let Some(last) = batch.last() else { break };
-                after = Some(*last);
-                let ids: Vec<ChunkId> = batch.into_iter().map(|(_, id)| id).collect();
-                let held = self.held_by_enough_others(&ids).await;
-                released += held.len();
-                self.context.consensus.release_from_log(&held);
-            }
-            if released > 0 {
-                info!(
-                    chunks = released,
-                    "the disk is full; inline data that other nodes hold was released from the log"
-                );
-            }
+    /// Releases the data from the log that enough other nodes hold.
+    pub(super) async fn release_from_log(self: Arc<Self>) -> StepResult {
+        if self.context.consensus.take_stored_late() {
+            // These chunks were stored after their entries were applied, so they have not been checked for excess replicas.
+            self.request_comparison(WalkReason::MoreMissing);
         }
+        let mut after = None;
+        let mut released = 0;
+        loop {
+            let batch = self.context.consensus.kept_by_log(after, BATCH_CHUNKS);
+            let Some(last) = batch.last() else { break };
+            after = Some(*last);
+            let ids: Vec<ChunkId> = batch.into_iter().map(|(_, id)| id).collect();
+            let held = self.held_by_enough_others(&ids).await;
+            released += held.len();
+            self.context.consensus.release_from_log(&held);
+        }
+        if released > 0 {
+            info!(
+                chunks = released,
+                "the disk is full; inline data that other nodes hold was released from the log"
+            );
+        }
+        Ok(Step::Idle)
     }
 
     /// Returns the chunks in `ids` that a quorum has on disk, without this node.

@@ -25,8 +25,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_proto::{Chunk, ChunkId, NodeId};
+use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
@@ -36,10 +38,10 @@ use self::ledger::{FetchTime, Ledger, Totals, WalkReason};
 use super::context::Context;
 use super::names::FileNameCache;
 use crate::rate::{Pacer, RateMeter};
-use crate::wall_clock::unix_ms;
 use quorumfs_consensus::AppliedEffects;
 use quorumfs_content::ContentError;
 use quorumfs_metadata::Failure;
+use quorumfs_runtime::wall_clock::unix_ms;
 
 pub use self::lacking::Lack;
 pub use self::offer::{OfferError, OfferOutcome};
@@ -48,7 +50,7 @@ pub use self::status::{PassKind, PassReport, RecoveryStatus, SyncReport};
 /// Time before a newly referenced chunk is fetched, because it is usually in transit from the leader.
 const ARRIVAL_GRACE_MS: u64 = 1_500;
 /// Interval between passes.
-const PASS_INTERVAL_MS: u64 = 30_000;
+const PASS_INTERVAL: Duration = Duration::from_secs(30);
 /// Chunks compared in one step.
 const PAGE_CHUNKS: usize = 4096;
 /// Maximum time that a status request waits for applied effects to be processed.
@@ -107,10 +109,15 @@ impl Recovery {
         });
         context
             .tasks
-            .supervise("recovery-surplus", recovery.clone(), Self::run_excess_removal);
+            .worker("recovery-surplus", &recovery)
+            .on_notify(|recovery| &recovery.excess.added)
+            .gathering(excess::GATHER_TIME)
+            .start_with_state(Self::remove_excess);
         context
             .tasks
-            .supervise("recovery-log", recovery.clone(), Self::run_log_release);
+            .worker("recovery-log", &recovery)
+            .every(log_release::ASK_INTERVAL)
+            .start(Self::release_from_log);
         context
             .tasks
             .supervise("recovery-placement", recovery.clone(), Self::follow_placement);
@@ -122,7 +129,10 @@ impl Recovery {
             });
         context
             .tasks
-            .supervise("recovery-passes", recovery.clone(), Self::run_passes);
+            .worker("recovery-passes", &recovery)
+            .now_and_every(PASS_INTERVAL)
+            .on_notify(|recovery| &recovery.pass_wakeup)
+            .start(Self::run_pass);
         context
             .tasks
             .supervise("recovery-fetches", recovery.clone(), fetch::run);
@@ -284,23 +294,10 @@ impl Recovery {
         }
     }
 
-    async fn run_passes(self: Arc<Self>) {
-        loop {
-            let recovery = self.clone();
-            match quorumfs_runtime::blocking(move || recovery.pass()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(fault)) => {
-                    warn!(%fault, "cannot compare the stored chunks with the metadata; the next pass tries again")
-                }
-                Err(panic) => {
-                    warn!(%panic, "cannot compare the stored chunks with the metadata; the next pass tries again")
-                }
-            }
-            tokio::select! {
-                () = tokio::time::sleep(Duration::from_millis(PASS_INTERVAL_MS)) => {}
-                () = self.pass_wakeup.notified() => {}
-            }
-        }
+    async fn run_pass(self: Arc<Self>) -> StepResult {
+        let compared = quorumfs_runtime::blocking(move || self.pass()).await?;
+        compared.context("cannot compare the stored chunks with the metadata")?;
+        Ok(Step::Idle)
     }
 
     /// Checks whether delayed chunks have arrived, or checks all referenced chunks if a walk is requested. Blocking.

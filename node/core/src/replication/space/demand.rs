@@ -53,9 +53,9 @@ impl Demand {
         }
     }
 
-    /// Resolves once a write has begun to wait.
-    pub async fn arrival(&self) {
-        self.arrived.notified().await;
+    /// Is notified when a write begins to wait.
+    pub fn arrivals(&self) -> &Notify {
+        &self.arrived
     }
 
     /// Whether any write waits.

@@ -1,0 +1,121 @@
+//! The jobs that report on a node from its start: rates, the summary in the log, notifications and the history of the last hour.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::Weak;
+use std::time::Duration;
+
+use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_core::observe::health::{NodeSummary, NodeView};
+use quorumfs_node_core::observe::history::{SAMPLE_INTERVAL_S, Sample, Situation};
+use quorumfs_node_core::observe::metrics::summary;
+use quorumfs_node_core::observe::notifier::Progress;
+use quorumfs_runtime::wall_clock::unix_ms;
+use quorumfs_runtime::{Step, StepResult};
+
+/// Interval between checks for events, in seconds.
+const POLL_INTERVAL_S: u64 = 2;
+/// Interval at which the history is saved if nothing happens, in seconds.
+const SAVE_INTERVAL_S: u64 = 60;
+
+/// Starts the jobs. They do not keep `node` alive.
+pub(super) fn start(node: &Arc<Node>, summary_interval: Duration) {
+    let (tasks, weak) = (node.tasks(), Arc::downgrade(node));
+    node.metrics().start(tasks);
+    tasks
+        .worker("metrics-summary", &(weak.clone(), summary_interval))
+        .every(summary_interval)
+        .start_with_state(log_summary);
+    tasks
+        .worker("history", &weak)
+        .now_and_every(Duration::from_secs(POLL_INTERVAL_S))
+        .start_with_state(record_history);
+    if node.notifier().is_some() {
+        tasks.worker("notifications", &weak).start_with_state(notify);
+    }
+}
+
+async fn log_summary((node, interval): (Weak<Node>, Duration), totals: &mut [u64; 7]) -> StepResult {
+    if let Some(report) = node.upgrade().and_then(|node| node.reading()) {
+        summary::log(&report, interval, totals);
+    }
+    Ok(Step::Idle)
+}
+
+async fn notify(node: Weak<Node>, progress: &mut Option<Progress>) -> StepResult {
+    let node = node.upgrade();
+    let Some((node, notifier)) = node.as_ref().and_then(|node| Some((node, node.notifier()?))) else {
+        return Ok(Step::Done);
+    };
+    let progress = progress.get_or_insert_with(|| notifier.resume());
+    if !node.is_outside() {
+        notifier.step(progress, &node.observation()).await;
+    }
+    Ok(Step::Rest(notifier.tick()))
+}
+
+async fn record_history(node: Weak<Node>, count: &mut u64) -> StepResult {
+    *count += 1;
+    let Some(node) = node.upgrade() else {
+        return Ok(Step::Done);
+    };
+    let Some(parts) = node.parts() else {
+        return Ok(Step::Idle);
+    };
+    let is_due = |interval_s| (*count * POLL_INTERVAL_S).is_multiple_of(interval_s);
+    let members = parts.health.members();
+    if is_due(SAMPLE_INTERVAL_S) {
+        node.history().add_sample(sample(&members));
+    }
+    if node.history().observe(situation(&node, parts, &members)) || is_due(SAVE_INTERVAL_S) {
+        // The panic hook has already logged any panic.
+        let _ = quorumfs_runtime::blocking(move || node.history().save()).await;
+    }
+    Ok(Step::Idle)
+}
+
+/// Returns the combined rates of all reachable nodes.
+fn sample(views: &[NodeView]) -> Sample {
+    let reports = || views.iter().filter_map(|view| view.report.as_ref());
+    let sum = |of: fn(&NodeSummary) -> f64| reports().map(of).sum();
+    let most = |of: fn(&NodeSummary) -> u64| reports().map(of).max().unwrap_or_default();
+    Sample {
+        unix_ms: unix_ms(),
+        operations_per_s: sum(|report| report.operations_per_s),
+        read_bytes_per_s: sum(|report| report.read_bytes_per_s),
+        written_bytes_per_s: sum(|report| report.written_bytes_per_s),
+        commit_p50_us: most(|report| report.commit_p50_us),
+        commit_p99_us: most(|report| report.commit_p99_us),
+    }
+}
+
+fn situation(node: &Node, parts: &Components, members: &[NodeView]) -> Situation {
+    let mut voters: BTreeMap<u16, bool> = BTreeMap::new();
+    // A slot has two members while a new incarnation replaces an old one.
+    for member in members {
+        *voters.entry(member.slot).or_default() |= member.voter;
+    }
+    let healing = members.iter().filter_map(|member| {
+        let report = member
+            .report
+            .as_ref()
+            .filter(|report| report.is_healing() && report.chunks_missing > 0)?;
+        Some((member.slot, report.chunks_missing))
+    });
+    let reading = node.reading_of(parts);
+    Situation {
+        leader: reading.leader_slot,
+        term: reading.raft.term,
+        voters,
+        away: members
+            .iter()
+            .filter(|member| member.is_unreachable())
+            .map(|member| member.slot)
+            .collect(),
+        missing_chunks: healing.collect(),
+        lost_chunks: reading.indicators.lost_chunks,
+        corrupt_replicas: reading.indicators.corrupt_replicas,
+        repaired_replicas: reading.indicators.repaired_replicas,
+        writable: node.health().is_writable(),
+    }
+}
