@@ -301,8 +301,14 @@ impl<P: Protocol> Stream<'_, P> {
             Err(error) => return End::Broken(error.to_string()),
         };
         let mut open = std::pin::pin!(P::open(&mut client, calls.attach(), cluster));
-        let mut ticks = tokio::time::interval(Duration::from_millis(CHECK_INTERVAL_MS));
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // An idle link needs no checks, unless a suspicion has to be cleared.
+        let next_check = |is_suspected: bool| async move {
+            if !is_suspected {
+                calls.calls_outstanding().await;
+            }
+            tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
+        };
+        let mut check = std::pin::pin!(next_check(self.is_suspected));
         // A new attempt would repeat the handshake, so a slow opening is treated like a slow response.
         let mut answers = loop {
             let end = tokio::select! {
@@ -312,7 +318,11 @@ impl<P: Protocol> Stream<'_, P> {
                     Err(status) => Some(End::Broken(cluster.note_refusal(address, &status))),
                 },
                 end = self.follow_view(address, leader_views) => end,
-                _ = ticks.tick() => self.check_silence(),
+                () = &mut check => {
+                    let end = self.check_silence();
+                    check.set(next_check(self.is_suspected));
+                    end
+                }
             };
             if let Some(end) = end {
                 return end;
@@ -326,7 +336,11 @@ impl<P: Protocol> Stream<'_, P> {
                     Err(error) => Some(End::Broken(error.to_string())),
                 },
                 end = self.follow_view(address, leader_views) => end,
-                _ = ticks.tick() => self.check_silence(),
+                () = &mut check => {
+                    let end = self.check_silence();
+                    check.set(next_check(self.is_suspected));
+                    end
+                }
             };
             if let Some(end) = end {
                 return end;

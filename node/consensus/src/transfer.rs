@@ -15,8 +15,6 @@ use super::{Consensus, ConsensusError, Ordering};
 
 /// Polling interval while waiting for a new leader or for heartbeat responses.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Polling interval during shutdown.
-const RESIGN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time that a leader waits for its successor during shutdown.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for leadership to move to another node.
@@ -92,24 +90,16 @@ impl Consensus {
             .0
             .succession
             .sorted(self.voters().into_iter().filter(|id| *id != self.id()));
-        let caught_up = async {
-            while preferred
-                .first()
-                .is_some_and(|id| !self.voters_up_to_date().contains(id))
-            {
-                tokio::time::sleep(RESIGN_POLL_INTERVAL).await;
-            }
-        };
-        let _ = tokio::time::timeout(LAG_MAX, caught_up).await;
+        let is_current = |id| self.voters_up_to_date().contains(id);
+        self.within(LAG_MAX, || preferred.first().is_none_or(is_current))
+            .await;
         // An error means that no other voter can lead.
         if let Ok(to) = self.transfer_to_any(self.voters_up_to_date()).await {
             tracing::info!(%to, "transferring leadership before shutting down");
-            let succeeded = async {
-                while self.claims_to_lead() || self.leader().is_none() {
-                    tokio::time::sleep(RESIGN_POLL_INTERVAL).await;
-                }
-            };
-            let _ = tokio::time::timeout(RESIGN_TIMEOUT, succeeded).await;
+            self.within(RESIGN_TIMEOUT, || {
+                !self.claims_to_lead() && self.leader().is_some()
+            })
+            .await;
         }
     }
 

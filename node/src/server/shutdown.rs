@@ -50,16 +50,7 @@ async fn request_commits(parts: &Components) -> bool {
         return false;
     };
     let action = Some(Action::NodeStops(true));
-    let replaced = async {
-        while parts
-            .context
-            .consensus
-            .leader()
-            .is_some_and(|now| now.id == leader.id)
-        {
-            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-        }
-    };
+    let replaced = parts.context.consensus.leader_replaced(Some(leader));
     tokio::select! {
         response = peer.administer_mounts(AdministerMountsRequest { action }) => {
             response.is_ok_and(|response| !response.get_ref().not_leader)

@@ -39,7 +39,6 @@ const SLOW_DISK_PENALTY: Duration = Duration::from_mins(5);
 const LAG_ENTRIES_MAX: u64 = 4_096;
 /// Maximum time for the chosen node to become the leader.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
-const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Traffic through one node above which probes may wait in queues. The byte rate is a quarter of a 2 Mbit/s link.
 const BUSY_BYTES_PER_S: f64 = 64.0 * 1024.0;
 const BUSY_OPERATIONS_PER_S: f64 = 100.0;
@@ -268,16 +267,11 @@ impl Leadership {
     async fn finish_transfer(&self, to: NodeId) -> Transfer {
         let slot = to.slot;
         info!(to = slot, "transferring leadership at an administrator's request");
-        let takeover = async {
-            loop {
-                if let Some(leader) = self.context.consensus.leader().filter(|leader| leader.id == to) {
-                    return leader;
-                }
-                tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
-            }
-        };
-        let Ok(leader) = tokio::time::timeout(TAKEOVER_TIMEOUT, takeover).await else {
-            return Transfer::Failed(match self.context.consensus.leader() {
+        let consensus = &self.context.consensus;
+        let successor = || consensus.leader().filter(|leader| leader.id == to);
+        consensus.within(TAKEOVER_TIMEOUT, || successor().is_some()).await;
+        let Some(leader) = successor() else {
+            return Transfer::Failed(match consensus.leader() {
                 Some(other) => format!("node {slot} did not take over; node {} leads", other.id.slot),
                 None => format!("node {slot} did not take over; an election is in progress"),
             });

@@ -125,8 +125,8 @@ impl<Q, H> OnSend<Q, H> for () {}
 pub struct Multiplexer<Q, A, H = (), S = ()> {
     limits: Limits,
     state: Mutex<State<Q, A, H, S>>,
-    /// Notified when a call is submitted while there is no stream.
-    stream_needed: Notify,
+    /// Notified when a call is submitted while none is outstanding.
+    first_call: Notify,
 }
 
 struct State<Q, A, H, S> {
@@ -243,7 +243,7 @@ where
                 on_send,
                 closed: false,
             }),
-            stream_needed: Notify::new(),
+            first_call: Notify::new(),
         }
     }
 
@@ -284,24 +284,24 @@ where
         } = &mut *state;
         let sent = match outbound {
             Some(outbound) => call.send(outbound, on_send, now),
-            None => {
-                self.stream_needed.notify_one();
-                Ok(())
-            }
+            None => Ok(()),
         };
         if self.has_no_space(&sent) {
             drop(state);
             end([call], &CallError::QueueFull);
         } else {
+            if state.outstanding.is_empty() {
+                self.first_call.notify_one();
+            }
             state.outstanding.insert(call_id, call);
         }
         waiting
     }
 
-    /// Returns as soon as a call is outstanding, so that a stream is needed.
+    /// Returns as soon as a call is outstanding. Only one task may wait.
     pub async fn calls_outstanding(&self) {
         while self.state.lock().outstanding.is_empty() {
-            self.stream_needed.notified().await;
+            self.first_call.notified().await;
         }
     }
 

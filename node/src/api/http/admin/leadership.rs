@@ -1,7 +1,7 @@
 //! `/membership/transfer-leader`: makes another node the leader. Any node accepts the request and forwards it to the leader.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
@@ -21,7 +21,6 @@ use quorumfs_transport::Peer;
 
 /// Maximum time to wait until this node has heard from the new leader.
 const NEWS_TIMEOUT: Duration = Duration::from_secs(1);
-const NEWS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The node that should lead.
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
@@ -84,10 +83,9 @@ pub(super) async fn transfer(
     // A status request that follows this one should show the new leader.
     let consensus = &parts(&node)?.context.consensus;
     let known_leader = || consensus.leader().map(|leader| u32::from(leader.id.slot));
-    let deadline = Instant::now() + NEWS_TIMEOUT;
-    while known_leader() != Some(response.slot) && Instant::now() < deadline {
-        tokio::time::sleep(NEWS_POLL_INTERVAL).await;
-    }
+    consensus
+        .within(NEWS_TIMEOUT, || known_leader() == Some(response.slot))
+        .await;
     Ok(Json(TransferView {
         leader: response.slot,
         previous_leader: response.previous_slot,

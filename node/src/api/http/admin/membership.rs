@@ -350,11 +350,9 @@ pub(super) async fn set_replicas(
     };
     call_leader(&node, ask).await?;
     // The leader has applied the change. Wait for this node to apply it too, so that the response reflects it.
-    let parts = parts(&node)?;
-    let deadline = Instant::now() + LEADER_TIMEOUT;
-    while parts.context.placement.replicas() != replicas && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let context = &parts(&node)?.context;
+    let is_applied = || context.placement.replicas() == replicas;
+    context.consensus.within(LEADER_TIMEOUT, is_applied).await;
     view(&node).map(Json)
 }
 

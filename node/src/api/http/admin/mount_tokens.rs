@@ -2,7 +2,7 @@
 //!
 //! Invariant: once the leader has stored a token, the request succeeds, because only its response has the secret.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorumfs_metadata::{MountToken, Token, TokenId, TokenScope};
@@ -66,11 +66,7 @@ pub(super) async fn create(node: &Node, id: TokenId, token: &MountToken) -> Resu
             .view()
             .is_ok_and(|view| view.is_mount_token_ready(id))
     };
-    let deadline = Instant::now() + READY_TIMEOUT;
-    while !is_ready() && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    Ok(is_ready())
+    Ok(parts.context.consensus.within(READY_TIMEOUT, is_ready).await)
 }
 
 pub(super) async fn revoke(node: &Node, id: TokenId) -> Result<(), ApiError> {

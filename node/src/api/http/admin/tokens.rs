@@ -1,7 +1,7 @@
 //! `/tokens`: creates, lists and revokes API tokens and mount tokens.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{Path, State};
@@ -358,11 +358,13 @@ pub(super) async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Resu
     };
     call_leader(node, ask).await?;
     let parts = parts(node)?;
-    let deadline = Instant::now() + APPLY_TIMEOUT;
-    while is_known(parts, id)? != token.is_some() && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    Ok(())
+    let is_pending = || is_known(parts, id).is_ok_and(|known| known != token.is_some());
+    parts
+        .context
+        .consensus
+        .within(APPLY_TIMEOUT, || !is_pending())
+        .await;
+    is_known(parts, id).map(drop)
 }
 
 fn unreadable(fault: impl std::fmt::Display) -> ApiError {

@@ -61,13 +61,8 @@ impl Freshness {
 
 /// Returns whether this node has caught up. It stops waiting for a leader that has been replaced.
 async fn catch_up(parts: &Components) -> bool {
-    let leader = || parts.context.consensus.leader().map(|leader| leader.id);
-    let asked = leader();
-    let replaced = async {
-        while leader() == asked {
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    };
+    let consensus = &parts.context.consensus;
+    let replaced = consensus.leader_replaced(consensus.leader());
     tokio::select! {
         result = parts.context.catch_up() => result.is_ok(),
         () = replaced => false,
