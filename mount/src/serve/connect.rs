@@ -11,7 +11,6 @@ use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 use quorumfs_runtime::Tasks;
-use quorumfs_runtime::tls::Certificates;
 use tokio::sync::mpsc;
 
 use super::error::ServeError;

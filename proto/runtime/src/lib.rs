@@ -3,6 +3,7 @@
 //!
 //! This crate does not know what the tasks do or what a certificate permits.
 
+pub mod atomic_file;
 pub mod mount_string;
 pub mod mount_table;
 mod tasks;

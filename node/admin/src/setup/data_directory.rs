@@ -16,6 +16,7 @@ const FIRST_FILES: [&str; 8] = [
     "admin-token",
     "begins-table",
     "history.json",
+    // The draft's name in earlier releases.
     "history.new",
     "last-program",
     "lock",

@@ -13,6 +13,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, ensure};
 use nix::mount::{MntFlags, umount2};
+use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
 use quorumfs_runtime::mount_table;
 
 use super::request::VolumeName;
@@ -171,9 +172,8 @@ impl Host {
     }
 
     fn save_users(&self, name: &VolumeName, users: &BTreeSet<String>) -> anyhow::Result<()> {
-        let (new, file) = (self.path(name, NEW_USERS), self.path(name, USERS));
-        fs::write(&new, serde_json::to_vec(users)?)
-            .and_then(|()| fs::rename(&new, &file))
+        let file = self.path(name, USERS);
+        atomic_file::replace(&file, &serde_json::to_vec(users)?, ORDINARY, Flush::Nothing)
             .with_context(|| format!("cannot write {}", file.display()))
     }
 }

@@ -8,11 +8,11 @@
 //! change. The file is replaced atomically and durably, and only when it is out of date.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::Write as _;
+use std::fs::{self};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
 
 use super::request::VolumeName;
 use crate::output::complain;
@@ -92,11 +92,15 @@ impl KnownVolumes {
 
     fn save(&self) -> anyhow::Result<()> {
         fs::create_dir_all(&self.location)?;
-        let draft = self.location.join(format!("{FILE}.new"));
-        let mut file = File::create(&draft)?;
-        file.write_all(&serde_json::to_vec(&(self.directory, &self.names))?)?;
-        file.sync_all()?;
-        fs::rename(draft, self.location.join(FILE))?;
-        Ok(File::open(&self.location)?.sync_all()?)
+        let (file, bytes) = (
+            self.location.join(FILE),
+            serde_json::to_vec(&(self.directory, &self.names))?,
+        );
+        Ok(atomic_file::replace(
+            &file,
+            &bytes,
+            ORDINARY,
+            Flush::ContentsAndName,
+        )?)
     }
 }

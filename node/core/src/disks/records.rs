@@ -3,14 +3,12 @@
 //! Invariants: each file is replaced atomically and durably. A file of a newer version is rejected. All functions block.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
+use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-use crate::private_files::create_private;
 
 pub(super) const MARKER_FILE: &str = "quorumfs-disk.toml";
 pub(super) const LIST_FILE: &str = "disks.toml";
@@ -80,12 +78,8 @@ pub(super) fn write(directory: &Path, name: &str, value: &impl Serialize) -> io:
         "version = {VERSION}\n{}",
         toml::to_string(value).map_err(io::Error::other)?
     );
-    let temporary = directory.join(format!("{name}.new"));
+    let path = directory.join(name);
     quorumfs_blocks::disk::within_quota(|| {
-        let mut file = create_private(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, directory.join(name))
-    })?;
-    File::open(directory)?.sync_all()
+        atomic_file::replace(&path, text.as_bytes(), PRIVATE, Flush::ContentsAndName)
+    })
 }

@@ -2,15 +2,13 @@
 //!
 //! The file holds the session and its 32 secret bytes in the versioned encoding. It is removed when the session is closed cleanly.
 
-use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
 use quorumfs_client::Client;
 use quorumfs_proto::codec;
+use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use tracing::warn;
-
-use crate::private_files::create_private;
 
 /// File with the session's ID and secret.
 const SESSION_FILE: &str = "session";
@@ -32,7 +30,12 @@ pub async fn keep(directory: &Path, client: Client) {
     loop {
         let generation = client.generation();
         if kept != Some(generation) {
-            match write_private(file, &codec::encode(&client.credential())) {
+            match atomic_file::replace(
+                file,
+                &codec::encode(&client.credential()),
+                PRIVATE,
+                Flush::Nothing,
+            ) {
                 Ok(()) => kept = Some(generation),
                 Err(error) => {
                     warn!(%error, file = %file.display(), "cannot store the session's secret; after a restart the session will be left to expire")
@@ -47,11 +50,4 @@ pub async fn keep(directory: &Path, client: Client) {
 pub fn forget(directory: &Path) {
     // A leftover file is harmless: the next process just tries to end the session again.
     let _ = std::fs::remove_file(directory.join(SESSION_FILE));
-}
-
-/// Atomically replaces `file` with one that only its owner can read.
-fn write_private(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let beside = file.with_extension("new");
-    create_private(&beside)?.write_all(bytes)?;
-    std::fs::rename(&beside, file)
 }

@@ -16,9 +16,10 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{Flock, FlockArg};
 use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId};
+use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use serde::{Deserialize, Serialize};
 
-use crate::private_files::{DIRECTORY_MODE, FILE_MODE, create_private, make_private};
+use crate::private_files::{DIRECTORY_MODE, FILE_MODE, make_private};
 
 /// The version of the directory's layout, if the node has no further disks.
 const DIRECTORY_VERSION: u32 = 2;
@@ -436,14 +437,10 @@ fn write(directory: &Path, identity: &Identity) -> std::io::Result<()> {
             .unwrap_or_default(),
     };
     let text = toml::to_string(&file).map_err(std::io::Error::other)?;
-    let temporary = directory.join(temporary_name());
+    let path = directory.join(IDENTITY_FILE);
     quorumfs_blocks::disk::within_quota(|| {
-        let mut out = create_private(&temporary)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        std::fs::rename(&temporary, directory.join(IDENTITY_FILE))
-    })?;
-    File::open(directory)?.sync_all()
+        atomic_file::replace(&path, text.as_bytes(), PRIVATE, Flush::ContentsAndName)
+    })
 }
 
 fn entry_of(member: &Member) -> MemberEntry {

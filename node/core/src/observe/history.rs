@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tracing::debug;
 use utoipa::ToSchema;
 
+use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use quorumfs_runtime::wall_clock::unix_ms;
 
 /// File name of the history in the data directory.
@@ -129,9 +130,7 @@ impl History {
     /// Saves the history on a best-effort basis. Blocking.
     pub fn save(&self) {
         let text = serde_json::to_vec(&*self.recorded.lock()).expect("numbers and strings are JSON");
-        let beside = self.file.with_extension("new");
-        if let Err(error) = std::fs::write(&beside, text).and_then(|()| std::fs::rename(&beside, &self.file))
-        {
+        if let Err(error) = atomic_file::replace(&self.file, &text, PRIVATE, Flush::Nothing) {
             debug!(%error, "cannot save the history");
         }
     }

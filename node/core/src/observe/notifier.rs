@@ -18,6 +18,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorumfs_proto::ClusterId;
+use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use sha2::{Digest as _, Sha256};
 use tracing::{debug, info, warn};
 
@@ -212,8 +213,7 @@ impl Notifier {
     async fn save(&self, ledger: &Ledger) {
         let (file, bytes) = (self.file.clone(), encode(ledger));
         let saving = quorumfs_runtime::blocking(move || {
-            let beside = file.with_extension("new");
-            if let Err(error) = std::fs::write(&beside, bytes).and_then(|()| std::fs::rename(&beside, file)) {
+            if let Err(error) = atomic_file::replace(&file, &bytes, PRIVATE, Flush::Nothing) {
                 debug!(%error, "cannot save the state of the notifications");
             }
         });

@@ -22,11 +22,12 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_proto::ChunkId;
+use quorumfs_runtime::atomic_file::Flush;
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::Notify;
 use tracing::{debug, error, info, warn};
 
-use self::scrub_pass::{Flush, ScrubPass};
+use self::scrub_pass::ScrubPass;
 use crate::config::ScrubPolicy;
 use crate::observe::clock::uptime;
 use crate::rate::Pacer;
@@ -396,9 +397,10 @@ impl Repair {
     async fn save(&self) {
         let (pass, file) = (*self.state.lock().aged_pass(), self.options.cursor_file.clone());
         let flush = if self.options.policy.is_short(self.pass_bytes()) {
-            Flush::Needless
+            // The pass is cheap to repeat.
+            Flush::Nothing
         } else {
-            Flush::Needed
+            Flush::Contents
         };
         // The panic hook has already logged any panic.
         if let Ok(Err(failed)) = quorumfs_runtime::blocking(move || pass.save(&file, flush)).await {

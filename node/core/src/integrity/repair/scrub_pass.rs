@@ -20,26 +20,17 @@
 //!
 //! Version 1 has the magic QFSscrb1, and its CRC at offset 88.
 
-use std::fs::File;
-use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::io::{self};
+use std::path::Path;
 
 use quorumfs_proto::{ChunkId, SessionId};
+use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 
 const MAGIC_1: u64 = u64::from_le_bytes(*b"QFSscrb1");
 const MAGIC: u64 = u64::from_le_bytes(*b"QFSscrb2");
 const NUMBERS: usize = 13;
 /// A node that seems to have been down for longer probably has a wrong date, or had one.
 const DOWNTIME_MS_MAX: u64 = 90 * 86_400_000;
-
-/// Whether saved progress must survive a power failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flush {
-    /// The file is flushed before it replaces the old one.
-    Needed,
-    /// A pass is cheap to repeat.
-    Needless,
-}
 
 /// The progress of the current scrub pass, and statistics of completed passes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -124,13 +115,7 @@ impl ScrubPass {
 
     /// Saves the progress to `path` atomically.
     pub fn save(&self, path: &Path, flush: Flush) -> io::Result<()> {
-        let beside: PathBuf = path.with_extension("new");
-        let mut file = File::create(&beside)?;
-        file.write_all(&self.encode())?;
-        if flush == Flush::Needed {
-            file.sync_data()?;
-        }
-        std::fs::rename(&beside, path)
+        atomic_file::replace(path, &self.encode(), PRIVATE, flush)
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -250,7 +235,7 @@ mod tests {
             counter: 9,
         };
         pass.examined(id, 500);
-        pass.save(&path, Flush::Needed).unwrap();
+        pass.save(&path, Flush::Contents).unwrap();
         assert_eq!(ScrubPass::load(&path), pass);
         assert_eq!(pass.percent(1000), 50.0);
         let bytes = std::fs::read(&path).unwrap();

@@ -1,0 +1,46 @@
+//! Replaces a small file, so that a reader sees either its old or its new contents.
+//!
+//! The draft is `NAME.new` beside the file. That name is fixed, so a crash leaves at most one draft, and two writers of one file must
+//! exclude each other.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+/// What a power failure may do to a replaced file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flush {
+    /// The file may be old, new or corrupt.
+    Nothing,
+    /// The file is old or new.
+    Contents,
+    /// The file is new.
+    ContentsAndName,
+}
+
+/// The mode of a file that only its owner may read.
+pub const PRIVATE: u32 = 0o600;
+/// The mode of a file whose readers the umask determines.
+pub const ORDINARY: u32 = 0o666;
+
+/// Creates or replaces the file `path`. Blocking.
+pub fn replace(path: &Path, contents: &[u8], mode: u32, flush: Flush) -> io::Result<()> {
+    let draft = path.with_added_extension("new");
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(mode)
+        .open(&draft)?;
+    file.write_all(contents)?;
+    if flush != Flush::Nothing {
+        file.sync_all()?;
+    }
+    std::fs::rename(draft, path)?;
+    if flush == Flush::ContentsAndName {
+        let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
+    }
+    Ok(())
+}
