@@ -12,17 +12,17 @@ use bytes::Bytes;
 use quorumfs_client::Client;
 use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
-use quorumfs_fs::{Filesystem, Handle, Pending};
-use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, TypedQuery};
+use quorumfs_fs::{Filesystem, Handle, NewFile, Pending};
+use quorumfs_proto::query::TypedQuery;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
     Acl, Attributes, FsError, InodeNumber, Name, Operation, Outcome, SymlinkTarget, XattrName,
 };
+use quorumfs_runtime::ToEnd;
 use tokio::runtime;
 
 use super::StatusSource;
 use super::error::{ApiError, CallError};
-use quorumfs_runtime::ToEnd;
 
 /// The filesystem as used by one request.
 #[derive(Clone)]
@@ -180,6 +180,15 @@ impl Access {
             .await
     }
 
+    /// Creates a file that has no name and counts against no quota until it is linked.
+    pub(super) async fn create_unnamed(&self, new: NewFile) -> Result<OpenFile, CallError> {
+        self.change(|filesystem| async move {
+            let handle = filesystem.create_unnamed(new).await?;
+            Ok(OpenFile::new(filesystem, handle))
+        })
+        .await
+    }
+
     pub(super) async fn read_link(&self, inode: InodeNumber) -> Result<SymlinkTarget, CallError> {
         self.call(|filesystem| async move { filesystem.read_link(inode).await })
             .await
@@ -199,47 +208,6 @@ impl Access {
         let inode = directory.inode;
         self.call(|filesystem| async move { filesystem.metadata().default_acl(inode).await })
             .await
-    }
-
-    /// Calls `visit` with each entry of a directory, until it fails.
-    pub(super) async fn for_each_entry<E: From<CallError>>(
-        &self,
-        inode: InodeNumber,
-        mut visit: impl FnMut(DirectoryEntry) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let mut next = Some(0);
-        while let Some(after) = next {
-            let page = self.list_directory(inode, after).await?;
-            next = page.entries.last().filter(|_| !page.end).map(|last| last.cookie);
-            page.entries.into_iter().try_for_each(&mut visit)?;
-        }
-        Ok(())
-    }
-
-    /// Returns entries with their attributes, after the cookie `after`.
-    pub(super) async fn list_directory(
-        &self,
-        inode: InodeNumber,
-        mut after: u64,
-    ) -> Result<DirectoryPage, CallError> {
-        loop {
-            let mut page = self
-                .call(|filesystem| async move { filesystem.directories().list_directory(inode, after).await })
-                .await?;
-            if inode.snapshot() != Some(SnapshotId::LIST) {
-                return Ok(page);
-            }
-            for entry in std::mem::take(&mut page.entries) {
-                after = entry.cookie;
-                if self.may_enter(entry.inode).await? {
-                    page.entries.push(entry);
-                }
-            }
-            // Callers treat an empty page as the end of the listing.
-            if page.end || !page.entries.is_empty() {
-                return Ok(page);
-            }
-        }
     }
 }
 
@@ -292,6 +260,14 @@ pub(super) fn if_exists<T>(result: Result<T, CallError>) -> Result<Option<T>, Ap
     match fs_result(result)? {
         Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => Ok(None),
         result => Ok(Some(result?)),
+    }
+}
+
+/// Converts the errors that mean "this inode or entry has been removed" into `None`.
+pub(super) fn if_present<T>(result: Result<T, CallError>) -> Result<Option<T>, CallError> {
+    match result {
+        Err(CallError::Rejected(FsError::NotFound | FsError::Stale)) => Ok(None),
+        result => result.map(Some),
     }
 }
 

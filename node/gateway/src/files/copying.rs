@@ -1,4 +1,4 @@
-//! Code shared by server-side copies and restores: cloning file data by sharing its chunks, and progress reporting.
+//! Code shared by server-side copies and restores: copying inodes, whose data is cloned by sharing its chunks, and progress reporting.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
-use quorumfs_proto::command::{FileRange, NewKind, Privileges, Target};
-use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, OperationResult, XattrName};
+use quorumfs_proto::command::{FileRange, NewInode, NewKind, Privileges, Target, XattrMode};
+use quorumfs_proto::{
+    Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, XattrName,
+};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -123,13 +126,112 @@ impl Drop for CopyProgress {
     }
 }
 
+/// Copies inodes in batches: [`Copier::begin_copy`] adds a copy to a command, and [`Copier::finish_copy`] does what did not fit in it.
+/// An implementation decides what a copy keeps of its source.
+pub(super) trait Copier {
+    /// Whether a source may become shorter while it is copied. If not, that is an error.
+    const ALLOWS_TRUNCATION: bool;
+
+    fn access(&self) -> &Access;
+
+    /// Sends one command.
+    async fn apply(&self, operations: Vec<Operation>) -> Result<Outcome, CallError>;
+
+    /// Returns the mode and owner with which a copy is created.
+    fn new_inode(&self, kind: NewKind, source: &Attributes) -> NewInode;
+
+    /// Returns the operation that sets the attributes of `copy` after its data has been written.
+    fn final_attributes(&self, source: &Attributes, copy: Target) -> Option<Operation>;
+
+    /// Selects the extended attributes of a copy, given those of `source`.
+    fn select_xattrs(&self, source: &Attributes, xattrs: &mut Xattrs);
+
+    /// Adds the operations that copy `source`, without its entries, and returns the index of the first. `create` places the copy.
+    async fn begin_copy(
+        &self,
+        operations: &mut Vec<Operation>,
+        source: &Attributes,
+        create: impl FnOnce(NewInode) -> Operation,
+    ) -> Result<usize, CallError> {
+        let (index, kind) = (operations.len(), kind_like(self.access(), source).await?);
+        let copy = Target::Created(index as u16);
+        operations.push(create(self.new_inode(kind, source)));
+        if source.kind == FileKind::File {
+            operations.push(share(source.inode, 0..source.size, copy, 0));
+        }
+        operations.extend(self.final_attributes(source, copy));
+        Ok(index)
+    }
+
+    /// Completes the copy that began at `index` of a command, and returns its inode.
+    async fn finish_copy(
+        &self,
+        source: &Attributes,
+        outcome: &Outcome,
+        index: usize,
+    ) -> Result<InodeNumber, CallError> {
+        let Some(&OperationResult::Entry { inode, .. }) = outcome.results.get(index) else {
+            return Err(CallError::Rejected(FsError::Io));
+        };
+        let (copy, mut shared) = (Target::Inode(inode), processed(outcome.results.get(index + 1)));
+        // A command shares a bounded number of extents.
+        while source.kind == FileKind::File && shared < source.size {
+            let mut rest = vec![share(source.inode, shared..source.size, copy, shared)];
+            rest.extend(self.final_attributes(source, copy));
+            match processed(self.apply(rest).await?.results.first()) {
+                0 if Self::ALLOWS_TRUNCATION => break,
+                0 => return Err(CallError::Rejected(FsError::Stale)),
+                bytes => shared += bytes,
+            }
+        }
+        self.copy_xattrs(source, inode).await?;
+        Ok(inode)
+    }
+
+    async fn copy_xattrs(&self, source: &Attributes, to: InodeNumber) -> Result<(), CallError> {
+        self.set_xattrs(source, xattrs_of(self.access(), source).await?, to)
+            .await
+    }
+
+    /// Like [`Copier::copy_xattrs`], for a caller that has already read the `xattrs` of `source`.
+    async fn set_xattrs(
+        &self,
+        source: &Attributes,
+        mut xattrs: Xattrs,
+        to: InodeNumber,
+    ) -> Result<(), CallError> {
+        self.select_xattrs(source, &mut xattrs);
+        // Send one command per attribute: a value can be 64 KiB, and the size of a command is limited.
+        for (name, value) in xattrs {
+            let set = Operation::SetXattr {
+                inode: Target::Inode(to),
+                name,
+                value,
+                mode: XattrMode::Set,
+            };
+            self.apply(vec![set]).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Extended attributes with their values.
+pub(super) type Xattrs = Vec<(XattrName, Bytes)>;
+
+pub(super) async fn xattrs_of(access: &Access, source: &Attributes) -> Result<Xattrs, CallError> {
+    match source.xattr_count {
+        0 => Ok(Vec::new()),
+        _ => access.xattrs(source.inode).await,
+    }
+}
+
 /// Whether an ordinary user may set this extended attribute: a `user.` attribute or an ACL.
 pub(super) fn is_unprivileged_xattr(name: &XattrName) -> bool {
     name.as_bytes().starts_with(b"user.") || name.as_bytes().starts_with(b"system.")
 }
 
 /// Returns the type of inode to create for a copy of `source`.
-pub(super) async fn kind_like(access: &Access, source: &Attributes) -> Result<NewKind, CallError> {
+async fn kind_like(access: &Access, source: &Attributes) -> Result<NewKind, CallError> {
     Ok(match source.kind {
         FileKind::File => NewKind::File,
         FileKind::Directory => NewKind::Directory,
@@ -141,18 +243,7 @@ pub(super) async fn kind_like(access: &Access, source: &Attributes) -> Result<Ne
     })
 }
 
-/// Clones the range `offset..size` of `from` into `to`, using as many commands as necessary.
-pub(super) async fn share_rest(
-    access: &Access,
-    from: InodeNumber,
-    to: InodeNumber,
-    offset: u64,
-    size: u64,
-) -> Result<(), CallError> {
-    share_range(access, from, offset..size, to, offset).await
-}
-
-/// Like [`share_rest`], but the clone of `range` begins at `to_offset`.
+/// Clones `range` of `from` into `to` at `to_offset`, using as many commands as necessary.
 pub(super) async fn share_range(
     access: &Access,
     from: InodeNumber,
@@ -164,7 +255,7 @@ pub(super) async fn share_range(
     while offset < range.end {
         let at = to_offset + (offset - range.start);
         let outcome = access
-            .apply(vec![share_at(from, offset..range.end, Target::Inode(to), at)])
+            .apply(vec![share(from, offset..range.end, Target::Inode(to), at)])
             .await?;
         match processed(outcome.results.first()) {
             // The source was truncated.
@@ -183,12 +274,8 @@ pub(super) fn processed(result: Option<&OperationResult>) -> u64 {
     }
 }
 
-/// Returns the operation that clones the range `offset..end` of `from` into `to`.
-pub(super) fn share(from: InodeNumber, to: Target, offset: u64, end: u64) -> Operation {
-    share_at(from, offset..end, to, offset)
-}
-
-fn share_at(from: InodeNumber, range: Range<u64>, to: Target, to_offset: u64) -> Operation {
+/// Returns the operation that clones `range` of `from` into `to`.
+fn share(from: InodeNumber, range: Range<u64>, to: Target, to_offset: u64) -> Operation {
     Operation::CopyRange {
         from: Target::Inode(from),
         range: FileRange {

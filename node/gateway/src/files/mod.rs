@@ -38,6 +38,7 @@ pub mod dav;
 mod delete;
 mod download;
 mod durability;
+mod entries;
 pub mod error;
 mod guard;
 mod idempotency;

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::http::{HeaderMap, HeaderValue};
 use quorumfs_proto::omission::{ExcludedDirectory, OmissionList};
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Query};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Query};
 
-use super::access::{Access, fs_result};
+use super::access::{Access, if_present};
+use super::entries::Entries;
 use super::error::{ApiError, CallError};
 use super::locate::display_names;
 use super::path::encode_path;
@@ -110,15 +111,9 @@ impl Omitted {
                     return Err(would_lose_purged(&below(name)));
                 }
             }
-            let mut next = parents.contains(&past).then_some(0);
-            while let Some(after) = next {
-                let page = access.list_directory(past, after).await?;
-                next = page
-                    .entries
-                    .last()
-                    .filter(|_| !page.end)
-                    .map(|entry| entry.cookie);
-                for entry in page.entries {
+            if parents.contains(&past) {
+                let mut entries = Entries::of(past);
+                while let Some(entry) = entries.next(access).await? {
                     if let Some(child) = entry.attributes
                         && on_the_way.contains(&child.inode)
                         && let Some(found) = if_present(access.lookup(live.inode, &entry.name).await)?
@@ -175,11 +170,4 @@ fn would_lose_purged(path: &[Name]) -> ApiError {
     let message = format!("the copy would delete '/{path}', which was purged from that snapshot");
     ApiError::conflict("purged", message)
         .hint("use `quorumfs restore`, which keeps that path, or choose a destination that does not exist")
-}
-
-fn if_present(found: Result<Attributes, CallError>) -> Result<Option<Attributes>, ApiError> {
-    match fs_result(found)? {
-        Err(FsError::NotFound | FsError::Stale) => Ok(None),
-        found => Ok(Some(found?)),
-    }
 }

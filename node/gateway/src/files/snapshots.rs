@@ -3,6 +3,7 @@
 //! Files in snapshots need no routes of their own, because any path may contain `.snapshots/NAME`.
 
 mod catalog;
+mod forecast;
 mod layout;
 pub(super) mod lock;
 pub(super) mod manage;

@@ -270,12 +270,7 @@ impl Upload {
 
     /// Creates a file for a copy, which shares its data and therefore needs no quota until it is linked.
     pub(super) async fn create_unnamed(&self, target: &Target) -> Result<OpenFile, ApiError> {
-        let new = target.new_file;
-        let created = self.access.change(|filesystem| async move {
-            let handle = filesystem.create_unnamed(new).await?;
-            Ok(OpenFile::new(filesystem, handle))
-        });
-        Ok(created.await?)
+        Ok(self.access.create_unnamed(target.new_file).await?)
     }
 
     /// Checks the path and returns the target.

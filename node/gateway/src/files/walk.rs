@@ -12,10 +12,10 @@
 use std::collections::{BinaryHeap, VecDeque};
 use std::time::Instant;
 
-use quorumfs_proto::query::DirectoryEntry;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber};
 
-use super::access::{Access, if_exists};
+use super::access::if_exists;
+use super::entries::{Directories, Entries};
 use super::error::ApiError;
 
 /// The maximum number of buffered entries per directory (about 5 MiB).
@@ -51,28 +51,6 @@ pub(super) enum Step {
     },
     /// There are no more entries.
     End,
-}
-
-/// Access to directories, so that the walk can be tested without a cluster.
-pub(super) trait Directories {
-    /// Returns a page of entries after the cookie `after`, and whether it is the last; `None` if the directory does
-    /// not exist (any more).
-    async fn page(
-        &self,
-        directory: InodeNumber,
-        after: u64,
-    ) -> Result<Option<(Vec<DirectoryEntry>, bool)>, ApiError>;
-}
-
-impl Directories for Access {
-    async fn page(
-        &self,
-        directory: InodeNumber,
-        after: u64,
-    ) -> Result<Option<(Vec<DirectoryEntry>, bool)>, ApiError> {
-        let page = if_exists(self.list_directory(directory, after).await)?;
-        Ok(page.map(|page| (page.entries, page.end)))
-    }
 }
 
 /// A filter on an entry's path and type. It runs before entries are buffered, so that a search reads a large directory only once.
@@ -273,27 +251,20 @@ impl Level {
             let attributes = attributes.clone();
             smallest.push(Item { key, attributes });
         };
-        let mut after = 0;
-        while let Some((entries, end)) = directories.page(self.inode, after).await? {
-            let last = entries.last().map(|entry| entry.cookie);
-            for entry in entries {
-                let Some(attributes) = &entry.attributes else {
-                    return Err(ApiError::internal("a directory listing has no attributes"));
-                };
-                let name = entry.name.as_bytes();
-                if !name.starts_with(partial) {
-                    continue;
-                }
-                if wanted(&[&self.path, name].concat(), entry.kind) {
-                    keep(name.to_vec(), attributes);
-                }
-                if entry.kind == FileKind::Directory && depth == Depth::Tree {
-                    keep([name, b"/"].concat(), attributes);
-                }
+        let mut entries = Entries::of(self.inode);
+        while let Some(entry) = if_exists(entries.next(directories).await)?.flatten() {
+            let Some(attributes) = &entry.attributes else {
+                return Err(ApiError::internal("a directory listing has no attributes"));
+            };
+            let name = entry.name.as_bytes();
+            if !name.starts_with(partial) {
+                continue;
             }
-            match last {
-                Some(cookie) if !end => after = cookie,
-                _ => break,
+            if wanted(&[&self.path, name].concat(), entry.kind) {
+                keep(name.to_vec(), attributes);
+            }
+            if entry.kind == FileKind::Directory && depth == Depth::Tree {
+                keep([name, b"/"].concat(), attributes);
             }
         }
         self.pending = smallest.into_sorted_vec().into();
@@ -308,9 +279,11 @@ mod tests {
     use std::time::Duration;
 
     use proptest::prelude::*;
-    use quorumfs_proto::{Name, Timestamp};
+    use quorumfs_proto::query::{DirectoryEntry, DirectoryPage};
+    use quorumfs_proto::{FsError, Name, Timestamp};
 
     use super::*;
+    use crate::files::error::CallError;
 
     /// An in-memory tree that returns a few entries per page, not in name order.
     #[derive(Default)]
@@ -361,13 +334,13 @@ mod tests {
     }
 
     impl Directories for Tree {
-        async fn page(
+        async fn list_directory(
             &self,
             directory: InodeNumber,
             after: u64,
-        ) -> Result<Option<(Vec<DirectoryEntry>, bool)>, ApiError> {
+        ) -> Result<DirectoryPage, CallError> {
             let Some(entries) = self.0.get(&directory) else {
-                return Ok(None);
+                return Err(CallError::Rejected(FsError::NotFound));
             };
             let cookie = |inode: InodeNumber| 3 + inode.0.wrapping_mul(7919) % 1_000_003;
             let mut answer: Vec<DirectoryEntry> = entries
@@ -384,7 +357,10 @@ mod tests {
             answer.sort_by_key(|entry| entry.cookie);
             let end = answer.len() <= 1000;
             answer.truncate(1000);
-            Ok(Some((answer, end)))
+            Ok(DirectoryPage {
+                entries: answer,
+                end,
+            })
         }
     }
 

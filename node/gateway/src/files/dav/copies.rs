@@ -9,34 +9,33 @@
 
 use std::sync::Arc;
 
-use crate::webdav::headers::Depth;
 use quorumfs_client::Client;
 use quorumfs_fs::{Destination, Detached, NewFile};
-use quorumfs_proto::command::{
-    AttributeChanges, Condition, IfExists, NewInode, NewKind, SetTime, Target, XattrMode,
-};
+use quorumfs_proto::command::{AttributeChanges, Condition, IfExists, NewInode, NewKind, SetTime, Target};
 use quorumfs_proto::query::DirectoryEntry;
-use quorumfs_proto::{
-    Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult,
-};
+use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome};
 
 use super::super::access::{ATTEMPTS_MAX, OpenFile, changed_each_time, fs_result, is_outdated};
-use super::super::copying::{
-    COMMAND_BYTES_MAX, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr, kind_like, processed, share,
-    share_rest,
-};
+use super::super::copying::{COMMAND_BYTES_MAX, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr};
 use super::super::error::ApiError;
 use super::super::guard::{Version, needs_newer_nodes};
 use super::super::locate::display_names;
 use super::super::omitted::Omitted;
 use super::Call;
 use super::changes::{SourceAndDestination, removal};
+use crate::files::access::{Access, if_present};
+use crate::files::copying::{Copier, Xattrs, share_range, xattrs_of};
+use crate::files::entries::Entries;
+use crate::files::error::CallError;
+use crate::webdav::headers::Depth;
 
 /// A copy in progress.
 struct Running {
     call: Arc<Call>,
     listed: CopyProgress,
-    /// The default ACL of the destination's parent directory.
+    /// The destination's parent directory, whose owner the copies get.
+    parent: Attributes,
+    /// The default ACL of `parent`.
     default_acl: Option<Acl>,
 }
 
@@ -54,13 +53,20 @@ impl Call {
         depth: Depth,
     ) -> Result<bool, ApiError> {
         let listed = self.service.copies.begin(&paths.from.names, &paths.to.names)?;
-        let running = Running {
-            call: self,
-            listed,
-            default_acl: None,
-        };
         // Use a separate task, so that the copy continues if the client disconnects.
-        let copied = quorumfs_runtime::spawn(async move { running.run(paths, depth).await });
+        let copied = quorumfs_runtime::spawn(async move {
+            let source = paths.from.existing()?.clone();
+            self.destination_entry(&paths).await?;
+            let (_, parent) = self.entry(&paths.to).await?;
+            let default_acl = self.access.default_acl(&parent).await?;
+            let running = Running {
+                call: self,
+                listed,
+                parent,
+                default_acl,
+            };
+            running.run(source, paths, depth).await
+        });
         copied
             .await
             .map_err(|error| ApiError::internal(format!("a copy failed: {error}")))?
@@ -68,18 +74,19 @@ impl Call {
 }
 
 impl Running {
-    async fn run(mut self, mut paths: SourceAndDestination, depth: Depth) -> Result<bool, ApiError> {
+    async fn run(
+        self,
+        source: Attributes,
+        mut paths: SourceAndDestination,
+        depth: Depth,
+    ) -> Result<bool, ApiError> {
         let call = &self.call;
-        let source = paths.from.existing()?.clone();
-        call.destination_entry(&paths).await?;
-        let (_, parent) = call.entry(&paths.to).await?;
-        self.default_acl = call.access.default_acl(&parent).await?;
         let copy = match source.kind {
             FileKind::Directory if !call.access.has_conditions => {
                 return Err(needs_newer_nodes("copying a directory"));
             }
-            FileKind::Directory => Unnamed::Tree(self.copy_tree(&source, &parent, depth).await?),
-            FileKind::File => self.copy_file(&source, &parent).await?,
+            FileKind::Directory => Unnamed::Tree(self.copy_tree(&source, depth).await?),
+            FileKind::File => self.copy_file(&source).await?,
             _ => return Err(FsError::NotSupported.into()),
         };
         for _ in 0..ATTEMPTS_MAX {
@@ -152,24 +159,22 @@ impl Running {
     }
 
     /// Copies one consistent version of a file, retrying if it is modified.
-    async fn copy_file(&self, source: &Attributes, parent: &Attributes) -> Result<Unnamed, ApiError> {
+    async fn copy_file(&self, source: &Attributes) -> Result<Unnamed, ApiError> {
         let access = &self.call.access;
         let new = NewFile {
             mode: source.mode & 0o777,
             umask: 0,
-            uid: parent.uid,
-            gid: parent.gid,
+            uid: self.parent.uid,
+            gid: self.parent.gid,
         };
         for _ in 0..ATTEMPTS_MAX {
-            let file = access.change(move |filesystem| async move {
-                let handle = filesystem.create_unnamed(new).await?;
-                Ok(OpenFile::new(filesystem, handle))
-            });
-            let file = file.await?;
+            let file = access.create_unnamed(new).await?;
             let copy = file.attributes()?.inode;
             let before = access.attributes(source.inode).await?;
-            share_rest(&self.call.access, source.inode, copy, 0, before.size).await?;
-            let inherited = self.copy_attributes(&before, copy).await?;
+            share_range(access, source.inode, 0..before.size, copy, 0).await?;
+            let xattrs = xattrs_of(access, &before).await?;
+            let inherited = self.inherited_acl(&before, &xattrs, AclKind::Access);
+            self.set_xattrs(&before, xattrs, copy).await?;
             if access.attributes(source.inode).await?.content_version == before.content_version {
                 self.listed.count(1, 0);
                 let mode = inherited.map_or(new.mode, |list| list.merged_into(new.mode));
@@ -181,74 +186,33 @@ impl Running {
         ))
     }
 
-    /// Copies the `user.` extended attributes and the ACLs. An ACL that the source lacks is inherited from the destination
-    /// directory. Returns the access ACL if it was inherited.
-    async fn copy_attributes(&self, source: &Attributes, to: InodeNumber) -> Result<Option<Acl>, ApiError> {
-        let access = &self.call.access;
-        let mut found = match source.xattr_count {
-            0 => Vec::new(),
-            _ => access.xattrs(source.inode).await?,
-        };
-        found.retain(|(name, _)| is_unprivileged_xattr(name));
-        let mut inherited = None;
-        if let Some(default) = self
-            .default_acl
-            .as_ref()
-            .filter(|_| source.kind != FileKind::Symlink)
-        {
-            let lacks = |kind: AclKind| found.iter().all(|(name, _)| *name != kind.name());
-            inherited = lacks(AclKind::Access).then(|| default.inherited(source.mode));
-            if source.kind == FileKind::Directory && lacks(AclKind::Default) {
-                found.push((AclKind::Default.name(), default.encode()));
-            }
-            found.extend(
-                inherited
-                    .iter()
-                    .map(|list| (AclKind::Access.name(), list.encode())),
-            );
+    /// Returns the ACL that a copy inherits from the destination directory, unless `source` has its own among its `xattrs`.
+    fn inherited_acl(&self, source: &Attributes, xattrs: &Xattrs, kind: AclKind) -> Option<Acl> {
+        let default = self.default_acl.as_ref()?;
+        match kind {
+            _ if xattrs.iter().any(|(name, _)| *name == kind.name()) => None,
+            AclKind::Access => (source.kind != FileKind::Symlink).then(|| default.inherited(source.mode)),
+            AclKind::Default => (source.kind == FileKind::Directory).then(|| default.clone()),
         }
-        // Send one command per attribute: a value can be 64 KiB, and the size of a command is limited.
-        for (name, value) in found {
-            let set = Operation::SetXattr {
-                inode: Target::Inode(to),
-                name,
-                value,
-                mode: XattrMode::Set,
-            };
-            access.apply(vec![set]).await?;
-        }
-        Ok(inherited)
     }
 
     /// Copies a directory, recursively if `depth` is infinity.
-    async fn copy_tree(
-        &self,
-        source: &Attributes,
-        parent: &Attributes,
-        depth: Depth,
-    ) -> Result<Detached<Client>, ApiError> {
+    async fn copy_tree(&self, source: &Attributes, depth: Depth) -> Result<Detached<Client>, ApiError> {
         let access = &self.call.access;
-        let (place, owner) = (parent.inode, (parent.uid, parent.gid));
-        let new = new_inode(NewKind::Directory, source, owner);
+        let (place, new) = (self.parent.inode, self.new_inode(NewKind::Directory, source));
         let tree = access
             .change(move |filesystem| async move { filesystem.create_detached(place, new).await })
             .await?;
-        self.copy_attributes(source, tree.inode).await?;
+        self.copy_xattrs(source, tree.inode).await?;
         self.listed.count(1, 0);
         let mut left = vec![(source.inode, tree.inode)];
         while let (Some((from, to)), Depth::Infinity) = (left.pop(), depth) {
-            let mut after = 0;
-            loop {
-                let page = match fs_result(access.list_directory(from, after).await)? {
-                    Ok(page) => page,
-                    Err(FsError::NotFound | FsError::Stale) => return Err(removed_meanwhile(&[])),
-                    Err(other) => return Err(other.into()),
-                };
-                let last = page.entries.last().map(|entry| entry.cookie);
-                self.copy_entries(page.entries, to, owner, &mut left).await?;
-                match last.filter(|_| !page.end) {
-                    Some(last) => after = last,
-                    None => break,
+            let mut entries = Entries::of(from);
+            while !entries.is_finished() {
+                let page = if_present(entries.next_page(access).await)?;
+                let mut page = page.ok_or_else(|| removed_meanwhile(&[]))?.into_iter();
+                while page.len() > 0 {
+                    self.copy_batch(&mut page, to, &mut left).await?;
                 }
             }
             // A removed directory is emptied gradually. If this one is still linked, its listing was complete.
@@ -259,73 +223,81 @@ impl Running {
         Ok(tree)
     }
 
-    /// Copies entries into the directory `to`; adds each subdirectory and its copy to `left`, to be filled later.
-    async fn copy_entries(
+    /// Copies as many entries as fit in one command into the directory `to`. Adds each subdirectory and its copy to `left`, to be
+    /// filled later.
+    async fn copy_batch(
         &self,
-        entries: Vec<DirectoryEntry>,
+        entries: impl Iterator<Item = DirectoryEntry>,
         to: InodeNumber,
-        owner: (u32, u32),
         left: &mut Vec<(InodeNumber, InodeNumber)>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<(), CallError> {
         let (mut operations, mut made, mut bytes) = (Vec::new(), Vec::new(), 0);
         for entry in entries {
             let Some(source) = entry.attributes else { continue };
-            let index = operations.len() as u16;
-            let kind = kind_like(&self.call.access, &source).await?;
-            operations.push(Operation::Create {
+            let create = |inode| Operation::Create {
                 parent: Target::Inode(to),
                 name: entry.name,
-                inode: new_inode(kind, &source, owner),
+                inode,
                 existing: IfExists::Refuse,
-            });
-            let copy = Target::Created(index);
+            };
             if source.kind == FileKind::File {
-                operations.push(share(source.inode, copy, 0, source.size));
-                operations.push(copy_mtime(copy, &source));
                 bytes += source.size;
             }
-            made.push((usize::from(index), source));
+            made.push((self.begin_copy(&mut operations, &source, create).await?, source));
             if operations.len() >= OPERATIONS_MAX || bytes >= COMMAND_BYTES_MAX {
-                self.make(std::mem::take(&mut operations), std::mem::take(&mut made), left)
-                    .await?;
-                bytes = 0;
+                break;
             }
         }
-        self.make(operations, made, left).await
-    }
-
-    async fn make(
-        &self,
-        operations: Vec<Operation>,
-        made: Vec<(usize, Attributes)>,
-        left: &mut Vec<(InodeNumber, InodeNumber)>,
-    ) -> Result<(), ApiError> {
         if operations.is_empty() {
             return Ok(());
         }
-        let outcome = self.call.access.apply(operations).await?;
-        self.listed.count(made.len() as u64, 0);
+        let outcome = self.apply(operations).await?;
+        self.listed.count(made.len() as u64, bytes);
         for (index, source) in made {
-            let Some(OperationResult::Entry { inode: copy, .. }) = outcome.results.get(index).cloned() else {
-                return Err(ApiError::internal("a create operation returned no entry"));
-            };
-            self.copy_attributes(&source, copy).await?;
-            match source.kind {
-                FileKind::Directory => left.push((source.inode, copy)),
-                FileKind::File => {
-                    let shared = processed(outcome.results.get(index + 1));
-                    self.listed.count(0, source.size);
-                    // A command shares a bounded number of extents.
-                    if shared < source.size {
-                        share_rest(&self.call.access, source.inode, copy, shared, source.size).await?;
-                        let written = copy_mtime(Target::Inode(copy), &source);
-                        self.call.access.apply(vec![written]).await?;
-                    }
-                }
-                _ => {}
+            let copy = self.finish_copy(&source, &outcome, index).await?;
+            if source.kind == FileKind::Directory {
+                left.push((source.inode, copy));
             }
         }
         Ok(())
+    }
+}
+
+/// A copy keeps the permissions, the ACLs and the `user.` extended attributes. A file also keeps its modification time.
+impl Copier for Running {
+    const ALLOWS_TRUNCATION: bool = true;
+
+    fn access(&self) -> &Access {
+        &self.call.access
+    }
+
+    async fn apply(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
+        self.call.access.apply(operations).await
+    }
+
+    fn new_inode(&self, kind: NewKind, source: &Attributes) -> NewInode {
+        NewInode {
+            kind,
+            mode: source.mode & 0o777,
+            uid: self.parent.uid,
+            gid: self.parent.gid,
+        }
+    }
+
+    fn final_attributes(&self, source: &Attributes, copy: Target) -> Option<Operation> {
+        let changes = AttributeChanges {
+            mtime: Some(SetTime::At(source.mtime)),
+            ..AttributeChanges::default()
+        };
+        (source.kind == FileKind::File).then_some(Operation::SetAttributes { inode: copy, changes })
+    }
+
+    fn select_xattrs(&self, source: &Attributes, xattrs: &mut Xattrs) {
+        xattrs.retain(|(name, _)| is_unprivileged_xattr(name));
+        for kind in [AclKind::Default, AclKind::Access] {
+            let inherited = self.inherited_acl(source, xattrs, kind);
+            xattrs.extend(inherited.map(|list| (kind.name(), list.encode())));
+        }
     }
 }
 
@@ -338,23 +310,4 @@ fn removed_meanwhile(path: &[Name]) -> ApiError {
     };
     let message = format!("{what} was removed or replaced while it was being copied; no copy was created");
     ApiError::conflict("removed_meanwhile", message)
-}
-
-/// Returns the operation that gives `copy` the modification time of `source`.
-fn copy_mtime(copy: Target, source: &Attributes) -> Operation {
-    let changes = AttributeChanges {
-        mtime: Some(SetTime::At(source.mtime)),
-        ..AttributeChanges::default()
-    };
-    Operation::SetAttributes { inode: copy, changes }
-}
-
-/// Describes a new inode with the permissions of `source` and the given owner.
-fn new_inode(kind: NewKind, source: &Attributes, (uid, gid): (u32, u32)) -> NewInode {
-    NewInode {
-        kind,
-        mode: source.mode & 0o777,
-        uid,
-        gid,
-    }
 }

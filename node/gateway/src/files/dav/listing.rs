@@ -5,18 +5,14 @@
 
 use std::pin::Pin;
 
-use crate::webdav::bodies::wanted_properties;
-use crate::webdav::headers::Depth;
-use crate::webdav::responses::{BEGIN, END};
-use crate::webdav::xml::push_text;
 use async_stream::try_stream;
 use axum::body::{Body, Bytes};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse as _, Response};
 use futures::{Stream, StreamExt as _, stream};
-use quorumfs_proto::query::DirectoryPage;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
+use quorumfs_proto::query::DirectoryEntry;
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
 use super::super::access::Access;
 use super::super::error::{ApiError, CallError};
@@ -25,6 +21,12 @@ use super::properties::Propfind;
 use super::resource::{Resource, is_shown, url_of};
 use super::{Call, bad_header, bad_xml, xml};
 use crate::connections::monitored_body;
+use crate::files::access::if_present;
+use crate::files::entries::Entries;
+use crate::webdav::bodies::wanted_properties;
+use crate::webdav::headers::Depth;
+use crate::webdav::responses::{BEGIN, END};
+use crate::webdav::xml::push_text;
 
 /// The response buffer is sent once it reaches this size.
 const PART_BYTES: usize = 64 << 10;
@@ -34,9 +36,7 @@ type Parts = Pin<Box<dyn Stream<Item = Result<Bytes, CallError>> + Send>>;
 /// A directory that is being listed.
 struct DirectoryCursor {
     names: Vec<Name>,
-    inode: InodeNumber,
-    /// The cookie of the next page; `None` after the last page.
-    after: Option<u64>,
+    entries: Entries,
     /// Directories of the last page that are still to be listed.
     below: Vec<(Name, InodeNumber)>,
 }
@@ -45,32 +45,14 @@ impl DirectoryCursor {
     fn new(names: Vec<Name>, inode: InodeNumber) -> DirectoryCursor {
         DirectoryCursor {
             names,
-            inode,
-            after: Some(0),
+            entries: Entries::of(inode),
             below: Vec::new(),
         }
     }
 
-    /// Returns the next page; an empty one at the end.
-    async fn next_page(&mut self, access: &Access) -> Result<DirectoryPage, CallError> {
-        let Some(after) = self.after else {
-            return Ok(DirectoryPage::default());
-        };
-        let page = match access.list_directory(self.inode, after).await {
-            Ok(page) => page,
-            // The directory was removed concurrently.
-            Err(CallError::Rejected(FsError::NotFound | FsError::Stale)) => DirectoryPage {
-                end: true,
-                ..DirectoryPage::default()
-            },
-            Err(other) => return Err(other),
-        };
-        self.after = page
-            .entries
-            .last()
-            .map(|entry| entry.cookie)
-            .filter(|_| !page.end);
-        Ok(page)
+    /// Returns the next page; an empty one at the end, or if the directory was removed concurrently.
+    async fn next_page(&mut self, access: &Access) -> Result<Vec<DirectoryEntry>, CallError> {
+        Ok(if_present(self.entries.next_page(access).await)?.unwrap_or_default())
     }
 
     fn path(&self, name: &Name) -> Vec<Name> {
@@ -158,12 +140,12 @@ fn responses(
                 open.push(DirectoryCursor::new(names, inode));
                 continue;
             }
-            if cursor.after.is_none() {
+            if cursor.entries.is_finished() {
                 open.pop();
                 continue;
             }
             let page = cursor.next_page(&access).await?;
-            for entry in page.entries {
+            for entry in page {
                 let Some(found) = entry.attributes.filter(|found| is_shown(found.kind)) else {
                     continue;
                 };
@@ -197,8 +179,8 @@ fn links(
         if let Some((_, above)) = cursor.names.split_last() {
             push_link(&mut out, &url_of(above, FileKind::Directory), "..");
         }
-        while cursor.after.is_some() {
-            for entry in cursor.next_page(&access).await?.entries {
+        while !cursor.entries.is_finished() {
+            for entry in cursor.next_page(&access).await? {
                 if !is_shown(entry.kind) {
                     continue;
                 }

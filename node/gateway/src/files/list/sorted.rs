@@ -9,8 +9,10 @@ use std::time::Instant;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
 use super::natural::natural_key;
+use crate::files::access::if_exists;
+use crate::files::entries::{Directories, Entries};
 use crate::files::error::ApiError;
-use crate::files::walk::{Directories, WalkEntry};
+use crate::files::walk::WalkEntry;
 
 /// Largest offset of a page.
 pub(super) const OFFSET_MAX: usize = 100_000;
@@ -107,9 +109,8 @@ pub(super) async fn sorted_page(
 ) -> Result<SortedPage, ApiError> {
     let end = offset + limit;
     let mut kept: Vec<Named> = Vec::new();
-    let (mut total, mut after) = (0, 0);
-    while let Some((page, is_last)) = directories.page(inode, after).await? {
-        after = page.last().map_or(after, |entry| entry.cookie);
+    let (mut total, mut entries) = (0, Entries::of(inode));
+    while let Some(page) = if_exists(entries.next_page(directories).await)? {
         for entry in page {
             // The leader omits attributes only for clients that take leases, and the gateway takes none.
             let Some(attributes) = entry.attributes else {
@@ -130,7 +131,7 @@ pub(super) async fn sorted_page(
             kept.select_nth_unstable_by(end, |one, other| sort.compare(one, other));
             kept.truncate(end);
         }
-        if is_last {
+        if entries.is_finished() {
             break;
         }
         if Instant::now() >= deadline {

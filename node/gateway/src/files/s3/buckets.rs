@@ -12,6 +12,7 @@ use super::folders;
 use super::lookup::Resolved;
 use super::request::S3Request;
 use crate::files::access::{ATTEMPTS_MAX, changed_each_time, if_exists, is_outdated};
+use crate::files::entries::Entries;
 use crate::files::error::CallError;
 use crate::files::guard::{Entry, Guard};
 use crate::files::locate::{display_names, kind_name};
@@ -37,7 +38,8 @@ pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
     }
     let (mut buckets, mut is_truncated) = (BTreeMap::new(), false);
     if let Some(home) = home(&request).await? {
-        let reading = access.for_each_entry(home.inode, |entry| {
+        let mut children = Entries::of(home.inode);
+        while let Some(entry) = children.next(access).await? {
             let name = entry.name.to_string();
             if entry.kind == FileKind::Directory
                 && bucket_name(entry.name.as_bytes()).is_ok()
@@ -56,9 +58,7 @@ pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
                 buckets.pop_last();
                 is_truncated = true;
             }
-            Ok::<(), S3Error>(())
-        });
-        reading.await?;
+        }
     }
     let mut xml = Xml::new("ListAllMyBucketsResult");
     xml.owner("Owner").open("Buckets");

@@ -9,6 +9,7 @@ use quorumfs_proto::object::ObjectDetail;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Operation, Query};
 
 use crate::files::access::Access;
+use crate::files::entries::Entries;
 use crate::files::error::CallError;
 use crate::files::guard::{Entry, Version};
 
@@ -67,7 +68,8 @@ pub(super) async fn remove_empty_tree(
         } else if object.record.is_none() {
             operations.push(Operation::Require(Condition::Plain { directory }));
         }
-        let reading = access.for_each_entry(directory, |entry| {
+        let mut children = Entries::of(directory);
+        while let Some(entry) = children.next(access).await? {
             let (name, path) = (entry.name.clone(), format!("{key}{}", entry.name));
             match entry.kind {
                 FileKind::Directory if path == UPLOADS_DIRECTORY => {
@@ -79,9 +81,7 @@ pub(super) async fn remove_empty_tree(
                 FileKind::Directory => pending.push((directory, name, path + "/")),
                 kind => return Err(Obstacle::Entry(kind, path)),
             }
-            Ok(())
-        });
-        reading.await?;
+        }
         operations.push(Operation::RemoveDirectory {
             parent: Target::Inode(parent),
             name,

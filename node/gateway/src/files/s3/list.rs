@@ -10,6 +10,7 @@ use quorumfs_proto::{InodeNumber, Name};
 use super::keys::read_keys;
 use super::request::{S3Request, no_such_bucket};
 use crate::files::access::{Access, if_exists};
+use crate::files::entries::Entries;
 use crate::s3::error::S3Error;
 use crate::s3::key::Key;
 use crate::s3::listing::{ListVersion, Listing};
@@ -61,15 +62,13 @@ async fn read_snapshots(
     directory: InodeNumber,
 ) -> Result<Vec<KeyEntry>, S3Error> {
     let mut trees = Vec::new();
-    access
-        .for_each_entry(directory, |entry| {
-            let base = format!("{key}{}/", entry.name);
-            if base.starts_with(&query.prefix) || query.prefix.starts_with(&base) {
-                trees.push((base, entry.inode));
-            }
-            Ok::<(), S3Error>(())
-        })
-        .await?;
+    let mut children = Entries::of(directory);
+    while let Some(entry) = children.next(access).await? {
+        let base = format!("{key}{}/", entry.name);
+        if base.starts_with(&query.prefix) || query.prefix.starts_with(&base) {
+            trees.push((base, entry.inode));
+        }
+    }
     trees.sort_unstable();
     let mut entries: Vec<KeyEntry> = Vec::new();
     for (base, from) in trees {

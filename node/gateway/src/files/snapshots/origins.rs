@@ -8,8 +8,8 @@ use std::io;
 
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Timestamp};
 
-use super::pairs::Pairs;
 use crate::files::access::Access;
+use crate::files::entries::Entries;
 
 /// Maximum number of entries in each table, about 30 MiB. Once a table of files is half full, it accepts only large files.
 const ENTRIES_MAX: usize = 128 << 10;
@@ -77,9 +77,11 @@ impl Origins {
     ) -> io::Result<HashMap<InodeNumber, Base>> {
         self.files.retain(|inode, _| sought.remove(inode));
         while let Some((above, directory)) = self.directories.pop().filter(|_| !sought.is_empty()) {
-            let mut entries = Pairs::of(directory, None);
+            let mut entries = Entries::of(directory);
             while let Some(entry) = entries.next(access).await.map_err(io::Error::other)? {
-                let Some(attributes) = entry.wanted else { continue };
+                let Some(attributes) = entry.attributes else {
+                    continue;
+                };
                 let (path, inode) = (
                     [&above[..], b"/", entry.name.as_bytes()].concat(),
                     attributes.inode,

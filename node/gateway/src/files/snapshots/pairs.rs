@@ -1,12 +1,11 @@
 //! Iterates over two versions of a directory in step, pairing entries by name. Only one page of each is kept in memory.
 
 use std::cmp::Ordering;
-use std::collections::VecDeque;
 
-use quorumfs_proto::query::DirectoryEntry;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
 use crate::files::access::Access;
+use crate::files::entries::Entries;
 use crate::files::error::CallError;
 
 /// A name and its inode in each version. At least one of the two exists.
@@ -66,54 +65,30 @@ fn differs_only_in_names(wanted: &Attributes, present: &Attributes) -> bool {
     wanted.xattr_count == 0 && state(wanted) == state(present)
 }
 
-struct Listing {
-    /// The directory and the cookie of the next page, if there is one.
-    next: Option<(InodeNumber, u64)>,
-    entries: VecDeque<DirectoryEntry>,
-}
-
-impl Listing {
-    async fn first(&mut self, access: &Access) -> Result<Option<(u64, &Name)>, CallError> {
-        if let Some((directory, after)) = self.next.filter(|_| self.entries.is_empty()) {
-            let page = access.list_directory(directory, after).await?;
-            self.next = page
-                .entries
-                .last()
-                .filter(|_| !page.end)
-                .map(|last| (directory, last.cookie));
-            self.entries = page.entries.into();
-        }
-        Ok(self.entries.front().map(|entry| (entry.cookie, &entry.name)))
-    }
-}
-
 /// The entries of both versions, in cookie order. The caller may modify entries that have already been returned.
 pub(super) struct Pairs {
     /// The directory in the version that is being restored or sent.
     pub(super) wanted: InodeNumber,
-    listings: [Listing; 2],
+    listings: [Entries; 2],
 }
 
 impl Pairs {
     /// If `other` is `None`, `wanted` is compared with an empty directory.
     pub(super) fn of(wanted: InodeNumber, other: Option<InodeNumber>) -> Pairs {
-        let listings = [Some(wanted), other].map(|directory| Listing {
-            next: directory.map(|directory| (directory, 0)),
-            entries: VecDeque::new(),
-        });
+        let listings = [Entries::of(wanted), other.map(Entries::of).unwrap_or_default()];
         Pairs { wanted, listings }
     }
 
     pub(super) async fn next(&mut self, access: &Access) -> Result<Option<Pair>, CallError> {
         let [wanted, other] = &mut self.listings;
-        let (order, name) = match (wanted.first(access).await?, other.first(access).await?) {
-            (None, None) => return Ok(None),
-            (Some((_, name)), None) => (Ordering::Less, name.clone()),
-            (None, Some((_, name))) => (Ordering::Greater, name.clone()),
-            (Some(wanted), Some(other)) => (wanted.cmp(&other), wanted.min(other).1.clone()),
+        let first = [wanted.peek(access).await?, other.peek(access).await?];
+        let (order, name) = match first.map(|entry| entry.map(|entry| (entry.cookie, &entry.name))) {
+            [None, None] => return Ok(None),
+            [Some((_, name)), None] => (Ordering::Less, name.clone()),
+            [None, Some((_, name))] => (Ordering::Greater, name.clone()),
+            [Some(wanted), Some(other)] => (wanted.cmp(&other), wanted.min(other).1.clone()),
         };
-        let take =
-            |listing: &mut Listing, has_it: bool| has_it.then(|| listing.entries.pop_front())??.attributes;
+        let take = |listing: &mut Entries, has_it: bool| has_it.then(|| listing.pop())??.attributes;
         Ok(Some(Pair {
             name,
             wanted: take(wanted, order.is_le()),

@@ -1,14 +1,16 @@
-//! The dry run of a restore: compares the trees as `rebuild` does, without changing anything.
+//! The dry run of a restore: lists and counts the changes that the survey finds, without making them.
 
 use std::collections::HashMap;
 
-use quorumfs_proto::{FileKind, InodeNumber, Name};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::pairs::{Pair, Pairs, is_hard_linked};
+use super::pairs::{Pair, is_hard_linked};
 use super::spared::Spared;
+use super::survey::{Survey, Tally};
 use crate::files::access::Access;
+use crate::files::entries::visit_tree;
 use crate::files::error::CallError;
 use crate::files::locate::display_names;
 
@@ -47,7 +49,7 @@ pub(super) struct Preview {
     pub(super) removed: u64,
     /// The first [`CHANGES_MAX`] changes.
     pub(super) changes: Vec<RestoreChange>,
-    /// The bytes that each hard-linked file contributes: its size, counted once, or 0 if an unchanged link to it remains.
+    /// The size of each hard-linked file to restore. It counts once, and only if no unchanged link to it remains.
     linked_bytes: HashMap<InodeNumber, u64>,
 }
 
@@ -60,29 +62,35 @@ impl Preview {
         top: &Pair,
     ) -> Result<Preview, CallError> {
         let mut preview = Preview::default();
-        preview.count(path, top, true);
-        let mut left =
-            Vec::from_iter(below(top).map(|pairs| (path.to_vec(), pairs, top.directories().is_some())));
-        while let Some((mut path, mut pairs, is_listed)) = left.pop() {
-            while let Some(pair) = spared.next(&mut pairs, access).await? {
-                if let Some(wanted) = pair.wanted.as_ref().filter(|_| pair.is_kept_hard_link()) {
-                    preview.linked_bytes.insert(wanted.inode, 0);
-                    continue;
-                }
-                path.push(pair.name.clone());
-                preview.count(&path, &pair, is_listed);
-                left.extend(below(&pair).map(|pairs| (path.clone(), pairs, pair.directories().is_some())));
-                path.pop();
-            }
-        }
+        // A preview ignores the parent, which may not exist yet.
+        let survey = Survey::of(access, spared, InodeNumber::ROOT, path, top, &mut preview).await?;
+        preview
+            .linked_bytes
+            .retain(|inode, _| !survey.kept_links.contains_key(inode));
         preview.bytes += preview.linked_bytes.values().sum::<u64>();
         Ok(preview)
     }
 
-    fn count(&mut self, path: &[Name], pair: &Pair, is_listed: bool) {
-        if pair.directories().is_some() || pair.is_unchanged() {
-            return;
+    fn count(&mut self, wanted: &Attributes) {
+        self.entries += 1;
+        match wanted.kind {
+            FileKind::File if is_hard_linked(wanted) => {
+                self.linked_bytes.insert(wanted.inode, wanted.size);
+            }
+            FileKind::File => self.bytes += wanted.size,
+            _ => {}
         }
+    }
+}
+
+impl Tally for Preview {
+    async fn add(
+        &mut self,
+        access: &Access,
+        _: InodeNumber,
+        path: &[Name],
+        pair: &Pair,
+    ) -> Result<(), CallError> {
         let action = match (&pair.wanted, &pair.other) {
             (None, _) => RestoreAction::Remove,
             (_, None) => RestoreAction::Add,
@@ -90,35 +98,12 @@ impl Preview {
         };
         match &pair.wanted {
             None => self.removed += 1,
-            Some(wanted) => {
-                self.entries += 1;
-                let bytes = if wanted.kind == FileKind::File {
-                    wanted.size
-                } else {
-                    0
-                };
-                if is_hard_linked(wanted) {
-                    self.linked_bytes.entry(wanted.inode).or_insert(bytes);
-                } else {
-                    self.bytes += bytes;
-                }
-            }
+            Some(wanted) => visit_tree(access, wanted, |entry| self.count(entry)).await?,
         }
-        if is_listed && self.changes.len() < CHANGES_MAX {
+        if self.changes.len() < CHANGES_MAX {
             let path = display_names(path);
             self.changes.push(RestoreChange { path, action });
         }
+        Ok(())
     }
-}
-
-/// Returns the paired entries inside `pair`, if it is a directory in the snapshot.
-fn below(pair: &Pair) -> Option<Pairs> {
-    let wanted = pair
-        .wanted
-        .as_ref()
-        .filter(|wanted| wanted.kind == FileKind::Directory)?;
-    Some(Pairs::of(
-        wanted.inode,
-        pair.directories().map(|(_, present)| present.inode),
-    ))
 }

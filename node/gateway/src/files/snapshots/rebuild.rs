@@ -13,19 +13,20 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorumfs_client::Client;
 use quorumfs_fs::Detached;
-use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, SetTime, Target, XattrMode};
+use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, SetTime, Target};
 use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{
-    Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Query, XattrName,
+    Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome, Query, XattrName,
 };
 use tokio::sync::Mutex;
 
 use super::pairs::{Pair, Pairs, is_hard_linked, is_unchanged};
 use super::restore_commands::RestoreCommands;
 use super::spared::Spared;
+use crate::files::access::{Access, if_present};
 use crate::files::copying::{
-    COMMAND_BYTES_MAX, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr, kind_like, processed, share,
+    COMMAND_BYTES_MAX, Copier, CopyProgress, OPERATIONS_MAX, Xattrs, is_unprivileged_xattr, xattrs_of,
 };
 use crate::files::error::CallError;
 use crate::files::omitted::Omitted;
@@ -112,7 +113,7 @@ impl Rebuild {
     ) -> Result<(), CallError> {
         let (mut pairs, parent) = (Pairs::of(wanted.inode, Some(inode)), Target::Inode(inode));
         let mut names = Vec::new();
-        while let Some(pair) = self.spared.next(&mut pairs, &self.commands.access).await? {
+        while let Some(pair) = self.spared.next(&mut pairs, self.access()).await? {
             if let (None, Some(added)) = (&pair.wanted, &pair.other)
                 && self.is_saved(added, saved).await?
             {
@@ -120,12 +121,12 @@ impl Rebuild {
             }
             if names.len() >= OPERATIONS_MAX {
                 let operations = self.removals(wanted, parent, std::mem::take(&mut names)).await?;
-                self.commands.apply(operations).await?;
+                self.apply(operations).await?;
             }
         }
         let mut operations = self.removals(wanted, parent, names).await?;
         operations.push(self.set_attributes(wanted, parent));
-        self.commands.apply(operations).await.map(drop)
+        self.apply(operations).await.map(drop)
     }
 
     /// Returns the operations that remove `names`, except for those that `wanted` lacks only because of a concurrent purge. No
@@ -136,7 +137,7 @@ impl Rebuild {
         parent: Target,
         mut names: Vec<Name>,
     ) -> Result<Vec<Operation>, CallError> {
-        let access = &self.commands.access;
+        let access = self.access();
         // Only a purge changes the size of a directory in a snapshot, which is much cheaper to read than the omissions.
         if access.attributes(wanted.inode).await?.size != wanted.size {
             let omitted = Omitted::in_source(access, wanted.inode).await?;
@@ -153,15 +154,8 @@ impl Rebuild {
         if entry.ctime < saved.time {
             return Ok(true);
         }
-        match self
-            .commands
-            .access
-            .attributes(entry.inode.in_snapshot(saved.id))
-            .await
-        {
-            Err(CallError::Rejected(FsError::NotFound | FsError::Stale)) => Ok(false),
-            then => Ok(then?.content_version == entry.content_version),
-        }
+        let then = if_present(self.access().attributes(entry.inode.in_snapshot(saved.id)).await)?;
+        Ok(then.is_some_and(|then| then.content_version == entry.content_version))
     }
 
     async fn directory(&self, directory: Directory) -> Result<Vec<Directory>, CallError> {
@@ -173,9 +167,9 @@ impl Rebuild {
         let mut pairs = Pairs::of(wanted.inode, present.as_ref().map(|_| inode));
         let (mut batch, mut has_changed) = (Batch::default(), !is_unchanged(&wanted, present.as_ref()));
         if let Some(present) = present.filter(|_| has_changed) {
-            self.set_xattrs(&wanted, inode, present.xattr_count).await?;
+            self.replace_xattrs(&wanted, &present).await?;
         }
-        while let Some(pair) = self.spared.next(&mut pairs, &self.commands.access).await? {
+        while let Some(pair) = self.spared.next(&mut pairs, self.access()).await? {
             if pair.wanted.is_none() {
                 continue;
             }
@@ -253,11 +247,11 @@ impl Rebuild {
     ) -> Result<Detached<Client>, CallError> {
         let create = Operation::CreateDetached {
             parent: Target::Inode(parent),
-            inode: self.new_inode(wanted).await?,
+            inode: self.new_inode(NewKind::Directory, wanted),
         };
         let (_, mut made) = self.commands.apply_detached(vec![create]).await?;
         let made = made.pop().ok_or(CallError::Rejected(FsError::Io))?;
-        self.set_xattrs(wanted, made.inode, 0).await?;
+        self.copy_xattrs(wanted, made.inode).await?;
         let directory = Directory {
             wanted: wanted.clone(),
             inode: made.inode,
@@ -276,32 +270,15 @@ impl Rebuild {
         }
         let mut operations = Vec::new();
         for Entry { wanted, .. } in &files {
-            let (inode, made) = (
-                self.new_inode(wanted).await?,
-                Target::Created(operations.len() as u16),
-            );
-            operations.extend([
-                Operation::CreateUnlinked { inode },
-                share(wanted.inode, made, 0, wanted.size),
-                self.set_attributes(wanted, made),
-            ]);
+            self.begin_copy(&mut operations, wanted, |inode| Operation::CreateUnlinked {
+                inode,
+            })
+            .await?;
         }
         let (outcome, made) = self.commands.apply_detached(operations).await?;
-        let results = outcome.results.chunks(ENTRY_OPERATIONS);
-        for ((entry, made), results) in files.into_iter().zip(made).zip(results) {
-            let (wanted, to) = (&entry.wanted, Target::Inode(made.inode));
-            let mut shared = processed(results.get(1));
-            while shared < wanted.size {
-                let rest = vec![
-                    share(wanted.inode, to, shared, wanted.size),
-                    self.set_attributes(wanted, to),
-                ];
-                match processed(self.commands.apply(rest).await?.results.first()) {
-                    0 => return Err(CallError::Rejected(FsError::Stale)),
-                    bytes => shared += bytes,
-                }
-            }
-            self.set_xattrs(wanted, made.inode, 0).await?;
+        for (number, (entry, made)) in files.into_iter().zip(made).enumerate() {
+            self.finish_copy(&entry.wanted, &outcome, number * ENTRY_OPERATIONS)
+                .await?;
             entry.inode = Some(made.inode);
             batch.detached.push(made);
         }
@@ -330,8 +307,7 @@ impl Rebuild {
             // A live file that only gets another name may have been written since, so its record stays.
             let built = batch.detached.iter().find(|made| Some(made.inode) == entry.inode);
             operations.extend(built.and_then(|made| self.set_object(&entry.wanted, made.inode)));
-            let index = operations.len();
-            named_at.push(index);
+            named_at.push(operations.len());
             if let Some(inode) = entry.inode.map(Target::Inode) {
                 operations.push(Operation::Link {
                     inode,
@@ -340,29 +316,26 @@ impl Rebuild {
                     existing,
                 });
             } else {
-                let inode = self.new_inode(&entry.wanted).await?;
-                operations.push(Operation::Create {
+                let create = |inode| Operation::Create {
                     parent,
                     name,
                     inode,
                     existing,
-                });
-                operations.push(self.set_attributes(&entry.wanted, Target::Created(index as u16)));
+                };
+                self.begin_copy(&mut operations, &entry.wanted, create).await?;
             }
         }
         operations.extend(last);
-        let outcome = self.commands.apply(operations).await?;
+        let outcome = self.apply(operations).await?;
         batch.detached.drain(..).for_each(Detached::named);
         self.listed
             .count(batch.entries.len() as u64, std::mem::take(&mut batch.bytes));
         let mut last_inode = None;
         for (entry, index) in std::mem::take(&mut batch.entries).into_iter().zip(named_at) {
-            let Some(&OperationResult::Entry { inode, .. }) = outcome.results.get(index) else {
-                return Err(CallError::Rejected(FsError::Io));
-            };
-            last_inode = Some(inode);
+            last_inode = entry.inode;
             if entry.inode.is_none() {
-                self.set_xattrs(&entry.wanted, inode, 0).await?;
+                let inode = self.finish_copy(&entry.wanted, &outcome, index).await?;
+                last_inode = Some(inode);
                 if entry.wanted.kind == FileKind::Directory {
                     batch.below.push(Directory {
                         wanted: entry.wanted,
@@ -373,15 +346,6 @@ impl Rebuild {
             }
         }
         Ok(last_inode)
-    }
-
-    async fn new_inode(&self, wanted: &Attributes) -> Result<NewInode, CallError> {
-        Ok(NewInode {
-            kind: kind_like(&self.commands.access, wanted).await?,
-            mode: 0,
-            uid: wanted.uid,
-            gid: wanted.gid,
-        })
     }
 
     fn set_attributes(&self, wanted: &Attributes, inode: Target) -> Operation {
@@ -409,46 +373,52 @@ impl Rebuild {
         })
     }
 
-    /// Replaces the extended attributes of `to`, which currently has `present_count` of them, with those of `wanted`.
-    async fn set_xattrs(
-        &self,
-        wanted: &Attributes,
-        to: InodeNumber,
-        present_count: u32,
-    ) -> Result<(), CallError> {
-        if wanted.xattr_count + present_count == 0 {
-            return Ok(());
-        }
-        let is_permitted = |name: &XattrName| self.is_privileged || is_unprivileged_xattr(name);
-        let (inode, mode, values) = (
-            Target::Inode(to),
-            XattrMode::Set,
-            self.commands.access.xattrs(wanted.inode).await?,
+    fn may_set(&self, name: &XattrName) -> bool {
+        self.is_privileged || is_unprivileged_xattr(name)
+    }
+
+    /// Replaces the extended attributes of `present` with those of `wanted`.
+    async fn replace_xattrs(&self, wanted: &Attributes, present: &Attributes) -> Result<(), CallError> {
+        let (inode, values) = (
+            Target::Inode(present.inode),
+            xattrs_of(self.access(), wanted).await?,
         );
-        let present = match present_count {
-            0 => Vec::new(),
-            _ => self.commands.access.query(Query::xattr_names(to)).await?,
-        };
-        for name in present {
-            if is_permitted(&name) && values.iter().all(|(stays, _)| *stays != name) {
-                self.commands
-                    .apply(vec![Operation::RemoveXattr { inode, name }])
-                    .await?;
+        if present.xattr_count > 0 {
+            for name in self.access().query(Query::xattr_names(present.inode)).await? {
+                if self.may_set(&name) && values.iter().all(|(stays, _)| *stays != name) {
+                    self.apply(vec![Operation::RemoveXattr { inode, name }]).await?;
+                }
             }
         }
-        // Send one command per attribute: a value can be 64 KiB, and the size of a command is limited.
-        for (name, value) in values {
-            if is_permitted(&name) {
-                self.commands
-                    .apply(vec![Operation::SetXattr {
-                        inode,
-                        name,
-                        value,
-                        mode,
-                    }])
-                    .await?;
-            }
+        self.set_xattrs(wanted, values, present.inode).await
+    }
+}
+
+impl Copier for Rebuild {
+    const ALLOWS_TRUNCATION: bool = false;
+
+    fn access(&self) -> &Access {
+        &self.commands.access
+    }
+
+    async fn apply(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
+        self.commands.apply(operations).await
+    }
+
+    fn new_inode(&self, kind: NewKind, source: &Attributes) -> NewInode {
+        NewInode {
+            kind,
+            mode: 0,
+            uid: source.uid,
+            gid: source.gid,
         }
-        Ok(())
+    }
+
+    fn final_attributes(&self, source: &Attributes, copy: Target) -> Option<Operation> {
+        Some(self.set_attributes(source, copy))
+    }
+
+    fn select_xattrs(&self, _: &Attributes, xattrs: &mut Xattrs) {
+        xattrs.retain(|(name, _)| self.may_set(name));
     }
 }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::catalog::{SnapshotView, no_snapshot, snapshot_name};
+use super::forecast::QuotaForecast;
 use super::pairs::Pair;
 use super::preview::{Preview, RestoreChange};
 use super::rebuild::Rebuild;
@@ -294,10 +295,14 @@ async fn run(
             .map_err(stopped)?;
         excluded = rebuild.spared.check(to, &top)?;
     }
-    let survey = Survey::of(&access, &rebuild.spared, parent, &top)
-        .await
-        .map_err(stopped)?;
-    rebuild.commands.overdraws_quotas = survey.may_overdraw_quotas();
+    let mut survey = Survey::default();
+    if top.other.is_some() {
+        let mut forecast = QuotaForecast::default();
+        survey = Survey::of(&access, &rebuild.spared, parent, to, &top, &mut forecast)
+            .await
+            .map_err(stopped)?;
+        rebuild.commands.overdraws_quotas = forecast.may_overdraw_quotas(&survey);
+    }
     rebuild.linked = survey.kept_links.into();
     if let Some(top) = rebuild.name(parent, top).await.map_err(stopped)? {
         rebuild.tree(top).await.map_err(stopped)?;

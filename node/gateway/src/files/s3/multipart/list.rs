@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_proto::object::Checksum;
 
-use super::upload::{Upload, next_names};
+use super::upload::Upload;
+use crate::files::access::if_exists;
+use crate::files::entries::Entries;
 use crate::files::s3::conditions::quoted_etag;
 use crate::files::s3::request::S3Request;
 use crate::s3::checksums;
@@ -27,14 +29,9 @@ pub(in crate::files::s3) async fn list_parts(request: S3Request) -> Result<Respo
         .permit(&request.service.lists, &request.progress)
         .await?;
     let upload = Upload::find(&request).await?;
-    let (mut numbers, mut cursor) = (BTreeSet::new(), Some(0));
-    while cursor.is_some() {
-        let names = next_names(&request.access, upload.directory.inode, &mut cursor).await?;
-        numbers.extend(
-            names
-                .iter()
-                .filter_map(|name| part_number(&name.to_string()).ok()),
-        );
+    let (mut numbers, mut entries) = (BTreeSet::new(), Entries::of(upload.directory.inode));
+    while let Some(entry) = if_exists(entries.next(&request.access).await)?.flatten() {
+        numbers.extend(part_number(&entry.name.to_string()).ok());
     }
     numbers.retain(|number| u32::from(*number) > marker);
     let page = Vec::from_iter(numbers.iter().copied().take(max));

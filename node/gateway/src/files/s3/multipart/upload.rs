@@ -13,6 +13,7 @@ use quorumfs_proto::object::{Checksum, Object, ObjectChange, ObjectDetail, Objec
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, Query, Timestamp};
 
 use crate::files::access::{Access, if_exists};
+use crate::files::entries::Entries;
 use crate::files::s3::request::{S3Request, no_such_bucket};
 use crate::s3::error::{Code, S3Error};
 
@@ -112,9 +113,10 @@ impl Upload {
         let Some(parent) = if_exists(access.lookup(bucket, &uploads_name()).await)? else {
             return Ok(());
         };
-        let mut cursor = Some(0);
-        while cursor.is_some() {
-            let names = next_names(access, parent.inode, &mut cursor).await?;
+        let mut entries = Entries::of(parent.inode);
+        while !entries.is_finished() {
+            let page = if_exists(entries.next_page(access).await)?.unwrap_or_default();
+            let names = Vec::from_iter(page.into_iter().map(|entry| entry.name));
             // A record may have 16 KiB, so only a few are held at a time.
             for ids in names.chunks(4 * QUERIES_MAX) {
                 let found = read_objects(access, parent.inode, ids.to_vec()).await?;
@@ -190,21 +192,6 @@ pub(super) async fn prune(access: &Access, bucket: InodeNumber) {
         ];
         let _ = access.apply(operations).await;
     }
-}
-
-/// Returns the next names in `directory`. `cursor` begins as `Some(0)`, and is `None` after the last name.
-pub(super) async fn next_names(
-    access: &Access,
-    directory: InodeNumber,
-    cursor: &mut Option<u64>,
-) -> Result<Vec<Name>, S3Error> {
-    let page = if_exists(access.list_directory(directory, cursor.unwrap_or(0)).await)?.unwrap_or_default();
-    *cursor = page
-        .entries
-        .last()
-        .filter(|_| !page.end)
-        .map(|entry| entry.cookie);
-    Ok(page.entries.into_iter().map(|entry| entry.name).collect())
 }
 
 async fn read_objects(

@@ -1,0 +1,119 @@
+//! Reads directories page by page, in cookie order. No other module of the gateway requests pages with attributes.
+//!
+//! Invariant: a reader keeps at most one page in memory. The caller may modify entries that have already been returned.
+
+use std::collections::VecDeque;
+
+use quorumfs_proto::query::{DirectoryEntry, DirectoryPage};
+use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{Attributes, FileKind, InodeNumber};
+
+use super::access::Access;
+use super::error::CallError;
+
+/// The source of pages, so that walks can be tested without a cluster.
+pub(super) trait Directories {
+    /// Returns entries with their attributes, after the cookie `after`.
+    async fn list_directory(&self, inode: InodeNumber, after: u64) -> Result<DirectoryPage, CallError>;
+}
+
+impl Directories for Access {
+    async fn list_directory(&self, inode: InodeNumber, mut after: u64) -> Result<DirectoryPage, CallError> {
+        loop {
+            let mut page = self
+                .call(|filesystem| async move { filesystem.directories().list_directory(inode, after).await })
+                .await?;
+            if inode.snapshot() != Some(SnapshotId::LIST) {
+                return Ok(page);
+            }
+            for entry in std::mem::take(&mut page.entries) {
+                after = entry.cookie;
+                if self.may_enter(entry.inode).await? {
+                    page.entries.push(entry);
+                }
+            }
+            // `Entries` treats an empty page as the end of the listing.
+            if page.end || !page.entries.is_empty() {
+                return Ok(page);
+            }
+        }
+    }
+}
+
+/// A reader of one directory. The default value has no entries.
+#[derive(Default)]
+pub(super) struct Entries {
+    /// The directory and the cookie of the next page; `None` after the last page or an error.
+    next: Option<(InodeNumber, u64)>,
+    page: VecDeque<DirectoryEntry>,
+}
+
+impl Entries {
+    pub(super) fn of(directory: InodeNumber) -> Entries {
+        Entries {
+            next: Some((directory, 0)),
+            page: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.next.is_none() && self.page.is_empty()
+    }
+
+    /// Returns the next entry without consuming it.
+    pub(super) async fn peek(
+        &mut self,
+        source: &impl Directories,
+    ) -> Result<Option<&DirectoryEntry>, CallError> {
+        if self.page.is_empty()
+            && let Some((directory, after)) = self.next.take()
+        {
+            let page = source.list_directory(directory, after).await?;
+            let last = page.entries.last().filter(|_| !page.end);
+            self.next = last.map(|last| (directory, last.cookie));
+            self.page = page.entries.into();
+        }
+        Ok(self.page.front())
+    }
+
+    /// Consumes the entry that [`Entries::peek`] has returned.
+    pub(super) fn pop(&mut self) -> Option<DirectoryEntry> {
+        self.page.pop_front()
+    }
+
+    pub(super) async fn next(
+        &mut self,
+        source: &impl Directories,
+    ) -> Result<Option<DirectoryEntry>, CallError> {
+        self.peek(source).await?;
+        Ok(self.pop())
+    }
+
+    /// Returns as many entries as one request yields; none at the end.
+    pub(super) async fn next_page(
+        &mut self,
+        source: &impl Directories,
+    ) -> Result<Vec<DirectoryEntry>, CallError> {
+        self.peek(source).await?;
+        Ok(std::mem::take(&mut self.page).into())
+    }
+}
+
+/// Calls `visit` with `top` and everything below it, in no particular order.
+pub(super) async fn visit_tree(
+    access: &Access,
+    top: &Attributes,
+    mut visit: impl FnMut(&Attributes),
+) -> Result<(), CallError> {
+    let mut enter = |found: &Attributes| {
+        visit(found);
+        (found.kind == FileKind::Directory).then_some(found.inode)
+    };
+    let mut left = Vec::from_iter(enter(top));
+    while let Some(mut entries) = left.pop().map(Entries::of) {
+        while let Some(entry) = entries.next(access).await? {
+            left.extend(entry.attributes.as_ref().and_then(&mut enter));
+        }
+    }
+    Ok(())
+}
