@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context as _;
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::Gateway;
-use quorumfs_node_gateway::files::s3::AbandonedUploads;
+use quorumfs_node_gateway::s3::AbandonedUploads;
 use quorumfs_runtime::{Step, StepResult};
 
 const INTERVAL: Duration = Duration::from_secs(3600);

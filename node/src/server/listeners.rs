@@ -33,9 +33,9 @@ use quorumfs_node_core::connection_info::{incoming, note_client, only_from_nodes
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::connections::{self, Limits, Tls};
 use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_node_gateway::files::s3::S3Options;
 use quorumfs_node_gateway::files::{ClientHandle, Gateway, RestState};
-use quorumfs_node_gateway::s3::error::S3Error;
+use quorumfs_node_gateway::s3::S3Options;
+use quorumfs_node_gateway::s3::syntax::error::S3Error;
 use quorumfs_runtime::tls::Certificates;
 
 /// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput (measured). A client's stream

@@ -2,10 +2,10 @@
 
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use quorumfs_node_gateway::files::dav::{destination, is_same_name};
-use quorumfs_node_gateway::files::list::listed_directory;
+use quorumfs_node_gateway::dav::{destination, is_same_name};
 use quorumfs_node_gateway::files::names_of;
-use quorumfs_node_gateway::files::share::Share;
+use quorumfs_node_gateway::rest::list::listed_directory;
+use quorumfs_node_gateway::rest::share::Share;
 use quorumfs_proto::Name;
 
 #[path = "../../../node/gateway/src/files/range.rs"]

@@ -3,15 +3,15 @@
 use axum::http::{HeaderMap, Request};
 use bytes::Bytes;
 use quorumfs_node_gateway::files::path::joined;
-use quorumfs_node_gateway::s3::address::{Address, copy_source};
-use quorumfs_node_gateway::s3::checksums::Expected;
-use quorumfs_node_gateway::s3::chunked::Decoder;
-use quorumfs_node_gateway::s3::head::{self, Head};
-use quorumfs_node_gateway::s3::listing::{ListVersion, Listing};
-use quorumfs_node_gateway::s3::object_headers;
-use quorumfs_node_gateway::s3::uri::encode_path;
-use quorumfs_node_gateway::s3::xml::{self, Xml};
-use quorumfs_node_gateway::s3::{multipart, unsupported};
+use quorumfs_node_gateway::s3::syntax::address::{Address, copy_source};
+use quorumfs_node_gateway::s3::syntax::checksums::Expected;
+use quorumfs_node_gateway::s3::syntax::chunked::Decoder;
+use quorumfs_node_gateway::s3::syntax::head::{self, Head};
+use quorumfs_node_gateway::s3::syntax::listing::{ListVersion, Listing};
+use quorumfs_node_gateway::s3::syntax::object_headers;
+use quorumfs_node_gateway::s3::syntax::uri::encode_path;
+use quorumfs_node_gateway::s3::syntax::xml::{self, Xml};
+use quorumfs_node_gateway::s3::syntax::{multipart, unsupported};
 
 /// Treats `input` as the head of a request, as an `aws-chunked` body and as an XML body.
 pub fn check(input: &[u8]) {

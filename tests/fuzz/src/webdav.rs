@@ -1,9 +1,9 @@
 //! WebDAV bodies and headers: whatever is accepted can be sent back as well-formed XML that has the same meaning.
 
-use quorumfs_node_gateway::webdav::bodies::{self, WantedProperties};
-use quorumfs_node_gateway::webdav::conditions::IfHeader;
-use quorumfs_node_gateway::webdav::xml::{XmlName, push_element, stored_element};
-use quorumfs_node_gateway::webdav::{headers, responses};
+use quorumfs_node_gateway::dav::syntax::bodies::{self, WantedProperties};
+use quorumfs_node_gateway::dav::syntax::conditions::IfHeader;
+use quorumfs_node_gateway::dav::syntax::xml::{XmlName, push_element, stored_element};
+use quorumfs_node_gateway::dav::syntax::{headers, responses};
 
 /// Checks one input.
 pub fn check(input: &[u8]) {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorumfs_client::Client;
 use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
-use quorumfs_fs::{Filesystem, Handle, NewFile, Pending};
+use quorumfs_fs::{Filesystem, Handle, NewFile, OpenFlags, Pending};
 use quorumfs_proto::query::TypedQuery;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
@@ -26,24 +26,24 @@ use super::error::{ApiError, CallError};
 
 /// The filesystem as used by one request.
 #[derive(Clone)]
-pub(super) struct Access {
-    pub(super) filesystem: Arc<Filesystem<Client>>,
-    pub(super) timeout: Duration,
-    pub(super) status: StatusSource,
+pub(crate) struct Access {
+    pub(crate) filesystem: Arc<Filesystem<Client>>,
+    pub(crate) timeout: Duration,
+    pub(crate) status: StatusSource,
     /// Whether all nodes support conditional commands.
-    pub(super) has_conditions: bool,
+    pub(crate) has_conditions: bool,
     /// Whether all nodes support [`quorumfs_proto::level::SPACE`].
-    pub(super) has_space_level: bool,
+    pub(crate) has_space_level: bool,
     /// Whether all nodes support [`quorumfs_proto::level::OBJECTS`].
-    pub(super) has_objects: bool,
+    pub(crate) has_objects: bool,
     /// The directory to which the request's token is restricted. Snapshot contents that were outside it are hidden from the request.
-    pub(super) home: Option<Arc<[Name]>>,
+    pub(crate) home: Option<Arc<[Name]>>,
 }
 
 impl Access {
     /// Runs `call` with the request's timeout. A call may have to wait for buffered writes, so the timeout runs only while no chunk
     /// upload makes progress.
-    pub(super) async fn call<T: 'static, Work: Pending<T>>(
+    pub(crate) async fn call<T: 'static, Work: Pending<T>>(
         &self,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
     ) -> Result<T, CallError> {
@@ -52,7 +52,7 @@ impl Access {
     }
 
     /// Like [`Access::call`], but the timeout runs only while `progress` is stalled.
-    pub(super) async fn call_while<T: 'static, Work: Pending<T>>(
+    pub(crate) async fn call_while<T: 'static, Work: Pending<T>>(
         &self,
         progress: &Activity,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
@@ -68,7 +68,7 @@ impl Access {
     }
 
     /// Like [`Access::call`], for a call that changes the filesystem.
-    pub(super) async fn change<T: 'static, Work: Pending<T>>(
+    pub(crate) async fn change<T: 'static, Work: Pending<T>>(
         &self,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
     ) -> Result<T, CallError> {
@@ -83,7 +83,7 @@ impl Access {
     }
 
     /// Applies `operations` atomically, as one command.
-    pub(super) async fn apply(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
+    pub(crate) async fn apply(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
         self.change(|filesystem| async move { filesystem.apply_atomically(operations).await })
             .await
     }
@@ -100,12 +100,12 @@ impl Access {
         }
     }
 
-    pub(super) async fn query<A: Send + 'static>(&self, query: TypedQuery<A>) -> Result<A, CallError> {
+    pub(crate) async fn query<A: Send + 'static>(&self, query: TypedQuery<A>) -> Result<A, CallError> {
         self.call(|filesystem| async move { filesystem.metadata().ask(query).await })
             .await
     }
 
-    pub(super) async fn lookup(&self, parent: InodeNumber, name: &Name) -> Result<Attributes, CallError> {
+    pub(crate) async fn lookup(&self, parent: InodeNumber, name: &Name) -> Result<Attributes, CallError> {
         let name = name.clone();
         let found = self
             .call(|filesystem| async move { filesystem.lookup(parent, name.as_bytes()).await })
@@ -117,13 +117,13 @@ impl Access {
         }
     }
 
-    pub(super) async fn attributes(&self, inode: InodeNumber) -> Result<Attributes, CallError> {
+    pub(crate) async fn attributes(&self, inode: InodeNumber) -> Result<Attributes, CallError> {
         self.call(|filesystem| async move { filesystem.attributes(inode, None).await })
             .await
     }
 
     /// Returns the attributes of the inode at `path` from the root; symbolic links are not followed.
-    pub(super) async fn resolve(&self, path: &[Name]) -> Result<Attributes, CallError> {
+    pub(crate) async fn resolve(&self, path: &[Name]) -> Result<Attributes, CallError> {
         if self.home.is_some() {
             // A real directory may also be named `.snapshots`, so continue until a component actually enters a snapshot.
             for end in (2..=path.len()).filter(|end| path[end - 2].is_of_snapshots()) {
@@ -140,7 +140,7 @@ impl Access {
     }
 
     /// Whether the request may see the version of `directory` in `snapshot`: it must have been inside the token's directory at that time.
-    pub(super) async fn may_see(
+    pub(crate) async fn may_see(
         &self,
         directory: InodeNumber,
         snapshot: SnapshotId,
@@ -167,7 +167,7 @@ impl Access {
     }
 
     /// Whether this request may see `top`, which is an entry of a `.snapshots` directory.
-    pub(super) async fn may_enter(&self, top: InodeNumber) -> Result<bool, CallError> {
+    pub(crate) async fn may_enter(&self, top: InodeNumber) -> Result<bool, CallError> {
         match top.snapshot() {
             Some(snapshot) => self.may_see(top, snapshot).await,
             None => Ok(true),
@@ -181,7 +181,7 @@ impl Access {
     }
 
     /// Creates a file that has no name and counts against no quota until it is linked.
-    pub(super) async fn create_unnamed(&self, new: NewFile) -> Result<OpenFile, CallError> {
+    pub(crate) async fn create_unnamed(&self, new: NewFile) -> Result<OpenFile, CallError> {
         self.change(|filesystem| async move {
             let handle = filesystem.create_unnamed(new).await?;
             Ok(OpenFile::new(filesystem, handle))
@@ -189,19 +189,19 @@ impl Access {
         .await
     }
 
-    pub(super) async fn read_link(&self, inode: InodeNumber) -> Result<SymlinkTarget, CallError> {
+    pub(crate) async fn read_link(&self, inode: InodeNumber) -> Result<SymlinkTarget, CallError> {
         self.call(|filesystem| async move { filesystem.read_link(inode).await })
             .await
     }
 
     /// Returns the extended attributes with their values.
-    pub(super) async fn xattrs(&self, inode: InodeNumber) -> Result<Vec<(XattrName, Bytes)>, CallError> {
+    pub(crate) async fn xattrs(&self, inode: InodeNumber) -> Result<Vec<(XattrName, Bytes)>, CallError> {
         self.call(|filesystem| async move { filesystem.xattrs(inode).await })
             .await
     }
 
     /// Returns the default access control list of `directory`.
-    pub(super) async fn default_acl(&self, directory: &Attributes) -> Result<Option<Acl>, CallError> {
+    pub(crate) async fn default_acl(&self, directory: &Attributes) -> Result<Option<Acl>, CallError> {
         if directory.xattr_count == 0 {
             return Ok(None);
         }
@@ -212,23 +212,23 @@ impl Access {
 }
 
 /// An open file. Dropping it closes the file and discards writes that were not committed.
-pub(super) struct OpenFile {
+pub(crate) struct OpenFile {
     filesystem: Arc<Filesystem<Client>>,
-    pub(super) handle: Handle,
+    pub(crate) handle: Handle,
 }
 
 impl OpenFile {
-    pub(super) fn new(filesystem: Arc<Filesystem<Client>>, handle: Handle) -> OpenFile {
+    pub(crate) fn new(filesystem: Arc<Filesystem<Client>>, handle: Handle) -> OpenFile {
         OpenFile { filesystem, handle }
     }
 
     /// Returns the write-back error, if buffered data was lost.
-    pub(super) fn failure(&self) -> Result<(), FsError> {
+    pub(crate) fn failure(&self) -> Result<(), FsError> {
         self.filesystem.failure(self.handle)
     }
 
     /// Returns the last known attributes.
-    pub(super) fn attributes(&self) -> Result<Attributes, FsError> {
+    pub(crate) fn attributes(&self) -> Result<Attributes, FsError> {
         self.filesystem.known_attributes(self.handle)
     }
 }
@@ -247,7 +247,7 @@ impl Drop for OpenFile {
 }
 
 /// Separates filesystem errors, which the caller handles (the inner result), from unavailability (the outer result).
-pub(super) fn fs_result<T>(result: Result<T, CallError>) -> Result<Result<T, FsError>, ApiError> {
+pub(crate) fn fs_result<T>(result: Result<T, CallError>) -> Result<Result<T, FsError>, ApiError> {
     match result {
         Ok(value) => Ok(Ok(value)),
         Err(CallError::Rejected(error)) => Ok(Err(error)),
@@ -256,7 +256,7 @@ pub(super) fn fs_result<T>(result: Result<T, CallError>) -> Result<Result<T, FsE
 }
 
 /// Converts the errors that mean "no such path" into `None`.
-pub(super) fn if_exists<T>(result: Result<T, CallError>) -> Result<Option<T>, ApiError> {
+pub(crate) fn if_exists<T>(result: Result<T, CallError>) -> Result<Option<T>, ApiError> {
     match fs_result(result)? {
         Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => Ok(None),
         result => Ok(Some(result?)),
@@ -264,7 +264,7 @@ pub(super) fn if_exists<T>(result: Result<T, CallError>) -> Result<Option<T>, Ap
 }
 
 /// Converts the errors that mean "this inode or entry has been removed" into `None`.
-pub(super) fn if_present<T>(result: Result<T, CallError>) -> Result<Option<T>, CallError> {
+pub(crate) fn if_present<T>(result: Result<T, CallError>) -> Result<Option<T>, CallError> {
     match result {
         Err(CallError::Rejected(FsError::NotFound | FsError::Stale)) => Ok(None),
         result => result.map(Some),
@@ -272,10 +272,10 @@ pub(super) fn if_present<T>(result: Result<T, CallError>) -> Result<Option<T>, C
 }
 
 /// The maximum number of attempts when concurrent changes interfere with a request.
-pub(super) const ATTEMPTS_MAX: usize = 20;
+pub(crate) const ATTEMPTS_MAX: usize = 20;
 
 /// Whether `error` may be due to a concurrent change to the namespace, so that a retry could succeed.
-pub(super) fn is_outdated(error: FsError) -> bool {
+pub(crate) fn is_outdated(error: FsError) -> bool {
     use FsError::{Exists, IsDirectory, NotDirectory, NotEmpty, NotFound, Stale};
     matches!(
         error,
@@ -283,6 +283,25 @@ pub(super) fn is_outdated(error: FsError) -> bool {
     )
 }
 
-pub(super) fn changed_each_time() -> ApiError {
+pub(crate) fn changed_each_time() -> ApiError {
     ApiError::unavailable("the path kept changing during the request")
+}
+
+/// Opens a file for reading. Returns `None` if it no longer exists.
+pub(crate) async fn open_inode(
+    access: &Access,
+    inode: InodeNumber,
+) -> Result<Option<(OpenFile, Attributes)>, ApiError> {
+    let opened = access.call(|filesystem| async move {
+        let opened = filesystem.open(inode, OpenFlags::from(libc::O_RDONLY)).await?;
+        Ok(OpenFile::new(filesystem, opened.handle))
+    });
+    match fs_result(opened.await)? {
+        Ok(file) => {
+            let attributes = file.attributes()?;
+            Ok(Some((file, attributes)))
+        }
+        Err(FsError::NotFound | FsError::Stale) => Ok(None),
+        Err(other) => Err(other.into()),
+    }
 }

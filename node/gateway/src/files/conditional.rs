@@ -17,13 +17,13 @@ use super::range::{self, Selected};
 use super::times;
 
 /// Returns the entity tag of a file's data.
-pub(super) fn etag(attributes: &Attributes) -> String {
+pub(crate) fn etag(attributes: &Attributes) -> String {
     format!("\"{:x}-{:x}\"", attributes.inode.0, attributes.content_version)
 }
 
 /// The result of the preconditions of a GET or HEAD.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PreconditionResult {
+pub(crate) enum PreconditionResult {
     /// Serve the file or a part of it.
     Serve(Selected),
     /// Respond with 304.
@@ -33,12 +33,12 @@ pub(super) enum PreconditionResult {
 }
 
 /// Evaluates the preconditions and the range in the order of RFC 9110, section 13.2.2.
-pub(super) fn evaluate(headers: &HeaderMap, attributes: &Attributes) -> PreconditionResult {
+pub(crate) fn evaluate(headers: &HeaderMap, attributes: &Attributes) -> PreconditionResult {
     evaluate_with_tag(headers, attributes, &etag(attributes))
 }
 
 /// Like [`evaluate`], for a protocol with its own entity tags.
-pub(super) fn evaluate_with_tag(
+pub(crate) fn evaluate_with_tag(
     headers: &HeaderMap,
     attributes: &Attributes,
     tag: &str,
@@ -85,14 +85,14 @@ fn range_applies(headers: &HeaderMap, tag: &ETag) -> bool {
 
 /// Whether a change must fail if the file is modified after its preconditions were evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Depends {
+pub(crate) enum Depends {
     OnVersion,
     /// No precondition refers to the file's version.
     OnNothing,
 }
 
 /// Evaluates the preconditions for changing `found`, which is `None` if the path does not exist. Fails with 412 if they are not met.
-pub(super) fn permits_change(headers: &HeaderMap, found: Option<&Attributes>) -> Result<Depends, ApiError> {
+pub(crate) fn permits_change(headers: &HeaderMap, found: Option<&Attributes>) -> Result<Depends, ApiError> {
     let tag = found.map(|found| -> ETag { etag(found).parse().expect("as in `evaluate`") });
     let mut depends = Depends::OnNothing;
     let mut is_met = true;
@@ -122,7 +122,7 @@ pub(super) fn permits_change(headers: &HeaderMap, found: Option<&Attributes>) ->
 }
 
 /// Creates a 412 that describes the current state of the path.
-pub(super) fn precondition_error(found: Option<&Attributes>) -> ApiError {
+pub(crate) fn precondition_error(found: Option<&Attributes>) -> ApiError {
     let message = match found {
         Some(found) => format!("precondition failed: the file's ETag is {}", etag(found)),
         None => "precondition failed: the file does not exist".to_string(),
@@ -137,7 +137,7 @@ pub(super) fn precondition_error(found: Option<&Attributes>) -> ApiError {
 
 /// Whether the request has `If-None-Match: *`, which stores a file only if the path does not exist. A repeated `*`
 /// counts too; the typed header would parse it as two invalid tags.
-pub(super) fn wants_absent(headers: &HeaderMap) -> bool {
+pub(crate) fn wants_absent(headers: &HeaderMap) -> bool {
     headers
         .get_all(IF_NONE_MATCH)
         .iter()

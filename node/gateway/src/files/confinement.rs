@@ -11,14 +11,16 @@ use axum::middleware::Next;
 use axum::response::Response;
 use quorumfs_proto::Name;
 
-use super::dav::PermittedDirectory;
+/// The directory to which a request is restricted. The authorization layer attaches it as a request extension.
+#[derive(Clone, Debug)]
+pub struct PermittedDirectory(pub Vec<Name>);
 
 tokio::task_local! {
     static HOME: Arc<[Name]>;
 }
 
 /// Makes the directory of the request's token known to [`home`] while its handler runs.
-pub(super) async fn note_home(request: Request, next: Next) -> Response {
+pub(crate) async fn note_home(request: Request, next: Next) -> Response {
     match request.extensions().get::<PermittedDirectory>() {
         Some(PermittedDirectory(home)) => HOME.scope(home.as_slice().into(), next.run(request)).await,
         None => next.run(request).await,
@@ -26,7 +28,7 @@ pub(super) async fn note_home(request: Request, next: Next) -> Response {
 }
 
 /// Runs `work` for a token that is restricted to `home`, which is empty for an unrestricted token.
-pub(super) async fn within<T>(home: Vec<Name>, work: impl Future<Output = T>) -> T {
+pub(crate) async fn within<T>(home: Vec<Name>, work: impl Future<Output = T>) -> T {
     if home.is_empty() {
         work.await
     } else {
@@ -35,6 +37,6 @@ pub(super) async fn within<T>(home: Vec<Name>, work: impl Future<Output = T>) ->
 }
 
 /// Returns the directory to which the current request is restricted. Must be called from the handler's task.
-pub(super) fn home() -> Option<Arc<[Name]>> {
+pub(crate) fn home() -> Option<Arc<[Name]>> {
     HOME.try_with(Arc::clone).ok()
 }

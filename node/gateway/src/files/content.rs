@@ -23,14 +23,14 @@ use super::{CACHE_BYTES, DOWNLOADS_MAX};
 const CHUNK: u64 = CHUNK_BYTES_MAX as u64;
 
 /// A range of an open file to stream.
-pub(super) struct Content {
-    pub(super) access: Access,
-    pub(super) file: OpenFile,
+pub(crate) struct Content {
+    pub(crate) access: Access,
+    pub(crate) file: OpenFile,
     /// The content version; equal versions have equal bytes.
-    pub(super) version: u64,
-    pub(super) range: Range<u64>,
+    pub(crate) version: u64,
+    pub(crate) range: Range<u64>,
     /// The permit of the download, held until the stream ends.
-    pub(super) permit: Arc<RequestPermit>,
+    pub(crate) permit: Arc<RequestPermit>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ enum ReadError {
 
 impl Content {
     /// Reads the entire range, which must not exceed one chunk, and releases the permit. Returns `None` if the version no longer exists.
-    pub(super) async fn whole(self) -> Result<Option<Bytes>, CallError> {
+    pub(crate) async fn whole(self) -> Result<Option<Bytes>, CallError> {
         match self.read(self.range.start, self.range.end).await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(ReadError::Changed) => Ok(None),
@@ -52,13 +52,13 @@ impl Content {
     }
 
     /// Streams exactly the range, or ends with an error.
-    pub(super) fn stream(self) -> impl Stream<Item = Result<Bytes, io::Error>> + Send + 'static {
+    pub(crate) fn stream(self) -> impl Stream<Item = Result<Bytes, io::Error>> + Send + 'static {
         let ranges = vec![self.range.clone()];
         self.stream_ranges(ranges)
     }
 
     /// Like [`Content::stream`], but streams `ranges` instead of `self.range`.
-    pub(super) fn stream_ranges(
+    pub(crate) fn stream_ranges(
         mut self,
         ranges: Vec<Range<u64>>,
     ) -> impl Stream<Item = Result<Bytes, io::Error>> + Send + 'static {

@@ -22,13 +22,13 @@ use super::locate::display_names;
 /// The maximum number of concurrent copies. Each issues a long series of commands, which must not starve other clients.
 const COPIES_MAX: usize = 16;
 /// A batch is sent once it contains this many operations.
-pub(super) const OPERATIONS_MAX: usize = 200;
+pub(crate) const OPERATIONS_MAX: usize = 200;
 /// A batch is sent once it clones this many bytes, which takes each node a few milliseconds.
-pub(super) const COMMAND_BYTES_MAX: u64 = 64 << 20;
+pub(crate) const COMMAND_BYTES_MAX: u64 = 64 << 20;
 
 /// The copies in progress.
 #[derive(Debug, Default)]
-pub(super) struct RunningCopies {
+pub(crate) struct RunningCopies {
     running: Mutex<BTreeMap<u64, Arc<Progress>>>,
     began: AtomicU64,
 }
@@ -59,7 +59,7 @@ pub struct StatusCopy {
 
 impl RunningCopies {
     /// Registers a new copy. Fails with 503 if too many are running.
-    pub(super) fn begin(self: &Arc<Self>, from: &[Name], to: &[Name]) -> Result<CopyProgress, ApiError> {
+    pub(crate) fn begin(self: &Arc<Self>, from: &[Name], to: &[Name]) -> Result<CopyProgress, ApiError> {
         let mut running = self.running.lock();
         if running.len() >= COPIES_MAX {
             return Err(ApiError::unavailable(format!(
@@ -83,7 +83,7 @@ impl RunningCopies {
     }
 
     /// Returns the running copies whose source and destination are both inside `directory`.
-    pub(super) fn running(&self, directory: &[Name]) -> Vec<StatusCopy> {
+    pub(crate) fn running(&self, directory: &[Name]) -> Vec<StatusCopy> {
         let running = self.running.lock();
         let status = |progress: &Arc<Progress>| StatusCopy {
             from: display_names(&progress.from),
@@ -101,7 +101,7 @@ impl RunningCopies {
 }
 
 /// Keeps a copy registered until dropped.
-pub(super) struct CopyProgress {
+pub(crate) struct CopyProgress {
     copies: Arc<RunningCopies>,
     number: u64,
     progress: Arc<Progress>,
@@ -109,13 +109,13 @@ pub(super) struct CopyProgress {
 
 impl CopyProgress {
     /// Adds to the progress counters.
-    pub(super) fn count(&self, entries: u64, bytes: u64) {
+    pub(crate) fn count(&self, entries: u64, bytes: u64) {
         self.progress.entries.fetch_add(entries, Ordering::Relaxed);
         self.progress.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Returns the numbers of entries and bytes copied so far.
-    pub(super) fn done(&self) -> [u64; 2] {
+    pub(crate) fn done(&self) -> [u64; 2] {
         [&self.progress.entries, &self.progress.bytes].map(|count| count.load(Ordering::Relaxed))
     }
 }
@@ -128,7 +128,7 @@ impl Drop for CopyProgress {
 
 /// Copies inodes in batches: [`Copier::begin_copy`] adds a copy to a command, and [`Copier::finish_copy`] does what did not fit in it.
 /// An implementation decides what a copy keeps of its source.
-pub(super) trait Copier {
+pub(crate) trait Copier {
     /// Whether a source may become shorter while it is copied. If not, that is an error.
     const ALLOWS_TRUNCATION: bool;
 
@@ -216,9 +216,9 @@ pub(super) trait Copier {
 }
 
 /// Extended attributes with their values.
-pub(super) type Xattrs = Vec<(XattrName, Bytes)>;
+pub(crate) type Xattrs = Vec<(XattrName, Bytes)>;
 
-pub(super) async fn xattrs_of(access: &Access, source: &Attributes) -> Result<Xattrs, CallError> {
+pub(crate) async fn xattrs_of(access: &Access, source: &Attributes) -> Result<Xattrs, CallError> {
     match source.xattr_count {
         0 => Ok(Vec::new()),
         _ => access.xattrs(source.inode).await,
@@ -226,7 +226,7 @@ pub(super) async fn xattrs_of(access: &Access, source: &Attributes) -> Result<Xa
 }
 
 /// Whether an ordinary user may set this extended attribute: a `user.` attribute or an ACL.
-pub(super) fn is_unprivileged_xattr(name: &XattrName) -> bool {
+pub(crate) fn is_unprivileged_xattr(name: &XattrName) -> bool {
     name.as_bytes().starts_with(b"user.") || name.as_bytes().starts_with(b"system.")
 }
 
@@ -244,7 +244,7 @@ async fn kind_like(access: &Access, source: &Attributes) -> Result<NewKind, Call
 }
 
 /// Clones `range` of `from` into `to` at `to_offset`, using as many commands as necessary.
-pub(super) async fn share_range(
+pub(crate) async fn share_range(
     access: &Access,
     from: InodeNumber,
     range: Range<u64>,
@@ -267,7 +267,7 @@ pub(super) async fn share_range(
 }
 
 /// Returns the number of bytes that a [`share`] operation cloned.
-pub(super) fn processed(result: Option<&OperationResult>) -> u64 {
+pub(crate) fn processed(result: Option<&OperationResult>) -> u64 {
     match result {
         Some(OperationResult::Processed { bytes }) => *bytes,
         _ => 0,

@@ -12,7 +12,7 @@ use super::access::Access;
 use super::error::CallError;
 
 /// The source of pages, so that walks can be tested without a cluster.
-pub(super) trait Directories {
+pub(crate) trait Directories {
     /// Returns entries with their attributes, after the cookie `after`.
     async fn list_directory(&self, inode: InodeNumber, after: u64) -> Result<DirectoryPage, CallError>;
 }
@@ -42,26 +42,26 @@ impl Directories for Access {
 
 /// A reader of one directory. The default value has no entries.
 #[derive(Default)]
-pub(super) struct Entries {
+pub(crate) struct Entries {
     /// The directory and the cookie of the next page; `None` after the last page or an error.
     next: Option<(InodeNumber, u64)>,
     page: VecDeque<DirectoryEntry>,
 }
 
 impl Entries {
-    pub(super) fn of(directory: InodeNumber) -> Entries {
+    pub(crate) fn of(directory: InodeNumber) -> Entries {
         Entries {
             next: Some((directory, 0)),
             page: VecDeque::new(),
         }
     }
 
-    pub(super) fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.next.is_none() && self.page.is_empty()
     }
 
     /// Returns the next entry without consuming it.
-    pub(super) async fn peek(
+    pub(crate) async fn peek(
         &mut self,
         source: &impl Directories,
     ) -> Result<Option<&DirectoryEntry>, CallError> {
@@ -77,11 +77,11 @@ impl Entries {
     }
 
     /// Consumes the entry that [`Entries::peek`] has returned.
-    pub(super) fn pop(&mut self) -> Option<DirectoryEntry> {
+    pub(crate) fn pop(&mut self) -> Option<DirectoryEntry> {
         self.page.pop_front()
     }
 
-    pub(super) async fn next(
+    pub(crate) async fn next(
         &mut self,
         source: &impl Directories,
     ) -> Result<Option<DirectoryEntry>, CallError> {
@@ -90,7 +90,7 @@ impl Entries {
     }
 
     /// Returns as many entries as one request yields; none at the end.
-    pub(super) async fn next_page(
+    pub(crate) async fn next_page(
         &mut self,
         source: &impl Directories,
     ) -> Result<Vec<DirectoryEntry>, CallError> {
@@ -100,7 +100,7 @@ impl Entries {
 }
 
 /// Calls `visit` with `top` and everything below it, in no particular order.
-pub(super) async fn visit_tree(
+pub(crate) async fn visit_tree(
     access: &Access,
     top: &Attributes,
     mut visit: impl FnMut(&Attributes),

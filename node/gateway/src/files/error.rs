@@ -16,7 +16,7 @@ use crate::connections::BodyTimeout;
 const RETRY_AFTER_S: u64 = 2;
 
 /// An error that is sent as an HTTP response.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
     /// The status of the response.
@@ -24,8 +24,8 @@ pub struct ApiError {
     /// A stable, machine-readable error code.
     pub code: &'static str,
     message: String,
-    pub(super) hint: Option<String>,
-    pub(super) headers: Vec<(HeaderName, HeaderValue)>,
+    pub(crate) hint: Option<String>,
+    pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl ApiError {
@@ -128,7 +128,7 @@ impl IntoResponse for ApiError {
 }
 
 /// Adds `advice` as the hint of a response that reports full disks and has none.
-pub(super) fn with_space_advice(mut response: Response, advice: impl FnOnce() -> Option<String>) -> Response {
+pub(crate) fn with_space_advice(mut response: Response, advice: impl FnOnce() -> Option<String>) -> Response {
     if let Some(mut body) = response.extensions_mut().remove::<ErrorBody>() {
         body.hint = advice().or_else(|| Some("`quorumfs status` shows what uses the space".to_string()));
         response.headers_mut().remove(CONTENT_LENGTH);

@@ -14,39 +14,39 @@ use super::error::ApiError;
 
 /// The conditions of one request.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Guard {
+pub(crate) struct Guard {
     headers: HeaderMap,
     /// The lock tokens that the client submitted.
-    pub(super) tokens: Vec<LockToken>,
+    pub(crate) tokens: Vec<LockToken>,
     /// Whether the WebDAV `If` header also has a condition on the file's ETag.
-    pub(super) is_about_version: bool,
+    pub(crate) is_about_version: bool,
 }
 
 /// Whether a condition requires the file's data to be unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Version {
+pub(crate) enum Version {
     Same,
     Any,
 }
 
 /// A name in a directory.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// The path components from the root; never empty.
-    pub(super) path: Vec<Name>,
+    pub(crate) path: Vec<Name>,
     /// The directory that contains the entry, or will contain it.
-    pub(super) parent: InodeNumber,
+    pub(crate) parent: InodeNumber,
     /// The inode that the name refers to, if it exists.
-    pub(super) found: Option<Attributes>,
+    pub(crate) found: Option<Attributes>,
 }
 
 impl Entry {
-    pub(super) fn name(&self) -> Name {
+    pub(crate) fn name(&self) -> Name {
         self.path.last().expect("an entry has a name").clone()
     }
 
     /// Returns the condition that the name still refers to the same inode, or is still absent.
-    pub(super) fn unchanged(&self, version: Version) -> Operation {
+    pub(crate) fn unchanged(&self, version: Version) -> Operation {
         Operation::Require(Condition::Entry {
             parent: Target::Inode(self.parent),
             name: self.name(),
@@ -60,7 +60,7 @@ impl Entry {
 
 impl Guard {
     /// Returns the conditions in `headers`.
-    pub(super) fn of(headers: &HeaderMap) -> Guard {
+    pub(crate) fn of(headers: &HeaderMap) -> Guard {
         Guard {
             headers: headers.clone(),
             ..Guard::default()
@@ -68,7 +68,7 @@ impl Guard {
     }
 
     /// Returns a guard with only the lock tokens, for a path other than the request's target.
-    pub(super) fn of_locks(&self) -> Guard {
+    pub(crate) fn of_locks(&self) -> Guard {
         Guard {
             tokens: self.tokens.clone(),
             ..Guard::default()
@@ -79,7 +79,7 @@ impl Guard {
     ///
     /// # Errors
     /// 412 if a precondition is not met; 501 if there are preconditions and some nodes are too old to support them.
-    pub(super) fn requirements(
+    pub(crate) fn requirements(
         &self,
         access: &Access,
         entry: &Entry,
@@ -99,7 +99,7 @@ impl Guard {
     }
 
     /// Like [`Guard::requirements`], for a request that only reads `entry` and is therefore not affected by locks.
-    pub(super) fn preconditions(&self, access: &Access, entry: &Entry) -> Result<Vec<Operation>, ApiError> {
+    pub(crate) fn preconditions(&self, access: &Access, entry: &Entry) -> Result<Vec<Operation>, ApiError> {
         let depends = conditional::permits_change(&self.headers, entry.found.as_ref())?;
         if depends == Depends::OnNothing && !self.is_about_version {
             Ok(Vec::new())
@@ -112,7 +112,7 @@ impl Guard {
 }
 
 /// Creates the 501 for a feature that some nodes are too old to support.
-pub(super) fn needs_newer_nodes(what: &str) -> ApiError {
+pub(crate) fn needs_newer_nodes(what: &str) -> ApiError {
     let message = format!("some nodes run an older version that does not support {what}");
     ApiError::new(StatusCode::NOT_IMPLEMENTED, "not_supported", message)
         .hint("finish the upgrade; `quorumfs status` shows the version of each node")

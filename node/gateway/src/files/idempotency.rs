@@ -12,23 +12,23 @@ use parking_lot::Mutex;
 use super::error::ApiError;
 
 /// The maximum key length. A UUID takes 36 bytes, and a hexadecimal SHA-256 takes 64.
-pub(super) const KEY_BYTES_MAX: usize = 255;
+pub(crate) const KEY_BYTES_MAX: usize = 255;
 
 /// The maximum number of cached responses, which take a few MiB with typical paths. The oldest is evicted first.
 const REPLIES_MAX: usize = 10_000;
 
 /// The path and size of an upload, which must match when its key is used again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Subject {
+pub(crate) struct Subject {
     /// The path, decoded.
-    pub(super) path: Vec<u8>,
+    pub(crate) path: Vec<u8>,
     /// The value of `Content-Length`; `None` for a body of unknown length.
-    pub(super) size_bytes: Option<u64>,
+    pub(crate) size_bytes: Option<u64>,
 }
 
 /// The cached responses of a node.
 #[derive(Debug)]
-pub(super) struct IdempotencyCache<Reply>(Mutex<State<Reply>>);
+pub(crate) struct IdempotencyCache<Reply>(Mutex<State<Reply>>);
 
 #[derive(Debug)]
 struct State<Reply> {
@@ -39,7 +39,7 @@ struct State<Reply> {
 }
 
 /// The state of a key.
-pub(super) enum Lookup<Reply> {
+pub(crate) enum Lookup<Reply> {
     /// The key is new: the caller performs the upload and reports its result.
     New(PendingUpload<Reply>),
     /// The response to the first upload.
@@ -47,7 +47,7 @@ pub(super) enum Lookup<Reply> {
 }
 
 impl<Reply: Clone> IdempotencyCache<Reply> {
-    pub(super) fn new() -> IdempotencyCache<Reply> {
+    pub(crate) fn new() -> IdempotencyCache<Reply> {
         IdempotencyCache::with_capacity(REPLIES_MAX)
     }
 
@@ -63,7 +63,7 @@ impl<Reply: Clone> IdempotencyCache<Reply> {
     ///
     /// # Errors
     /// 422 if the key belongs to another path or size, 409 if the first upload is in progress.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         self: &Arc<IdempotencyCache<Reply>>,
         key: &str,
         subject: Subject,
@@ -95,14 +95,14 @@ impl<Reply: Clone> IdempotencyCache<Reply> {
 
 /// The first upload of a key. Dropping it without a response, because the upload failed, frees the key.
 #[derive(Debug)]
-pub(super) struct PendingUpload<Reply> {
+pub(crate) struct PendingUpload<Reply> {
     memory: Arc<IdempotencyCache<Reply>>,
     key: String,
 }
 
 impl<Reply> PendingUpload<Reply> {
     /// Stores the response of a successful upload.
-    pub(super) fn complete(self, response: Reply) {
+    pub(crate) fn complete(self, response: Reply) {
         let mut memory = self.memory.0.lock();
         if let Some((_, slot)) = memory.known.get_mut(&self.key) {
             *slot = Some(response);

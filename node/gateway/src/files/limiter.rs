@@ -17,7 +17,7 @@ use crate::connections::ClientProgress;
 
 /// The permits for one kind of request.
 #[derive(Debug)]
-pub(super) struct RequestLimiter {
+pub(crate) struct RequestLimiter {
     /// Plural name of the requests, for messages.
     what: &'static str,
     requests_max: usize,
@@ -35,14 +35,14 @@ struct InUse {
 
 /// The permit of a request, released when it is dropped.
 #[derive(Debug)]
-pub(super) struct RequestPermit {
+pub(crate) struct RequestPermit {
     limiter: Arc<RequestLimiter>,
     number: u64,
 }
 
 impl RequestLimiter {
     /// Creates `requests_max` permits for requests named `what`.
-    pub(super) fn new(what: &'static str, requests_max: usize) -> Arc<RequestLimiter> {
+    pub(crate) fn new(what: &'static str, requests_max: usize) -> Arc<RequestLimiter> {
         Arc::new(RequestLimiter {
             what,
             requests_max,
@@ -56,7 +56,7 @@ impl RequestLimiter {
     ///
     /// # Errors
     /// 503 if no permit becomes available within `timeout`.
-    pub(super) async fn acquire(
+    pub(crate) async fn acquire(
         self: &Arc<RequestLimiter>,
         progress: &Arc<ClientProgress>,
         timeout: Duration,
@@ -113,7 +113,7 @@ impl RequestLimiter {
 
 impl RequestPermit {
     /// Returns the number of permits in use.
-    pub(super) fn in_use(&self) -> usize {
+    pub(crate) fn in_use(&self) -> usize {
         self.limiter.in_use.lock().permits.len()
     }
 }

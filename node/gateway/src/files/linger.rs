@@ -18,7 +18,7 @@ use http_body_util::BodyExt as _;
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
 /// Wraps `body`, so that dropping it discards the rest in the background.
-pub(super) fn lingering(body: Body, expects_continue: bool) -> Body {
+pub(crate) fn lingering(body: Body, expects_continue: bool) -> Body {
     let is_arriving = !expects_continue;
     Body::new(Lingering { body, is_arriving })
 }

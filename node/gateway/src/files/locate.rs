@@ -11,7 +11,7 @@ use super::path::{FilePath, display, joined};
 
 /// The result of resolving the path of a directory.
 #[derive(Debug)]
-pub(super) enum Directory {
+pub(crate) enum Directory {
     Found(Attributes),
     /// Only the first `existing` components exist; they lead to the directory `nearest`.
     Missing {
@@ -26,7 +26,7 @@ pub(super) enum Directory {
 }
 
 /// Resolves the directory `names`.
-pub(super) async fn locate_directory(access: &Access, names: &[Name]) -> Result<Directory, ApiError> {
+pub(crate) async fn locate_directory(access: &Access, names: &[Name]) -> Result<Directory, ApiError> {
     if let Some(found) = if_exists(access.resolve(names).await)?
         && found.kind == FileKind::Directory
     {
@@ -46,7 +46,7 @@ pub(super) async fn locate_directory(access: &Access, names: &[Name]) -> Result<
 
 /// Returns the attributes of the inode at `path`. Fails with 409 if a parent component is a symbolic link, or with a 404 that names
 /// the first component that is missing or is not a directory.
-pub(super) async fn find_entry(access: &Access, path: &FilePath) -> Result<Attributes, ApiError> {
+pub(crate) async fn find_entry(access: &Access, path: &FilePath) -> Result<Attributes, ApiError> {
     if let Some(found) = if_exists(access.resolve(path.names()).await)? {
         return Ok(found);
     }
@@ -72,7 +72,7 @@ pub(super) async fn find_entry(access: &Access, path: &FilePath) -> Result<Attri
 }
 
 /// Creates a 409: the path `names` is a symbolic link.
-pub(super) async fn is_symlink(access: &Access, names: &[Name], link: &Attributes) -> ApiError {
+pub(crate) async fn is_symlink(access: &Access, names: &[Name], link: &Attributes) -> ApiError {
     let target = match access.read_link(link.inode).await {
         Ok(target) => format!(" to '{}'", display(target.as_bytes())),
         Err(_) => String::new(),
@@ -85,20 +85,20 @@ pub(super) async fn is_symlink(access: &Access, names: &[Name], link: &Attribute
 }
 
 /// Creates a 409: the directory `names` does not exist, and the request does not create it.
-pub(super) fn no_directory(names: &[Name]) -> ApiError {
+pub(crate) fn no_directory(names: &[Name]) -> ApiError {
     let message = format!("the directory '{}' does not exist", display_names(names));
     ApiError::conflict("no_directory", message).hint("create it first")
 }
 
 /// Creates a 409: the path `names` is a directory, but a file is required.
-pub(super) fn is_directory(names: &[Name]) -> ApiError {
+pub(crate) fn is_directory(names: &[Name]) -> ApiError {
     let path = joined(names);
     ApiError::conflict("is_a_directory", format!("'{}' is a directory", display(&path)))
         .hint("specify a file inside it")
 }
 
 /// Returns a 409 unless `found` is a regular file.
-pub(super) async fn reject_unless_file(
+pub(crate) async fn reject_unless_file(
     access: &Access,
     names: &[Name],
     found: &Attributes,
@@ -119,7 +119,7 @@ pub(super) async fn reject_unless_file(
 }
 
 /// Returns the name of a kind in listings and messages.
-pub(super) fn kind_name(kind: FileKind) -> &'static str {
+pub(crate) fn kind_name(kind: FileKind) -> &'static str {
     match kind {
         FileKind::File => "file",
         FileKind::Directory => "directory",
@@ -131,6 +131,6 @@ pub(super) fn kind_name(kind: FileKind) -> &'static str {
     }
 }
 
-pub(super) fn display_names(names: &[Name]) -> String {
+pub(crate) fn display_names(names: &[Name]) -> String {
     display(&joined(names))
 }

@@ -21,7 +21,7 @@ const HEADER_BYTES_MAX: usize = 2048;
 
 /// The omissions of one snapshot, or the exclusions of the live filesystem.
 #[derive(Default, PartialEq, Eq)]
-pub(super) struct Omitted {
+pub(crate) struct Omitted {
     excluded: BTreeMap<InodeNumber, ExcludedDirectory>,
     /// The ancestors of all excluded directories.
     above: BTreeSet<InodeNumber>,
@@ -29,7 +29,7 @@ pub(super) struct Omitted {
 }
 
 impl Omitted {
-    pub(super) async fn of(access: &Access, snapshot: Option<SnapshotId>) -> Result<Omitted, CallError> {
+    pub(crate) async fn of(access: &Access, snapshot: Option<SnapshotId>) -> Result<Omitted, CallError> {
         let mut omitted = Omitted::default();
         if !access.has_space_level {
             return Ok(omitted);
@@ -46,24 +46,24 @@ impl Omitted {
     }
 
     /// Returns the omissions that affect a copy of `source`: none if it is live.
-    pub(super) async fn in_source(access: &Access, source: InodeNumber) -> Result<Omitted, CallError> {
+    pub(crate) async fn in_source(access: &Access, source: InodeNumber) -> Result<Omitted, CallError> {
         match source.snapshot() {
             None | Some(SnapshotId::LIST) => Ok(Omitted::default()),
             snapshot => Omitted::of(access, snapshot).await,
         }
     }
 
-    pub(super) fn is_excluded(&self, directory: InodeNumber) -> bool {
+    pub(crate) fn is_excluded(&self, directory: InodeNumber) -> bool {
         self.excluded.contains_key(&directory.in_present())
     }
 
     /// Whether `directory` or a directory below it is excluded.
-    pub(super) fn has_excluded(&self, directory: InodeNumber) -> bool {
+    pub(crate) fn has_excluded(&self, directory: InodeNumber) -> bool {
         self.is_excluded(directory) || self.above.contains(&directory.in_present())
     }
 
     /// Whether `path` is an excluded directory or is below one.
-    pub(super) fn covers(&self, path: &[Name]) -> bool {
+    pub(crate) fn covers(&self, path: &[Name]) -> bool {
         self.excluded.values().any(|directory| {
             let mut names = path.iter().map(Name::as_bytes);
             directory
@@ -73,12 +73,12 @@ impl Omitted {
         })
     }
 
-    pub(super) fn purged_in(&self, directory: InodeNumber) -> impl Iterator<Item = &Name> {
+    pub(crate) fn purged_in(&self, directory: InodeNumber) -> impl Iterator<Item = &Name> {
         self.purged.get(&directory.in_present()).into_iter().flatten()
     }
 
     /// Fails if `replaced`, at `path`, has an entry that a copy of `source` lacks because it was purged.
-    pub(super) async fn protect_purged(
+    pub(crate) async fn protect_purged(
         &self,
         access: &Access,
         source: InodeNumber,
@@ -127,7 +127,7 @@ impl Omitted {
     }
 
     /// Returns the paths of the excluded directories below `top`, relative to it.
-    pub(super) fn excluded_below(&self, top: InodeNumber) -> impl Iterator<Item = Vec<u8>> {
+    pub(crate) fn excluded_below(&self, top: InodeNumber) -> impl Iterator<Item = Vec<u8>> {
         self.excluded.values().filter_map(move |directory| {
             let depth = 1 + directory
                 .ancestors
@@ -139,7 +139,7 @@ impl Omitted {
     }
 
     /// Returns the header that tells the client which directories are empty in a copy of `top`.
-    pub(super) fn headers(&self, top: InodeNumber) -> HeaderMap {
+    pub(crate) fn headers(&self, top: InodeNumber) -> HeaderMap {
         let own = self.is_excluded(top).then(|| b".".to_vec());
         let mut text = String::new();
         for path in own.into_iter().chain(self.excluded_below(top)) {
@@ -158,7 +158,7 @@ impl Omitted {
 }
 
 /// Returns the error for replacing `path` from a snapshot, if that would destroy data that no snapshot has.
-pub(super) fn would_lose_excluded(path: &[Name]) -> ApiError {
+pub(crate) fn would_lose_excluded(path: &[Name]) -> ApiError {
     let path = display_names(path);
     let message = format!("replacing '/{path}' would destroy data that is excluded from snapshots");
     ApiError::conflict("excluded", message)

@@ -26,7 +26,7 @@ pub async fn reject_cross_site(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-pub(super) fn is_cross_site(method: &Method, headers: &HeaderMap) -> bool {
+pub(crate) fn is_cross_site(method: &Method, headers: &HeaderMap) -> bool {
     if matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) {
         return false;
     }

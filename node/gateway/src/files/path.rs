@@ -11,10 +11,10 @@ use quorumfs_proto::{FsError, Name};
 use super::error::ApiError;
 
 /// The maximum length of a decoded path (Linux's PATH_MAX).
-pub(super) const PATH_BYTES_MAX: usize = 4096;
+pub(crate) const PATH_BYTES_MAX: usize = 4096;
 
 /// Bytes that are percent-encoded in a component: all but the unreserved characters of RFC 3986, section 2.3.
-const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC
+pub(crate) const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -61,13 +61,13 @@ impl From<PathError> for ApiError {
 
 /// The path of a file, with at least one name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct FilePath {
+pub(crate) struct FilePath {
     names: Vec<Name>,
 }
 
 impl FilePath {
     /// Parses the part of a URL after `/upload/` or `/download/`.
-    pub(super) fn from_url(encoded: &str) -> Result<FilePath, PathError> {
+    pub(crate) fn from_url(encoded: &str) -> Result<FilePath, PathError> {
         if encoded.is_empty() {
             return Err(PathError::Empty);
         }
@@ -86,27 +86,27 @@ impl FilePath {
     }
 
     /// Creates a path from its components. Returns `None` if there are none.
-    pub(super) fn from_names(names: Vec<Name>) -> Option<FilePath> {
+    pub(crate) fn from_names(names: Vec<Name>) -> Option<FilePath> {
         (!names.is_empty()).then_some(FilePath { names })
     }
 
     /// Returns all names, starting at the root.
-    pub(super) fn names(&self) -> &[Name] {
+    pub(crate) fn names(&self) -> &[Name] {
         &self.names
     }
 
     /// Splits the path into the components of its parent directory and its final component.
-    pub(super) fn split(&self) -> (&[Name], &Name) {
+    pub(crate) fn split(&self) -> (&[Name], &Name) {
         let (last, parents) = self.names.split_last().expect("a path has one name at least");
         (parents, last)
     }
 
-    pub(super) fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         joined(&self.names)
     }
 
     /// Returns the path for a URL.
-    pub(super) fn encoded(&self) -> String {
+    pub(crate) fn encoded(&self) -> String {
         encode_path(&self.to_bytes())
     }
 }
@@ -118,7 +118,7 @@ pub fn joined(names: &[Name]) -> Vec<u8> {
 }
 
 /// Percent-encodes a path, except its separators.
-pub(super) fn encode_path(path: &[u8]) -> String {
+pub fn encode_path(path: &[u8]) -> String {
     percent_encode(path, PATH).to_string()
 }
 
@@ -133,7 +133,7 @@ pub struct ListPrefix {
     /// The complete components.
     pub directory: Vec<Name>,
     /// The beginning of the next component; may be empty.
-    pub(super) partial: Bytes,
+    pub(crate) partial: Bytes,
 }
 
 impl ListPrefix {
@@ -173,7 +173,7 @@ fn percent_decoded(text: &str) -> Result<Vec<u8>, PathError> {
 }
 
 /// Decodes the value of a parameter in a query. HTML forms encode a space as '+'.
-pub(super) fn query_value(text: &str) -> Result<Vec<u8>, PathError> {
+pub(crate) fn query_value(text: &str) -> Result<Vec<u8>, PathError> {
     percent_decoded(&text.replace('+', "%20"))
 }
 

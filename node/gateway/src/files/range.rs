@@ -7,7 +7,7 @@
 //! also rejects leading zeros, and both reject positions beyond 64 bits; RFC 9110 allows all of these.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Selected {
+pub(crate) enum Selected {
     /// The entire file: 200.
     Whole,
     /// The bytes from `start` to `end` (exclusive), never empty: 206.
@@ -17,7 +17,7 @@ pub(super) enum Selected {
 }
 
 /// Selects the bytes of a file of `size_bytes` that `header` requests.
-pub(super) fn select(header: &str, size_bytes: u64) -> Selected {
+pub(crate) fn select(header: &str, size_bytes: u64) -> Selected {
     let Some((unit, ranges)) = header.split_once('=') else {
         return Selected::Whole;
     };

@@ -36,10 +36,10 @@ use crate::connections::ClientProgress;
 /// Age after which the target of an upload is resolved again, because it may have changed.
 const TARGET_AGE_MAX: Duration = Duration::from_millis(100);
 
-pub(super) const FILE_MODE: u16 = 0o666;
-pub(super) const DIRECTORY_MODE: u16 = 0o777;
+pub(crate) const FILE_MODE: u16 = 0o666;
+pub(crate) const DIRECTORY_MODE: u16 = 0o777;
 /// The umask for these modes. It does not apply if the directory has a default ACL.
-pub(super) const UMASK: u16 = 0o022;
+pub(crate) const UMASK: u16 = 0o022;
 /// Mode bits that are kept from a replaced file: only the permissions. Setuid and setgid must not apply to new data.
 const KEPT_MODE_BITS: u16 = 0o777;
 
@@ -49,7 +49,7 @@ const KEPT_ATTRIBUTES_BYTES_MAX: usize = 512 << 10;
 
 /// Whether an upload may replace a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Replace {
+pub(crate) enum Replace {
     /// An existing file is replaced.
     Allowed,
     /// 412 if the path exists (`If-None-Match: *`).
@@ -58,7 +58,7 @@ pub(super) enum Replace {
 
 /// How an upload handles missing parent directories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Parents {
+pub(crate) enum Parents {
     /// Create them.
     Created,
     /// Fail with 409, as WebDAV requires.
@@ -66,31 +66,31 @@ pub(super) enum Parents {
 }
 
 /// An upload that was accepted.
-pub(super) struct Upload {
-    pub(super) access: Access,
-    pub(super) service: Arc<Service>,
-    pub(super) progress: Arc<ClientProgress>,
-    pub(super) path: FilePath,
-    pub(super) replace: Replace,
-    pub(super) parents: Parents,
-    pub(super) guard: Guard,
+pub(crate) struct Upload {
+    pub(crate) access: Access,
+    pub(crate) service: Arc<Service>,
+    pub(crate) progress: Arc<ClientProgress>,
+    pub(crate) path: FilePath,
+    pub(crate) replace: Replace,
+    pub(crate) parents: Parents,
+    pub(crate) guard: Guard,
     /// The modification time that the client supplied, if any.
-    pub(super) mtime: Option<Timestamp>,
-    pub(super) announced_bytes: Option<u64>,
+    pub(crate) mtime: Option<Timestamp>,
+    pub(crate) announced_bytes: Option<u64>,
 }
 
 /// A stored file.
 #[derive(Clone, Debug)]
-pub(super) struct Stored {
-    pub(super) attributes: Attributes,
+pub(crate) struct Stored {
+    pub(crate) attributes: Attributes,
     /// SHA-256 of the file's data; only for files of at most one chunk, where it is known anyway.
-    pub(super) sha256: Option<Sha256>,
+    pub(crate) sha256: Option<Sha256>,
     /// Whether the upload created the path rather than replacing a file.
-    pub(super) is_new: bool,
+    pub(crate) is_new: bool,
 }
 
 /// The target of an upload: where the name is created, and the attributes of the file.
-pub(super) struct Target {
+pub(crate) struct Target {
     /// The deepest existing directory.
     directory: InodeNumber,
     /// Directories to create below it.
@@ -102,9 +102,9 @@ pub(super) struct Target {
     /// The default access control list of the directory, if the file is new.
     default_acl: Option<Acl>,
     /// The conditions to include in the command.
-    pub(super) required: Vec<Operation>,
+    pub(crate) required: Vec<Operation>,
     /// The record of an S3 object.
-    pub(super) object: Option<ObjectChange>,
+    pub(crate) object: Option<ObjectChange>,
     is_new: bool,
     replaced_bytes: u64,
     resolved: Instant,
@@ -112,13 +112,13 @@ pub(super) struct Target {
 
 impl Target {
     /// Whether `staged` arrived so quickly that the path need not be resolved again.
-    pub(super) fn is_recent_for(&self, staged: &Staged) -> bool {
+    pub(crate) fn is_recent_for(&self, staged: &Staged) -> bool {
         matches!(staged.data, Data::Buffered(_)) && self.resolved.elapsed() <= TARGET_AGE_MAX
     }
 }
 
 /// The data of a file that has no name yet. It is discarded when this is dropped, unless it was linked.
-pub(super) struct Staged {
+pub(crate) struct Staged {
     data: Data,
     _permit: Option<RequestPermit>,
 }
@@ -139,7 +139,7 @@ impl From<OpenFile> for Staged {
 }
 
 /// Sees the chunks of an upload in order, each before it is written.
-pub(super) trait Inspect: Send {
+pub(crate) trait Inspect: Send {
     fn inspect(&mut self, chunk: &Bytes) -> impl Future<Output = Result<(), ApiError>> + Send;
 }
 
@@ -151,7 +151,7 @@ impl Inspect for () {
 
 impl Upload {
     /// Stores `body` and returns the file.
-    pub(super) async fn run(self, body: Body) -> Result<Stored, ApiError> {
+    pub(crate) async fn run(self, body: Body) -> Result<Stored, ApiError> {
         // Resolve before reading the body, so that a client waiting for "100 Continue" does not send it in vain.
         let mut target = self.resolve_target().await?;
         let staged = self.receive(&target, body, &mut ()).await?;
@@ -171,7 +171,7 @@ impl Upload {
     }
 
     /// Reads `body` to its end.
-    pub(super) async fn receive(
+    pub(crate) async fn receive(
         &self,
         target: &Target,
         body: Body,
@@ -218,7 +218,7 @@ impl Upload {
     /// because it includes deleted files that the leader frees on demand.
     ///
     /// REST does not call this, because its clients would get a broken pipe instead of the error.
-    pub(super) async fn check_announced_size(&self, target: &Target) -> Result<(), ApiError> {
+    pub(crate) async fn check_announced_size(&self, target: &Target) -> Result<(), ApiError> {
         let bytes = self.announced_bytes.unwrap_or(0);
         // Usage that does not grow is allowed even above the limit.
         if bytes <= target.replaced_bytes.max(CHUNK_BYTES_MAX.into()) {
@@ -269,7 +269,7 @@ impl Upload {
     }
 
     /// Creates a file for a copy, which shares its data and therefore needs no quota until it is linked.
-    pub(super) async fn create_unnamed(&self, target: &Target) -> Result<OpenFile, ApiError> {
+    pub(crate) async fn create_unnamed(&self, target: &Target) -> Result<OpenFile, ApiError> {
         Ok(self.access.create_unnamed(target.new_file).await?)
     }
 
@@ -307,7 +307,7 @@ impl Upload {
     }
 
     /// Returns the target for a resolved path. `directory` is its deepest existing directory, which has `default_acl`.
-    pub(super) async fn target(
+    pub(crate) async fn target(
         &self,
         directory: &Attributes,
         missing: Vec<Name>,
@@ -389,7 +389,7 @@ impl Upload {
     }
 
     /// Gives `staged` its name. Returns `None` if the target has changed concurrently, and must be resolved again.
-    pub(super) async fn try_link(
+    pub(crate) async fn try_link(
         &self,
         staged: &Staged,
         target: &Target,

@@ -4,12 +4,13 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
 const BLOCK_BYTES: usize = 512;
 
 /// Appends `header` to `out`, after the GNU members that carry a long `path` or `target`.
-pub(super) fn push_head(out: &mut Vec<u8>, mut header: Header, path: &[u8], target: Option<&[u8]>) {
+pub(crate) fn push_head(out: &mut Vec<u8>, mut header: Header, path: &[u8], target: Option<&[u8]>) {
     let fields = header.as_old_mut();
     set_text(
         out,
@@ -23,7 +24,7 @@ pub(super) fn push_head(out: &mut Vec<u8>, mut header: Header, path: &[u8], targ
 }
 
 /// Like [`push_head`], for a file of `size` bytes of which only `ranges` follow (GNU's sparse format). The rest are holes.
-pub(super) fn push_sparse_head(
+pub(crate) fn push_sparse_head(
     out: &mut Vec<u8>,
     mut header: Header,
     path: &[u8],
@@ -72,6 +73,14 @@ fn set_text(out: &mut Vec<u8>, field: &mut [u8; 100], kind: EntryType, text: &[u
         out.extend_from_slice(text);
         out.resize((out.len() + 1).next_multiple_of(BLOCK_BYTES), 0);
     }
+}
+
+/// The end-of-archive marker, also used for padding.
+pub(crate) static ZEROS: [u8; 1024] = [0; 1024];
+
+/// Returns the padding that follows `size` bytes of file data.
+pub(crate) fn padding(size: u64) -> Bytes {
+    Bytes::from_static(&ZEROS[..(size.next_multiple_of(BLOCK_BYTES as u64) - size) as usize])
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use quorumfs_proto::Timestamp;
 const HTTP_DATE_END_S: i64 = 253_402_300_800;
 
 /// Formats a time for `Last-Modified`, in whole seconds; `None` before 1970 and after the year 9999.
-pub(super) fn http_date(time: Timestamp) -> Option<String> {
+pub(crate) fn http_date(time: Timestamp) -> Option<String> {
     let whole = whole_seconds(time);
     (0..HTTP_DATE_END_S)
         .contains(&whole.seconds)
@@ -21,7 +21,7 @@ pub(super) fn http_date(time: Timestamp) -> Option<String> {
 }
 
 /// Removes the fraction of a second, which HTTP dates do not have.
-pub(super) fn whole_seconds(time: Timestamp) -> Timestamp {
+pub(crate) fn whole_seconds(time: Timestamp) -> Timestamp {
     Timestamp {
         seconds: time.seconds,
         nanoseconds: 0,

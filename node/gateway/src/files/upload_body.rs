@@ -1,6 +1,6 @@
 //! Splits an upload's body into chunks as it arrives, buffering less than two chunks.
 
-use std::error::Error;
+use std::error::Error as _;
 use std::sync::Arc;
 
 use axum::body::{Body, BodyDataStream};
@@ -11,10 +11,9 @@ use quorumfs_proto::limits::{CHUNK_BYTES_MAX, FILE_BYTES_MAX};
 use super::error::ApiError;
 use super::linger::lingering;
 use crate::connections::{BodyTimeout, ClientProgress};
-use crate::s3::error::S3Error;
 
 /// The received and the remaining bytes of an upload.
-pub(super) struct UploadBody {
+pub(crate) struct UploadBody {
     stream: BodyDataStream,
     /// The value of `Content-Length`.
     announced_bytes: Option<u64>,
@@ -26,7 +25,7 @@ pub(super) struct UploadBody {
 }
 
 impl UploadBody {
-    pub(super) fn new(body: Body, announced_bytes: Option<u64>, progress: Arc<ClientProgress>) -> UploadBody {
+    pub(crate) fn new(body: Body, announced_bytes: Option<u64>, progress: Arc<ClientProgress>) -> UploadBody {
         UploadBody {
             stream: body.into_data_stream(),
             announced_bytes,
@@ -38,7 +37,7 @@ impl UploadBody {
     }
 
     /// Returns whether the body has at most `bytes_max` bytes; waits until this is known.
-    pub(super) async fn fits_in(&mut self, bytes_max: usize) -> Result<bool, ApiError> {
+    pub(crate) async fn fits_in(&mut self, bytes_max: usize) -> Result<bool, ApiError> {
         let mut first = BytesMut::new();
         while first.len() <= bytes_max && self.has_more().await? {
             first.extend_from_slice(&std::mem::take(&mut self.buffered));
@@ -51,7 +50,7 @@ impl UploadBody {
     ///
     /// # Errors
     /// 400 if the body is truncated or does not match `Content-Length`, 408 if it stalls, 413 if it exceeds the maximum file size.
-    pub(super) async fn next_chunk(&mut self) -> Result<Bytes, ApiError> {
+    pub(crate) async fn next_chunk(&mut self) -> Result<Bytes, ApiError> {
         const CHUNK_BYTES: usize = CHUNK_BYTES_MAX as usize;
         let mut chunk = BytesMut::new();
         while chunk.len() < CHUNK_BYTES && self.has_more().await? {
@@ -69,7 +68,7 @@ impl UploadBody {
     }
 
     /// Waits until more data arrives or the body ends, and returns whether there is more.
-    pub(super) async fn has_more(&mut self) -> Result<bool, ApiError> {
+    pub(crate) async fn has_more(&mut self) -> Result<bool, ApiError> {
         while self.buffered.is_empty() && !self.is_ended {
             match self.progress.wait_for_client(self.stream.next()).await {
                 Some(Some(Ok(bytes))) => self.receive(bytes)?,
@@ -79,8 +78,8 @@ impl UploadBody {
                 Some(Some(Err(error))) => {
                     // The decoder of an S3 body has its own reasons to reject it.
                     let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-                    if let Some(rejection) = causes.find_map(|cause| cause.downcast_ref::<S3Error>()) {
-                        return Err(rejection.clone().into());
+                    if let Some(rejection) = causes.find_map(|cause| cause.downcast_ref::<ApiError>()) {
+                        return Err(rejection.clone());
                     }
                     return Err(ApiError::bad_request(
                         "incomplete_body",
@@ -96,7 +95,7 @@ impl UploadBody {
     }
 
     /// Discards the rest in the background, so that a client that is still sending gets the response.
-    pub(super) fn discard(self) {
+    pub(crate) fn discard(self) {
         drop(lingering(Body::from_stream(self.stream), false));
     }
 

@@ -26,7 +26,7 @@ const ITEMS_MAX: usize = 4 * LEVEL_ITEMS_MAX;
 
 /// Whether a walk includes subdirectories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Depth {
+pub(crate) enum Depth {
     /// Only the start directory.
     Level,
     /// All subdirectories.
@@ -35,14 +35,14 @@ pub(super) enum Depth {
 
 /// An entry found by a walk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct WalkEntry {
+pub(crate) struct WalkEntry {
     /// The path from the root of the filesystem, without a leading `/`.
-    pub(super) path: Vec<u8>,
-    pub(super) attributes: Attributes,
+    pub(crate) path: Vec<u8>,
+    pub(crate) attributes: Attributes,
 }
 
 #[derive(Debug)]
-pub(super) enum Step {
+pub(crate) enum Step {
     Entry(WalkEntry),
     /// The time limit is reached; a walk that starts after this path continues here.
     Paused {
@@ -54,10 +54,10 @@ pub(super) enum Step {
 }
 
 /// A filter on an entry's path and type. It runs before entries are buffered, so that a search reads a large directory only once.
-pub(super) type Wanted<'a> = &'a (dyn Fn(&[u8], FileKind) -> bool + Sync);
+pub(crate) type Wanted<'a> = &'a (dyn Fn(&[u8], FileKind) -> bool + Sync);
 
 /// A walk in progress.
-pub(super) struct Walk<'a, D> {
+pub(crate) struct Walk<'a, D> {
     directories: &'a D,
     wanted: Wanted<'a>,
     depth: Depth,
@@ -133,7 +133,7 @@ impl<'a, D: Directories> Walk<'a, D> {
     /// Starts a walk of the directory `inode` at `path` (with a trailing `/`, or empty). Of that directory's own entries, only
     /// names that begin with `partial` are included. Only paths that sort after `after` are listed; an empty `after` excludes
     /// nothing. Once `deadline` has passed, the walk pauses before it enters the next subdirectory.
-    pub(super) fn new(
+    pub(crate) fn new(
         directories: &'a D,
         wanted: Wanted<'a>,
         (inode, path): (InodeNumber, Vec<u8>),
@@ -173,7 +173,7 @@ impl<'a, D: Directories> Walk<'a, D> {
         });
     }
 
-    pub(super) async fn next(&mut self) -> Result<Step, ApiError> {
+    pub(crate) async fn next(&mut self) -> Result<Step, ApiError> {
         loop {
             let outermost = self.levels.len() == 1;
             let Some(level) = self.levels.last_mut() else {
@@ -357,10 +357,7 @@ mod tests {
             answer.sort_by_key(|entry| entry.cookie);
             let end = answer.len() <= 1000;
             answer.truncate(1000);
-            Ok(DirectoryPage {
-                entries: answer,
-                end,
-            })
+            Ok(DirectoryPage { entries: answer, end })
         }
     }
 

@@ -1,24 +1,33 @@
-//! The syntax of S3: parses requests, verifies their signatures, and generates XML responses. [`head`] is the entry point.
+//! The S3 API. A bucket is a directory directly in the token's directory, and an object is a file below it.
 //!
-//! This module performs no I/O and does not depend on the filesystem or the HTTP server. The request handlers are in
-//! [`crate::files::s3`].
+//! [`serve`] authenticates and authorizes each request, and passes it to the handler of its operation. The handlers share the
+//! filesystem, the transfer code and the memory limits with REST. The syntax of the protocol is in [`self::syntax`].
 
-pub mod address;
-pub mod checksums;
-pub mod chunked;
-mod crc;
-pub mod error;
-pub mod head;
-pub mod key;
-pub mod listing;
-pub mod multipart;
-pub mod object_headers;
-pub mod operation;
-pub mod parts;
-pub mod signature;
-pub mod unsupported;
-pub mod uri;
-pub mod xml;
+mod attributes;
+mod buckets;
+mod conditions;
+mod copy;
+mod credentials;
+mod delete;
+mod empty_tree;
+mod errors;
+mod folders;
+mod get;
+mod hashing;
+mod keep_alive;
+mod keys;
+mod list;
+mod lookup;
+mod multipart;
+mod payload;
+mod put;
+mod request;
+mod serve;
+mod settings;
+pub mod syntax;
+mod write;
 
-#[cfg(test)]
-mod tests;
+pub use credentials::{Credentials, Identity, Intent, Permits};
+pub use multipart::AbandonedUploads;
+pub use serve::S3Options;
+pub(super) use serve::router;

@@ -1,266 +1,138 @@
-//! The rules of multipart uploads: which parts make an object, and which MD5 and checksum that object gets.
+//! Multipart uploads.
 //!
-//! Invariant: every digest or size that a completion states is either compared with the stored parts or rejected.
+//! Invariant: all state of an upload is in the filesystem ([`upload`]), so any node can continue it, and it counts towards quotas.
 
-use std::ops::Range;
+mod abandoned;
+mod completion;
+mod list;
+mod upload;
 
-use axum::http::HeaderMap;
-use bytes::Bytes;
-use quorumfs_proto::object::{Checksum, ChecksumAlgorithm, ObjectRecord, Part};
+use axum::http::StatusCode;
+use axum::response::{AppendHeaders, IntoResponse as _, Response};
+use quorumfs_proto::command::Condition;
+use quorumfs_proto::object::{ChecksumAlgorithm, ObjectChange, ObjectRecord};
+use quorumfs_proto::path_lock::PathUse;
+use quorumfs_proto::{FsError, Name, Operation};
 
-use super::checksums;
-use super::crc::Crc;
-use super::error::{Code, S3Error};
-use super::parts::{number_in, part_number};
-use super::xml::Element;
+use super::conditions::{WriteCondition, quoted_etag};
+use super::copy::Source;
+use super::request::{S3Request, no_such_bucket};
+use super::syntax::checksums::{self, Digests, Expected};
+use super::syntax::error::{Code, S3Error};
+use super::syntax::multipart::{copied_range, requested_checksum};
+use super::syntax::object_headers;
+use super::syntax::parts::{part_number, write_checksum};
+use super::syntax::xml::Xml;
+use super::write::ObjectWrite;
+use super::{keep_alive, put};
+use crate::files::access::{fs_result, if_exists};
+use crate::files::path::FilePath;
+use crate::files::store::Parents;
+use upload::{Upload, new_id, no_such_upload, part_name, prune, upload_path};
 
-#[cfg(test)]
-mod tests;
+pub use abandoned::AbandonedUploads;
+pub(super) use completion::complete;
+pub(super) use list::{list_parts, list_uploads};
 
-/// The minimum size of each part but the last.
-const PART_BYTES_MIN: u64 = 5 << 20;
-/// The maximum size of a part.
-const PART_BYTES_MAX: u64 = 5 << 30;
-
-/// Returns the kind of checksum that a new upload requests, as a checksum with an empty digest.
-pub fn requested_checksum(headers: &HeaderMap) -> Result<Option<Checksum>, S3Error> {
-    let is_composite = requests_composite(headers)?;
-    let Some(name) = text_in(headers, "x-amz-checksum-algorithm") else {
-        return match is_composite {
-            None => Ok(None),
-            Some(_) => {
-                Err(Code::InvalidRequest
-                    .because("x-amz-checksum-type needs x-amz-checksum-algorithm as well"))
-            }
-        };
-    };
-    let algorithm = checksums::algorithm_named(name)?;
-    let may_be_composite = algorithm != ChecksumAlgorithm::Crc64Nvme;
-    let is_composite = is_composite.unwrap_or(may_be_composite);
-    let is_possible = if is_composite {
-        may_be_composite
-    } else {
-        Crc::of(algorithm).is_some()
-    };
-    if !is_possible {
-        return Err(Code::InvalidRequest.because(format!(
-            "{name} does not support this checksum type; omit x-amz-checksum-type"
-        )));
+pub(super) async fn create(request: S3Request) -> Result<Response, S3Error> {
+    let object = request.object()?;
+    if object.key.is_folder() {
+        return Err(Code::InvalidKey
+            .because("a key that ends in a slash is a directory, which cannot have data; remove the slash"));
     }
-    Ok(Some(Checksum {
-        algorithm,
-        digest: Bytes::new(),
-        is_composite,
-    }))
-}
-
-fn requests_composite(headers: &HeaderMap) -> Result<Option<bool>, S3Error> {
-    match text_in(headers, "x-amz-checksum-type") {
-        None => Ok(None),
-        Some(text) if text.eq_ignore_ascii_case("COMPOSITE") => Ok(Some(true)),
-        Some(text) if text.eq_ignore_ascii_case("FULL_OBJECT") => Ok(Some(false)),
-        Some(_) => Err(Code::InvalidRequest.because("x-amz-checksum-type must be COMPOSITE or FULL_OBJECT")),
-    }
-}
-
-/// Returns a header. A value that is not ASCII becomes empty, so that it is rejected instead of ignored.
-fn text_in<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    headers.get(name).map(|value| value.to_str().unwrap_or_default())
-}
-
-/// Returns the bytes of a source of `size` bytes that a part copy requests.
-pub fn copied_range(headers: &HeaderMap, size: u64) -> Result<Range<u64>, S3Error> {
-    let parse = |text: &str| {
-        let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
-        let (first, last) = (first.parse::<u64>().ok()?, last.parse::<u64>().ok()?);
-        (first <= last && last < size).then(|| first..last + 1)
-    };
-    let range = text_in(headers, "x-amz-copy-source-range").map_or(Some(0..size), parse);
-    let range = range.ok_or_else(|| {
-        Code::InvalidArgument.because(format!(
-            "x-amz-copy-source-range must be bytes=FIRST-LAST, within the {size} bytes of the source"
-        ))
+    let mut record = object_headers::from_request(&request.headers)?;
+    record.checksum = requested_checksum(&request.headers)?;
+    let headers = Vec::from_iter(record.checksum.iter().flat_map(|kind| {
+        [
+            ("x-amz-checksum-algorithm", checksums::name(kind.algorithm)),
+            ("x-amz-checksum-type", checksums::kind(kind)),
+        ]
+    }));
+    // A key that cannot be stored, or a condition that does not hold, is rejected now, before the client sends its data.
+    let condition = WriteCondition::of(&request.headers)?;
+    ObjectWrite::prepare(&request, object.path, condition, Parents::Created).await?;
+    let (bucket, id) = (request.find_bucket().await?, new_id());
+    let mut operations = Upload::creation(&bucket, &id, object.key.as_str(), record);
+    operations.push(unlocked(&request, &id, PathUse::Adds));
+    fs_result(request.access.apply(operations).await)?.map_err(|error| match error {
+        FsError::NotFound | FsError::Stale => no_such_bucket(),
+        FsError::Exists | FsError::NotDirectory => {
+            Code::KeyConflict.because("the bucket's .s3-uploads is not a directory; remove it on a mount")
+        }
+        other => other.into(),
     })?;
-    if range.end - range.start > PART_BYTES_MAX {
-        return Err(Code::EntityTooLarge.because("a part has at most 5 GiB; copy a smaller range"));
-    }
-    Ok(range)
+    let mut xml = Xml::new("InitiateMultipartUploadResult");
+    xml.text("Bucket", request.bucket())
+        .text("Key", object.key.as_str())
+        .text("UploadId", id);
+    Ok((AppendHeaders(headers), xml).into_response())
 }
 
-/// A part as a completion names it.
-#[derive(Debug)]
-struct NamedPart {
-    number: u16,
-    md5: [u8; 16],
-    checksums: Vec<Checksum>,
+pub(super) async fn abort(request: S3Request) -> Result<Response, S3Error> {
+    let upload = Upload::find(&request).await?;
+    let operations = vec![unlocked(&request, &upload.id, PathUse::Removes), upload.removal()];
+    // Without this condition, the leader must recall the write leases of all mounts. It fails only if a part has just arrived.
+    let if_unchanged = [vec![upload.unchanged()], operations.clone()].concat();
+    if if_exists(request.access.apply(if_unchanged).await)?.is_none() {
+        if_exists(request.access.apply(operations).await)?.ok_or_else(no_such_upload)?;
+    }
+    prune(&request.access, upload.bucket).await;
+    Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-impl NamedPart {
-    fn parse(element: &Element) -> Result<NamedPart, S3Error> {
-        let number = part_number(element.required("PartNumber")?)?;
-        let mut part = NamedPart {
-            number,
-            md5: [0; 16],
-            checksums: Vec::new(),
-        };
-        hex::decode_to_slice(element.required("ETag")?.trim().trim_matches('"'), &mut part.md5)
-            .map_err(|_| invalid_part(number, "has a different ETag"))?;
-        for child in &element.children {
-            // Some clients send empty elements for the algorithms that they do not use.
-            if let Some(name) = child.name.strip_prefix("Checksum")
-                && !child.text.trim().is_empty()
-            {
-                let algorithm = checksums::algorithm_named(name)?;
-                let digest = checksums::decode(algorithm, child.text.trim())?;
-                part.checksums.push(Checksum {
-                    algorithm,
-                    digest,
-                    is_composite: false,
-                });
-            }
-        }
-        Ok(part)
-    }
+/// Returns the condition that no WebDAV lock covers the directory of an upload.
+fn unlocked(request: &S3Request, id: &Name, change: PathUse) -> Operation {
+    Operation::Require(Condition::Unlocked {
+        path: upload_path(request, id),
+        change,
+        tokens: Vec::new(),
+    })
 }
 
-/// Creates the error for a part that a completion cannot use.
-pub fn invalid_part(number: u16, reason: &str) -> S3Error {
-    Code::InvalidPart.because(format!(
-        "part {number} {reason}; compare the request with ListParts, or upload the part again"
-    ))
+pub(super) async fn upload_part(mut request: S3Request) -> Result<Response, S3Error> {
+    let mut expected = Expected::of(&request.headers)?;
+    let (mut write, algorithm) = prepare_part(&request).await?;
+    if let Some(algorithm) = algorithm {
+        expected = expected.requiring(algorithm)?;
+    }
+    let (staged, digests) = write.receive(request.payload()?, expected).await?;
+    Ok(put::stored(&write.commit(&staged, part_record(digests)).await?))
 }
 
-/// A request to complete an upload.
-#[derive(Debug)]
-pub struct Completion {
-    /// At least one part, in ascending order.
-    parts: Vec<NamedPart>,
-    size: Option<u64>,
-    is_composite: Option<bool>,
-    checksums: Vec<(ChecksumAlgorithm, Bytes)>,
+/// The part shares the extents of its source. The data is read once, because the ETag of a part is its MD5.
+pub(super) async fn copy_part(request: S3Request) -> Result<Response, S3Error> {
+    let (mut write, algorithm) = prepare_part(&request).await?;
+    let source = Source::open(&request).await?;
+    let range = copied_range(&request.headers, source.size())?;
+    keep_alive::respond(async move {
+        let digests = source.digests(&request, range.clone(), algorithm).await?;
+        let (staged, file) = write.create_unnamed().await?;
+        source.share(&request.access, range, file).await?;
+        let part = write.commit(&staged, part_record(digests.clone())).await?;
+        let mut xml = Xml::new("CopyPartResult");
+        xml.time("LastModified", part.attributes.mtime)
+            .text("ETag", quoted_etag(&part));
+        write_checksum(&mut xml, digests.checksum.as_ref());
+        Ok(xml)
+    })
+    .await
 }
 
-impl Completion {
-    /// Parses the headers and the body of a request.
-    pub fn parse(headers: &HeaderMap, body: Option<Element>) -> Result<Completion, S3Error> {
-        let elements = body.iter().flat_map(|body| body.all("Part"));
-        let parts = elements.map(NamedPart::parse).collect::<Result<Vec<_>, _>>()?;
-        if parts.is_empty() {
-            return Err(Code::MalformedXML.because("the request must list at least one Part"));
-        }
-        if !parts.is_sorted_by(|a, b| a.number < b.number) {
-            return Err(
-                Code::InvalidPartOrder.because("list each part once, in ascending order of part numbers")
-            );
-        }
-        let mut stated = Vec::new();
-        for algorithm in checksums::ALGORITHMS {
-            if let Some(text) = text_in(headers, checksums::header(algorithm)) {
-                // Clients send a composite checksum with or without its part count.
-                let text = text.strip_suffix(&format!("-{}", parts.len())).unwrap_or(text);
-                stated.push((algorithm, checksums::decode(algorithm, text)?));
-            }
-        }
-        Ok(Completion {
-            parts,
-            size: number_in(headers, "x-amz-mp-object-size")?,
-            is_composite: requests_composite(headers)?,
-            checksums: stated,
-        })
-    }
-
-    /// Returns the numbers of the parts.
-    pub fn numbers(&self) -> Vec<u16> {
-        self.parts.iter().map(|part| part.number).collect()
-    }
-
-    /// Returns the MD5 of the MD5s of the parts.
-    pub fn md5(&self) -> [u8; 16] {
-        checksums::md5(&Vec::from_iter(self.parts.iter().flat_map(|part| part.md5)))
-    }
-
-    /// Compares the request with `stored`, which has the size and the record of each of [`Completion::numbers`]. Returns the
-    /// checksum and the parts of the object. `requested` is the upload's [`requested_checksum`].
-    pub fn verify(
-        &self,
-        requested: Option<&Checksum>,
-        stored: &[(u64, &ObjectRecord)],
-    ) -> Result<(Option<Checksum>, Vec<Part>), S3Error> {
-        // Current SDKs send a checksum with each part even if the upload requested none. The object then gets one too.
-        let mut algorithms = stored
-            .iter()
-            .map(|(_, record)| Some(record.checksum.as_ref()?.algorithm));
-        let first = algorithms.next().flatten();
-        let common = first.filter(|_| algorithms.all(|other| other == first));
-        let mut parts = Vec::with_capacity(stored.len());
-        for (named, &(size, record)) in self.parts.iter().zip(stored) {
-            let (number, checksum) = (named.number, record.checksum.as_ref());
-            if record.md5 != Some(named.md5) {
-                return Err(invalid_part(number, "has a different ETag"));
-            }
-            if named.checksums.iter().any(|stated| Some(stated) != checksum) {
-                return Err(invalid_part(number, "has a different checksum"));
-            }
-            if size < PART_BYTES_MIN && parts.len() + 1 < stored.len() {
-                return Err(Code::EntityTooSmall.because(format!(
-                    "part {number} has {size} bytes, but each part except the last needs at least 5 MiB"
-                )));
-            }
-            let checksum = common
-                .and(checksum)
-                .map(|own| own.digest.clone())
-                .unwrap_or_default();
-            parts.push(Part {
-                number,
-                size,
-                checksum,
-            });
-        }
-        let size: u64 = parts.iter().map(|part| part.size).sum();
-        if self.size.is_some_and(|stated| stated != size) {
-            return Err(Code::InvalidRequest.because(format!(
-                "the parts have {size} bytes, which differs from x-amz-mp-object-size"
-            )));
-        }
-        let is_composite = requested.map(|kind| kind.is_composite).or(self.is_composite);
-        let checksum = common.map(|algorithm| combined(algorithm, is_composite == Some(true), &parts));
-        self.verify_checksum(checksum.as_ref())?;
-        Ok((checksum, parts))
-    }
-
-    fn verify_checksum(&self, actual: Option<&Checksum>) -> Result<(), S3Error> {
-        if self.is_composite.is_some() && self.is_composite != actual.map(|actual| actual.is_composite) {
-            return Err(Code::BadDigest
-                .because("x-amz-checksum-type must be the type with which the upload was created"));
-        }
-        for (algorithm, digest) in &self.checksums {
-            let name = checksums::name(*algorithm);
-            let Some(actual) = actual.filter(|actual| actual.algorithm == *algorithm) else {
-                return Err(Code::InvalidRequest.because(format!(
-                    "the parts have no {name} checksums; create the upload with that x-amz-checksum-algorithm"
-                )));
-            };
-            if actual.digest != *digest {
-                return Err(Code::BadDigest.because(format!("the {name} checksum does not match the parts; check the list of parts and the checksum type")));
-            }
-        }
-        Ok(())
-    }
+/// Begins the write of a part. Also returns the checksum algorithm of its upload.
+async fn prepare_part(request: &S3Request) -> Result<(ObjectWrite, Option<ChecksumAlgorithm>), S3Error> {
+    let number = part_number(request.parameters.get("partNumber").unwrap_or_default())?;
+    let upload = Upload::find(request).await?;
+    let mut names = upload_path(request, &upload.id);
+    names.push(part_name(number));
+    let path = FilePath::from_names(names).ok_or_else(no_such_upload)?;
+    let write = ObjectWrite::prepare(request, path, WriteCondition::default(), Parents::Required).await?;
+    Ok((write, upload.checksum().map(|kind| kind.algorithm)))
 }
 
-/// Returns the checksum of an object. Only a CRC can cover the data without reading it again.
-fn combined(algorithm: ChecksumAlgorithm, is_composite: bool, parts: &[Part]) -> Checksum {
-    let crc = Crc::of(algorithm).filter(|_| !is_composite);
-    let digest = match crc {
-        Some(crc) => crc.combine(parts),
-        None => {
-            let digests = Vec::from_iter(parts.iter().flat_map(|part| part.checksum.iter().copied()));
-            checksums::digest_of(algorithm, &digests)
-        }
-    };
-    Checksum {
-        algorithm,
-        digest,
-        is_composite: crc.is_none(),
-    }
+fn part_record(digests: Digests) -> ObjectChange {
+    ObjectChange::record(ObjectRecord {
+        md5: Some(digests.md5),
+        checksum: digests.checksum,
+        ..ObjectRecord::default()
+    })
 }

@@ -18,7 +18,7 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use quorumfs_node_core::node::Node;
 use quorumfs_node_core::observe::metrics::Metrics;
 use quorumfs_node_core::observe::metrics::kinds::Endpoint;
-use quorumfs_node_gateway::s3::operation::Operation;
+use quorumfs_node_gateway::s3::syntax::operation::Operation;
 
 /// Adds a layer to `router` that records its requests in the metrics of `node`.
 pub fn with_request_metrics(router: Router, node: &Node) -> Router {

@@ -11,8 +11,8 @@ use quorumfs_node_core::node::{Components, Node, OPEN_WARNING};
 use quorumfs_node_core::observe::clock::ClockReport;
 use quorumfs_node_core::observe::cluster_health::ClusterHealth;
 use quorumfs_node_core::replication::space::ClusterSpace;
-use quorumfs_node_gateway::files::StatusClient;
 use quorumfs_node_gateway::files::StatusCopy;
+use quorumfs_node_gateway::rest::status::StatusClient;
 use quorumfs_runtime::TaskReport;
 
 /// The identity and the addresses of a node.

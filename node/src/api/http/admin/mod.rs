@@ -37,7 +37,7 @@ use quorumfs_metadata::{Failure, View};
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::connections::ClientTimeouts;
 use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_node_gateway::files::list::no_directory;
+use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 use quorumfs_transport::ClusterSecret;
 

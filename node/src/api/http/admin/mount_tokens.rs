@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorumfs_metadata::{MountToken, Token, TokenId, TokenScope};
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_node_gateway::files::list::no_directory;
+use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::{Owner, Scope};
 use quorumfs_proto::{FsError, InodeNumber, codec};
 use quorumfs_runtime::mount_string::MountString;

@@ -16,7 +16,7 @@ use crate::api::http::authorization::requirement::is_public;
 use crate::api::http::{pages, status};
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::ErrorBody;
-use quorumfs_node_gateway::files::openapi::FilesDocument;
+use quorumfs_node_gateway::openapi::FilesDocument;
 
 #[derive(OpenApi)]
 #[openapi(
@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn every_route_is_described_and_nothing_else() {
         let mut routes = BTreeSet::new();
-        for sources in ["src/api", "gateway/src/files"] {
+        for sources in ["src/api", "gateway/src"] {
             routes_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join(sources), &mut routes);
         }
         routes.retain(|route| !BARE.contains(&route.as_str()));

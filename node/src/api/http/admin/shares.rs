@@ -16,12 +16,12 @@ use axum::{Extension, Json, Router};
 use bytes::Bytes;
 use quorumfs_metadata::{Token, TokenId, TokenScope, View};
 use quorumfs_node_core::node::Node;
-use quorumfs_node_gateway::files::dav::PermittedDirectory;
+use quorumfs_node_gateway::files::PermittedDirectory;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
-use quorumfs_node_gateway::files::share::{Share, invalid_link};
 use quorumfs_node_gateway::files::times::rfc3339;
 use quorumfs_node_gateway::files::{Gateway, names_of};
+use quorumfs_node_gateway::rest::share::{Share, invalid_link};
 use quorumfs_proto::Timestamp;
 use serde::{Deserialize, Serialize};
 

@@ -15,7 +15,7 @@ use super::{current_view, parts, refusal};
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::path::display;
-use quorumfs_node_gateway::files::{no_snapshot, snapshot_named_in};
+use quorumfs_node_gateway::snapshots::{no_snapshot, snapshot_named_in};
 
 /// The maximum number of directories in a response.
 const DIRECTORIES_MAX: usize = 50;

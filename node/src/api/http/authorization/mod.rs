@@ -37,10 +37,11 @@ use crate::api::token_text::TokenText;
 use quorumfs_node_core::connection_info::Role;
 use quorumfs_node_core::logging::RecentMessages;
 use quorumfs_node_core::node::{Node, OPEN_WARNING};
-use quorumfs_node_gateway::files::Unprivileged;
-use quorumfs_node_gateway::files::dav::{PermittedDirectory, is_same_name};
+use quorumfs_node_gateway::dav::is_same_name;
+use quorumfs_node_gateway::files::PermittedDirectory;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::{display, joined};
+use quorumfs_node_gateway::snapshots::Unprivileged;
 
 /// The name of the cookie that stores a browser's token.
 const COOKIE_NAME: &str = "quorumfs_token";

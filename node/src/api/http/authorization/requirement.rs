@@ -4,10 +4,10 @@ use axum::http::{HeaderMap, Method, Uri};
 use quorumfs_metadata::TokenScope;
 use quorumfs_proto::Name;
 
-use quorumfs_node_gateway::files::dav::destination;
+use quorumfs_node_gateway::dav::destination;
 use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_node_gateway::files::list::listed_directory;
 use quorumfs_node_gateway::files::names_of;
+use quorumfs_node_gateway::rest::list::listed_directory;
 
 /// The permission that a request requires.
 #[derive(Clone, Debug, PartialEq, Eq)]

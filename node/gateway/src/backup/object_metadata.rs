@@ -1,0 +1,263 @@
+//! Carries what S3 has recorded about a file or directory into a backup, and back with `PUT /s3-metadata/{path}`.
+//!
+//! Invariant: a record with an MD5 returns only to data that has that MD5. The node reads the file, and the command that stores the
+//! record requires the version that was read.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{FromRequest as _, Request, State};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use md5::{Digest as _, Md5};
+use quorumfs_proto::command::Target;
+use quorumfs_proto::object::{ObjectChange, ObjectDetail, ObjectLookup, ObjectRecord, Part};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Operation, Query, codec};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::connections::ClientProgress;
+use crate::files::access::{Access, if_exists, open_inode};
+use crate::files::content::Content;
+use crate::files::error::{ApiError, CallError, ErrorBody};
+use crate::files::guard::{Entry, Version, needs_newer_nodes};
+use crate::files::json_body::json_body;
+use crate::files::limiter::RequestPermit;
+use crate::files::{Service, names_of};
+use crate::s3::syntax::checksums;
+
+/// The maximum size of a request. An object with 10,000 parts needs about 600 KiB.
+pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
+const FORMAT: u8 = 1;
+
+/// The metadata of one entry. Backups store it, so append variants, and never change one.
+#[derive(Serialize, Deserialize)]
+enum Saved {
+    Implicit(Permissions),
+    Folder(ObjectRecord),
+    File {
+        size: u64,
+        /// Identifies the data if the record has no MD5.
+        mtime_s: i64,
+        record: ObjectRecord,
+        parts: Vec<Part>,
+    },
+}
+
+/// The attributes that show whether a directory has been customized since the backup.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+struct Permissions {
+    mode: u16,
+    uid: u32,
+    gid: u32,
+    xattr_count: u32,
+}
+
+impl Permissions {
+    fn of(directory: &Attributes) -> Permissions {
+        Permissions {
+            mode: directory.mode,
+            uid: directory.uid,
+            gid: directory.gid,
+            xattr_count: directory.xattr_count,
+        }
+    }
+}
+
+impl Saved {
+    fn decode(text: &str) -> Option<Saved> {
+        let bytes = BASE64_STANDARD.decode(text).ok()?;
+        match codec::open_checked::<Saved>(&bytes).ok()? {
+            (FORMAT, fields) => codec::decode_fields(fields).ok(),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the metadata of `inode` for a backup, if it has any.
+pub(super) async fn export(access: &Access, inode: InodeNumber) -> Result<Option<String>, CallError> {
+    if !access.has_objects {
+        return Ok(None);
+    }
+    let detail = ObjectDetail {
+        parts: true,
+        extents: false,
+    };
+    let ObjectLookup { found, parts, .. } = *access.query(Query::object(inode, Vec::new(), detail)).await?;
+    let saved = found.and_then(|object| match object.record {
+        None => object
+            .is_implicit
+            .then(|| Saved::Implicit(Permissions::of(&object.attributes))),
+        Some(record) if object.attributes.kind == FileKind::Directory => Some(Saved::Folder(record)),
+        Some(record) => Some(Saved::File {
+            size: object.attributes.size,
+            mtime_s: object.attributes.mtime.seconds,
+            record,
+            parts,
+        }),
+    });
+    Ok(saved.map(|saved| BASE64_STANDARD.encode(codec::encode_checked_as(FORMAT, &saved))))
+}
+
+/// The S3 metadata of one entry of a backup.
+#[derive(Deserialize, ToSchema)]
+pub(crate) struct SavedMetadata {
+    /// The value of the pax record `QUORUMFS.s3`.
+    metadata: String,
+}
+
+/// The result of restoring S3 metadata.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct RestoredMetadata {
+    /// False if the path already had S3 metadata, or is a directory whose permissions have changed.
+    restored: bool,
+}
+
+/// Restores the S3 metadata of a file or directory that was copied from a backup.
+///
+/// The node reads the whole file to check that the metadata belongs to it.
+#[utoipa::path(
+    put,
+    path = "/s3-metadata/{path}",
+    tag = "snapshots",
+    params(("path" = String, Path, description = "The file or directory")),
+    request_body = SavedMetadata,
+    responses(
+        (status = 200, description = "The path has S3 metadata", body = RestoredMetadata),
+        (status = 400, description = "The path or the metadata is invalid", body = ErrorBody),
+        (status = 404, description = "The path does not exist", body = ErrorBody),
+        (status = 409, description = "The metadata belongs to other data", body = ErrorBody),
+        (status = 501, description = "Not all nodes support S3 yet", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum or for the file's data", body = ErrorBody),
+    )
+)]
+pub(crate) async fn restore_s3_metadata(
+    State(service): State<Arc<Service>>,
+    request: Request,
+) -> Result<Json<RestoredMetadata>, ApiError> {
+    let path = names_of(request.uri())?;
+    let progress = ClientProgress::of(&request, service.timeouts);
+    let body: SavedMetadata = json_body(
+        Bytes::from_request(request, &()).await,
+        r#"{"metadata": "BASE64"}"#,
+    )?;
+    let saved = Saved::decode(&body.metadata).ok_or_else(|| {
+        ApiError::bad_request(
+            "invalid_metadata",
+            "the saved metadata is corrupt, or is from a newer release",
+        )
+    })?;
+    let access = service.access().await?;
+    if !access.has_objects {
+        return Err(needs_newer_nodes("S3 objects"));
+    }
+    let query = Query::object(InodeNumber::ROOT, path.clone(), ObjectDetail::default());
+    let lookup = access.query(query).await?;
+    let (Some(parent), Some(object)) = (lookup.directories.last(), &lookup.found) else {
+        return Err(
+            ApiError::not_found("not_found", "the path does not exist").hint("copy it from the backup first")
+        );
+    };
+    if object.record.is_some() || object.is_implicit {
+        return Ok(Json(RestoredMetadata { restored: false }));
+    }
+    let found = &object.attributes;
+    let (change, version) = match (saved, found.kind) {
+        // Pruning the directory would discard its new permissions.
+        (Saved::Implicit(then), FileKind::Directory) if then != Permissions::of(found) => {
+            return Ok(Json(RestoredMetadata { restored: false }));
+        }
+        (Saved::Implicit(_), FileKind::Directory) => (ObjectChange::RestoreImplicit, Version::Any),
+        (Saved::Folder(record), FileKind::Directory) => (ObjectChange::record(record), Version::Any),
+        (
+            Saved::File {
+                size,
+                mtime_s,
+                record,
+                parts,
+            },
+            FileKind::File,
+        ) if size == found.size => {
+            let is_same = match record.md5 {
+                Some(md5) => {
+                    let permit = Arc::new(service.permit(&service.downloads, &progress).await?);
+                    md5 == etag_digest(&access, found, &parts, permit).await?
+                }
+                None => mtime_s == found.mtime.seconds,
+            };
+            if !is_same {
+                return Err(differs());
+            }
+            let record = Box::new(record);
+            (ObjectChange::Record { record, parts }, Version::Same)
+        }
+        _ => return Err(differs()),
+    };
+    let entry = Entry {
+        path,
+        parent: parent.attributes.inode,
+        found: Some(found.clone()),
+    };
+    let inode = Target::Inode(found.inode);
+    let operations = vec![entry.unchanged(version), Operation::SetObject { inode, change }];
+    if_exists(access.apply(operations).await)?.ok_or_else(differs)?;
+    Ok(Json(RestoredMetadata { restored: true }))
+}
+
+fn differs() -> ApiError {
+    ApiError::conflict(
+        "differs_from_backup",
+        "it differs from the version that was backed up",
+    )
+    .hint("to get that version back, copy it again with `cp -a`")
+}
+
+/// Reads `file`, and returns its MD5, or the MD5 of the MD5s of its `parts` if there are any.
+async fn etag_digest(
+    access: &Access,
+    file: &Attributes,
+    parts: &[Part],
+    permit: Arc<RequestPermit>,
+) -> Result<[u8; 16], ApiError> {
+    if parts.is_empty() {
+        return md5_of(access, file, 0..file.size, permit).await;
+    }
+    if parts
+        .iter()
+        .try_fold(0, |sum: u64, part| sum.checked_add(part.size))
+        != Some(file.size)
+    {
+        return Err(differs());
+    }
+    let (mut digests, mut start) = (Vec::<u8>::new(), 0);
+    for part in parts {
+        digests.extend(md5_of(access, file, start..start + part.size, permit.clone()).await?);
+        start += part.size;
+    }
+    Ok(checksums::md5(&digests))
+}
+
+async fn md5_of(
+    access: &Access,
+    of: &Attributes,
+    range: Range<u64>,
+    permit: Arc<RequestPermit>,
+) -> Result<[u8; 16], ApiError> {
+    let (file, _) = open_inode(access, of.inode).await?.ok_or_else(differs)?;
+    let content = Content {
+        access: access.clone(),
+        file,
+        version: of.content_version,
+        range,
+        permit,
+    };
+    let (mut chunks, mut hasher) = (Box::pin(content.stream()), Md5::new());
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| ApiError::unavailable(error.to_string()))?;
+        let hashed = quorumfs_runtime::blocking(move || hasher.chain_update(&chunk)).await;
+        hasher = hashed.map_err(|error| ApiError::internal(format!("cannot hash a file: {error}")))?;
+    }
+    Ok(hasher.finalize().into())
+}

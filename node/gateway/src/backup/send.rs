@@ -1,0 +1,481 @@
+//! `GET /snapshots/{name}/stream`: a full or incremental backup of a snapshot, as a tar (pax) stream. Its members are, in order:
+//!
+//! 1. `snapshot.json`.
+//! 2. For each changed directory: `files/PATH`, its changed entries, and `removed/NUMBER` lists of NUL-terminated paths.
+//! 3. Files that have several hard links or may have been renamed.
+//! 4. `end`.
+//!
+//! An entry replaces whatever is at its path, except that an existing directory keeps its contents. Sockets are skipped. An error
+//! aborts the connection. Format 1 carries all data of each file except holes. In format 2, which the receiver must request, a file
+//! may be a delta against its earlier version ([`Base`]).
+//!
+//! The receiver may have more than its snapshot shows: paths that were purged later, and the last copy of an excluded directory. A
+//! directory is therefore preceded by an empty file of the same name if it must not keep such contents.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::io;
+use std::sync::Arc;
+
+use async_stream::try_stream;
+use axum::extract::{Request, State};
+use axum::http::header::{ACCEPT, CONTENT_TYPE};
+use axum::response::{IntoResponse as _, Response};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _};
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
+use quorumfs_proto::snapshot::Snapshot;
+use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, InodeNumber, Timestamp};
+use serde_json::json;
+use tar::{Builder, EntryType, Header};
+
+use super::layout::Layout;
+use super::object_metadata;
+use super::origins::{Base, Origins};
+use crate::connections::{ClientProgress, monitored_body};
+use crate::files::Service;
+use crate::files::access::{Access, open_inode};
+use crate::files::content::Content;
+use crate::files::error::{ApiError, CallError, ErrorBody};
+use crate::files::limiter::RequestPermit;
+use crate::files::omitted::Omitted;
+use crate::files::pairs::{Pair, Pairs, is_unchanged};
+use crate::files::path::{display, query_value};
+use crate::files::tar_head::{ZEROS, padding, push_head, push_sparse_head};
+use crate::snapshots::catalog::{SnapshotView, named_in, snapshot_name};
+
+/// A list of removed paths is sent once it reaches this size.
+const REMOVED_BYTES_MAX: usize = 1 << 20;
+/// A file of at most this size is sent with its holes as zeros, which saves a query.
+const DENSE_BYTES_MAX: u64 = 256 << 10;
+/// Maximum number of excluded directories in `snapshot.json`, whose size receivers limit.
+const EXCLUDED_MAX: usize = 100;
+/// The `Accept` value with which a receiver requests deltas.
+const FORMAT_2: &str = "application/x-tar; format=2";
+/// The bytes to escape when an extended attribute's name is used as a pax key.
+const IN_RECORD: &AsciiSet = &CONTROLS.add(b'=').add(b'%');
+
+/// Returns a snapshot as a stream for `quorumfs snapshot receive`, or for tar.
+///
+/// With `since` and `Accept: application/x-tar; format=2`, files are sent as deltas against their earlier versions, which tar
+/// cannot unpack.
+#[utoipa::path(
+    get,
+    path = "/snapshots/{name}/stream",
+    tag = "snapshots",
+    params(
+        ("name" = String, Path, description = "The name of the snapshot"),
+        ("since" = Option<String>, Query, description = "Send only the changes since this snapshot, which the receiver must have"),
+    ),
+    responses(
+        (status = 200, description = "The stream", body = Vec<u8>, content_type = "application/x-tar"),
+        (status = 400, description = "The request is invalid", body = ErrorBody),
+        (status = 404, description = "There is no such snapshot", body = ErrorBody),
+        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+    )
+)]
+pub(crate) async fn send(
+    State(service): State<Arc<Service>>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let name = named_in(request.uri())?;
+    let since = match request
+        .uri()
+        .query()
+        .filter(|query| !query.is_empty())
+        .map(|query| query.strip_prefix("since="))
+    {
+        None => None,
+        Some(Some(since)) => Some(snapshot_name(&query_value(since)?)?),
+        Some(None) => {
+            return Err(ApiError::bad_request(
+                "invalid_parameter",
+                "the only parameter is since=NAME",
+            ));
+        }
+    };
+    let progress = ClientProgress::of(&request, service.timeouts);
+    let reuses = request
+        .headers()
+        .get(ACCEPT)
+        .is_some_and(|accepted| accepted == FORMAT_2);
+    drop(request);
+    let access = service.access_to_snapshots().await?;
+    let snapshot = access.snapshot(&name).await?;
+    let since = match since {
+        Some(since) => Some(access.snapshot(&since).await?),
+        None => None,
+    };
+    let sender = Sender {
+        omitted: omitted_in(&access, &snapshot, since.as_ref()).await?,
+        access,
+        _walking: service.permit(&service.archives, &progress).await?,
+        reading: Arc::new(service.permit(&service.downloads, &progress).await?),
+        linked: HashMap::new(),
+        last: Vec::new(),
+        lists: 0,
+        origins: since
+            .as_ref()
+            .filter(|_| reuses)
+            .map(|since| Origins::new(since.time)),
+    };
+    let stream = sender
+        .stream(snapshot, since)
+        .inspect_err(|error| tracing::warn!(%error, "the stream of a snapshot was aborted"));
+    Ok((
+        [(CONTENT_TYPE, "application/x-tar")],
+        monitored_body(stream, progress),
+    )
+        .into_response())
+}
+
+async fn omitted_in(
+    access: &Access,
+    snapshot: &Snapshot,
+    since: Option<&Snapshot>,
+) -> Result<Omissions, CallError> {
+    Ok(Omissions {
+        sent: Omitted::of(access, Some(snapshot.id)).await?,
+        base: match since {
+            Some(since) => Omitted::of(access, Some(since.id)).await?,
+            None => Omitted::default(),
+        },
+    })
+}
+
+/// The omissions of the snapshot that is sent, and of the one that the receiver has.
+#[derive(PartialEq)]
+struct Omissions {
+    sent: Omitted,
+    base: Omitted,
+}
+
+struct Sender {
+    omitted: Omissions,
+    access: Access,
+    _walking: RequestPermit,
+    reading: Arc<RequestPermit>,
+    /// For each hard-linked file, a path at which the receiver already has it.
+    linked: HashMap<InodeNumber, Vec<u8>>,
+    /// Files to send at the end: hard-linked files wait until their unchanged links are known, and possibly renamed files until all
+    /// old paths are known.
+    last: Vec<(Vec<u8>, Attributes)>,
+    lists: u64,
+    /// The state of rename detection; present only in format 2.
+    origins: Option<Origins>,
+}
+
+/// A directory's path in the stream, its new attributes, and its attributes in the receiver's snapshot.
+type Directory = (Vec<u8>, Attributes, Option<Attributes>);
+
+/// The source from which the receiver gets an entry's data.
+enum Body {
+    /// The entry is not a regular file, so it has no data.
+    Own,
+    /// Another hard link to the file, which the receiver already has.
+    Link(Vec<u8>),
+    /// The file's earlier version, whose data is identical.
+    Same(Base),
+    /// The stream, combined with the earlier version if one is given.
+    Content(Layout, Option<Base>),
+}
+
+impl Body {
+    /// Returns the pax records that refer to the earlier version.
+    fn records(&self) -> Vec<(String, String)> {
+        let (Body::Same(base) | Body::Content(_, Some(base))) = self else {
+            return Vec::new();
+        };
+        let (size, mtime_s) = (base.attributes.size, base.attributes.mtime.seconds);
+        let reference = format!("{size} {mtime_s} {}", BASE64_STANDARD.encode(&base.path));
+        let mut records = vec![("QUORUMFS.base".to_string(), reference)];
+        if let Body::Content(layout, _) = self {
+            let ranges = layout
+                .kept
+                .iter()
+                .map(|range| format!("{}-{}", range.start, range.end));
+            records.push(("QUORUMFS.kept".to_string(), Vec::from_iter(ranges).join(",")));
+        }
+        records
+    }
+}
+
+impl Sender {
+    fn stream(
+        mut self,
+        snapshot: Snapshot,
+        since: Option<Snapshot>,
+    ) -> impl Stream<Item = io::Result<Bytes>> {
+        try_stream! {
+            let format = if self.origins.is_some() { 2 } else { 1 };
+            let excluded = Vec::from_iter(self.omitted.sent.excluded_below(InodeNumber::ROOT).take(EXCLUDED_MAX).map(|path| display(&path)));
+            let (sent, base) = (SnapshotView::from(&snapshot), since.as_ref().map(SnapshotView::from));
+            let about = json!({"format": format, "snapshot": sent, "since": base, "excluded": excluded});
+            yield note("snapshot.json", about.to_string().as_bytes())?;
+            let before = match &since {
+                Some(since) => Some(self.root_of(since).await?),
+                None => None,
+            };
+            let root = self.root_of(&snapshot).await?;
+            let mut left = vec![(b"files".to_vec(), root, before)];
+            while let Some(directory) = left.pop() {
+                for await bytes in self.directory(directory, &mut left) {
+                    yield bytes?;
+                }
+            }
+            let sought = self.last.iter().map(|(_, file)| file.inode.in_present());
+            let mut bases = match self.origins.take() {
+                Some(origins) => origins.find(&self.access, HashSet::from_iter(sought)).await?,
+                None => HashMap::new(),
+            };
+            for (path, attributes) in std::mem::take(&mut self.last) {
+                let base = bases.remove(&attributes.inode.in_present());
+                for await bytes in self.member(path, attributes, base) {
+                    yield bytes?;
+                }
+            }
+            if omitted_in(&self.access, &snapshot, since.as_ref()).await.map_err(io::Error::other)? != self.omitted {
+                Err(io::Error::other("a path was purged during the transfer"))?;
+            }
+            yield note("end", b"")?;
+            yield Bytes::from_static(&ZEROS);
+        }
+    }
+
+    async fn root_of(&self, snapshot: &Snapshot) -> io::Result<Attributes> {
+        self.access
+            .attributes(InodeNumber::ROOT.in_snapshot(snapshot.id))
+            .await
+            .map_err(io::Error::other)
+    }
+
+    /// Streams the changes in one directory, and adds its subdirectories to `left`.
+    fn directory(
+        &mut self,
+        (path, wanted, before): Directory,
+        left: &mut Vec<Directory>,
+    ) -> impl Stream<Item = io::Result<Bytes>> {
+        try_stream! {
+            let mut pairs = Pairs::of(wanted.inode, before.as_ref().map(|before| before.inode));
+            // Always send a directory that its owner cannot search: a non-root receiver must change its mode to reach the entries
+            // below it.
+            let is_closed = wanted.mode & 0o100 == 0;
+            let (mut removed, mut is_sent) = (Vec::new(), is_closed || !is_unchanged(&wanted, before.as_ref()));
+            if is_sent {
+                yield self.header(&path, &wanted, &Body::Own).await?;
+            }
+            // An interrupted transfer may have delivered a path that was then purged from the new snapshot.
+            let mut purged = BTreeSet::from_iter(self.omitted.sent.purged_in(wanted.inode).cloned());
+            if let Some(before) = &before {
+                purged.extend(self.omitted.base.purged_in(before.inode).cloned());
+            }
+            while let Some(pair) = pairs.next(&self.access).await.map_err(io::Error::other)? {
+                let below = [&path[..], b"/", pair.name.as_bytes()].concat();
+                let has_leftovers = purged.remove(&pair.name) || pair.other.as_ref().is_some_and(|other| self.omitted.base.is_excluded(other.inode));
+                if let Some((wanted, before)) = pair.directories() {
+                    let keeps_last_copy = self.omitted.sent.is_excluded(wanted.inode) && wanted.inode.in_present() == before.inode.in_present();
+                    if keeps_last_copy || !has_leftovers {
+                        left.push((below, wanted.clone(), (!keeps_last_copy).then(|| before.clone())));
+                        continue;
+                    }
+                } else if pair.is_unchanged() {
+                    self.linked.extend(pair.wanted.filter(|wanted| wanted.links > 1).map(|wanted| (wanted.inode, below)));
+                    continue;
+                }
+                // The following change updates the directory's mtime on the receiver, so send the directory to restore it.
+                if !std::mem::replace(&mut is_sent, true) {
+                    yield self.header(&path, &wanted, &Body::Own).await?;
+                }
+                let base = self.base_in_place(&below, &pair);
+                match pair.wanted.filter(|wanted| wanted.kind != FileKind::Socket) {
+                    None => removed.extend([&below[..], &[0]].concat()),
+                    Some(wanted) if wanted.kind == FileKind::Directory => {
+                        if has_leftovers {
+                            let empty = Attributes { kind: FileKind::File, mode: 0o600, xattr_count: 0, ..wanted.clone() };
+                            yield self.header(&below, &empty, &Body::Own).await?;
+                        }
+                        left.push((below, wanted, None));
+                    }
+                    Some(wanted) if wanted.links > 1 || (base.is_none() && self.may_have_moved(&wanted)) => self.last.push((below, wanted)),
+                    Some(wanted) => {
+                        for await bytes in self.member(below, wanted, base) {
+                            yield bytes?;
+                        }
+                    }
+                }
+                if removed.len() >= REMOVED_BYTES_MAX {
+                    yield self.list(std::mem::take(&mut removed))?;
+                }
+            }
+            if !purged.is_empty() && !is_sent {
+                yield self.header(&path, &wanted, &Body::Own).await?;
+            }
+            for name in purged {
+                removed.extend([&path[..], b"/", name.as_bytes(), &[0]].concat());
+            }
+            if !removed.is_empty() {
+                yield self.list(removed)?;
+            }
+        }
+    }
+
+    /// Returns the earlier version of the file in `pair`, if it was at the same path and now has no other hard links. Otherwise,
+    /// records the receiver's entry at `path` as the possible source of a rename.
+    fn base_in_place(&mut self, path: &[u8], pair: &Pair) -> Option<Base> {
+        let (origins, earlier) = (self.origins.as_mut()?, pair.other.as_ref()?);
+        let stays = |wanted: &Attributes| {
+            wanted.inode.in_present() == earlier.inode.in_present() && wanted.links == 1
+        };
+        if earlier.kind == FileKind::File && pair.wanted.as_ref().is_some_and(stays) {
+            return Some(Base {
+                path: path.to_vec(),
+                attributes: earlier.clone(),
+            });
+        }
+        origins.note(path, earlier);
+        None
+    }
+
+    fn may_have_moved(&self, file: &Attributes) -> bool {
+        self.origins
+            .as_ref()
+            .is_some_and(|origins| origins.may_have_moved(file, self.last.len()))
+    }
+
+    fn list(&mut self, removed: Vec<u8>) -> io::Result<Bytes> {
+        self.lists += 1;
+        note(&format!("removed/{}", self.lists), &removed)
+    }
+
+    fn member(
+        &mut self,
+        path: Vec<u8>,
+        attributes: Attributes,
+        base: Option<Base>,
+    ) -> impl Stream<Item = io::Result<Bytes>> {
+        try_stream! {
+            let first = (attributes.links > 1).then(|| self.linked.entry(attributes.inode).or_insert_with(|| path.clone()).clone());
+            let first = first.filter(|first| *first != path);
+            let body = match (first, base) {
+                (Some(first), _) => Body::Link(first),
+                _ if attributes.kind != FileKind::File => Body::Own,
+                (_, Some(base)) if base.attributes.content_version == attributes.content_version && base.attributes.size == attributes.size => Body::Same(base),
+                _ if attributes.size <= DENSE_BYTES_MAX => Body::Content(Layout::whole(attributes.size), None),
+                (_, base) => {
+                    let layout = Layout::of(&self.access, &attributes, base.as_ref().map(|base| &base.attributes)).await?;
+                    let base = base.filter(|_| !layout.kept.is_empty());
+                    Body::Content(layout, base)
+                }
+            };
+            yield self.header(&path, &attributes, &body).await?;
+            if let Body::Content(layout, _) = body && !layout.sent.is_empty() {
+                let sent_bytes = layout.sent_bytes();
+                let opened = open_inode(&self.access, attributes.inode).await.map_err(io::Error::other)?;
+                let (file, _) = opened.ok_or_else(|| io::Error::other("the snapshot was deleted"))?;
+                let (access, permit) = (self.access.clone(), self.reading.clone());
+                let content = Content { access, file, version: attributes.content_version, range: 0..attributes.size, permit };
+                for await bytes in content.stream_ranges(layout.sent) {
+                    yield bytes?;
+                }
+                yield padding(sent_bytes);
+            }
+        }
+    }
+
+    /// Returns the pax and tar headers of an entry.
+    async fn header(&self, path: &[u8], of: &Attributes, body: &Body) -> io::Result<Bytes> {
+        let mut records = vec![("mtime".to_string(), decimal(of.mtime))];
+        records.extend(body.records());
+        let (first, layout) = match body {
+            Body::Link(first) => (Some(&first[..]), None),
+            Body::Content(layout, _) => (None, Some(layout)),
+            Body::Own | Body::Same(_) => (None, None),
+        };
+        // This leaves out special files, and the empty file that precedes a directory.
+        if of.kind == FileKind::Directory || !matches!(body, Body::Own) {
+            let saved = object_metadata::export(&self.access, of.inode)
+                .await
+                .map_err(io::Error::other)?;
+            records.extend(saved.map(|saved| ("QUORUMFS.s3".to_string(), saved)));
+        }
+        if of.xattr_count > 0 {
+            for (name, value) in self.access.xattrs(of.inode).await.map_err(io::Error::other)? {
+                if let Some(kind) = AclKind::of(&name)
+                    && let Ok(Some(acl)) = Acl::decode(&value)
+                {
+                    // Without this record, tar would give the owning group the permissions of the mask.
+                    let kind = if kind == AclKind::Access {
+                        "access"
+                    } else {
+                        "default"
+                    };
+                    records.push((format!("SCHILY.acl.{kind}"), acl.to_string()));
+                }
+                // Use libarchive's base64 form. GNU tar's form is binary, and some readers mistake a line feed in it for the end of
+                // the record.
+                let key = format!("LIBARCHIVE.xattr.{}", percent_encode(name.as_bytes(), IN_RECORD));
+                records.push((key, BASE64_STANDARD.encode(value)));
+            }
+        }
+        let mut header = Header::new_gnu();
+        header.set_entry_type(match of.kind {
+            _ if first.is_some() => EntryType::Link,
+            FileKind::Directory => EntryType::Directory,
+            FileKind::Symlink => EntryType::Symlink,
+            FileKind::Fifo => EntryType::Fifo,
+            FileKind::CharacterDevice => EntryType::Char,
+            FileKind::BlockDevice => EntryType::Block,
+            FileKind::File | FileKind::Socket => EntryType::Regular,
+        });
+        header.set_size(layout.map_or(0, Layout::sent_bytes));
+        header.set_mode(of.mode.into());
+        header.set_uid(of.uid.into());
+        header.set_gid(of.gid.into());
+        header.set_mtime(of.mtime.seconds.try_into().unwrap_or_default());
+        header.set_device_major(libc::major(of.rdev.into()))?;
+        header.set_device_minor(libc::minor(of.rdev.into()))?;
+        let target = match first {
+            None if of.kind == FileKind::Symlink => Some(
+                self.access
+                    .read_link(of.inode)
+                    .await
+                    .map_err(io::Error::other)?
+                    .into(),
+            ),
+            first => first.map(Bytes::copy_from_slice),
+        };
+        let mut archive = Builder::new(Vec::new());
+        archive.append_pax_extensions(
+            records
+                .iter()
+                .map(|(key, value)| (key.as_str(), value.as_bytes())),
+        )?;
+        let mut out = std::mem::take(archive.get_mut());
+        match layout.filter(|layout| layout.sent_bytes() < of.size) {
+            Some(layout) => push_sparse_head(&mut out, header, path, &layout.sent, of.size),
+            None => push_head(&mut out, header, path, target.as_deref()),
+        }
+        Ok(out.into())
+    }
+}
+
+/// Returns seconds since 1970 with nine decimals.
+fn decimal(time: Timestamp) -> String {
+    let all_ns = i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanoseconds);
+    let sign = if all_ns < 0 { "-" } else { "" };
+    format!(
+        "{sign}{}.{:09}",
+        all_ns.abs() / 1_000_000_000,
+        all_ns.abs() % 1_000_000_000
+    )
+}
+
+/// Returns a complete control member, such as `snapshot.json` or a removal list.
+fn note(path: &str, content: &[u8]) -> io::Result<Bytes> {
+    let (mut archive, mut header) = (Builder::new(Vec::new()), Header::new_gnu());
+    header.set_size(content.len() as u64);
+    header.set_mode(0o644);
+    archive.append_data(&mut header, path, content)?;
+    Ok(std::mem::take(archive.get_mut()).into())
+}

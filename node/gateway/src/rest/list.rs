@@ -1,0 +1,226 @@
+//! `GET /files`: paginated file listings.
+
+mod natural;
+mod parameters;
+mod sorted;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::Json;
+use axum::extract::{Request, State};
+use axum::http::header::{CONTENT_TYPE, HeaderName, HeaderValue, LINK};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use quorumfs_proto::{FileKind, InodeNumber, Name};
+use serde::Serialize;
+use serde_json::json;
+use utoipa::ToSchema;
+
+use self::parameters::ListParameters;
+use self::sorted::{OFFSET_MAX, sorted_page};
+use crate::connections::ClientProgress;
+use crate::files::Service;
+use crate::files::access::{Access, if_exists};
+use crate::files::conditional::etag;
+use crate::files::error::{ApiError, ErrorBody};
+use crate::files::locate::kind_name;
+use crate::files::path::{display, encode_path, joined};
+use crate::files::times::rfc3339;
+use crate::files::walk::{Step, Walk, WalkEntry};
+
+/// The cursor of the next page: the last path seen (percent-encoded), or an offset if the listing is sorted.
+const NEXT_AFTER: HeaderName = HeaderName::from_static("x-next-after");
+/// The total number of entries on all pages; sent only for sorted listings.
+const TOTAL_COUNT: HeaderName = HeaderName::from_static("x-total-count");
+
+/// One entry of a listing.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct FileEntry {
+    /// The path from the root, without a leading slash; bytes that are not UTF-8 are replaced.
+    path: String,
+    /// `file`, `directory`, `symlink`, `fifo`, `socket`, `character_device` or `block_device`.
+    kind: &'static str,
+    /// The length in bytes.
+    size: u64,
+    /// The modification time (RFC 3339).
+    mtime: String,
+    /// The twelve permission bits of the mode, in octal.
+    mode: String,
+    /// The owner's user ID.
+    uid: u32,
+    /// The group ID.
+    gid: u32,
+    /// The number of hard links.
+    links: u32,
+    /// The inode number.
+    inode: u64,
+    /// The ETag; present only for regular files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    etag: Option<String>,
+    /// The path, percent-encoded; only if the path is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path_encoded: Option<String>,
+}
+
+/// Lists files, in path order unless `sort` is given.
+///
+/// There is a next page if and only if the response has a `Link` header with `rel="next"`.
+#[utoipa::path(
+    get,
+    path = "/files",
+    tag = "files",
+    params(
+        ("prefix" = Option<String>, Query, description = "List only paths that start with this prefix"),
+        ("limit" = Option<u32>, Query, description = "The maximum number of entries per page; 1,000 by default", minimum = 1, maximum = 10_000),
+        ("after" = Option<String>, Query, description = "Only paths after this one"),
+        ("dir" = Option<String>, Query, description = "The directory to list, non-recursively; 404 if it does not exist"),
+        ("glob" = Option<String>, Query, description = "A glob pattern, such as `*.txt` or `**/test/*`. It is matched against file names or, if it contains a \
+         slash, against paths relative to the directory"),
+        ("ignore_case" = Option<bool>, Query, description = "Whether `glob` is case-insensitive; false by default"),
+        ("sort" = Option<String>, Query, description = "`name` (byte order), `natural` (ignores case, compares numbers by value), `size` or `mtime`; prefix with `-` for descending order. Directories come first. Requires `dir`"),
+        ("offset" = Option<u32>, Query, description = "The number of entries to skip; requires `sort`", maximum = 100_000),
+        ("recursive" = Option<bool>, Query, description = "Whether to list subdirectories; true by default"),
+        ("kind" = Option<String>, Query, description = "`all`, or a list of `file,directory,symlink,…`"),
+    ),
+    responses(
+        (status = 200, description = "A page of entries", body = Vec<FileEntry>, headers(
+            ("Link" = Option<String>, description = "URL of the next page"),
+            ("X-Next-After" = Option<String>, description = "Value of `after`, or of `offset`, for the next page"),
+            ("X-Total-Count" = Option<u64>, description = "Number of entries on all pages, if they are sorted"),
+        )),
+        (status = 400, description = "A parameter is invalid", body = ErrorBody),
+        (status = 404, description = "The directory does not exist", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+    )
+)]
+pub(crate) async fn list(
+    State(service): State<Arc<Service>>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let parameters = ListParameters::from_query(request.uri().query().unwrap_or_default())?;
+    let progress = ClientProgress::of(&request, service.timeouts);
+    drop(request);
+    let access = service.access().await?;
+    let permit = service.permit(&service.lists, &progress).await?;
+    let Some(directory) = find_directory(&access, &parameters.prefix.directory).await? else {
+        return if parameters.must_exist {
+            Err(no_directory(&parameters.prefix.directory))
+        } else {
+            Ok(Json(json!([])).into_response())
+        };
+    };
+    let mut path = joined(&parameters.prefix.directory);
+    if !path.is_empty() {
+        path.push(b'/');
+    }
+    let mut headers = HeaderMap::new();
+    let deadline = Instant::now() + service.request_timeout;
+    let (page, next) = match parameters.sort {
+        Some(sort) => {
+            let includes = |name: &[u8], kind| parameters.includes(name, kind);
+            let range = (parameters.offset, parameters.limit);
+            let sorted = sorted_page(&access, (directory, path), sort, includes, range, deadline).await?;
+            let end = parameters.offset + sorted.entries.len();
+            headers.insert(TOTAL_COUNT, HeaderValue::from(sorted.total));
+            let next = (end < sorted.total && end <= OFFSET_MAX).then(|| end.to_string());
+            (sorted.entries, next)
+        }
+        None => {
+            let (entries, after) = walked_page(&access, (directory, path), &parameters, deadline).await?;
+            (entries, after.map(|after| encode_path(&after)))
+        }
+    };
+    if let Some(position) = next {
+        let link = format!("<{}>; rel=\"next\"", parameters.next_page(&position));
+        let value = |text: String| {
+            HeaderValue::try_from(text)
+                .map_err(|_| ApiError::internal("cannot encode the link to the next page"))
+        };
+        headers.insert(LINK, value(link)?);
+        headers.insert(NEXT_AFTER, value(position)?);
+    }
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    // Encoding ten thousand entries would block a runtime thread for too long.
+    let encoding = quorumfs_runtime::blocking(move || {
+        let page: Vec<FileEntry> = page.iter().map(file_entry).collect();
+        serde_json::to_vec(&page)
+    });
+    let encoded = encoding.await.map_err(|failed| failed.to_string());
+    drop(permit);
+    match encoded.and_then(|encoded| encoded.map_err(|failed| failed.to_string())) {
+        Ok(page) => Ok((StatusCode::OK, headers, page).into_response()),
+        Err(failed) => Err(ApiError::internal(format!("cannot encode a page: {failed}"))),
+    }
+}
+
+/// Returns the next entries in the order of their paths, and the path after which the next page begins.
+async fn walked_page(
+    access: &Access,
+    start: (InodeNumber, Vec<u8>),
+    parameters: &ListParameters,
+    deadline: Instant,
+) -> Result<(Vec<WalkEntry>, Option<Vec<u8>>), ApiError> {
+    let below = start.1.len();
+    let wanted = |path: &[u8], kind| parameters.includes(&path[below..], kind);
+    let mut walk = Walk::new(
+        access,
+        &wanted,
+        start,
+        parameters.prefix.partial.to_vec(),
+        parameters.after.clone(),
+        parameters.depth,
+        deadline,
+    );
+    let mut page: Vec<WalkEntry> = Vec::new();
+    let next = loop {
+        match walk.next().await? {
+            Step::End => break None,
+            Step::Paused { at } => break Some(at),
+            Step::Entry(_) if page.len() == parameters.limit => {
+                break page.last().map(|last| last.path.clone());
+            }
+            Step::Entry(found) => page.push(found),
+        }
+    };
+    Ok((page, next))
+}
+
+/// Creates the 404 for a directory that does not exist.
+pub fn no_directory(path: &[Name]) -> ApiError {
+    let path = display(&joined(path));
+    ApiError::not_found("not_found", format!("there is no directory '{path}'"))
+}
+
+/// Returns the directory at `path`; `None` if there is none.
+pub(crate) async fn find_directory(access: &Access, path: &[Name]) -> Result<Option<InodeNumber>, ApiError> {
+    let found = if_exists(access.resolve(path).await)?;
+    Ok(found.and_then(|found| (found.kind == FileKind::Directory).then_some(found.inode)))
+}
+
+pub(crate) fn file_entry(found: &WalkEntry) -> FileEntry {
+    let attributes = &found.attributes;
+    FileEntry {
+        path: display(&found.path).to_string(),
+        kind: kind_name(attributes.kind),
+        size: attributes.size,
+        mtime: rfc3339(attributes.mtime),
+        mode: format!("{:04o}", attributes.mode),
+        uid: attributes.uid,
+        gid: attributes.gid,
+        links: attributes.links,
+        inode: attributes.inode.0,
+        etag: (attributes.kind == FileKind::File).then(|| etag(attributes)),
+        path_encoded: std::str::from_utf8(&found.path)
+            .is_err()
+            .then(|| encode_path(&found.path)),
+    }
+}
+
+/// Returns the directory that a listing with this query begins in.
+///
+/// # Errors
+/// 400 if a parameter is invalid.
+pub fn listed_directory(query: &str) -> Result<Vec<Name>, ApiError> {
+    Ok(ListParameters::from_query(query)?.prefix.directory)
+}

@@ -1,0 +1,177 @@
+//! The format of share links, and the downloads that they permit. The daemon signs and verifies them.
+//!
+//! A link is `GRANT/PATH` for a file, and `GRANT/PATH.tar` for a directory. `GRANT` is the URL-safe Base64 of the kind (one byte), the
+//! issuer and the expiry time (eight bytes each, big-endian), and the signature.
+//!
+//! Invariant: a link reaches only its own path, and only while that has the same kind. Its query is ignored.
+
+use axum::extract::Request;
+use axum::http::header::{CACHE_CONTROL, REFERRER_POLICY};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
+use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{FileKind, InodeNumber, Name};
+
+use super::{archive, download};
+use crate::files::error::ApiError;
+use crate::files::path::{FilePath, PathError, encode_path, joined};
+use crate::files::{Gateway, confinement, locate};
+
+/// The MAC of a link.
+pub type Signature = [u8; 16];
+
+/// The type of the shared inode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShareKind {
+    /// A regular file.
+    File = 0,
+    /// A directory, which is served as a tar archive.
+    Directory = 1,
+}
+
+impl ShareKind {
+    /// Download tools name their file after the end of the URL.
+    fn suffix(self) -> &'static str {
+        match self {
+            ShareKind::File => "",
+            ShareKind::Directory => ".tar",
+        }
+    }
+}
+
+/// The contents of a share link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Share {
+    /// The type that the path must have.
+    pub kind: ShareKind,
+    /// The ID of the token that issued the link.
+    pub issuer: u64,
+    /// The expiry time, in seconds since 1970.
+    pub expires_s: i64,
+    /// The path from the root.
+    pub path: Vec<Name>,
+}
+
+impl Share {
+    fn head(&self) -> Vec<u8> {
+        [
+            &[self.kind as u8][..],
+            &self.issuer.to_be_bytes(),
+            &self.expires_s.to_be_bytes(),
+        ]
+        .concat()
+    }
+
+    /// Returns the bytes that the signature covers. The path is decoded, because mail programs and proxies change its encoding.
+    pub fn signed_bytes(&self) -> Vec<u8> {
+        [self.head(), joined(&self.path)].concat()
+    }
+
+    /// Returns the link, without its route.
+    pub fn link(&self, signature: &Signature) -> String {
+        let grant = URL_SAFE_NO_PAD.encode([self.head(), signature.to_vec()].concat());
+        format!(
+            "{grant}/{}{}",
+            encode_path(&joined(&self.path)),
+            self.kind.suffix()
+        )
+    }
+
+    /// Reverses [`Share::link`]. The signature is not verified.
+    pub fn parse(link: &str) -> Option<(Share, Signature)> {
+        let (grant, path) = link.split_once('/')?;
+        let grant = URL_SAFE_NO_PAD.decode(grant).ok()?;
+        let (kind, rest) = grant.split_first()?;
+        let (issuer, rest) = rest.split_first_chunk()?;
+        let (expires_s, signature) = rest.split_first_chunk()?;
+        let kind = *[ShareKind::File, ShareKind::Directory].get(usize::from(*kind))?;
+        let path = FilePath::from_url(path.strip_suffix(kind.suffix())?).ok()?;
+        let share = Share {
+            kind,
+            issuer: u64::from_be_bytes(*issuer),
+            expires_s: i64::from_be_bytes(*expires_s),
+            path: path.names().to_vec(),
+        };
+        Some((share, signature.try_into().ok()?))
+    }
+}
+
+/// Creates the 403 for a link that is malformed, forged or revoked.
+pub fn invalid_link() -> ApiError {
+    ApiError::forbidden("invalid_link", "this link is incomplete or has been revoked")
+        .hint("check that all of it was copied, or ask its sender for a new one")
+}
+
+/// Whether an entry of an archive is outside the unfinished S3 uploads. S3 hides those, so their owner would not know that a link
+/// to the bucket includes them. The first component of `path` is the shared directory itself.
+fn is_shared(path: &[u8], _: FileKind) -> bool {
+    let mut below = path.split(|byte| *byte == b'/').skip(1);
+    !below.any(|name| name == UPLOADS_DIRECTORY.as_bytes())
+}
+
+impl Gateway {
+    /// Returns the type of `path`, as seen by a token that is restricted to `home`.
+    ///
+    /// # Errors
+    /// 400 for the root and for `.snapshots`, 404 if the path does not exist, and 409 if it is neither a file nor a directory.
+    pub async fn share_kind(&self, path: &[Name], home: Vec<Name>) -> Result<ShareKind, ApiError> {
+        let path = FilePath::from_names(path.to_vec()).ok_or(PathError::Empty)?;
+        let access = confinement::within(home, self.0.access()).await?;
+        let found = locate::find_entry(&access, &path).await?;
+        if found.inode.snapshot() == Some(SnapshotId::LIST) || found.inode.in_present() == InodeNumber::ROOT {
+            let message = "a link cannot share all snapshots at once, or the root in a snapshot";
+            return Err(ApiError::bad_request("invalid_path", message)
+                .hint("name a file or a directory in one snapshot, such as docs/.snapshots/NAME"));
+        }
+        if found.kind == FileKind::Directory {
+            return Ok(ShareKind::Directory);
+        }
+        locate::reject_unless_file(&access, path.names(), &found)
+            .await
+            .map_or(Ok(ShareKind::File), Err)
+    }
+
+    /// Serves a verified link whose issuer is restricted to `home`.
+    ///
+    /// # Errors
+    /// Those of a download, without details about other files or the cluster.
+    pub async fn serve_share(
+        &self,
+        share: Share,
+        home: Vec<Name>,
+        request: Request,
+    ) -> Result<Response, ApiError> {
+        let service = self.0.clone();
+        let served = confinement::within(home, async move {
+            match share.kind {
+                ShareKind::Directory => {
+                    archive::archive_of(service, share.path, Vec::new(), &is_shared, request).await
+                }
+                ShareKind::File => {
+                    let path = FilePath::from_names(share.path).ok_or(PathError::Empty)?;
+                    download::download_from(service, path, request).await
+                }
+            }
+        });
+        let mut response = served.await.map_err(|error| match error.status {
+            StatusCode::NOT_FOUND | StatusCode::CONFLICT => ApiError::not_found(
+                "not_found",
+                "the shared file or directory has been moved or deleted",
+            ),
+            StatusCode::SERVICE_UNAVAILABLE => {
+                ApiError::unavailable("the download is unavailable at the moment").hint("try again later")
+            }
+            _ => error,
+        })?;
+        // The URL is a secret, which neither the sites that a document refers to nor search engines may pass on.
+        let headers = response.headers_mut();
+        headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+        headers.insert("x-robots-tag", HeaderValue::from_static("noindex"));
+        // A proxy's cache would serve an archive after its link has ended.
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
+        Ok(response)
+    }
+}

@@ -1,0 +1,222 @@
+//! `POST` and `PUT /upload/{path}`: decodes the request, stores the body, encodes the response.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Request, State};
+use axum::http::header::{
+    CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, LOCATION,
+};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use quorumfs_proto::Timestamp;
+use quorumfs_proto::limits::FILE_BYTES_MAX;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::connections::ClientProgress;
+use crate::files::error::{ApiError, ErrorBody};
+use crate::files::guard::Guard;
+use crate::files::idempotency::{KEY_BYTES_MAX, Lookup, PendingUpload, Subject};
+use crate::files::path::{FilePath, display};
+use crate::files::store::{Parents, Replace, Stored, Upload};
+use crate::files::{Service, conditional};
+
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// Marks a response that was replayed from the idempotency cache.
+const IDEMPOTENCY_REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
+
+/// A stored file.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct StoredFile {
+    /// The path from the root, without a leading slash; bytes that are not UTF-8 are replaced.
+    path: String,
+    /// The length in bytes.
+    size: u64,
+    /// The inode number.
+    inode: u64,
+    /// The file's ETag.
+    etag: String,
+    /// The SHA-256 of the file's data, in hexadecimal; present only for files of at most one chunk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sha256: Option<String>,
+    /// The path, percent-encoded; only if the path is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path_encoded: Option<String>,
+}
+
+/// Stores the body as a file.
+///
+/// The upload is atomic. Missing directories are created; an existing file is replaced.
+#[utoipa::path(
+    method(post, put),
+    path = "/upload/{path}",
+    tag = "files",
+    params(
+        ("path" = String, Path, description = "The path: percent-encoded names, separated by slashes"),
+        ("If-None-Match" = Option<String>, Header, description = "`*`: store only if the path does not exist"),
+        ("If-Match" = Option<String>, Header, description = "ETags: store only if the file has one of them"),
+        ("Idempotency-Key" = Option<String>, Header, description = "Repeating an upload with the same key on the same node replays the first response. Keys are lost when the \
+         node restarts; If-None-Match: * has no such limitation"),
+    ),
+    request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The content of the file"),
+    responses(
+        (status = 201, description = "The file is stored on a quorum", body = StoredFile, headers(
+            ("ETag" = String, description = "Entity tag of the content"),
+            ("Location" = String, description = "Path for downloads"),
+        )),
+        (status = 400, description = "The path or a header is invalid", body = ErrorBody),
+        (status = 409, description = "The path is not a regular file, or one of its parents is not a directory", body = ErrorBody),
+        (status = 412, description = "A precondition failed", body = ErrorBody),
+        (status = 413, description = "The body exceeds the maximum file size", body = ErrorBody),
+        (status = 415, description = "The body is a multipart form", body = ErrorBody),
+        (status = 422, description = "The key was used for a different upload", body = ErrorBody),
+        (status = 423, description = "The path is locked by a WebDAV client", body = ErrorBody),
+        (status = 501, description = "Not all nodes support preconditions yet", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 507, description = "The disks are full, or a quota is exceeded", body = ErrorBody),
+    )
+)]
+pub(crate) async fn upload(
+    State(service): State<Arc<Service>>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
+    let guard = Guard::of(request.headers());
+    let (stored, is_replayed) = store(&service, request, &path, guard, Parents::Created, None).await?;
+    let mut response = created(&path, &stored);
+    if is_replayed {
+        response
+            .headers_mut()
+            .insert(IDEMPOTENCY_REPLAYED, HeaderValue::from_static("true"));
+    }
+    Ok(response)
+}
+
+/// Stores the body of `request` at `path`. Also returns whether the result was replayed from the idempotency cache.
+pub(crate) async fn store(
+    service: &Arc<Service>,
+    request: Request,
+    path: &FilePath,
+    guard: Guard,
+    parents: Parents,
+    mtime: Option<Timestamp>,
+) -> Result<(Stored, bool), ApiError> {
+    let progress = ClientProgress::of(&request, service.timeouts);
+    let (head, body) = request.into_parts();
+    let headers = head.headers;
+    reject_unsupported(&headers)?;
+    let announced_bytes = content_length(&headers)?;
+    let key = idempotency_key(&headers)?;
+    let access = service.access().await?;
+
+    let subject = Subject {
+        path: path.to_bytes(),
+        size_bytes: announced_bytes,
+    };
+    let pending = match key
+        .map(|key| service.idempotency.begin(&key, subject))
+        .transpose()?
+    {
+        None => None,
+        Some(Lookup::New(pending)) => Some(pending),
+        Some(Lookup::Done(stored)) => return Ok((stored, true)),
+    };
+    let upload = Upload {
+        access,
+        service: Arc::clone(service),
+        progress,
+        path: path.clone(),
+        replace: if conditional::wants_absent(&headers) {
+            Replace::Never
+        } else {
+            Replace::Allowed
+        },
+        parents,
+        guard,
+        mtime,
+        announced_bytes,
+    };
+    // The server drops this handler if the client disconnects, which cancels the upload.
+    let Some(pending) = pending else {
+        return Ok((upload.run(body).await?, false));
+    };
+    // A client with a key will ask again, so the outcome must be recorded.
+    let task = quorumfs_runtime::spawn(async move {
+        let stored = upload.run(body).await?;
+        PendingUpload::complete(pending, stored.clone());
+        Ok::<Stored, ApiError>(stored)
+    });
+    let stored = task
+        .await
+        .map_err(|error| ApiError::internal(format!("an upload failed: {error}")))??;
+    Ok((stored, false))
+}
+
+pub(crate) fn created(path: &FilePath, stored: &Stored) -> Response {
+    let bytes = path.to_bytes();
+    let tag = conditional::etag(&stored.attributes);
+    let body = StoredFile {
+        path: display(&bytes).to_string(),
+        size: stored.attributes.size,
+        inode: stored.attributes.inode.0,
+        etag: tag.clone(),
+        sha256: stored.sha256.map(|sha256| sha256.to_string()),
+        path_encoded: std::str::from_utf8(&bytes).is_err().then(|| path.encoded()),
+    };
+    let headers = [(ETAG, tag), (LOCATION, format!("/download/{}", path.encoded()))];
+    (StatusCode::CREATED, headers, Json(body)).into_response()
+}
+
+/// Rejects requests whose body would be stored differently than the client expects.
+fn reject_unsupported(headers: &HeaderMap) -> Result<(), ApiError> {
+    let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    if media_type.is_some_and(|media_type| {
+        media_type
+            .trim_start()
+            .to_ascii_lowercase()
+            .starts_with("multipart/")
+    }) {
+        return Err(ApiError::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "multipart",
+            "multipart forms are not supported: the body must be the content of the file",
+        )
+        .hint("with curl, use -T FILE or --data-binary @FILE instead of -F"));
+    }
+    if headers.contains_key(CONTENT_RANGE) {
+        return Err(ApiError::bad_request(
+            "partial_upload",
+            "Content-Range is not supported; upload the complete file",
+        ));
+    }
+    Ok(())
+}
+
+fn content_length(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
+    let Some(value) = headers.get(CONTENT_LENGTH) else {
+        return Ok(None);
+    };
+    let length: Option<u64> = value.to_str().ok().and_then(|text| text.trim().parse().ok());
+    match length {
+        None => Err(ApiError::bad_request(
+            "content_length",
+            "Content-Length is not a number",
+        )),
+        Some(length) if length > FILE_BYTES_MAX => Err(quorumfs_proto::FsError::FileTooLarge.into()),
+        length => Ok(length),
+    }
+}
+
+fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
+    let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
+        return Ok(None);
+    };
+    match value.to_str() {
+        Ok(key) if !key.is_empty() && key.len() <= KEY_BYTES_MAX => Ok(Some(key.to_string())),
+        _ => Err(ApiError::bad_request(
+            "idempotency_key",
+            format!("Idempotency-Key must be 1 to {KEY_BYTES_MAX} printable characters"),
+        )),
+    }
+}

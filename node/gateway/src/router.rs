@@ -1,0 +1,117 @@
+//! Assembles the routes of all protocols, with the layers that they share. No other module depends on all protocols.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::http::{Method, StatusCode, Uri};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{any, get, options};
+use tower_http::catch_panic::CatchPanicLayer;
+
+use crate::files::error::{self, ApiError};
+use crate::files::{Gateway, RestState, Service, confinement, origin};
+use crate::rest::{archive, delete, download, durability, list, quota, status, upload};
+use crate::{backup, dav, s3, snapshots};
+
+/// The maximum size of a JSON request body.
+const JSON_BYTES_MAX: usize = 4 << 10;
+
+/// Returns the routes of the REST API. Must be called in a tokio runtime.
+pub fn router(state: RestState) -> Router {
+    Gateway::new(&state).rest(state.admin)
+}
+
+impl Gateway {
+    /// Returns the routes of REST and WebDAV, together with `admin`.
+    pub fn rest(&self, admin: Router) -> Router {
+        rest_router(Arc::clone(&self.0), admin)
+    }
+
+    /// Returns the router of the S3 port.
+    pub fn s3(&self, options: s3::S3Options) -> Router {
+        s3::router(Arc::clone(&self.0), options)
+    }
+}
+
+fn rest_router(service: Arc<Service>, admin: Router) -> Router {
+    // `get` also handles HEAD. The file routes are also registered without a path, so that they report an empty path instead of 404.
+    let file = get(download::download)
+        .post(upload::upload)
+        .put(upload::upload)
+        .delete(delete::delete);
+    let read_only = get(download::download);
+    let durability = get(durability::show)
+        .put(durability::set)
+        .layer(DefaultBodyLimit::max(JSON_BYTES_MAX));
+    let quota = get(quota::show)
+        .put(quota::set)
+        .delete(quota::remove)
+        .layer(DefaultBodyLimit::max(JSON_BYTES_MAX));
+    Router::new()
+        .route("/upload", file.clone())
+        .route("/upload/", file.clone())
+        .route("/upload/{*path}", file)
+        .route("/download", read_only.clone())
+        .route("/download/", read_only.clone())
+        .route("/download/{*path}", read_only)
+        // Windows sends `OPTIONS /` before it connects to a WebDAV share.
+        .route("/", options(dav::options))
+        .route("/dav", any(dav::serve))
+        .route("/dav/", any(dav::serve))
+        .route("/dav/{*path}", any(dav::serve))
+        .route("/archive/", get(archive::archive))
+        .route("/archive/{*path}", get(archive::archive))
+        .route("/copies/", get(status::copies))
+        .route("/copies/{*path}", get(status::copies))
+        .route("/files", get(list::list))
+        .route("/durability", durability)
+        .route("/quota", quota.clone())
+        .route("/quota/", quota.clone())
+        .route("/quota/{*path}", quota)
+        .route("/status", get(status::status))
+        .merge(
+            snapshots::routes()
+                .merge(backup::routes())
+                .layer(DefaultBodyLimit::max(4 * JSON_BYTES_MAX)),
+        )
+        .layer(axum::middleware::from_fn(confinement::note_home))
+        .layer(axum::middleware::map_response_with_state(
+            service.clone(),
+            explain_full_disks,
+        ))
+        .with_state(service)
+        .merge(admin)
+        .fallback(not_found)
+        .method_not_allowed_fallback(method_not_allowed)
+        .layer(DefaultBodyLimit::disable())
+        .layer(axum::middleware::from_fn(origin::reject_cross_site))
+        .layer(CatchPanicLayer::custom(panicked))
+}
+
+async fn explain_full_disks(State(service): State<Arc<Service>>, response: Response) -> Response {
+    error::with_space_advice(response, || {
+        (service.status)()["space_advice"].as_str().map(String::from)
+    })
+}
+
+async fn not_found(uri: Uri) -> ApiError {
+    let message = format!("there is no endpoint {}", uri.path());
+    ApiError::not_found("no_such_endpoint", message)
+        .hint("the main endpoints are /upload/PATH, /download/PATH, /files and /status; /openapi.json describes all of them")
+}
+
+async fn method_not_allowed(method: Method, request: Request) -> ApiError {
+    let message = format!("{} does not support {method}", request.uri().path());
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
+        .hint("the Allow header lists the supported methods")
+}
+
+fn panicked(panic: Box<dyn std::any::Any + Send>) -> Response {
+    let text = panic
+        .downcast_ref::<String>()
+        .cloned()
+        .or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string))
+        .unwrap_or_default();
+    ApiError::internal(format!("a request panicked: {text}")).into_response()
+}

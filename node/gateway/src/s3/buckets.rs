@@ -1,0 +1,176 @@
+//! The operations on buckets, which are the directories directly in the token's directory.
+
+use std::collections::BTreeMap;
+
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use quorumfs_proto::path_lock::PathUse;
+use quorumfs_proto::{Attributes, FileKind};
+
+use super::empty_tree::{Obstacle, remove_empty_tree};
+use super::folders;
+use super::lookup::Resolved;
+use super::request::S3Request;
+use super::syntax::error::{Code, S3Error};
+use super::syntax::key::{bucket_name, check_new_bucket};
+use super::syntax::listing::{decode_token, encode_token};
+use super::syntax::xml::Xml;
+use crate::files::access::{ATTEMPTS_MAX, changed_each_time, if_exists, is_outdated};
+use crate::files::entries::Entries;
+use crate::files::error::CallError;
+use crate::files::guard::{Entry, Guard};
+use crate::files::locate::{display_names, kind_name};
+
+/// The region that buckets report, which is the default of most clients. Requests may be signed for any region.
+const REGION: &str = "us-east-1";
+/// Maximum number of buckets in a response, as in S3.
+const PAGE_BUCKETS_MAX: usize = 10_000;
+
+pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
+    let (access, parameters) = (&request.access, &request.parameters);
+    let prefix = parameters.get("prefix");
+    let after = decode_token(parameters.get("continuation-token").unwrap_or_default())?;
+    let buckets_max = parameters.number("max-buckets")?.unwrap_or(PAGE_BUCKETS_MAX);
+    if !(1..=PAGE_BUCKETS_MAX).contains(&buckets_max) {
+        return Err(
+            Code::InvalidArgument.because(format!("max-buckets must be between 1 and {PAGE_BUCKETS_MAX}"))
+        );
+    }
+    let (mut buckets, mut is_truncated) = (BTreeMap::new(), false);
+    if let Some(home) = home(&request).await? {
+        let mut children = Entries::of(home.inode);
+        while let Some(entry) = children.next(access).await? {
+            let name = entry.name.to_string();
+            if entry.kind == FileKind::Directory
+                && bucket_name(entry.name.as_bytes()).is_ok()
+                && name > after
+                && name.starts_with(prefix.unwrap_or_default())
+            {
+                buckets.insert(
+                    name,
+                    entry
+                        .attributes
+                        .map(|bucket| bucket.birth_time)
+                        .unwrap_or_default(),
+                );
+            }
+            if buckets.len() > buckets_max {
+                buckets.pop_last();
+                is_truncated = true;
+            }
+        }
+    }
+    let mut xml = Xml::new("ListAllMyBucketsResult");
+    xml.owner("Owner").open("Buckets");
+    for (name, created) in &buckets {
+        xml.open("Bucket")
+            .text("Name", name)
+            .time("CreationDate", *created)
+            .close();
+    }
+    let last = buckets.keys().next_back().filter(|_| is_truncated);
+    xml.close()
+        .optional("ContinuationToken", last.map(|name| encode_token(name)))
+        .optional("Prefix", prefix);
+    Ok(xml.into_response())
+}
+
+pub(super) async fn head(request: S3Request) -> Result<Response, S3Error> {
+    request.find_bucket().await?;
+    Ok([("x-amz-bucket-region", REGION)].into_response())
+}
+
+pub(super) async fn location(request: S3Request) -> Result<Response, S3Error> {
+    request.find_bucket().await?;
+    // An empty constraint means `REGION`.
+    Ok(Xml::new("LocationConstraint").into_response())
+}
+
+pub(super) async fn create(mut request: S3Request) -> Result<Response, S3Error> {
+    if let Some(configuration) = request.xml("CreateBucketConfiguration").await?
+        && let Some(other) = configuration
+            .children
+            .iter()
+            .find(|setting| setting.name != "LocationConstraint" && !setting.children.is_empty())
+    {
+        return Err(Code::NotImplemented.because(format!(
+            "buckets do not support the setting {}; omit it",
+            other.name
+        )));
+    }
+    let (access, path) = (&request.access, request.bucket_path());
+    // The token's directory is created too if it is missing, as by a REST upload. The token's holder has no other way to do that.
+    for _ in 0..ATTEMPTS_MAX + request.home.len() {
+        let resolved = Resolved::of(access, path, 0).await?;
+        if resolved.lookup.blocked_by.is_some() {
+            let home = display_names(&request.home);
+            return Err(Code::AccessDenied.because(format!(
+                "the token is restricted to '{home}', which is not a directory; use another token"
+            )));
+        }
+        // Clients such as rclone create the bucket before they upload, so an existing one need not have a valid name.
+        match resolved.lookup.found.as_ref().map(|found| found.attributes.kind) {
+            Some(FileKind::Directory) => {
+                return Err(Code::BucketAlreadyOwnedByYou.because("the bucket exists already"));
+            }
+            Some(kind) => {
+                return Err(Code::BucketAlreadyExists
+                    .because(format!("a {} has this name; choose another", kind_name(kind))));
+            }
+            None => path.last().map_or(Ok(()), check_new_bucket)?,
+        }
+        let created = folders::create(access, &resolved, None).await?;
+        if created.is_some() && resolved.missing_parents().is_empty() {
+            return Ok([("location", format!("/{}", request.bucket()))].into_response());
+        }
+    }
+    Err(changed_each_time().into())
+}
+
+pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
+    for _ in 0..ATTEMPTS_MAX {
+        let found = request.find_bucket().await?;
+        let bucket = Entry {
+            path: request.bucket_path().to_vec(),
+            parent: found.parent,
+            found: Some(found),
+        };
+        let unlocked = Guard::default().requirements(&request.access, &bucket, PathUse::Removes)?;
+        match remove_empty_tree(&request.access, &bucket, "", unlocked).await {
+            Ok(()) => return Ok(StatusCode::NO_CONTENT.into_response()),
+            Err(Obstacle::Call(CallError::Rejected(error))) if is_outdated(error) => {}
+            Err(Obstacle::Call(error)) => return Err(error.into()),
+            Err(Obstacle::BucketSettings) => {
+                return Err(Code::AccessDenied.because(
+                    "the bucket has a quota, a mount token or a snapshot exclusion, which deleting it would discard; ask an \
+                     administrator to remove that setting or the directory",
+                ));
+            }
+            Err(Obstacle::Settings(key)) => {
+                return Err(Code::BucketNotEmpty.because(format!(
+                    "the bucket contains the directory '{key}', which has a quota, a mount token or a snapshot exclusion; remove that \
+                     directory first"
+                )));
+            }
+            Err(Obstacle::Entry(kind, key)) => {
+                let place = if matches!(kind, FileKind::File | FileKind::Directory) {
+                    ""
+                } else {
+                    " on a mount"
+                };
+                let message = format!(
+                    "the bucket contains the {} '{key}'; delete it{place} first",
+                    kind_name(kind)
+                );
+                return Err(Code::BucketNotEmpty.because(message));
+            }
+        }
+    }
+    Err(changed_each_time().into())
+}
+
+/// Returns the token's directory, if it exists.
+async fn home(request: &S3Request) -> Result<Option<Attributes>, S3Error> {
+    let found = if_exists(request.access.resolve(&request.home).await)?;
+    Ok(found.filter(|found| found.kind == FileKind::Directory))
+}

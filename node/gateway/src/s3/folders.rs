@@ -1,0 +1,204 @@
+//! Directories as S3 sees them: creates folder markers (keys that end in a slash), and prunes implicit directories.
+//!
+//! A directory is pruned only by `RemoveDirectory`, in a command that requires it to be implicit. Pruning therefore cannot take a
+//! concurrent upload or a new marker with it. A directory that is left behind is hidden from S3.
+
+use quorumfs_proto::command::{Condition, NewInode, NewKind, Target};
+use quorumfs_proto::object::{Object, ObjectChange, ObjectRecord};
+use quorumfs_proto::path_lock::PathUse;
+use quorumfs_proto::query::EntryDetail;
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, Outcome, Query};
+
+use super::conditions::WriteCondition;
+use super::lookup::Resolved;
+use super::request;
+use super::syntax::error::{Code, S3Error};
+use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, fs_result, is_outdated};
+use crate::files::error::CallError;
+use crate::files::guard::{Entry, Guard, Version};
+use crate::files::store::{DIRECTORY_MODE, UMASK};
+
+/// The maximum number of directories that one request visits to clear a name of hidden directories.
+const CLEARING_STEPS_MAX: usize = 1024;
+/// The maximum number of directories that one command prunes. Each takes three operations.
+const PRUNED_PER_COMMAND_MAX: usize = 64;
+
+/// Converts the errors that a concurrent change may have caused into `None`.
+pub(super) fn unless_outdated<T>(result: Result<T, CallError>) -> Result<Option<T>, S3Error> {
+    match fs_result(result)? {
+        Err(error) if is_outdated(error) => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+pub(super) fn has_data() -> S3Error {
+    Code::InvalidKey.because("a key that ends in '/' is a directory and cannot hold data; remove the slash")
+}
+
+/// Stores a folder marker, and creates the directories that are missing.
+pub(super) async fn put(
+    access: &Access,
+    at: &request::Object,
+    condition: &WriteCondition,
+    record: ObjectRecord,
+) -> Result<Object, S3Error> {
+    for _ in 0..ATTEMPTS_MAX + at.key.names().len() {
+        let resolved = Resolved::of(access, at.path.names(), at.bucket_path.len()).await?;
+        resolved.require_kind(FileKind::Directory)?;
+        condition.check(resolved.object(true))?;
+        if !resolved.missing_parents().is_empty() {
+            create(access, &resolved, Some(ObjectChange::Implicit)).await?;
+            continue;
+        }
+        let change = ObjectChange::record(record.clone());
+        let marked = match &resolved.lookup.found {
+            None => create(access, &resolved, Some(change)).await?,
+            Some(found) => {
+                let directory = found.attributes.inode;
+                let mut operations = resolved.unlocked(access, PathUse::Changes)?;
+                operations.push(resolved.entry().unchanged(Version::Any));
+                if condition.wants_absent {
+                    // Only the loss of the implicit mark can decide between racing writers.
+                    condition.check(Some(found).filter(|found| !found.is_implicit))?;
+                    operations.push(Operation::Require(Condition::Implicit { directory }));
+                }
+                let inode = Target::Inode(directory);
+                operations.push(Operation::SetObject { inode, change });
+                let outcome = unless_outdated(access.apply(operations).await)?;
+                outcome.and_then(|outcome| outcome.attributes_of(directory).cloned())
+            }
+        };
+        if let Some(attributes) = marked {
+            return Ok(Object {
+                attributes,
+                record: Some(record),
+                is_implicit: false,
+            });
+        }
+    }
+    Err(changed_each_time().into())
+}
+
+/// Creates the first missing directory of a path. Returns `None` if the path has changed.
+pub(super) async fn create(
+    access: &Access,
+    resolved: &Resolved<'_>,
+    change: Option<ObjectChange>,
+) -> Result<Option<Attributes>, S3Error> {
+    let mut then = resolved.unlocked(access, PathUse::Adds)?;
+    let inode = Target::Created(0);
+    then.extend(change.map(|change| Operation::SetObject { inode, change }));
+    let new = NewInode {
+        kind: NewKind::Directory,
+        mode: DIRECTORY_MODE,
+        uid: resolved.directory.uid,
+        gid: resolved.directory.gid,
+    };
+    let (parent, name) = (resolved.directory.inode, resolved.entry().name());
+    let made = access.change(|filesystem| async move {
+        filesystem
+            .make_node(parent, name.as_bytes(), new, UMASK, &then)
+            .await
+    });
+    unless_outdated(made.await)
+}
+
+/// Whether a command has left `directory` without entries.
+pub(super) fn is_emptied(outcome: &Outcome, directory: InodeNumber) -> bool {
+    outcome
+        .attributes_of(directory)
+        .is_some_and(|directory| directory.size == 0)
+}
+
+/// Removes the directory at `path` and its parents below the bucket, as long as they are implicit and empty.
+pub(super) async fn prune(access: &Access, mut path: &[Name], bucket_depth: usize) -> Result<(), S3Error> {
+    for _ in 0..ATTEMPTS_MAX {
+        if path.len() <= bucket_depth {
+            break;
+        }
+        // The lookup must follow the removal of the last entry. Otherwise concurrent deletes of that entry and of the folder marker
+        // could each leave the directory to the other.
+        let resolved = Resolved::of(access, path, bucket_depth).await?;
+        let unused = unused_directories(path, &resolved, bucket_depth);
+        let Some(outermost) = unused.last() else {
+            break;
+        };
+        if let Some(outcome) = remove(access, &unused).await? {
+            if !is_emptied(&outcome, outermost.parent) {
+                break;
+            }
+            path = &path[..path.len() - unused.len()];
+        }
+    }
+    Ok(())
+}
+
+/// Removes the tree at `top` if it consists of implicit directories, so that an object can take its name. Such a tree remains when
+/// its files are deleted on a mount.
+pub(super) async fn clear_hidden(access: &Access, top: &[Name], bucket_depth: usize) -> Result<(), S3Error> {
+    let mut path = top.to_vec();
+    for _ in 0..CLEARING_STEPS_MAX {
+        let resolved = Resolved::of(access, &path, bucket_depth).await?;
+        let unused = unused_directories(&path, &resolved, top.len() - 1);
+        if remove(access, &unused).await?.is_some() || resolved.lookup.found.is_none() {
+            path.truncate(path.len() - unused.len().max(1));
+            if path.len() < top.len() {
+                break;
+            }
+            continue;
+        }
+        let Some(found) = resolved.lookup.found.filter(|found| found.is_implicit) else {
+            break;
+        };
+        let first = Query::read_directory(found.attributes.inode, 0, 512, EntryDetail::Name);
+        let page = unless_outdated(access.query(first).await)?.unwrap_or_default();
+        let Some(entry) = page.entries.into_iter().next() else {
+            break;
+        };
+        path.push(entry.name);
+    }
+    Ok(())
+}
+
+/// Returns the implicit directories at the end of `path` that contain nothing but each other, innermost first. The first `kept`
+/// components are left out.
+fn unused_directories(path: &[Name], resolved: &Resolved<'_>, kept: usize) -> Vec<Entry> {
+    let mut unused = Vec::new();
+    let Some(mut directory) = resolved.lookup.found.as_ref() else {
+        return unused;
+    };
+    let parents = resolved.lookup.directories.iter().enumerate().skip(kept);
+    for (index, parent) in parents.rev().take(PRUNED_PER_COMMAND_MAX) {
+        if !directory.is_implicit || directory.attributes.size != u64::from(!unused.is_empty()) {
+            break;
+        }
+        unused.push(Entry {
+            path: path[..=index].to_vec(),
+            parent: parent.attributes.inode,
+            found: Some(directory.attributes.clone()),
+        });
+        directory = parent;
+    }
+    unused
+}
+
+/// Removes the result of [`unused_directories`] with one command. Returns `None` if nothing was removed.
+async fn remove(access: &Access, unused: &[Entry]) -> Result<Option<Outcome>, S3Error> {
+    let Some(outermost) = unused.last() else {
+        return Ok(None);
+    };
+    let mut operations = Guard::default().requirements(access, outermost, PathUse::Removes)?;
+    for entry in unused {
+        operations.push(entry.unchanged(Version::Any));
+        if let Some(found) = &entry.found {
+            operations.push(Operation::Require(Condition::Implicit {
+                directory: found.inode,
+            }));
+        }
+        operations.push(Operation::RemoveDirectory {
+            parent: Target::Inode(entry.parent),
+            name: entry.name(),
+        });
+    }
+    unless_outdated(access.apply(operations).await)
+}

@@ -1,0 +1,91 @@
+//! ListObjects and ListObjectsV2.
+//!
+//! Invariant: snapshots are listed only if the prefix names a `.snapshots` directory, and [`Access`] decides which are visible.
+
+use axum::response::{IntoResponse as _, Response};
+use quorumfs_proto::key_listing::{KeyEntry, KeyQuery, after_prefix};
+use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{InodeNumber, Name};
+
+use super::keys::read_keys;
+use super::request::{S3Request, no_such_bucket};
+use super::syntax::error::S3Error;
+use super::syntax::key::Key;
+use super::syntax::listing::{ListVersion, Listing};
+use crate::files::access::{Access, if_exists};
+use crate::files::entries::Entries;
+
+pub(super) async fn v1(request: S3Request) -> Result<Response, S3Error> {
+    list(request, ListVersion::V1).await
+}
+
+pub(super) async fn v2(request: S3Request) -> Result<Response, S3Error> {
+    list(request, ListVersion::V2).await
+}
+
+async fn list(request: S3Request, version: ListVersion) -> Result<Response, S3Error> {
+    let listing = Listing::parse(version, &request.parameters)?;
+    let (access, query) = (&request.access, listing.query(request.bucket_path()));
+    let entries = match snapshots_in_prefix(access, &query).await? {
+        Some((key, directory)) => read_snapshots(access, query, &key, directory).await?,
+        None => read_keys(access, query).await?.ok_or_else(no_such_bucket)?,
+    };
+    Ok(listing.document(request.bucket(), &entries).into_response())
+}
+
+/// Returns the key and the inode of the virtual `.snapshots` directory that the prefix enters, if any.
+async fn snapshots_in_prefix(
+    access: &Access,
+    query: &KeyQuery,
+) -> Result<Option<(String, InodeNumber)>, S3Error> {
+    for (at, name) in query.prefix.match_indices(&format!("{}/", Name::of_snapshots())) {
+        let text = &query.prefix[..at + name.len()];
+        let Ok(key) = Key::parse(text.as_bytes()) else {
+            break;
+        };
+        let path = [&query.path[..], key.names()].concat();
+        let Some(found) = if_exists(access.resolve(&path).await)? else {
+            break;
+        };
+        if found.inode.snapshot() == Some(SnapshotId::LIST) {
+            return Ok(Some((text.to_string(), found.inode)));
+        }
+    }
+    Ok(None)
+}
+
+/// Lists the snapshots in `directory`, whose key is `key`, one after the other.
+async fn read_snapshots(
+    access: &Access,
+    query: KeyQuery,
+    key: &str,
+    directory: InodeNumber,
+) -> Result<Vec<KeyEntry>, S3Error> {
+    let mut trees = Vec::new();
+    let mut children = Entries::of(directory);
+    while let Some(entry) = children.next(access).await? {
+        let base = format!("{key}{}/", entry.name);
+        if base.starts_with(&query.prefix) || query.prefix.starts_with(&base) {
+            trees.push((base, entry.inode));
+        }
+    }
+    trees.sort_unstable();
+    let mut entries: Vec<KeyEntry> = Vec::new();
+    for (base, from) in trees {
+        let position = entries
+            .last()
+            .map_or_else(|| query.position.clone(), |last| query.position_after(&last.key));
+        if entries.len() < query.entries_max && position < after_prefix(base.as_bytes()) {
+            let tree = KeyQuery {
+                from,
+                path: Vec::new(),
+                base,
+                position,
+                entries_max: query.entries_max - entries.len(),
+                ..query.clone()
+            };
+            entries.extend(read_keys(access, tree).await?.unwrap_or_default());
+        }
+    }
+    Ok(entries)
+}

@@ -1,0 +1,188 @@
+//! A request as the handlers see it.
+//!
+//! Invariant: its signature has been verified, and the client is permitted to use its bucket, its key and its copy source. Whether
+//! they exist has not been checked, so that a handler can find out with a single query.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, Method};
+use parking_lot::Mutex;
+use quorumfs_proto::{Attributes, FileKind, Name};
+
+use super::payload::Payload;
+use super::syntax::checksums::Expected;
+use super::syntax::error::{Code, S3Error};
+use super::syntax::head;
+use super::syntax::key::Key;
+use super::syntax::operation::Operation;
+use super::syntax::uri::Parameters;
+use super::syntax::xml::{self, DOCUMENT_BYTES_MAX, Element};
+use crate::connections::ClientProgress;
+use crate::files::access::{Access, if_exists};
+use crate::files::path::FilePath;
+use crate::files::upload_body::UploadBody;
+use crate::files::{SMALL_BYTES_MAX, Service};
+
+/// An authorized request.
+pub(super) struct S3Request {
+    pub(super) service: Arc<Service>,
+    pub(super) access: Access,
+    pub(super) progress: Arc<ClientProgress>,
+    pub(super) operation: Operation,
+    pub(super) method: Method,
+    pub(super) headers: HeaderMap,
+    pub(super) parameters: Parameters,
+    /// The directory that contains the buckets.
+    pub(super) home: Vec<Name>,
+    pub(super) bucket_path: Vec<Name>,
+    pub(super) object: Option<Object>,
+    pub(super) copy_source: Option<Object>,
+    /// The mutex only makes the request `Sync`, which a body is not.
+    pub(super) payload: Mutex<Option<Payload>>,
+}
+
+/// The location of an object, which need not exist.
+#[derive(Clone)]
+pub(super) struct Object {
+    pub(super) bucket_path: Vec<Name>,
+    pub(super) key: Key,
+    /// The path from the root.
+    pub(super) path: FilePath,
+}
+
+impl Object {
+    pub(super) fn new(bucket_path: Vec<Name>, key: Key) -> Object {
+        let path =
+            FilePath::from_names([bucket_path.as_slice(), key.names()].concat()).expect("a key has a name");
+        Object {
+            bucket_path,
+            key,
+            path,
+        }
+    }
+
+    /// Returns the error for this object's absence, which depends on whether its bucket exists.
+    pub(super) async fn missing(&self, access: &Access) -> S3Error {
+        find_bucket(access, &self.bucket_path)
+            .await
+            .err()
+            .unwrap_or_else(no_such_key)
+    }
+}
+
+impl S3Request {
+    /// Returns the name of the bucket.
+    pub(super) fn bucket(&self) -> &str {
+        let name = self.bucket_path.get(self.home.len());
+        name.and_then(|name| str::from_utf8(name.as_bytes()).ok())
+            .unwrap_or_default()
+    }
+
+    /// Returns the path of the bucket from the root.
+    pub(super) fn bucket_path(&self) -> &[Name] {
+        &self.bucket_path
+    }
+
+    /// Returns the object that the URL names.
+    pub(super) fn object(&self) -> Result<Object, S3Error> {
+        self.object.clone().ok_or_else(|| self.lacks("key"))
+    }
+
+    /// Returns another object in the request's bucket.
+    pub(super) fn object_at(&self, key: Key) -> Object {
+        Object::new(self.bucket_path.clone(), key)
+    }
+
+    /// Returns the object that `x-amz-copy-source` names.
+    pub(super) fn copy_source(&self) -> Result<Object, S3Error> {
+        self.copy_source.clone().ok_or_else(|| self.lacks("copy source"))
+    }
+
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        head::text(&self.headers, name)
+    }
+
+    /// Returns the attributes of the bucket's directory.
+    pub(super) async fn find_bucket(&self) -> Result<Attributes, S3Error> {
+        find_bucket(&self.access, &self.bucket_path).await
+    }
+
+    /// Takes the body.
+    pub(super) fn payload(&mut self) -> Result<Payload, S3Error> {
+        self.payload
+            .get_mut()
+            .take()
+            .ok_or_else(|| self.lacks("unread body"))
+    }
+
+    fn lacks(&self, what: &str) -> S3Error {
+        Code::InternalError.because(format!("{} has no {what}", self.operation.name()))
+    }
+
+    /// Receives, verifies and parses the body, whose outermost element must be `root`. Returns `None` if it is empty.
+    pub(super) async fn xml(&mut self, root: &'static str) -> Result<Option<Element>, S3Error> {
+        let Payload {
+            body,
+            length,
+            sha256,
+            trailers,
+        } = self.payload()?;
+        let too_large = || {
+            Code::MaxMessageLengthExceeded
+                .because(format!("the XML must not exceed {DOCUMENT_BYTES_MAX} bytes"))
+        };
+        if length.is_some_and(|length| length > DOCUMENT_BYTES_MAX as u64) {
+            return Err(too_large());
+        }
+        let expected = if self.operation == Operation::CompleteMultipartUpload {
+            // Its checksum headers describe the object, not the document.
+            Expected::of_md5(&self.headers)?
+        } else {
+            Expected::of(&self.headers)?
+        };
+        let mut body = UploadBody::new(body, length, Arc::clone(&self.progress));
+        let _permit = match body.fits_in(SMALL_BYTES_MAX).await? {
+            true => None,
+            false => Some(
+                self.service
+                    .permit(&self.service.documents, &self.progress)
+                    .await?,
+            ),
+        };
+        let mut document = Vec::new();
+        while body.has_more().await? {
+            let chunk = body.next_chunk().await?;
+            if document.len() + chunk.len() > DOCUMENT_BYTES_MAX {
+                return Err(too_large());
+            }
+            document.extend_from_slice(&chunk);
+        }
+        let parsing = quorumfs_runtime::blocking(move || {
+            expected
+                .with_payload_hash(sha256)
+                .verify_bytes(&document, |name| trailers.get(name))?;
+            (!document.is_empty())
+                .then(|| xml::parse(&document, root))
+                .transpose()
+        });
+        parsing
+            .await
+            .map_err(|error| Code::InternalError.because(format!("cannot parse the XML: {error}")))?
+    }
+}
+
+async fn find_bucket(access: &Access, path: &[Name]) -> Result<Attributes, S3Error> {
+    let found = if_exists(access.resolve(path).await)?;
+    found
+        .filter(|found| found.kind == FileKind::Directory)
+        .ok_or_else(no_such_bucket)
+}
+
+pub(super) fn no_such_bucket() -> S3Error {
+    Code::NoSuchBucket
+        .because("the bucket does not exist; buckets are the directories directly in the token's directory")
+}
+
+pub(super) fn no_such_key() -> S3Error {
+    Code::NoSuchKey.because("there is no object with this key")
+}

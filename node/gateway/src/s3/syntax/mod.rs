@@ -1,0 +1,24 @@
+//! The syntax of S3: parses requests, verifies their signatures, and generates XML responses. [`head`] is the entry point.
+//!
+//! This module performs no I/O and does not depend on the filesystem or the HTTP server. The request handlers are in
+//! [`crate::s3`].
+
+pub mod address;
+pub mod checksums;
+pub mod chunked;
+mod crc;
+pub mod error;
+pub mod head;
+pub mod key;
+pub mod listing;
+pub mod multipart;
+pub mod object_headers;
+pub mod operation;
+pub mod parts;
+pub mod signature;
+pub mod unsupported;
+pub mod uri;
+pub mod xml;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,241 @@
+//! Looks up, creates and deletes snapshots by name, and converts failures into descriptive API errors.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::Uri;
+use jiff::tz::TimeZone;
+use quorumfs_client::{Client, without_time_limit};
+use quorumfs_fs::Filesystem;
+use quorumfs_proto::durability::WriteBackSettings;
+use quorumfs_proto::snapshot::{
+    SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotAction, SnapshotDetails, SnapshotId,
+    SnapshotKind,
+};
+use quorumfs_proto::{FsError, InodeNumber, Name, Query};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::files::access::{Access, fs_result};
+use crate::files::error::{ApiError, CallError};
+use crate::files::guard::needs_newer_nodes;
+use crate::files::times::rfc3339;
+use crate::files::{Service, names_of};
+
+/// A snapshot.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct SnapshotView {
+    /// The name, as it appears in every directory's `.snapshots`.
+    name: String,
+    /// The creation time (RFC 3339).
+    time: String,
+    /// `manual`, `automatic` or `before_restore`. Manual snapshots are kept until a user deletes them; the other kinds expire.
+    kind: &'static str,
+}
+
+impl From<&Snapshot> for SnapshotView {
+    fn from(snapshot: &Snapshot) -> SnapshotView {
+        SnapshotView {
+            name: snapshot.name.to_string(),
+            time: rfc3339(snapshot.time),
+            kind: match snapshot.kind {
+                SnapshotKind::Manual => "manual",
+                SnapshotKind::Automatic => "automatic",
+                SnapshotKind::BeforeRestore => "before_restore",
+            },
+        }
+    }
+}
+
+/// A snapshot with its lock and space. These are null until all nodes support them.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct DetailedSnapshot {
+    #[serde(flatten)]
+    snapshot: SnapshotView,
+    /// The time before which nobody can delete it (RFC 3339); null if it is not locked.
+    locked_until: Option<String>,
+    /// The reason why it is never deleted early to free space, as text; null if it may be.
+    protection: Option<String>,
+    /// The bytes that deleting only this snapshot would free, not counting replicas; null until they have been counted.
+    unique_bytes: Option<u64>,
+    /// The bytes of deleted or overwritten data that it shares with other snapshots; null until they have been counted.
+    shared_bytes: Option<u64>,
+}
+
+impl DetailedSnapshot {
+    pub(crate) fn new(snapshot: &Snapshot, details: Option<&SnapshotDetails>) -> DetailedSnapshot {
+        let status = details.and_then(|details| details.states.get(&snapshot.id));
+        let status = status.cloned().unwrap_or_default();
+        DetailedSnapshot {
+            snapshot: snapshot.into(),
+            locked_until: status.locked_until.map(rfc3339),
+            protection: status.protection,
+            unique_bytes: status.unique_bytes,
+            shared_bytes: status.shared_bytes,
+        }
+    }
+}
+
+impl Service {
+    /// Returns the filesystem, or 501 if the cluster does not support snapshots yet: an older leader could not decode the queries.
+    pub(crate) async fn access_to_snapshots(&self) -> Result<Access, ApiError> {
+        let access = self.access().await?;
+        match fs_result(
+            access
+                .attributes(InodeNumber::ROOT.in_snapshot(SnapshotId::LIST))
+                .await,
+        )? {
+            Err(FsError::Stale) => Err(needs_newer_nodes("snapshots")),
+            found => Ok(found.map(|_| access)?),
+        }
+    }
+}
+
+/// Applies `action` with the rights of an administrator, in a form that the leader can decode.
+async fn administer(
+    filesystem: Arc<Filesystem<Client>>,
+    action: SnapshotAction,
+    has_space_level: bool,
+) -> Result<Option<Snapshot>, FsError> {
+    if !has_space_level {
+        match filesystem.snapshots().change_snapshots(action.clone()).await {
+            // The level has been raised, and this node has not applied that entry yet.
+            Err(FsError::NotPermitted) => {}
+            changed => return changed,
+        }
+    }
+    filesystem.snapshots().administer(action).await
+}
+
+impl Access {
+    /// Fails with 501 unless all nodes support `feature`, which came with [`quorumfs_proto::level::SPACE`].
+    pub(crate) fn require_space_level(&self, feature: &str) -> Result<(), ApiError> {
+        if self.has_space_level {
+            Ok(())
+        } else {
+            Err(needs_newer_nodes(feature))
+        }
+    }
+
+    pub(crate) async fn change_snapshots(
+        &self,
+        action: SnapshotAction,
+    ) -> Result<Option<Snapshot>, CallError> {
+        self.change(|filesystem| administer(filesystem, action, self.has_space_level))
+            .await
+    }
+
+    pub(crate) async fn snapshot(&self, name: &Name) -> Result<Snapshot, ApiError> {
+        let mut all = self.query(Query::snapshots()).await?.snapshots.into_iter();
+        all.find(|snapshot| snapshot.name == *name)
+            .ok_or_else(|| no_snapshot(name))
+    }
+
+    /// Returns the locks, settings and space, or `None` while the leader may be too old to decode the query.
+    pub(crate) async fn snapshot_details(&self) -> Result<Option<SnapshotDetails>, CallError> {
+        if !self.has_space_level {
+            return Ok(None);
+        }
+        self.query(Query::snapshot_details()).await.map(Some)
+    }
+
+    pub(crate) async fn detailed_snapshot(&self, name: &Name) -> Result<DetailedSnapshot, ApiError> {
+        let snapshot = self.snapshot(name).await?;
+        Ok(DetailedSnapshot::new(
+            &snapshot,
+            self.snapshot_details().await?.as_ref(),
+        ))
+    }
+
+    /// Returns the error for a change that the snapshot's lock has prevented.
+    pub(crate) async fn locked_error(&self, name: &Name) -> ApiError {
+        let until = self
+            .detailed_snapshot(name)
+            .await
+            .ok()
+            .and_then(|found| found.locked_until);
+        let until = until.map_or_else(String::new, |time| {
+            format!(" until {}", time.replace(".000000000", ""))
+        });
+        ApiError::conflict("snapshot_locked", format!("snapshot '{name}' is locked{until}"))
+            .hint("nobody can delete a locked snapshot or shorten its lock; wait until the lock ends")
+    }
+
+    pub(crate) async fn create_snapshot(&self, name: Name, kind: SnapshotKind) -> Result<Snapshot, ApiError> {
+        // Extend the timeout, because the leader may have to evict an unresponsive mount first. `access_to_snapshots` has just
+        // confirmed a quorum within the normal timeout.
+        let patient = Access {
+            timeout: self.timeout + Duration::from_secs((*WriteBackSettings::EVICTION_S.end()).into()),
+            ..self.clone()
+        };
+        let action = SnapshotAction::Create(name.clone(), kind);
+        let create = |filesystem: Arc<Filesystem<Client>>| {
+            without_time_limit(administer(filesystem, action, self.has_space_level))
+        };
+        match fs_result(patient.change(create).await)? {
+            Err(FsError::Exists) => Err(ApiError::conflict(
+                "exists",
+                format!("snapshot '{name}' already exists"),
+            )
+            .hint("choose another name")),
+            Err(FsError::TooManyLinks) => {
+                let message = format!("the limit of {SNAPSHOTS_MAX} snapshots has been reached");
+                Err(ApiError::conflict("too_many_snapshots", message)
+                    .hint("delete some with `quorumfs snapshot delete`"))
+            }
+            made => made?.ok_or_else(|| ApiError::internal("the command returned no snapshot")),
+        }
+    }
+
+    /// Creates a snapshot whose name is the current time in the schedule's time zone, followed by `ending`.
+    pub(crate) async fn create_dated(&self, ending: &str, kind: SnapshotKind) -> Result<Snapshot, ApiError> {
+        let zone = self.query(Query::snapshots()).await?.schedule.time_zone;
+        let zone = zone
+            .and_then(|name| TimeZone::get(&name).ok())
+            .unwrap_or_else(TimeZone::system);
+        let first = format!(
+            "{}{ending}",
+            jiff::Timestamp::now()
+                .to_zoned_datetime(zone)
+                .strftime("%Y-%m-%dT%H%M%S")
+        );
+        let (mut name, mut number) = (first.clone(), 1);
+        loop {
+            match self.create_snapshot(snapshot_name(name.as_bytes())?, kind).await {
+                Err(error) if error.code == "exists" => number += 1,
+                made => return made,
+            }
+            name = format!("{first}-{number}");
+        }
+    }
+}
+
+/// Checks the name of a snapshot.
+pub(crate) fn snapshot_name(text: &[u8]) -> Result<Name, ApiError> {
+    let name = Name::new(text.to_vec())
+        .ok()
+        .filter(|name| name.require_fit_for_snapshot().is_ok());
+    name.ok_or_else(|| {
+        ApiError::bad_request(
+            "invalid_name",
+            format!("'{}' is not a valid snapshot name", String::from_utf8_lossy(text)),
+        )
+        .hint(format!(
+            r#"a name consists of 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes of printable text, is not . or .., and contains none of / \ : * ? " < > |"#
+        ))
+    })
+}
+
+/// Returns the name after `/snapshots/`.
+///
+/// # Errors
+/// 400 if it is not a valid snapshot name.
+pub fn named_in(uri: &Uri) -> Result<Name, ApiError> {
+    snapshot_name(names_of(uri)?.first().map_or(b"", Name::as_bytes))
+}
+
+/// Returns the 404 for a snapshot that does not exist.
+pub fn no_snapshot(name: &Name) -> ApiError {
+    ApiError::not_found("no_snapshot", format!("there is no snapshot '{name}'"))
+        .hint("`quorumfs snapshot list` shows the existing snapshots")
+}

@@ -1,0 +1,289 @@
+//! `/snapshot-exclusions` and `/snapshot-purge`: keeps directories out of future snapshots, and removes paths from existing ones.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use axum::extract::rejection::BytesRejection;
+use axum::http::{StatusCode, Uri};
+use bytes::Bytes;
+use quorumfs_proto::omission::{OMISSIONS_MAX, OmitAction};
+use quorumfs_proto::snapshot::SnapshotAction;
+use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::files::access::{Access, fs_result};
+use crate::files::error::{ApiError, ErrorBody};
+use crate::files::json_body::json_body_or_none;
+use crate::files::locate::{display_names, find_entry};
+use crate::files::path::{FilePath, display};
+use crate::files::times::rfc3339;
+use crate::files::{Service, names_of};
+
+/// A directory that is excluded from snapshots.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ExclusionView {
+    /// The current path from the root.
+    path: String,
+    /// The time at which it was excluded (RFC 3339).
+    since: String,
+}
+
+/// All excluded directories.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ExclusionsView {
+    /// The directories, sorted by path.
+    exclusions: Vec<ExclusionView>,
+    /// Whether an exclusion is still being applied to existing files. A snapshot taken meanwhile may retain some of their data.
+    in_progress: bool,
+}
+
+/// The options of a purge.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PurgeRequest {
+    /// Change nothing, and report what the purge would do.
+    #[serde(default)]
+    dry_run: bool,
+    /// Leave the path in locked snapshots, instead of failing.
+    #[serde(default)]
+    skip_locked: bool,
+}
+
+/// The result of a purge.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Purged {
+    /// The path from the root.
+    path: String,
+    /// Whether this was a dry run.
+    dry_run: bool,
+    /// The snapshots from which the path is removed, oldest first.
+    snapshots: Vec<String>,
+    /// The locked snapshots, which keep the path.
+    locked: Vec<String>,
+    /// Whether the path exists in the live filesystem, in which case future snapshots contain it again.
+    live: bool,
+    /// Other paths of the same files, which are not purged: hard links, and names before or after a rename.
+    other_names: Vec<String>,
+    /// False if the search for other names reached its limit.
+    other_names_complete: bool,
+}
+
+/// The state of the background work of purges.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct PurgeProgress {
+    /// Whether the data of a purge is still being freed.
+    in_progress: bool,
+    /// Why the purge cannot be finished. Only the leader reports this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    obstacle: Option<String>,
+}
+
+async fn access_of(service: &Service) -> Result<Access, ApiError> {
+    let access = service.access_to_snapshots().await?;
+    access.require_space_level("excluding and purging paths")?;
+    Ok(access)
+}
+
+/// Applies `action` to `path`, and explains a rejection.
+async fn omit(access: &Access, action: OmitAction, path: &[Name]) -> Result<(), ApiError> {
+    let (path, is_purge) = (display_names(path), matches!(action, OmitAction::Purge { .. }));
+    match fs_result(access.change_snapshots(SnapshotAction::Omit(action)).await)? {
+        Err(FsError::NoAttribute) => Err(ApiError::not_found(
+            "not_excluded",
+            format!("'/{path}' has no exclusion of its own"),
+        )
+        .hint("`quorumfs snapshot exclusions` lists the excluded directories")),
+        Err(FsError::NotPermitted) if is_purge => Err(ApiError::conflict(
+            "snapshot_locked",
+            format!("a locked snapshot contains '/{path}'"),
+        )
+        .hint(
+            "nothing was purged; wait until the lock ends, or use skip_locked to purge the other snapshots",
+        )),
+        Err(FsError::TooManyLinks) => {
+            let message = format!("the limit of {OMISSIONS_MAX} exclusions and purges has been reached");
+            Err(ApiError::conflict("too_many_omissions", message)
+                .hint("delete the oldest snapshots, for which past exclusions and purges are kept on record"))
+        }
+        done => Ok(done.map(drop)?),
+    }
+}
+
+async fn live_directory(access: &Access, names: &[Name]) -> Result<InodeNumber, ApiError> {
+    let path = FilePath::from_names(names.to_vec()).ok_or_else(|| {
+        ApiError::bad_request("invalid_path", "the root directory cannot be excluded")
+            .hint("`quorumfs snapshot schedule --off` disables automatic snapshots")
+    })?;
+    let (found, path) = (find_entry(access, &path).await?, display_names(names));
+    if found.inode.is_past() {
+        return Err(
+            ApiError::bad_request("invalid_path", format!("'/{path}' is in a snapshot"))
+                .hint("specify the live directory"),
+        );
+    }
+    if found.kind != FileKind::Directory {
+        return Err(
+            ApiError::conflict("not_a_directory", format!("'/{path}' is not a directory"))
+                .hint("to exclude a file, move it into an excluded directory"),
+        );
+    }
+    Ok(found.inode)
+}
+
+/// Lists the directories that are excluded from snapshots.
+#[utoipa::path(
+    get,
+    path = "/snapshot-exclusions",
+    tag = "snapshots",
+    responses(
+        (status = 200, description = "The exclusions", body = ExclusionsView),
+        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+    )
+)]
+pub(crate) async fn exclusions(
+    State(service): State<Arc<Service>>,
+) -> Result<Json<ExclusionsView>, ApiError> {
+    let list = access_of(&service).await?.query(Query::omissions(None)).await?;
+    let views = list.excluded.iter().map(|directory| ExclusionView {
+        path: display(&directory.path),
+        since: rfc3339(directory.since),
+    });
+    Ok(Json(ExclusionsView {
+        exclusions: views.collect(),
+        in_progress: list.is_marking,
+    }))
+}
+
+/// Excludes a directory, which is empty in future snapshots and missing from their backups. Existing snapshots are not changed.
+#[utoipa::path(
+    put,
+    path = "/snapshot-exclusions/{path}",
+    tag = "snapshots",
+    params(("path" = String, Path, description = "The directory")),
+    responses(
+        (status = 204, description = "The directory is excluded"),
+        (status = 400, description = "The path is invalid, or is the root", body = ErrorBody),
+        (status = 404, description = "The directory does not exist", body = ErrorBody),
+        (status = 409, description = "The path is not a directory, or there are too many exclusions", body = ErrorBody),
+        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+    )
+)]
+pub(crate) async fn exclude(State(service): State<Arc<Service>>, uri: Uri) -> Result<StatusCode, ApiError> {
+    let (path, access) = (names_of(&uri)?, access_of(&service).await?);
+    let directory = live_directory(&access, &path).await?;
+    omit(&access, OmitAction::Exclude(directory), &path).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Includes an excluded directory in future snapshots again.
+#[utoipa::path(
+    delete,
+    path = "/snapshot-exclusions/{path}",
+    tag = "snapshots",
+    params(("path" = String, Path, description = "The directory")),
+    responses(
+        (status = 204, description = "The exclusion has ended"),
+        (status = 400, description = "The path is invalid, or is the root", body = ErrorBody),
+        (status = 404, description = "The directory does not exist, or has no exclusion of its own", body = ErrorBody),
+        (status = 409, description = "The path is not a directory", body = ErrorBody),
+        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+    )
+)]
+pub(crate) async fn include(State(service): State<Arc<Service>>, uri: Uri) -> Result<StatusCode, ApiError> {
+    let (path, access) = (names_of(&uri)?, access_of(&service).await?);
+    let directory = live_directory(&access, &path).await?;
+    omit(&access, OmitAction::Include(directory), &path).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Permanently removes a file or a directory tree from all snapshots. The live filesystem is not changed.
+#[utoipa::path(
+    post,
+    path = "/snapshot-purge/{path}",
+    tag = "snapshots",
+    params(("path" = String, Path, description = "The file or directory, which may have been deleted")),
+    request_body = PurgeRequest,
+    responses(
+        (status = 200, description = "The result of the dry run", body = Purged),
+        (status = 202, description = "The path was removed, and its data is being freed", body = Purged),
+        (status = 400, description = "The request is invalid", body = ErrorBody),
+        (status = 404, description = "No snapshot contains the path", body = ErrorBody),
+        (status = 409, description = "A locked snapshot contains the path, or there are too many purges", body = ErrorBody),
+        (status = 413, description = "The body is too large", body = ErrorBody),
+        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+    )
+)]
+pub(crate) async fn purge(
+    State(service): State<Arc<Service>>,
+    uri: Uri,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<(StatusCode, Json<Purged>), ApiError> {
+    let PurgeRequest { dry_run, skip_locked } = json_body_or_none(body, r#"{"dry_run": true}"#)?;
+    let (path, access) = (names_of(&uri)?, access_of(&service).await?);
+    if path.is_empty() {
+        return Err(
+            ApiError::bad_request("invalid_path", "the root directory cannot be purged")
+                .hint("delete the snapshots instead"),
+        );
+    }
+    // The lookup makes a mount commit a deferred deletion of the path, which the purge must see.
+    let _ = fs_result(access.resolve(&path).await)?;
+    let preview = access.query(Query::purge_preview(path.clone())).await?;
+    if preview.snapshots.is_empty() && preview.locked.is_empty() {
+        let message = format!("no snapshot contains '/{}'", display_names(&path));
+        return Err(ApiError::not_found("not_in_snapshots", message).hint("specify the path that it had in the snapshots, from the root of the filesystem and without .snapshots/NAME"));
+    }
+    if !dry_run {
+        omit(
+            &access,
+            OmitAction::Purge {
+                path: path.clone(),
+                skips_locked: skip_locked,
+            },
+            &path,
+        )
+        .await?;
+    }
+    let purged = Purged {
+        path: display_names(&path),
+        dry_run,
+        snapshots: preview.snapshots.iter().map(Name::to_string).collect(),
+        locked: preview.locked.iter().map(Name::to_string).collect(),
+        live: preview.is_live,
+        other_names: preview.other_names.iter().map(|path| display(path)).collect(),
+        other_names_complete: preview.is_complete,
+    };
+    let status = if dry_run {
+        StatusCode::OK
+    } else {
+        StatusCode::ACCEPTED
+    };
+    Ok((status, Json(purged)))
+}
+
+/// Reports whether the data of a purge is still being freed.
+#[utoipa::path(
+    get,
+    path = "/snapshot-purge",
+    tag = "snapshots",
+    responses(
+        (status = 200, description = "The state", body = PurgeProgress),
+        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+    )
+)]
+pub(crate) async fn purge_progress(
+    State(service): State<Arc<Service>>,
+) -> Result<Json<PurgeProgress>, ApiError> {
+    let list = access_of(&service).await?.query(Query::omissions(None)).await?;
+    Ok(Json(PurgeProgress {
+        in_progress: list.is_purging,
+        obstacle: (service.purge_obstacle)(),
+    }))
+}

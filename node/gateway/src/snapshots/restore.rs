@@ -1,0 +1,407 @@
+//! `POST /restore/{path}`: selects the version and destination. `rebuild` does the work, which continues if the client disconnects.
+
+mod commands;
+mod forecast;
+mod preview;
+mod rebuild;
+mod spared;
+mod survey;
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::extract::rejection::BytesRejection;
+use axum::http::{StatusCode, Uri};
+use axum::{Extension, Json};
+use bytes::Bytes;
+use quorumfs_proto::command::Condition;
+use quorumfs_proto::path_lock::PathUse;
+use quorumfs_proto::snapshot::{Snapshot, SnapshotKind, Version};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Timestamp};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use self::commands::RestoreCommands;
+use self::forecast::QuotaForecast;
+use self::preview::{Preview, RestoreChange};
+use self::rebuild::Rebuild;
+use self::spared::Spared;
+use self::survey::Survey;
+use super::catalog::{SnapshotView, no_snapshot, snapshot_name};
+use super::versions::{home_of, in_no_snapshot, is_same_version, path_in};
+use crate::files::access::fs_result;
+use crate::files::confinement::PermittedDirectory;
+use crate::files::error::{ApiError, CallError, ErrorBody};
+use crate::files::json_body::json_body_or_none;
+use crate::files::locate::{self, display_names, locate_directory, no_directory};
+use crate::files::pairs::Pair;
+use crate::files::path::{FilePath, encode_path};
+use crate::files::{Service, names_of};
+
+/// Marks a request without admin scope. Its restores drop the setuid and setgid bits and capabilities of files.
+#[derive(Clone, Copy, Debug)]
+pub struct Unprivileged;
+
+/// The options of a restore. If neither `snapshot` nor `at` is given, the newest version that differs from the current one is restored.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RestoreRequest {
+    /// The name of the snapshot.
+    snapshot: Option<String>,
+    /// Selects the newest snapshot taken at or before this time (RFC 3339).
+    at: Option<String>,
+    /// A new destination path from the root. Its parent must exist now or in the snapshot. By default, the path is restored in place.
+    to: Option<String>,
+    /// The number of components before `.snapshots` in the path at which the version was found. This identifies the version if
+    /// directories have been renamed.
+    #[schema(maximum = 65535)]
+    depth: Option<u16>,
+    /// Change nothing, and report what the restore would do.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// The result of a restore.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Restored {
+    /// The destination path.
+    path: String,
+    /// The source snapshot.
+    snapshot: SnapshotView,
+    /// The number of files and directories restored, excluding unchanged ones.
+    entries: u64,
+    /// The total size of those files, in bytes.
+    bytes: u64,
+    /// The number of entries removed because they are not in the snapshot. A directory tree counts as one.
+    removed: u64,
+    /// The snapshot that preserves the replaced version; null if nothing was replaced.
+    replaced_in: Option<SnapshotView>,
+    /// The directories whose contents are not restored, because they are excluded from snapshots.
+    excluded: Vec<String>,
+    /// Only with `dry_run`: the first 1000 changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    changes: Option<Vec<RestoreChange>>,
+}
+
+/// Restores a file or directory tree from a snapshot.
+///
+/// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is taken. `/copies` reports the
+/// progress.
+#[utoipa::path(
+    post,
+    path = "/restore/{path}",
+    tag = "snapshots",
+    params(("path" = String, Path, description = "The file or directory, which may have been deleted; empty for the root")),
+    request_body = RestoreRequest,
+    responses(
+        (status = 200, description = "The result of the restore or dry run", body = Restored),
+        (status = 400, description = "The request is invalid", body = ErrorBody),
+        (status = 404, description = "No matching snapshot contains the path", body = ErrorBody),
+        (status = 409, description = "The destination conflicts with an existing entry, or a version must be specified", body = ErrorBody),
+        (status = 413, description = "The body is too large", body = ErrorBody),
+        (status = 423, description = "The path is locked by a WebDAV client", body = ErrorBody),
+        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 507, description = "There is no space, or a quota is exceeded", body = ErrorBody),
+    )
+)]
+pub(crate) async fn restore(
+    State(service): State<Arc<Service>>,
+    permitted: Option<Extension<PermittedDirectory>>,
+    unprivileged: Option<Extension<Unprivileged>>,
+    uri: Uri,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<Json<Restored>, ApiError> {
+    let request: RestoreRequest = json_body_or_none(body, r#"{"at": "2026-12-24T18:00:00+01:00"}"#)?;
+    let (path, home) = (names_of(&uri)?, home_of(permitted));
+    let to = match &request.to {
+        Some(to) => FilePath::from_url(&encode_path(to.trim_matches('/').as_bytes()))?
+            .names()
+            .to_vec(),
+        None => path.clone(),
+    };
+    if !to.starts_with(&home) {
+        let message = format!("the token is restricted to /{}/", display_names(&home));
+        return Err(ApiError::forbidden("not_permitted", message));
+    }
+    let access = service.access_to_snapshots().await?;
+    let present = fs_result(access.resolve(&path).await)?.ok();
+    let depth = usize::from(request.depth.unwrap_or(0))
+        .max(home.len())
+        .min(path.len());
+    let version = request.choose(
+        access.versions(&path, &path[..depth]).await?,
+        &path,
+        present.as_ref(),
+    )?;
+    if to != path && fs_result(access.resolve(&to).await)?.is_ok() {
+        return Err(
+            ApiError::conflict("exists", format!("'/{}' already exists", display_names(&to)))
+                .hint("choose a destination that does not exist"),
+        );
+    }
+    let top = Pair {
+        // The checks and the preview ignore the name of the top-level entry.
+        name: version.snapshot.name.clone(),
+        wanted: version.found.clone(),
+        other: present.clone().filter(|_| to == path),
+    };
+    let spared = Spared::of(&access, version.snapshot.id).await?;
+    let excluded = spared.check(&to, &top)?;
+    if request.dry_run {
+        let preview = Preview::of(&access, &spared, &to, &top).await?;
+        return Ok(Json(Restored {
+            path: display_names(&to),
+            snapshot: (&version.snapshot).into(),
+            entries: preview.entries,
+            bytes: preview.bytes,
+            removed: preview.removed,
+            replaced_in: None,
+            excluded,
+            changes: Some(preview.changes),
+        }));
+    }
+    let commands = RestoreCommands {
+        access,
+        source: version.snapshot.id,
+        overdraws_quotas: false,
+    };
+    let rebuild = Rebuild {
+        commands: commands.clone(),
+        listed: service.copies.begin(&path_in(&version, &path), &to)?,
+        spared,
+        is_privileged: unprivileged.is_none(),
+        linked: Default::default(),
+        removed: Default::default(),
+    };
+    let replaces = to == path && present.is_some();
+    let done = quorumfs_runtime::spawn(async move {
+        tokio::select! {
+            done = run(rebuild, version, (&to, &home), replaces, excluded) => done,
+            never = commands.keep_source() => match never {},
+        }
+    })
+    .await;
+    done.map_err(|error| ApiError::internal(format!("a restore failed: {error}")))?
+        .map(Json)
+}
+
+impl RestoreRequest {
+    /// Selects the requested version from `all`, which is ordered newest first. The path exists in the returned version.
+    fn choose(
+        &self,
+        all: Vec<Version>,
+        path: &[Name],
+        present: Option<&Attributes>,
+    ) -> Result<Version, ApiError> {
+        const HINT: &str = "`quorumfs history PATH` lists the versions, and --at chooses one";
+        let missing = |message: String| ApiError::not_found("no_version", message).hint(HINT);
+        if all.iter().all(|version| version.found.is_none()) {
+            return Err(in_no_snapshot(path));
+        }
+        let (mut all, path) = (all.into_iter(), display_names(path));
+        let version = match (&self.snapshot, &self.at) {
+            (Some(_), Some(_)) => {
+                return Err(ApiError::bad_request(
+                    "invalid_parameter",
+                    "specify either `snapshot` or `at`, not both",
+                ));
+            }
+            (Some(name), None) => {
+                let name = snapshot_name(name.as_bytes())?;
+                all.find(|version| version.snapshot.name == name)
+                    .ok_or_else(|| no_snapshot(&name))?
+            }
+            (None, Some(text)) => {
+                let at = text.parse::<jiff::Timestamp>();
+                let at = at.map_err(|_| {
+                    ApiError::bad_request(
+                        "invalid_parameter",
+                        format!("'{text}' is not an RFC 3339 timestamp"),
+                    )
+                })?;
+                let found = all.find(|version| nominal_time(&version.snapshot).seconds <= at.as_second());
+                found.ok_or_else(|| missing(format!("no snapshot was taken at or before {text}")))?
+            }
+            (None, None) if present.is_some_and(|present| present.kind == FileKind::Directory) => {
+                let message =
+                    format!("the directory '/{path}' still exists; specify the snapshot or time to restore");
+                return Err(ApiError::conflict("version_required", message).hint(HINT));
+            }
+            (None, None) => {
+                let differs =
+                    |found: &Attributes| present.is_none_or(|present| !is_same_version(present, found));
+                let found = all.find(|version| version.found.as_ref().is_some_and(differs));
+                found.ok_or_else(|| {
+                    missing(format!(
+                        "no snapshot contains a version of '/{path}' that differs from the current one"
+                    ))
+                })?
+            }
+        };
+        match version.found {
+            Some(_) => Ok(version),
+            None => Err(missing(format!(
+                "the snapshot '{}' does not contain '/{path}'",
+                version.snapshot.name
+            ))),
+        }
+    }
+}
+
+/// Returns a snapshot's nominal time. The automatic snapshot for 18:00 is taken a moment later, but a request for 18:00 should select it.
+fn nominal_time(snapshot: &Snapshot) -> Timestamp {
+    const LATE_S_MAX: i64 = 2;
+    let late_s = snapshot.time.seconds.rem_euclid(60);
+    if snapshot.kind == SnapshotKind::Automatic && late_s <= LATE_S_MAX {
+        Timestamp {
+            seconds: snapshot.time.seconds - late_s,
+            nanoseconds: 0,
+        }
+    } else {
+        snapshot.time
+    }
+}
+
+async fn run(
+    mut rebuild: Rebuild,
+    version: Version,
+    (to, home): (&[Name], &[Name]),
+    replaces: bool,
+    mut excluded: Vec<String>,
+) -> Result<Restored, ApiError> {
+    let access = rebuild.commands.access.clone();
+    let unlocked = Condition::Unlocked {
+        path: to.to_vec(),
+        change: PathUse::Replaces,
+        tokens: Vec::new(),
+    };
+    rebuild.commands.apply(vec![Operation::Require(unlocked)]).await?;
+    let (mut replaced_in, mut other) = (None, None);
+    if replaces {
+        let saved = access.create_dated("-before-restore", SnapshotKind::BeforeRestore);
+        replaced_in = Some(saved.await?);
+        other = fs_result(access.resolve(to).await)?.ok();
+    }
+    let stopped = |error| stopped(error, &version.snapshot, replaced_in.as_ref());
+    let (name, parent) = match to.split_last() {
+        // The root is a directory in both states, so its name is never used.
+        None => (&version.snapshot.name, InodeNumber::ROOT),
+        Some((name, above)) => (name, parent_at(&rebuild, above, home, &version.snapshot).await?),
+    };
+    let top = Pair {
+        name: name.clone(),
+        wanted: version.found,
+        other,
+    };
+    if let Some(saved) = &replaced_in {
+        rebuild
+            .spared
+            .reload_exclusions(&access, saved.id)
+            .await
+            .map_err(stopped)?;
+        excluded = rebuild.spared.check(to, &top)?;
+    }
+    let mut survey = Survey::default();
+    if top.other.is_some() {
+        let mut forecast = QuotaForecast::default();
+        survey = Survey::of(&access, &rebuild.spared, parent, to, &top, &mut forecast)
+            .await
+            .map_err(stopped)?;
+        rebuild.commands.overdraws_quotas = forecast.may_overdraw_quotas(&survey);
+    }
+    rebuild.linked = survey.kept_links.into();
+    if let Some(top) = rebuild.name(parent, top).await.map_err(stopped)? {
+        rebuild.tree(top).await.map_err(stopped)?;
+    }
+    if let Some(saved) = &replaced_in {
+        // `remove_added` detects only the purges that follow the survey.
+        rebuild
+            .spared
+            .reload_purges(&access, version.snapshot.id)
+            .await
+            .map_err(stopped)?;
+        for (wanted, inode) in &survey.with_added {
+            rebuild
+                .remove_added(wanted, *inode, saved)
+                .await
+                .map_err(stopped)?;
+        }
+    }
+    let [entries, bytes] = rebuild.listed.done();
+    Ok(Restored {
+        path: display_names(to),
+        snapshot: (&version.snapshot).into(),
+        entries,
+        bytes,
+        removed: rebuild.removed.into_inner(),
+        replaced_in: replaced_in.as_ref().map(SnapshotView::from),
+        excluded,
+        changes: None,
+    })
+}
+
+/// Returns the directory at `path`. Missing directories along the path are restored from `snapshot`, without their contents.
+async fn parent_at(
+    rebuild: &Rebuild,
+    path: &[Name],
+    home: &[Name],
+    snapshot: &Snapshot,
+) -> Result<InodeNumber, ApiError> {
+    let (mut parent, existing) = match locate_directory(&rebuild.commands.access, path).await? {
+        locate::Directory::Found(found) => return Ok(found.inode),
+        locate::Directory::Missing { nearest, existing } => (nearest.inode, existing),
+        locate::Directory::Blocked { at, .. } => {
+            return Err(ApiError::conflict(
+                "not_a_directory",
+                format!("'/{}' is not a directory", display_names(&path[..=at])),
+            ));
+        }
+    };
+    for at in existing..path.len() {
+        let mut versions = rebuild
+            .commands
+            .access
+            .versions(&path[..=at], home)
+            .await?
+            .into_iter();
+        let then = versions
+            .find(|version| version.snapshot.id == snapshot.id)
+            .and_then(|version| version.found);
+        let wanted = then.filter(|then| then.kind == FileKind::Directory);
+        let (name, other) = (path[at].clone(), None);
+        let made = rebuild.name(parent, Pair { name, wanted, other }).await?;
+        let made = made.ok_or_else(|| no_directory(&path[..=at]))?;
+        if let Some(operation) = rebuild.set_object(&made.wanted, made.inode) {
+            rebuild.commands.apply(vec![operation]).await?;
+        }
+        parent = made.inode;
+    }
+    Ok(parent)
+}
+
+/// Explains why a restore is not complete.
+fn stopped(error: CallError, from: &Snapshot, replaced_in: Option<&Snapshot>) -> ApiError {
+    let error = match error {
+        CallError::Rejected(FsError::Exists | FsError::NotFound | FsError::Stale) => ApiError::conflict(
+            "changed_meanwhile",
+            "another client changed the same entries or deleted the snapshot during the restore",
+        ),
+        CallError::Rejected(FsError::NoSpace) => ApiError::new(
+            StatusCode::INSUFFICIENT_STORAGE,
+            "no_space",
+            format!(
+                "the disks have no space left even for a restore; add space, or delete unwanted files and \
+                 the snapshots newer than '{}', but not that one",
+                from.name
+            ),
+        ),
+        other => other.into(),
+    };
+    let back = replaced_in.map(|before| format!("; the previous state is saved in '{}'", before.name));
+    error.hint(format!(
+        "the restore may be incomplete; fix the cause, and restore the snapshot '{}' again{}",
+        from.name,
+        back.unwrap_or_default()
+    ))
+}

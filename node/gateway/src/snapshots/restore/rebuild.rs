@@ -1,0 +1,424 @@
+//! Restores a live tree to its state in a snapshot, using ordinary commands that share the snapshot's chunks.
+//!
+//! Existing directories keep their inodes, so their snapshots, quotas, mounts and the processes working in them are unaffected.
+//! Unchanged files also keep their inodes. The restore as a whole is not atomic; if it is interrupted, it must be run again.
+//!
+//! Invariant: nothing is removed before its replacement is complete. A replacement is built without a name, and takes the name in
+//! one command. Entries that are not in the snapshot are removed last, because they may be renamed versions of entries that are.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use quorumfs_client::Client;
+use quorumfs_fs::Detached;
+use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, SetTime, Target};
+use quorumfs_proto::object::ObjectChange;
+use quorumfs_proto::snapshot::Snapshot;
+use quorumfs_proto::{
+    Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome, Query, XattrName,
+};
+use tokio::sync::Mutex;
+
+use super::commands::RestoreCommands;
+use super::spared::Spared;
+use crate::files::access::{Access, if_present};
+use crate::files::copying::{
+    COMMAND_BYTES_MAX, Copier, CopyProgress, OPERATIONS_MAX, Xattrs, is_unprivileged_xattr, xattrs_of,
+};
+use crate::files::error::CallError;
+use crate::files::omitted::Omitted;
+use crate::files::pairs::{Pair, Pairs, is_hard_linked, is_unchanged};
+
+/// The number of directories that are restored concurrently, so that small ones share log flushes.
+const DIRECTORIES_MAX: usize = 4;
+/// The maximum number of operations that one entry adds to a command.
+const ENTRY_OPERATIONS: usize = 3;
+const SET_ID_BITS: u16 = 0o6000;
+
+/// A live directory to restore to the state `wanted`.
+pub(crate) struct Directory {
+    pub(crate) wanted: Attributes,
+    pub(crate) inode: InodeNumber,
+    /// The current attributes; `None` if the directory was just created.
+    pub(crate) present: Option<Attributes>,
+}
+
+/// An entry to create or replace.
+struct Entry {
+    name: Name,
+    wanted: Attributes,
+    replaces: bool,
+    /// The live inode to link, once it is complete.
+    inode: Option<InodeNumber>,
+}
+
+/// The next entries of one directory, and the subdirectories that remain to be restored.
+#[derive(Default)]
+struct Batch {
+    entries: Vec<Entry>,
+    /// The inodes that were built for the entries. They are discarded if the restore fails.
+    detached: Vec<Detached<Client>>,
+    bytes: u64,
+    below: Vec<Directory>,
+}
+
+/// One restore.
+pub(crate) struct Rebuild {
+    pub(crate) commands: RestoreCommands,
+    pub(crate) listed: CopyProgress,
+    pub(crate) spared: Spared,
+    /// Whether to also restore setuid and setgid bits, file capabilities and `trusted.` attributes.
+    pub(crate) is_privileged: bool,
+    /// Maps each hard-linked file in the snapshot to its live inode.
+    pub(crate) linked: Mutex<HashMap<InodeNumber, InodeNumber>>,
+    /// The number of entries removed because they are not in the snapshot.
+    pub(crate) removed: AtomicU64,
+}
+
+impl Rebuild {
+    /// Restores one entry. Returns it if it is a directory whose contents remain to be restored.
+    pub(crate) async fn name(&self, parent: InodeNumber, pair: Pair) -> Result<Option<Directory>, CallError> {
+        let mut batch = Batch::default();
+        self.add(&mut batch, parent, pair).await?;
+        self.send(&mut batch, parent, Vec::new()).await?;
+        Ok(batch.below.pop())
+    }
+
+    /// Restores a directory recursively, but leaves the entries that are not in the snapshot.
+    pub(crate) fn tree(&self, top: Directory) -> BoxFuture<'_, Result<(), CallError>> {
+        Box::pin(async move {
+            let (mut left, mut running) = (vec![top], FuturesUnordered::new());
+            loop {
+                while running.len() < DIRECTORIES_MAX
+                    && let Some(directory) = left.pop()
+                {
+                    running.push(self.directory(directory));
+                }
+                match running.next().await {
+                    Some(below) => left.extend(below?),
+                    None => return Ok(()),
+                }
+            }
+        })
+    }
+
+    /// Removes the entries of the live directory `inode` that are not in `wanted`, provided that the snapshot `saved` preserves them.
+    pub(crate) async fn remove_added(
+        &self,
+        wanted: &Attributes,
+        inode: InodeNumber,
+        saved: &Snapshot,
+    ) -> Result<(), CallError> {
+        let (mut pairs, parent) = (Pairs::of(wanted.inode, Some(inode)), Target::Inode(inode));
+        let mut names = Vec::new();
+        while let Some(pair) = self.spared.next(&mut pairs, self.access()).await? {
+            if let (None, Some(added)) = (&pair.wanted, &pair.other)
+                && self.is_saved(added, saved).await?
+            {
+                names.push(pair.name);
+            }
+            if names.len() >= OPERATIONS_MAX {
+                let operations = self.removals(wanted, parent, std::mem::take(&mut names)).await?;
+                self.apply(operations).await?;
+            }
+        }
+        let mut operations = self.removals(wanted, parent, names).await?;
+        operations.push(self.set_attributes(wanted, parent));
+        self.apply(operations).await.map(drop)
+    }
+
+    /// Returns the operations that remove `names`, except for those that `wanted` lacks only because of a concurrent purge. No
+    /// snapshot could bring those back.
+    async fn removals(
+        &self,
+        wanted: &Attributes,
+        parent: Target,
+        mut names: Vec<Name>,
+    ) -> Result<Vec<Operation>, CallError> {
+        let access = self.access();
+        // Only a purge changes the size of a directory in a snapshot, which is much cheaper to read than the omissions.
+        if access.attributes(wanted.inode).await?.size != wanted.size {
+            let omitted = Omitted::in_source(access, wanted.inode).await?;
+            names.retain(|name| omitted.purged_in(wanted.inode).all(|purged| purged != name));
+        }
+        self.removed.fetch_add(names.len() as u64, Ordering::Relaxed);
+        Ok(Vec::from_iter(
+            names.into_iter().map(|name| Operation::Remove { parent, name }),
+        ))
+    }
+
+    /// Returns `false` for an entry that was created or written after the restore began.
+    async fn is_saved(&self, entry: &Attributes, saved: &Snapshot) -> Result<bool, CallError> {
+        if entry.ctime < saved.time {
+            return Ok(true);
+        }
+        let then = if_present(self.access().attributes(entry.inode.in_snapshot(saved.id)).await)?;
+        Ok(then.is_some_and(|then| then.content_version == entry.content_version))
+    }
+
+    async fn directory(&self, directory: Directory) -> Result<Vec<Directory>, CallError> {
+        let Directory {
+            wanted,
+            inode,
+            present,
+        } = directory;
+        let mut pairs = Pairs::of(wanted.inode, present.as_ref().map(|_| inode));
+        let (mut batch, mut has_changed) = (Batch::default(), !is_unchanged(&wanted, present.as_ref()));
+        if let Some(present) = present.filter(|_| has_changed) {
+            self.replace_xattrs(&wanted, &present).await?;
+        }
+        while let Some(pair) = self.spared.next(&mut pairs, self.access()).await? {
+            if pair.wanted.is_none() {
+                continue;
+            }
+            has_changed |= pair.directories().is_none() && !pair.is_unchanged();
+            self.add(&mut batch, inode, pair).await?;
+            if batch.entries.len() * ENTRY_OPERATIONS >= OPERATIONS_MAX || batch.bytes >= COMMAND_BYTES_MAX {
+                self.send(&mut batch, inode, Vec::new()).await?;
+            }
+        }
+        // Set the directory's attributes last, because changing its entries updates its mtime.
+        let mut last = Vec::new();
+        if has_changed {
+            last.push(self.set_attributes(&wanted, Target::Inode(inode)));
+            // In the other order, a change of the mode or owner would remove the mark of an implicit directory.
+            last.extend(self.set_object(&wanted, inode));
+        }
+        self.send(&mut batch, inode, last).await?;
+        Ok(batch.below)
+    }
+
+    async fn add(&self, batch: &mut Batch, parent: InodeNumber, pair: Pair) -> Result<(), CallError> {
+        if let Some((wanted, present)) = pair.directories() {
+            batch.below.push(Directory {
+                wanted: wanted.clone(),
+                inode: present.inode,
+                present: Some(present.clone()),
+            });
+            return Ok(());
+        }
+        if pair.is_unchanged() {
+            return Ok(());
+        }
+        let Some(wanted) = pair.wanted else {
+            return Ok(());
+        };
+        let (source, replaces) = (wanted.inode, pair.other.is_some());
+        let linked = if is_hard_linked(&wanted) {
+            Some(self.linked.lock().await)
+        } else {
+            None
+        };
+        let mut inode = linked.as_ref().and_then(|linked| linked.get(&source).copied());
+        if pair.other.is_some_and(|present| Some(present.inode) == inode) {
+            return Ok(());
+        }
+        if wanted.kind == FileKind::Directory && replaces {
+            let made = self.build_directory(parent, &wanted).await?;
+            inode = Some(made.inode);
+            batch.detached.push(made);
+        } else if wanted.kind == FileKind::File && inode.is_none() {
+            batch.bytes += wanted.size;
+        }
+        batch.entries.push(Entry {
+            name: pair.name,
+            wanted,
+            replaces,
+            inode,
+        });
+        // Send the batch now, because the file's other hard links need the new inode number.
+        if let Some(mut linked) = linked.filter(|_| inode.is_none()) {
+            linked.extend(
+                self.send(batch, parent, Vec::new())
+                    .await?
+                    .map(|made| (source, made)),
+            );
+        }
+        Ok(())
+    }
+
+    /// Builds a complete, unnamed copy of the directory `wanted`.
+    async fn build_directory(
+        &self,
+        parent: InodeNumber,
+        wanted: &Attributes,
+    ) -> Result<Detached<Client>, CallError> {
+        let create = Operation::CreateDetached {
+            parent: Target::Inode(parent),
+            inode: self.new_inode(NewKind::Directory, wanted),
+        };
+        let (_, mut made) = self.commands.apply_detached(vec![create]).await?;
+        let made = made.pop().ok_or(CallError::Rejected(FsError::Io))?;
+        self.copy_xattrs(wanted, made.inode).await?;
+        let directory = Directory {
+            wanted: wanted.clone(),
+            inode: made.inode,
+            present: None,
+        };
+        self.tree(directory).await?;
+        Ok(made)
+    }
+
+    /// Builds complete, unnamed copies of the batch's regular files.
+    async fn build_files(&self, batch: &mut Batch) -> Result<(), CallError> {
+        let mut files = Vec::from_iter(&mut batch.entries);
+        files.retain(|entry| entry.wanted.kind == FileKind::File && entry.inode.is_none());
+        if files.is_empty() {
+            return Ok(());
+        }
+        let mut operations = Vec::new();
+        for Entry { wanted, .. } in &files {
+            self.begin_copy(&mut operations, wanted, |inode| Operation::CreateUnlinked {
+                inode,
+            })
+            .await?;
+        }
+        let (outcome, made) = self.commands.apply_detached(operations).await?;
+        for (number, (entry, made)) in files.into_iter().zip(made).enumerate() {
+            self.finish_copy(&entry.wanted, &outcome, number * ENTRY_OPERATIONS)
+                .await?;
+            entry.inode = Some(made.inode);
+            batch.detached.push(made);
+        }
+        Ok(())
+    }
+
+    /// Puts the batch's entries in place with one command, which ends with `last`. Returns the inode of the last entry.
+    async fn send(
+        &self,
+        batch: &mut Batch,
+        parent: InodeNumber,
+        last: Vec<Operation>,
+    ) -> Result<Option<InodeNumber>, CallError> {
+        if batch.entries.is_empty() && last.is_empty() {
+            return Ok(None);
+        }
+        self.build_files(batch).await?;
+        let (parent, existing) = (Target::Inode(parent), IfExists::Refuse);
+        let (mut operations, mut named_at) = (Vec::new(), Vec::new());
+        for entry in &batch.entries {
+            let name = entry.name.clone();
+            operations.extend(entry.replaces.then(|| Operation::Remove {
+                parent,
+                name: name.clone(),
+            }));
+            // A live file that only gets another name may have been written since, so its record stays.
+            let built = batch.detached.iter().find(|made| Some(made.inode) == entry.inode);
+            operations.extend(built.and_then(|made| self.set_object(&entry.wanted, made.inode)));
+            named_at.push(operations.len());
+            if let Some(inode) = entry.inode.map(Target::Inode) {
+                operations.push(Operation::Link {
+                    inode,
+                    parent,
+                    name,
+                    existing,
+                });
+            } else {
+                let create = |inode| Operation::Create {
+                    parent,
+                    name,
+                    inode,
+                    existing,
+                };
+                self.begin_copy(&mut operations, &entry.wanted, create).await?;
+            }
+        }
+        operations.extend(last);
+        let outcome = self.apply(operations).await?;
+        batch.detached.drain(..).for_each(Detached::named);
+        self.listed
+            .count(batch.entries.len() as u64, std::mem::take(&mut batch.bytes));
+        let mut last_inode = None;
+        for (entry, index) in std::mem::take(&mut batch.entries).into_iter().zip(named_at) {
+            last_inode = entry.inode;
+            if entry.inode.is_none() {
+                let inode = self.finish_copy(&entry.wanted, &outcome, index).await?;
+                last_inode = Some(inode);
+                if entry.wanted.kind == FileKind::Directory {
+                    batch.below.push(Directory {
+                        wanted: entry.wanted,
+                        inode,
+                        present: None,
+                    });
+                }
+            }
+        }
+        Ok(last_inode)
+    }
+
+    fn set_attributes(&self, wanted: &Attributes, inode: Target) -> Operation {
+        let keeps_set_id = self.is_privileged || wanted.kind == FileKind::Directory;
+        let changes = AttributeChanges {
+            mode: Some(if keeps_set_id {
+                wanted.mode
+            } else {
+                wanted.mode & !SET_ID_BITS
+            }),
+            uid: Some(wanted.uid),
+            gid: Some(wanted.gid),
+            atime: Some(SetTime::At(wanted.atime)),
+            mtime: Some(SetTime::At(wanted.mtime)),
+            ..AttributeChanges::default()
+        };
+        Operation::SetAttributes { inode, changes }
+    }
+
+    /// Returns the operation that gives `to` the ETag and the headers that S3 showed for `wanted`.
+    pub(crate) fn set_object(&self, wanted: &Attributes, to: InodeNumber) -> Option<Operation> {
+        self.commands.access.has_objects.then_some(Operation::SetObject {
+            inode: Target::Inode(to),
+            change: ObjectChange::Restore { from: wanted.inode },
+        })
+    }
+
+    fn may_set(&self, name: &XattrName) -> bool {
+        self.is_privileged || is_unprivileged_xattr(name)
+    }
+
+    /// Replaces the extended attributes of `present` with those of `wanted`.
+    async fn replace_xattrs(&self, wanted: &Attributes, present: &Attributes) -> Result<(), CallError> {
+        let (inode, values) = (
+            Target::Inode(present.inode),
+            xattrs_of(self.access(), wanted).await?,
+        );
+        if present.xattr_count > 0 {
+            for name in self.access().query(Query::xattr_names(present.inode)).await? {
+                if self.may_set(&name) && values.iter().all(|(stays, _)| *stays != name) {
+                    self.apply(vec![Operation::RemoveXattr { inode, name }]).await?;
+                }
+            }
+        }
+        self.set_xattrs(wanted, values, present.inode).await
+    }
+}
+
+impl Copier for Rebuild {
+    const ALLOWS_TRUNCATION: bool = false;
+
+    fn access(&self) -> &Access {
+        &self.commands.access
+    }
+
+    async fn apply(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
+        self.commands.apply(operations).await
+    }
+
+    fn new_inode(&self, kind: NewKind, source: &Attributes) -> NewInode {
+        NewInode {
+            kind,
+            mode: 0,
+            uid: source.uid,
+            gid: source.gid,
+        }
+    }
+
+    fn final_attributes(&self, source: &Attributes, copy: Target) -> Option<Operation> {
+        Some(self.set_attributes(source, copy))
+    }
+
+    fn select_xattrs(&self, _: &Attributes, xattrs: &mut Xattrs) {
+        xattrs.retain(|(name, _)| self.may_set(name));
+    }
+}

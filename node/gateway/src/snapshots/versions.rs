@@ -1,0 +1,174 @@
+//! `/versions/{path}`: the earlier versions of a path, and the entries that were deleted from a directory.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::Uri;
+use axum::{Extension, Json};
+use quorumfs_proto::snapshot::{DeletedEntries, DeletedEntry, Snapshot, Version};
+use quorumfs_proto::{Attributes, FileKind, Name, Query};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::catalog::SnapshotView;
+use crate::files::access::{Access, fs_result};
+use crate::files::confinement::PermittedDirectory;
+use crate::files::error::{ApiError, ErrorBody};
+use crate::files::locate::display_names;
+use crate::files::path::joined;
+use crate::files::walk::WalkEntry;
+use crate::files::{Service, names_of};
+use crate::rest::list::{FileEntry, file_entry};
+
+/// A version of a file or directory in a snapshot.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct VersionView {
+    /// The newest snapshot that contains this version.
+    snapshot: SnapshotView,
+    /// The entry, with the path through `.snapshots` at which it can be read.
+    entry: FileEntry,
+    /// Whether this is also the current version.
+    is_present: bool,
+}
+
+/// The version history of a path.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct VersionsView {
+    /// Whether the path currently exists.
+    exists: bool,
+    /// The versions, newest first. A file is listed once per distinct version, and a directory once per snapshot.
+    versions: Vec<VersionView>,
+    /// The last 1,000 entries that were deleted from the directory or renamed, newest first.
+    deleted: Vec<VersionView>,
+    /// The total number of deleted or renamed entries.
+    deleted_total: u64,
+}
+
+/// Lists the earlier versions of a file or directory, and the entries deleted from a directory.
+#[utoipa::path(
+    get,
+    path = "/versions/{path}",
+    tag = "snapshots",
+    params(("path" = String, Path, description = "The file or directory, which may have been deleted; empty for the root")),
+    responses(
+        (status = 200, description = "The versions", body = VersionsView),
+        (status = 400, description = "The request is invalid", body = ErrorBody),
+        (status = 404, description = "The path exists neither now nor in any snapshot", body = ErrorBody),
+        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
+        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+    )
+)]
+pub(crate) async fn versions(
+    State(service): State<Arc<Service>>,
+    permitted: Option<Extension<PermittedDirectory>>,
+    uri: Uri,
+) -> Result<Json<VersionsView>, ApiError> {
+    let (path, access) = (names_of(&uri)?, service.access_to_snapshots().await?);
+    let present = fs_result(access.resolve(&path).await)?.ok();
+    let view = |snapshot: &Snapshot, path: Vec<Name>, attributes: Attributes| VersionView {
+        snapshot: snapshot.into(),
+        is_present: present
+            .as_ref()
+            .is_some_and(|present| is_same_version(present, &attributes)),
+        entry: file_entry(&WalkEntry {
+            path: joined(&path),
+            attributes,
+        }),
+    };
+    let all = access.versions(&path, &home_of(permitted)).await?;
+    let mut found: Vec<_> = all
+        .iter()
+        .filter_map(|version| Some((version, version.found.clone()?)))
+        .collect();
+    found.dedup_by(|(_, older), (_, newer)| is_same_version(older, newer));
+    let lost = match &present {
+        None if found.is_empty() => return Err(in_no_snapshot(&path)),
+        Some(directory) if directory.kind == FileKind::Directory => {
+            let mut deleted = access.query(Query::deleted(directory.inode)).await?;
+            let mut visibility = HashMap::new();
+            for entry in std::mem::take(&mut deleted.entries) {
+                let id = entry.snapshot.id;
+                let is_visible = match visibility.get(&id) {
+                    Some(is_visible) => *is_visible,
+                    None => *visibility
+                        .entry(id)
+                        .or_insert(access.may_see(directory.inode, id).await?),
+                };
+                if is_visible {
+                    deleted.entries.push(entry)
+                } else {
+                    deleted.total -= 1
+                }
+            }
+            deleted
+        }
+        _ => DeletedEntries::default(),
+    };
+    let deleted = |entry: DeletedEntry| {
+        let below = [Name::of_snapshots(), entry.snapshot.name.clone(), entry.name];
+        view(&entry.snapshot, [&path[..], &below].concat(), entry.found)
+    };
+    Ok(Json(VersionsView {
+        exists: present.is_some(),
+        versions: found
+            .into_iter()
+            .map(|(version, found)| view(&version.snapshot, path_in(version, &path), found))
+            .collect(),
+        deleted: lost.entries.into_iter().map(deleted).collect(),
+        deleted_total: lost.total,
+    }))
+}
+
+impl Access {
+    /// Looks up `path` in every snapshot, newest first, using only the `.snapshots` directories at or below `home`.
+    pub(super) async fn versions(&self, path: &[Name], home: &[Name]) -> Result<Vec<Version>, ApiError> {
+        let mut versions = self
+            .query(Query::versions(path.to_vec(), home.len() as u16))
+            .await?;
+        if self.home.is_some() {
+            for version in versions.iter_mut().filter(|version| version.found.is_some()) {
+                let directory = self
+                    .resolve(&path[..path.len().min(version.depth.into())])
+                    .await?;
+                if !self.may_see(directory.inode, version.snapshot.id).await? {
+                    version.found = None;
+                }
+            }
+        }
+        Ok(versions)
+    }
+}
+
+/// Returns the directory to which the request is restricted.
+pub(super) fn home_of(permitted: Option<Extension<PermittedDirectory>>) -> Vec<Name> {
+    permitted
+        .map(|Extension(PermittedDirectory(home))| home)
+        .unwrap_or_default()
+}
+
+/// Returns the path by which `version` of `path` can be read.
+pub(super) fn path_in(version: &Version, path: &[Name]) -> Vec<Name> {
+    let (above, below) = path.split_at(path.len().min(version.depth.into()));
+    [
+        above,
+        &[Name::of_snapshots(), version.snapshot.name.clone()],
+        below,
+    ]
+    .concat()
+}
+
+/// Whether both are the same version of a file, from a user's point of view. Always false for directories, which would need a
+/// recursive comparison.
+pub(super) fn is_same_version(one: &Attributes, other: &Attributes) -> bool {
+    let told = |of: &Attributes| (of.inode.in_present(), of.content_version, of.mode, of.uid, of.gid);
+    one.kind != FileKind::Directory && told(one) == told(other)
+}
+
+pub(super) fn in_no_snapshot(path: &[Name]) -> ApiError {
+    ApiError::not_found(
+        "not_found",
+        format!("no snapshot contains '/{}'", display_names(path)),
+    )
+    .hint("paths begin at the root of the filesystem; `quorumfs history DIRECTORY` lists deleted entries")
+}
