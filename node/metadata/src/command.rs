@@ -15,8 +15,8 @@ use quorumfs_proto::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::retention::{ClockReading, ScheduleState};
 use super::tokens::{ClusterKey, MountToken, Token, TokenId};
+use crate::snapshots::retention::{ClockReading, ScheduleState};
 
 /// The payload of one log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,6 +12,9 @@
 //!
 //! A query takes an immutable view with [`MetadataStore::view`], and calls [`View::answer`].
 //!
+//! Each feature has a directory with its queries, its rules in `apply`, and its own `tables`, if any. The top-level `tables` defines
+//! the stored format, and the tables that features share.
+//!
 //! Invariants:
 //!
 //! - `apply` is deterministic: it uses no clock and no randomness, and iterates only in key order. All nodes have the same rows at
@@ -27,71 +30,48 @@
 //! This crate is synchronous, and knows nothing about consensus or the network. It references chunks but does not store their data.
 
 mod apply;
-mod check;
 mod command;
-mod database;
-mod digest;
-mod extents;
+mod compaction;
+mod content;
 mod fault;
-mod files;
-mod fragments;
-mod key_listing;
 mod limits;
-mod marks;
-mod names;
+mod locks;
+mod namespace;
 mod objects;
-mod omission_index;
 mod omissions;
-mod options;
-mod overlay;
-mod past;
-mod presence;
-mod pruning;
 mod query_cost;
 mod quotas;
-mod relocation;
-mod retained;
-mod retention;
-mod scope_index;
-mod scopes;
-mod snapshot;
-mod snapshot_directories;
-mod snapshot_locks;
-mod state;
+mod sessions;
+mod snapshots;
 mod store;
-mod summary;
-mod survey;
 mod tables;
 mod tokens;
 mod unlinked;
-mod usage;
-mod versions;
 mod view;
-mod write_leases;
 
 #[cfg(test)]
 mod tests;
 
-pub use check::{CheckCursor, Checked};
 pub use command::{
     Applied, ApplyResult, Effects, InlineChunk, LeaseRecordChange, LogBody, LogCommand, Place, Relocation,
     SessionKey, TooFragmented, UnlinkedReply,
 };
+pub use compaction::fragments::{Run, Runs};
+pub use compaction::survey::{Move, Plan, Prepared, Survey, SurveyCursor};
 pub use fault::{Failure, StorageFault};
-pub use fragments::{Run, Runs};
 pub use limits::{COMMAND_FREED_EXTENTS_MAX, level};
-pub use names::{ChunkFiles, NamedFile};
-pub use options::MetadataOptions;
-pub use pruning::Garbage;
-pub use retained::{Retained, RetainingDirectory, SnapshotSpace};
-pub use retention::{ClockReading, ObservedClock, RetentionRecord, ScheduleState};
-pub use snapshot::{Installation, RaftSnapshot, Received, Row};
+pub use namespace::names::{ChunkFiles, NamedFile};
+pub use namespace::usage::{CountedTrees, Usage};
+pub use sessions::write_leases::RecordedLeases;
+pub use snapshots::pruning::Garbage;
+pub use snapshots::retained::{Retained, RetainingDirectory, SnapshotSpace};
+pub use snapshots::retention::{ClockReading, ObservedClock, RetentionRecord, ScheduleState};
+pub use store::check::{CheckCursor, Checked};
+pub use store::options::MetadataOptions;
+pub use store::raft_snapshot::{Installation, RaftSnapshot, Received, Row};
+pub use store::summary::{NamedChange, Position};
 pub use store::{Batch, MetadataStore};
-pub use summary::{NamedChange, Position};
-pub use survey::{Move, Plan, Prepared, Survey, SurveyCursor};
 pub use tables::{ChunkRecord, Replicas, SessionRecord};
 pub use tokens::{ClusterKey, MountToken, Token, TokenId, TokenScope};
-pub use unlinked::{Freeing, UnlinkedPage};
-pub use usage::{CountedTrees, Usage};
+pub use unlinked::queries::{Freeing, UnlinkedPage};
 pub use view::View;
-pub use write_leases::RecordedLeases;

@@ -16,29 +16,19 @@ use quorumfs_proto::{ChunkId, InodeNumber, Lane, Name, SessionId, SymlinkTarget,
 use super::command::SessionKey;
 use super::tokens::{Token, TokenId};
 
-mod copy_sources;
 mod hidden;
-mod omissions;
-mod past;
 mod records;
-mod unnamed_bytes;
-mod upload_buckets;
+mod sorted_names;
 mod versions;
 
-pub(super) use copy_sources::CopySources;
 pub(super) use hidden::HiddenRow;
-pub(super) use omissions::{Omissions, PurgedChunks, WalkKind, Walks};
-pub(super) use past::{History, HistoryKey, SnapshotLocks, Snapshots};
 pub use records::{ChunkRecord, Replicas, SessionRecord};
 pub(super) use records::{
     Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NO_CHUNK, NumberBlock, OPEN_END,
     OmissionKey, OmissionRecord, OrphanRecord, QuotaRecord, ScopeRecord, SnapshotCounter, SnapshotLock,
     SnapshotSet, UnlinkedRecord, WalkRecord,
 };
-pub(super) use scopes::{ClusterKeyRow, MountTokens, RemovedTokens, Reservations, Scopes, SessionTokens};
 pub(super) use sorted_names::{SortedDirectories, SortedEntry, SortedNames, SummarizedFiles, key_segment};
-pub(super) use unnamed_bytes::UnnamedBytes;
-pub(super) use upload_buckets::UploadBuckets;
 pub(super) use versions::{Record, decode};
 
 /// The version of the tables as a whole; stored in the first row of `meta`.
@@ -310,7 +300,7 @@ row_of_meta!(
     /// The observed time and the state of the schedule.
     Retention,
     b"retention",
-    crate::retention::RetentionRecord
+    crate::snapshots::retention::RetentionRecord
 );
 row_of_meta!(
     /// Absent until a schedule is set.
@@ -319,9 +309,7 @@ row_of_meta!(
     Schedule
 );
 
-// These modules follow the macros that they use.
-mod scopes;
-mod sorted_names;
+pub(super) use {row_of_meta, rows_by_number};
 
 /// Path locks, keyed by the absolute path with a trailing slash, so that a path's key is a prefix of its descendants' keys.
 pub(super) struct PathLocks;
@@ -430,7 +418,7 @@ rows_by_number!(
     SessionRecord
 );
 rows_by_number!(
-    /// For each live session, the log index up to which it has stated which unlinked inodes it holds; see `apply::unlinked`.
+    /// For each live session, the log index up to which it has stated which unlinked inodes it holds; see `unlinked::apply::holds`.
     Marks,
     SessionId,
     u64
@@ -572,14 +560,14 @@ impl Rows for WriteLeases {
     }
 }
 
-fn pair(first: u64, second: u64) -> [u8; 16] {
+pub(super) fn pair(first: u64, second: u64) -> [u8; 16] {
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&first.to_be_bytes());
     bytes[8..].copy_from_slice(&second.to_be_bytes());
     bytes
 }
 
-fn unpair(key: &[u8]) -> Option<(u64, u64)> {
+pub(super) fn unpair(key: &[u8]) -> Option<(u64, u64)> {
     let (first, second) = key.split_first_chunk::<8>()?;
     Some((
         u64::from_be_bytes(*first),

@@ -15,15 +15,15 @@ use quorumfs_proto::{
 
 use super::fault::{Failure, StorageFault};
 use super::limits::level;
-use super::overlay::{Direction, KeyRange, Layers};
-use super::snapshot_directories::is_list;
-use super::summary::{NamedChange, Position, Summary};
 use super::tables::{
     ChunkRecord, Chunks, DefaultDurability, DirentKey, DirentRecord, Dirents, HiddenRow, InodeRecord, Locks,
     OpenUntilToken, PathLocks, Pins, Reclaimable, Replicas, Rows as _, SessionRecord, Sessions, Symlinks,
     Tokens, Xattrs,
 };
 use super::tokens::{Token, TokenId};
+use crate::snapshots::directories::is_list;
+use crate::store::overlay::{Direction, KeyRange, Layers};
+use crate::store::summary::{NamedChange, Position, Summary};
 
 /// Bytes of an entry in a reply, without its name and attributes.
 const ENTRY_BYTES: usize = 24;
@@ -430,7 +430,7 @@ impl View {
     }
 
     /// Returns the observed time and the state of the schedule.
-    pub fn retention(&self) -> &crate::retention::RetentionRecord {
+    pub fn retention(&self) -> &crate::snapshots::retention::RetentionRecord {
         &self.summary.retention
     }
 

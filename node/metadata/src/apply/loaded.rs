@@ -3,39 +3,39 @@
 use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames};
 use quorumfs_proto::{FileKind, Name, Timestamp};
 
-use super::super::quotas::Counted;
-use super::super::tables::InodeRecord;
+use crate::quotas::queries::Counted;
+use crate::tables::InodeRecord;
 
 /// An inode that the mutation has loaded.
-pub(super) struct Loaded {
-    pub(super) record: InodeRecord,
-    pub(super) state: LoadedState,
+pub(crate) struct Loaded {
+    pub(crate) record: InodeRecord,
+    pub(crate) state: LoadedState,
     /// Its ctime before the mutation.
-    pub(super) ctime_before: Timestamp,
+    pub(crate) ctime_before: Timestamp,
     /// Its content version before the mutation.
-    pub(super) version_before: u64,
+    pub(crate) version_before: u64,
     /// Its allocated bytes before the mutation.
-    pub(super) bytes_before: u64,
+    pub(crate) bytes_before: u64,
     /// Its quota usage before the mutation.
-    pub(super) counted_before: Option<Counted>,
+    pub(crate) counted_before: Option<Counted>,
 }
 
 impl Loaded {
     /// Whether the mutation has created the inode. Content versions begin at 1.
-    pub(super) fn is_new(&self) -> bool {
+    pub(crate) fn is_new(&self) -> bool {
         self.version_before == 0
     }
 
-    pub(super) fn kind(&self) -> FileKind {
+    pub(crate) fn kind(&self) -> FileKind {
         self.record.attributes.kind
     }
 
-    pub(super) fn has_new_content(&self) -> bool {
+    pub(crate) fn has_new_content(&self) -> bool {
         self.kind() == FileKind::File && self.record.attributes.content_version != self.version_before
     }
 
     /// Returns the inode's current quota usage.
-    pub(super) fn counted(&self) -> Option<Counted> {
+    pub(crate) fn counted(&self) -> Option<Counted> {
         match self.state {
             LoadedState::Gone => None,
             LoadedState::AsStored | LoadedState::Changed => Counted::of(&self.record),
@@ -43,7 +43,7 @@ impl Loaded {
     }
 
     /// Describes the inode's change for lease recalls. `names` are the directory entries that were written in it.
-    pub(super) fn change(&self, names: Vec<Name>) -> Option<ChangedInode> {
+    pub(crate) fn change(&self, names: Vec<Name>) -> Option<ChangedInode> {
         let attributes = &self.record.attributes;
         (self.state != LoadedState::AsStored).then_some(ChangedInode {
             inode: attributes.inode,
@@ -62,7 +62,7 @@ impl Loaded {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum LoadedState {
+pub(crate) enum LoadedState {
     AsStored,
     Changed,
     Gone,

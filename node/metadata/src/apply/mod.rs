@@ -1,47 +1,20 @@
-//! Applies log entries. This is the only place where metadata changes.
+//! Applies log entries. All changes to the metadata begin here.
 //!
 //! A [`Batch`](crate::Batch) applies entries in order to a private copy of the layers, and then publishes it atomically. This file
 //! assigns each entry its time, and uses session lanes to apply each mutation exactly once. `writer` writes and rolls back rows,
-//! `transaction` runs the operations of one mutation, and the other files implement operations. `rows` connects to
-//! [`quorumfs_rules`], which implements the operations on names and attributes.
+//! `transaction` holds the state of one mutation, and `operations` passes its operations to the features' `apply` modules. `rows`
+//! connects to [`quorumfs_rules`], which implements the operations on names and attributes.
 //!
 //! The effective time of a command is the later of its timestamp and the last effective time plus 1 ns. From level 16, `SetTimeBack`
 //! replaces the last effective time by its own timestamp.
 
-mod acl;
-mod attributes;
-mod conditions;
-mod confinement;
-mod content;
-mod deferred;
-mod dormant_locks;
-mod exclusions;
+mod finish;
 mod layout;
 mod loaded;
-mod locks;
-mod mount_tokens;
-mod objects;
-mod orphans;
-mod path_locks;
-mod purge;
-mod quotas;
-mod ranges;
-mod relocation;
-mod retention;
-mod rewrite;
+mod operations;
 mod rows;
-mod saving;
-mod sessions;
-mod snapshots;
-mod sorted_names;
-mod tokens;
-mod transaction;
-mod trees;
-mod unlinked;
-mod unnamed_quotas;
-mod walks;
-mod write_leases;
-mod writer;
+pub(crate) mod transaction;
+pub(crate) mod writer;
 
 use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::lease::ChangedInode;
@@ -53,12 +26,14 @@ use super::command::{Applied, ApplyResult, Effects, LogBody, LogCommand, TooFrag
 use super::fault::{Failure, StorageFault};
 use super::limits::{check_feature_level, level};
 use super::tables::{DefaultDurability, LaneRecord, Lanes, OpenUntilToken, Replicas, Sessions, WriteBack};
-use rewrite::Replaced;
-use saving::Saving;
-use transaction::Transaction;
-use writer::without_effects;
-
-pub(super) use writer::RowWriter;
+use crate::apply::operations::run;
+use crate::compaction::apply::relocation::relocate;
+use crate::compaction::apply::rewrite::{Replaced, rewrite, step_with_chunk};
+use crate::quotas::apply::accounting::count_for_quotas;
+use crate::snapshots::apply::catalog::prune_history;
+use crate::snapshots::apply::saving::Saving;
+use crate::unlinked::apply::orphans::{reclaim_some, reclaim_step};
+use writer::{RowWriter, without_effects};
 
 /// The result of running a mutation for which its lane has no stored result.
 enum Decision {
@@ -100,7 +75,7 @@ impl RowWriter {
                     .scopes
                     .of_session(mutation.request.session, entry.stamp)
                 {
-                    Ok(confinement) => Transaction::run(writer, index, now, mutation, low_water, confinement),
+                    Ok(confinement) => run(writer, index, now, mutation, low_water, confinement),
                     Err(error) => Err(error.into()),
                 };
                 let decided = match Failure::split(run)? {
@@ -134,11 +109,8 @@ impl RowWriter {
             LogBody::ExpireSession { session } => self.end_session(now, *session, true).map(without_effects),
             LogBody::ForgetSession { session } => self.forget_session(*session).map(without_effects),
             LogBody::ReclaimUnlinked { inode, extents_max } => {
-                let effects = Transaction::reclaim_step(self, index, now, *inode, *extents_max)?;
-                Ok(Applied {
-                    result: ApplyResult::Done,
-                    effects,
-                })
+                let effects = reclaim_step(self, index, now, *inode, *extents_max)?;
+                Ok(done(effects))
             }
             LogBody::SetReplicas { replicas } => {
                 // Below this level some nodes may not support the entry, so all nodes ignore it.
@@ -187,12 +159,12 @@ impl RowWriter {
                     extents: *extents,
                     digest: *digest,
                 };
-                Transaction::step_with_chunk(self, now, chunk, |step| {
-                    step.rewrite(&replaced, chunk).map(|()| Vec::new())
+                step_with_chunk(self, now, chunk, |step| {
+                    rewrite(step, &replaced, chunk).map(|()| Vec::new())
                 })
             }
             LogBody::Relocate { relocation, chunk } => {
-                Transaction::step_with_chunk(self, now, chunk, |step| step.relocate(relocation, chunk))
+                step_with_chunk(self, now, chunk, |step| relocate(step, relocation, chunk))
             }
             LogBody::Settle {
                 inode,
@@ -218,22 +190,15 @@ impl RowWriter {
                 self.apply_unlinked_replies(answers)?;
                 Ok(without_effects(ApplyResult::Done))
             }
-            LogBody::Reclaim { work_max } => Ok(Applied {
-                result: ApplyResult::Done,
-                effects: Transaction::reclaim_some(self, index, now, *work_max)?,
-            }),
-            LogBody::CountForQuotas { entries_max } => Ok(Applied {
-                result: ApplyResult::Done,
-                effects: Transaction::count_for_quotas(self, index, now, *entries_max)?,
-            }),
+            LogBody::Reclaim { work_max } => Ok(done(reclaim_some(self, index, now, *work_max)?)),
+            LogBody::CountForQuotas { entries_max } => {
+                Ok(done(count_for_quotas(self, index, now, *entries_max)?))
+            }
             LogBody::WalkOmissions { work_max } => {
                 self.walk_omissions(*work_max)?;
                 Ok(without_effects(ApplyResult::Done))
             }
-            LogBody::FinishPurge { index, chunks } => Ok(Applied {
-                result: ApplyResult::Done,
-                effects: self.finish_purge(*index, chunks)?,
-            }),
+            LogBody::FinishPurge { index, chunks } => Ok(done(self.finish_purge(*index, chunks)?)),
             LogBody::NoteSilences { silences } => {
                 self.note_silences(silences);
                 Ok(without_effects(ApplyResult::Done))
@@ -286,10 +251,7 @@ impl RowWriter {
                 self.set_time_back(entry.stamp);
                 Ok(without_effects(ApplyResult::Done))
             }
-            LogBody::PruneHistory { rows } => Ok(Applied {
-                result: ApplyResult::Done,
-                effects: Transaction::prune_history(self, index, now, rows)?,
-            }),
+            LogBody::PruneHistory { rows } => Ok(done(prune_history(self, index, now, rows)?)),
         }
     }
 
@@ -339,5 +301,13 @@ impl RowWriter {
             result: ApplyResult::Outcome(record.result),
             effects,
         })
+    }
+}
+
+/// Returns the result of a maintenance step.
+fn done(effects: Effects) -> Applied {
+    Applied {
+        result: ApplyResult::Done,
+        effects,
     }
 }

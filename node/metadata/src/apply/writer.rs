@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
-use super::saving::Saving;
 use crate::command::{Applied, ApplyResult, Effects, TooFragmented};
 use crate::fault::StorageFault;
-use crate::overlay::{Cell, Direction, KeyRange, Layers};
-use crate::summary::Summary;
-use crate::tables::{History, Inodes, Record as _, RowKey, RowOf, Rows, Table};
+use crate::snapshots::apply::saving::Saving;
+use crate::snapshots::tables::History;
+use crate::store::overlay::{Cell, Direction, KeyRange, Layers};
+use crate::store::summary::Summary;
+use crate::tables::{Inodes, Record as _, RowKey, RowOf, Rows, Table};
 
 /// A row that was written, and its previous cell in the active overlay.
 pub(crate) struct Change {
@@ -31,11 +32,11 @@ pub(crate) struct RowWriter {
     /// The sessions to notify about a file's locks, because their request was granted or dropped, or another session wants a lock.
     pub(crate) lock_news: Vec<(SessionId, InodeNumber)>,
     /// The copy-on-write state of the current entry.
-    pub(in crate::apply) saving: Saving,
+    pub(crate) saving: Saving,
 }
 
 /// A savepoint to which a [`RowWriter`] can be rolled back.
-pub(in crate::apply) struct Mark {
+pub(crate) struct Mark {
     undo_length: usize,
     lock_news_length: usize,
     summary: Summary,
@@ -54,12 +55,12 @@ impl RowWriter {
         }
     }
 
-    pub(in crate::apply) fn get<R: Rows>(&self, key: &R::Key) -> Result<Option<R::Value>, StorageFault> {
+    pub(crate) fn get<R: Rows>(&self, key: &R::Key) -> Result<Option<R::Value>, StorageFault> {
         self.layers.get::<R>(key)
     }
 
     /// Returns the keys and values of at most `max` rows.
-    pub(in crate::apply) fn collect<R: Rows>(
+    pub(crate) fn collect<R: Rows>(
         &self,
         range: KeyRange,
         max: usize,
@@ -68,7 +69,7 @@ impl RowWriter {
     }
 
     /// Returns at most `max` keys. Values, which may be large, are not read.
-    pub(in crate::apply) fn collect_keys<R: Rows>(
+    pub(crate) fn collect_keys<R: Rows>(
         &self,
         range: KeyRange,
         max: usize,
@@ -82,11 +83,11 @@ impl RowWriter {
         self.set(R::TABLE, R::key(key), Some(Arc::from(&encoded[..])));
     }
 
-    pub(in crate::apply) fn remove<R: Rows>(&mut self, key: &R::Key) {
+    pub(crate) fn remove<R: Rows>(&mut self, key: &R::Key) {
         self.set(R::TABLE, R::key(key), None);
     }
 
-    pub(in crate::apply) fn set(&mut self, table: Table, key: RowKey, cell: Cell) {
+    pub(crate) fn set(&mut self, table: Table, key: RowKey, cell: Cell) {
         if table.has_history()
             && !self.summary.snapshots.is_empty()
             && let Some((key, before)) =
@@ -111,7 +112,7 @@ impl RowWriter {
 
     /// Sets the root directory's timestamps that are still unset. The root is created before any time is known, so this happens
     /// when the feature level first allows it.
-    pub(in crate::apply) fn initialize_root_times(&mut self, now: Timestamp) -> Result<(), StorageFault> {
+    pub(crate) fn initialize_root_times(&mut self, now: Timestamp) -> Result<(), StorageFault> {
         let Some(mut root) = self.get::<Inodes>(&InodeNumber::ROOT)? else {
             return Err(StorageFault::inconsistent("there is no root directory"));
         };
@@ -128,7 +129,7 @@ impl RowWriter {
         Ok(())
     }
 
-    pub(in crate::apply) fn mark(&self) -> Mark {
+    pub(crate) fn mark(&self) -> Mark {
         Mark {
             undo_length: self.undo_log.len(),
             lock_news_length: self.lock_news.len(),
@@ -136,7 +137,7 @@ impl RowWriter {
         }
     }
 
-    pub(in crate::apply) fn roll_back(&mut self, mark: Mark) {
+    pub(crate) fn roll_back(&mut self, mark: Mark) {
         let active = Arc::make_mut(&mut self.layers.active);
         for change in self.undo_log.drain(mark.undo_length..).rev() {
             active.restore(change.table, change.key, change.previous);
@@ -147,7 +148,7 @@ impl RowWriter {
 }
 
 /// Returns a result without side effects on the chunk store or on leases.
-pub(in crate::apply) fn without_effects(result: ApplyResult) -> Applied {
+pub(crate) fn without_effects(result: ApplyResult) -> Applied {
     Applied {
         result,
         effects: Effects::default(),

@@ -263,7 +263,7 @@ pub(crate) struct QuotaRecord {
     pub(crate) around: InodeNumber,
 }
 
-/// The lock on a snapshot. [`crate::snapshot_locks`] decides when it expires.
+/// The lock on a snapshot. [`crate::snapshots::locks`] decides when it expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotLock {
     /// The observed time at which the lock ends.

@@ -7,7 +7,7 @@ use quorumfs_proto::object::ObjectSummary;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 use serde::{Deserialize, Serialize};
 
-use super::{RowKey, Rows, Table};
+use super::{RowKey, Rows, Table, rows_by_number};
 
 rows_by_number!(
     /// The directories that have an index. While it is being filled, the value is the key of the last entry that was copied.

@@ -61,7 +61,7 @@ macro_rules! single_layout {
 }
 
 single_layout! {
-    crate::retention::RetentionRecord,
+    crate::snapshots::retention::RetentionRecord,
     quorumfs_proto::layout::LayoutTable,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
     OmissionRecord, WalkRecord, ClusterKey, MountToken, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>,

@@ -8,11 +8,11 @@ use proptest::prelude::*;
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;
 
-use super::super::*;
 use super::events::{Event, SESSIONS, event};
 use super::history::{History, reapply};
 use super::model::Model;
 use super::support::*;
+use crate::*;
 
 fn run(events: Vec<Event>, level: u32) {
     let mut node = Node::new();

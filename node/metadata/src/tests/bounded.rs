@@ -4,8 +4,8 @@ use bytes::Bytes;
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;
 
-use super::super::*;
 use super::support::*;
+use crate::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 

@@ -8,10 +8,10 @@ use quorumfs_proto::omission::OmitAction;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotKind};
 use quorumfs_proto::*;
 
-use super::super::*;
 use super::history::read;
 use super::model::Byte;
 use super::support::*;
+use crate::*;
 
 const PLENTY: u64 = 1 << 30;
 

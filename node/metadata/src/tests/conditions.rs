@@ -6,8 +6,8 @@ use quorumfs_proto::lock::LockMode;
 use quorumfs_proto::path_lock::*;
 use quorumfs_proto::*;
 
-use super::super::LogBody;
 use super::support::*;
+use crate::LogBody;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -32,7 +32,7 @@ fn token(number: u8) -> LockToken {
 fn operate_at(node: &mut Node, seconds: i64, operation: Operation) -> Result<(), FsError> {
     let mutation = node.mutation(SessionId(1), Command::single(operation));
     match node.apply_at(at(seconds), LogBody::Call(mutation)).result {
-        super::super::ApplyResult::Outcome(outcome) => outcome.map(|_| ()),
+        crate::ApplyResult::Outcome(outcome) => outcome.map(|_| ()),
         other => panic!("not decided: {other:?}"),
     }
 }

@@ -9,7 +9,7 @@ use quorumfs_proto::command::NewKind;
 use quorumfs_proto::{InodeNumber, Name, SessionId};
 
 use super::support::{Node, create, name};
-use crate::database::{CorruptionSignal, Database};
+use crate::store::database::{CorruptionSignal, Database};
 use crate::tables::Table;
 use crate::{Failure, LogBody, MetadataOptions, MetadataStore, StorageFault};
 

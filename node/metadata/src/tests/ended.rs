@@ -3,8 +3,8 @@
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;
 
-use super::super::*;
 use super::support::*;
+use crate::*;
 
 #[test]
 fn what_an_ended_session_did_not_decide_it_never_will_as_long_as_it_is_remembered() {

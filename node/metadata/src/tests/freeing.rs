@@ -5,8 +5,8 @@ use quorumfs_proto::chunk::ChunkBody;
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;
 
-use super::super::*;
 use super::support::*;
+use crate::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 

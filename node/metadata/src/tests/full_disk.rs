@@ -7,8 +7,8 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use quorumfs_proto::command::{Operation, Target, XattrMode};
 use quorumfs_proto::{InodeNumber, XattrName};
 
-use super::super::*;
 use super::support::*;
+use crate::*;
 
 /// A tmpfs; unmounted when dropped, also by a panic.
 struct SmallDisk(tempfile::TempDir);

@@ -9,10 +9,10 @@ use quorumfs_proto::command::*;
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::*;
 
-use super::super::*;
 use super::events::{Op, SESSIONS};
 use super::model::{Byte, Model};
 use super::support::*;
+use crate::*;
 
 /// The history of commands so far, and the model that has applied it.
 pub struct History {

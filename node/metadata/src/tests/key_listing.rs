@@ -14,9 +14,9 @@ use super::quotas::link;
 use super::snapshots::rename;
 use super::support::{Node, create, name, truncate};
 use crate::View;
-use crate::key_listing::ROWS_MAX;
-use crate::overlay::visited;
-use crate::summary::Summary;
+use crate::objects::key_listing::ROWS_MAX;
+use crate::store::overlay::visited;
+use crate::store::summary::Summary;
 use crate::tables::{SortedNames, SummarizedFiles, key_segment};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;

@@ -3,8 +3,8 @@
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;
 
-use super::super::*;
 use super::support::*;
+use crate::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 

@@ -7,8 +7,8 @@ use quorumfs_proto::command::*;
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::*;
 
-use super::super::tables::{DirentKey, DirentRecord, Dirents, Record as _, Rows as _, Table};
 use super::support::*;
+use crate::tables::{DirentKey, DirentRecord, Dirents, Record as _, Rows as _, Table};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 

@@ -8,10 +8,10 @@ use quorumfs_proto::lock::{
 };
 use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId, Timestamp, limits};
 
-use super::super::overlay::{Direction, KeyRange};
-use super::super::tables::{LockSessions, LockWaits, Locks};
-use super::super::{LogBody, LogCommand};
 use super::support::{Node, at, create};
+use crate::store::overlay::{Direction, KeyRange};
+use crate::tables::{LockSessions, LockWaits, Locks};
+use crate::{LogBody, LogCommand};
 
 /// A node with two sessions and two files.
 struct Files {

@@ -9,10 +9,10 @@ use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId};
 use quorumfs_proto::*;
 
-use super::super::*;
 use super::snapshots::{change, picture, rename};
 use super::support::*;
-use crate::tables::History;
+use crate::snapshots::tables::History;
+use crate::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 

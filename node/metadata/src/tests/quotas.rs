@@ -7,12 +7,12 @@ use quorumfs_proto::command::*;
 use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
 use quorumfs_proto::*;
 
-use super::super::LogBody;
-use super::super::overlay::{Direction, KeyRange};
-use super::super::quotas::NO_DIRECTORY;
-use super::super::tables::{Dirents, Inodes};
-use super::super::view::View;
 use super::support::*;
+use crate::LogBody;
+use crate::quotas::queries::NO_DIRECTORY;
+use crate::store::overlay::{Direction, KeyRange};
+use crate::tables::{Dirents, Inodes};
+use crate::view::View;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -202,7 +202,7 @@ proptest! {
         check_invariants(&node.view());
         // What was loaded from disk is the same.
         let quotas = node.view().summary.quotas.clone();
-        prop_assert_eq!(super::super::summary::Summary::load(&node.view().layers).unwrap().quotas, quotas);
+        prop_assert_eq!(crate::store::summary::Summary::load(&node.view().layers).unwrap().quotas, quotas);
     }
 }
 

@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;
 
-use super::super::LogBody;
 use super::support::*;
+use crate::LogBody;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 /// The size of the range in which the random operations take place.

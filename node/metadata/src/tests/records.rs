@@ -11,10 +11,12 @@ use quorumfs_proto::scope::{Owner, Scope};
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::*;
 
-use super::super::overlay::{Direction, KeyRange};
-use super::super::tables::*;
-use super::super::{ClusterKey, LogBody, MountToken, Row, SessionKey, TokenId, View};
 use super::support::*;
+use crate::snapshots::tables::History;
+use crate::store::overlay::{Direction, KeyRange};
+use crate::tables::*;
+use crate::tokens::tables::Reservations;
+use crate::{ClusterKey, LogBody, MountToken, Row, SessionKey, TokenId, View};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 const EARLIER_LEVEL: u32 = level::RECORDS - 1;

@@ -9,11 +9,12 @@ use quorumfs_proto::omission::OmitAction;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId};
 use quorumfs_proto::*;
 
-use super::super::*;
 use super::snapshots::{change, rename};
 use super::support::*;
-use crate::pruning::kept_extent;
-use crate::tables::{Chunks, Extents, History};
+use crate::snapshots::pruning::kept_extent;
+use crate::snapshots::tables::History;
+use crate::tables::{Chunks, Extents};
+use crate::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 

@@ -15,8 +15,8 @@ use quorumfs_proto::*;
 
 use super::quotas::{check_quotas, count_all, directory, limits, link, rename, set_quota};
 use super::support::*;
-use crate::scope_index::ScopeIndex;
-use crate::tables::Reservations;
+use crate::tokens::scope_index::ScopeIndex;
+use crate::tokens::tables::Reservations;
 use crate::{ApplyResult, ClusterKey, Failure, LogBody, MountToken, TokenId, View};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;

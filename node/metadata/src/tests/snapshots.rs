@@ -10,8 +10,8 @@ use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::*;
 
-use super::super::*;
 use super::support::*;
+use crate::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 

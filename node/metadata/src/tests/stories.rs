@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorumfs_proto::command::*;
-use quorumfs_proto::limits;
-use quorumfs_proto::*;
+use quorumfs_proto::{limits, *};
 
-use super::super::tables::{Inodes, Rows as _, Table};
-use super::super::*;
 use super::support::*;
+use crate::tables::{Inodes, Rows as _, Table};
+use crate::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 

@@ -8,9 +8,11 @@ use quorumfs_proto::chunk::{ChunkBody, NewChunk};
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;
 
-use super::super::overlay::{Direction, KeyRange};
-use super::super::tables::*;
-use super::super::*;
+use crate::snapshots::tables::{History, Snapshots};
+use crate::store::overlay::{Direction, KeyRange};
+use crate::tables::*;
+use crate::tokens::tables::{MountTokens, Reservations, Scopes, SessionTokens};
+use crate::*;
 
 pub const SMALL: MetadataOptions = MetadataOptions {
     overlay_bytes_max: 64 << 20,
@@ -370,7 +372,7 @@ pub fn check_invariants(view: &View) {
     assert_eq!(view.reserved_bytes(), set_aside);
     for entry in view.layers.scan::<History>(all(), Direction::Up).unwrap() {
         let (key, value) = entry.unwrap();
-        if let Some(extent) = crate::pruning::kept_extent(key.table, value.as_deref()).unwrap() {
+        if let Some(extent) = crate::snapshots::pruning::kept_extent(key.table, value.as_deref()).unwrap() {
             *references.entry(extent.chunk).or_default() += 1;
         }
     }
@@ -403,7 +405,7 @@ pub fn check_invariants(view: &View) {
     }
     let totals = view
         .layers
-        .scan::<crate::tables::UnnamedBytes>(KeyRange::prefix(b"unnamed"), Direction::Up);
+        .scan::<crate::quotas::tables::UnnamedBytes>(KeyRange::prefix(b"unnamed"), Direction::Up);
     assert_eq!(
         BTreeMap::from_iter(totals.unwrap().map(Result::unwrap)),
         charged,

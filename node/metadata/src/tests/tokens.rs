@@ -2,8 +2,8 @@
 
 use quorumfs_proto::*;
 
-use super::super::*;
 use super::support::*;
+use crate::*;
 
 fn token(name: &str) -> Token {
     Token {

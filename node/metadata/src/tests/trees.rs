@@ -4,9 +4,9 @@ use quorumfs_proto::command::*;
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::*;
 
-use super::super::overlay::visited;
-use super::super::*;
 use super::support::*;
+use crate::store::overlay::visited;
+use crate::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 

@@ -3,9 +3,9 @@
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;
 
-use super::super::overlay::visited;
-use super::super::*;
 use super::support::*;
+use crate::store::overlay::visited;
+use crate::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;
 
-use super::super::support::chunk;
 use super::second;
 use crate::View;
 use crate::tables::{DirentKey, Dirents};
+use crate::tests::support::chunk;
 
 /// Reads one command: operations with `;` between them.
 pub(super) fn parse(text: &str, view: &View, session: SessionId, now_s: i64) -> Result<Command, String> {

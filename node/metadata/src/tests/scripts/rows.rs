@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorumfs_proto::{Attributes, Timestamp};
 
 use crate::View;
-use crate::overlay::{Direction, KeyRange};
+use crate::store::overlay::{Direction, KeyRange};
 use crate::tables::{Chunks, Dirents, Extents, Holds, Inodes, RowOf, Rows, Symlinks, Unlinked, Xattrs};
 
 type Fields = Vec<(&'static str, String)>;

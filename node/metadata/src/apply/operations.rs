@@ -1,0 +1,222 @@
+//! Runs the operations of one mutation, by passing each to the feature that implements it. No feature depends on this module.
+
+use quorumfs_proto::call::Mutation;
+use quorumfs_proto::{FsError, Operation, OperationResult, Outcome, Timestamp};
+use quorumfs_rules::Rows as _;
+use quorumfs_rules::names::directory;
+
+use super::transaction::{Deferred, Transaction};
+use super::writer::RowWriter;
+use crate::command::Effects;
+use crate::content::apply::ranges::{allocate, copy_range};
+use crate::content::apply::writes::{append, write};
+use crate::fault::{Failure, StorageFault};
+use crate::limits::{COMMAND_FREED_EXTENTS_MAX, level};
+use crate::locks::dormant::reclaim_locks;
+use crate::locks::files::change_locks;
+use crate::locks::paths::change_path_locks;
+use crate::namespace::apply::attributes::{note_accesses, remove_xattr, set_xattr};
+use crate::namespace::apply::conditions::require;
+use crate::namespace::apply::creation::{create_detached, create_unlinked};
+use crate::namespace::apply::trees::remove_tree;
+use crate::objects::apply::records::{keep_customized_directory, set_object};
+use crate::quotas::apply::accounting::set_quota;
+use crate::sessions::apply::deferred::{
+    assert_recalled, begin_deferred, begin_deferred_permissions, is_late, recalled_for,
+    require_content_version, require_unchanged, require_unwritten, reserve_inodes,
+};
+use crate::sessions::apply::write_leases::record_write_leases;
+use crate::tables::DefaultDurability;
+use crate::tokens::apply::confinement::{require_permitted, restrict_privileges};
+use crate::tokens::scope_index::Confinement;
+use crate::unlinked::apply::orphans::release_unlinked;
+
+/// Maximum number of directories that one command walks on the way to the root. A path of PATH_MAX bytes has far fewer components.
+const COMMAND_ANCESTORS_MAX: u64 = if cfg!(test) { 40 } else { 16_384 };
+
+/// Runs the mutation. If it is rejected, the caller must roll back the writer.
+pub(super) fn run(
+    writer: &mut RowWriter,
+    index: u64,
+    now: Timestamp,
+    mutation: &Mutation,
+    low_water: u64,
+    confinement: Option<Confinement>,
+) -> Result<(Outcome, Effects), Failure> {
+    let session = mutation.request.session;
+    let command = &mutation.command;
+    command.validate(session)?;
+    let mut transaction = Transaction::new(writer, now, COMMAND_FREED_EXTENTS_MAX);
+    transaction.session = Some(session);
+    transaction.confinement = confinement;
+    require_permitted(&transaction, command)?;
+    transaction.is_within_allowance =
+        transaction.writer.summary.feature_level >= level::WRITE_LEASES && command.is_within_allowance();
+    let recalled = cfg!(debug_assertions).then(|| recalled_for(&transaction, command));
+    if transaction.bounded_work() {
+        let extents = command
+            .operations
+            .iter()
+            .map(|operation| operation.extents().len());
+        // Extend the budget, so that overlaps among the command's own extents never exhaust it.
+        transaction.replaced_left = COMMAND_FREED_EXTENTS_MAX as usize + 2 * extents.sum::<usize>();
+        transaction.ancestors_left = COMMAND_ANCESTORS_MAX;
+    }
+    for chunk in &command.chunks {
+        transaction.register_chunk(chunk, low_water)?;
+    }
+    for operation in &command.operations {
+        // Some nodes may not support the operation yet.
+        if operation.signature().level > transaction.writer.summary.feature_level {
+            return Err(FsError::NotSupported.into());
+        }
+        if let Operation::RecordWriteLeases { inodes, new_kinds } = operation {
+            record_write_leases(&mut transaction, inodes, new_kinds)?;
+            continue;
+        }
+        let result = match transaction.deferred.take() {
+            Some(deferred) => operate_deferred(&mut transaction, operation, deferred)?,
+            None => operate(&mut transaction, operation)?,
+        };
+        restrict_privileges(&mut transaction, operation)?;
+        keep_customized_directory(&mut transaction, operation)?;
+        transaction.results.push(result);
+    }
+    if let Some(recalled) = recalled {
+        assert_recalled(&transaction, command, &recalled);
+    }
+    transaction.finish(index)
+}
+
+fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<OperationResult, Failure> {
+    if let Some(decided) = quorumfs_rules::apply(transaction, operation) {
+        return decided;
+    }
+    match operation {
+        Operation::CreateUnlinked { inode } => create_unlinked(transaction, inode),
+        Operation::Write {
+            inode,
+            extents,
+            mtime,
+            privileges,
+        } => write(transaction, *inode, extents, *mtime, *privileges),
+        Operation::Append {
+            inode,
+            extents,
+            privileges,
+        } => append(transaction, *inode, extents, *privileges),
+        Operation::SetXattr {
+            inode,
+            name,
+            value,
+            mode,
+        } => set_xattr(transaction, *inode, name, value, *mode),
+        Operation::RemoveXattr { inode, name } => remove_xattr(transaction, *inode, name),
+        Operation::SetObject { inode, change } => set_object(transaction, *inode, change),
+        Operation::ReleaseUnlinked { inodes } => release_unlinked(transaction, inodes),
+        Operation::Locks { inode, action } => change_locks(transaction, *inode, action),
+        Operation::ReclaimLocks { from, inodes } => reclaim_locks(transaction, *from, inodes),
+        Operation::Deferred { at, inode, other } => begin_deferred(transaction, *at, *inode, *other),
+        Operation::DeferredWriteV1 {
+            inode,
+            content_version,
+        } => require_content_version(transaction, *inode, *content_version),
+        Operation::DeferredPermissions {
+            at,
+            inode,
+            mode,
+            uid,
+            gid,
+        } => begin_deferred_permissions(transaction, *at, *inode, (*mode, *uid, *gid)),
+        Operation::DeferredRemoval {
+            at,
+            inode,
+            other,
+            tenure,
+            seen,
+        } => {
+            if is_late(transaction, *tenure)? {
+                seen.iter()
+                    .try_for_each(|seen| require_unchanged(transaction, seen))?;
+            }
+            begin_deferred(transaction, *at, *inode, *other)
+        }
+        Operation::DeferredWrite {
+            inode,
+            tenure,
+            content_version,
+            is_named,
+        } => require_unwritten(transaction, *inode, *tenure, *content_version, *is_named),
+        Operation::SetWriteBack {
+            eviction_s,
+            defers_appends,
+        } => {
+            transaction.writer.set_write_back(*eviction_s, *defers_appends)?;
+            Ok(OperationResult::Done)
+        }
+        Operation::ReserveInodes { count } => reserve_inodes(transaction, *count),
+        Operation::Allocate {
+            inode,
+            range,
+            clears,
+            extends,
+            privileges,
+        } => allocate(transaction, *inode, *range, *clears, *extends, *privileges),
+        Operation::CopyRange {
+            from,
+            range,
+            to,
+            to_offset,
+            privileges,
+        } => copy_range(transaction, (*from, *range), (*to, *to_offset), *privileges),
+        Operation::Accessed { files } => note_accesses(transaction, files),
+        Operation::SetQuota { directory, limits } => set_quota(transaction, *directory, *limits),
+        Operation::Remove { parent, name } => remove_tree(transaction, *parent, name),
+        Operation::CreateDetached { parent, inode } => create_detached(transaction, *parent, inode),
+        Operation::Require(condition) => require(transaction, condition),
+        Operation::LockPath { path, action } => change_path_locks(transaction, path, action),
+        Operation::Snapshot(action) => {
+            transaction.writer.require_allowed_for_mount(action)?;
+            transaction.writer.change_snapshots(transaction.now, action)
+        }
+        Operation::AdministerSnapshots(action) => {
+            transaction.writer.change_snapshots(transaction.now, action)
+        }
+        Operation::SortNames(directory) => transaction.writer.sort_names(*directory),
+        Operation::SetDurability(durability) => {
+            transaction.writer.put::<DefaultDurability>(&(), durability);
+            Ok(OperationResult::Done)
+        }
+        _ => Err(StorageFault::inconsistent("an operation has no rule").into()),
+    }
+}
+
+/// Applies a deferred operation, using the time at which applications saw its effect, or the command's time if that is earlier.
+fn operate_deferred(
+    transaction: &mut Transaction,
+    operation: &Operation,
+    deferred: Deferred,
+) -> Result<OperationResult, Failure> {
+    match operation {
+        Operation::Create { .. } | Operation::Link { .. } => {}
+        Operation::SetAttributes { changes, .. } if changes.size.is_none() => {}
+        Operation::Unlink { .. } | Operation::RemoveDirectory { .. } | Operation::Rename { .. } => {
+            let expected = [Some(deferred.inode), deferred.other];
+            for ((parent, name, _), expected) in operation.signature().names().zip(expected) {
+                let parent = directory(transaction, parent)?;
+                if transaction.entry(parent, name)?.map(|entry| entry.inode) != expected {
+                    return Err(FsError::Stale.into());
+                }
+            }
+        }
+        _ => return Err(FsError::InvalidArgument.into()),
+    }
+    let now = transaction.now;
+    transaction.now = deferred.at.min(now);
+    // `make_inode` takes the number of a new inode from this field.
+    transaction.deferred = Some(deferred);
+    let result = operate(transaction, operation);
+    transaction.deferred = None;
+    transaction.now = now;
+    result
+}

@@ -1,0 +1,4 @@
+//! The deterministic rules for the extents of files.
+
+pub(crate) mod ranges;
+pub(crate) mod writes;

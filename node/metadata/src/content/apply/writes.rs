@@ -1,0 +1,314 @@
+//! Applies writes, appends and truncations to the extents of a file.
+//!
+//! A truncation that cannot free all its extents in one command leaves a *cut*, which hides the rest until later steps free them.
+//!
+//! Invariants: the extents of an inode never overlap, and all visible extents are within the file's size. `allocated_bytes` is the
+//! total length of all extents, and each extent holds one reference to its chunk.
+
+use quorumfs_proto::chunk::Extent;
+use quorumfs_proto::command::{Privileges, Target};
+use quorumfs_proto::limits::FILE_BYTES_MAX;
+use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Timestamp};
+use quorumfs_rules::attributes::valid_time;
+
+use crate::apply::transaction::Transaction;
+use crate::command::TooFragmented;
+use crate::compaction::fragments::SMALL_EXTENT_BYTES_MAX;
+use crate::fault::Failure;
+use crate::limits::{CUTS_MAX, level};
+use crate::namespace::apply::attributes::lose_privileges;
+use crate::store::overlay::{Direction, KeyRange};
+use crate::tables::{Cut, ExtentRecord, Extents, Fragmented, Rows as _};
+
+/// A small write marks its file as fragmented if the content version is a multiple of this number. That finds fragmented files soon
+/// at negligible cost. The number is prime, so that regular write patterns do not miss it.
+const NOTED_EVERY_VERSIONS: u64 = if cfg!(test) { 3 } else { 61 };
+
+pub(crate) fn write(
+    transaction: &mut Transaction,
+    target: Target,
+    extents: &[Extent],
+    mtime: Option<Timestamp>,
+    privileges: Privileges,
+) -> Result<OperationResult, Failure> {
+    let inode = transaction.resolve(target)?;
+    require_file(transaction, inode)?;
+    let now = transaction.now;
+    // The client only estimates the leader's clock. Cap its time, so that later changes cannot appear to be older than this
+    // one.
+    let latest = |time: Timestamp| match transaction.writer.summary.feature_level {
+        level::BOUNDED_WORK.. => time.min(now),
+        _ => time,
+    };
+    let mtime = mtime.map(latest).map(valid_time).transpose()?;
+    if transaction.writer.summary.feature_level >= level::LOCKS {
+        // Keep the ctime that applications saw before the commit, because git and rsync compare it. If there is no mtime, a
+        // later `utimens` has already updated ctime.
+        transaction.now = mtime.unwrap_or_default();
+    }
+    put_extents(transaction, inode, extents, 0)?;
+    if let Some(mtime) = mtime {
+        transaction.change(inode)?.mtime = mtime;
+    }
+    lose_privileges(transaction, inode, privileges)?;
+    transaction.now = now;
+    Ok(OperationResult::Entry {
+        inode,
+        created: false,
+    })
+}
+
+pub(crate) fn append(
+    transaction: &mut Transaction,
+    target: Target,
+    extents: &[Extent],
+    privileges: Privileges,
+) -> Result<OperationResult, Failure> {
+    let inode = transaction.resolve(target)?;
+    require_file(transaction, inode)?;
+    let offset = transaction.inode(inode)?.attributes.size;
+    put_extents(transaction, inode, extents, offset)?;
+    let now = transaction.now;
+    transaction.change(inode)?.mtime = now;
+    lose_privileges(transaction, inode, privileges)?;
+    Ok(OperationResult::Appended { offset })
+}
+
+/// Sets a file's size, like truncate(2). The work is bounded regardless of the size of the file.
+pub(crate) fn truncate(transaction: &mut Transaction, inode: InodeNumber, size: u64) -> Result<(), Failure> {
+    require_file(transaction, inode)?;
+    let attributes = &mut transaction.inode_mut(inode)?.attributes;
+    let old_size = std::mem::replace(&mut attributes.size, size);
+    if size == old_size {
+        return Ok(());
+    }
+    attributes.content_version += 1;
+    let version = attributes.content_version;
+    if size > old_size {
+        return Ok(());
+    }
+    let cuts = transaction.inode(inode)?.cuts.len();
+    if cuts >= CUTS_MAX && transaction.bounded_work() {
+        return Err(transaction.too_fragmented(TooFragmented {
+            inode,
+            from: size,
+            to: size,
+        }));
+    }
+    let attributes = &transaction.inode(inode)?.attributes;
+    if attributes.allocated_bytes > 0 {
+        cut_extent_across(transaction, inode, size, u64::MAX)?;
+    }
+    let all_freed = free_extents(transaction, inode, size, u64::MAX)?.is_none();
+    let record = transaction.inode_mut(inode)?;
+    // Drop the older cuts that this truncation covers.
+    record.cuts.retain(|cut| cut.from < size);
+    if !all_freed {
+        record.trim_cursor = match record.cuts.is_empty() {
+            true => size,
+            false => record.trim_cursor.min(size),
+        };
+        record.cuts.push(Cut { from: size, version });
+        transaction.writer.put_reclaimable(inode);
+    }
+    Ok(())
+}
+
+/// Removes the extents that start in `from..to`, within this command's budget, and keeps any part beyond `to`. Returns the
+/// offset of the first extent that is left in the range.
+pub(crate) fn free_extents(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    from: u64,
+    to: u64,
+) -> Result<Option<u64>, Failure> {
+    // A small or empty file, the common case, needs no scan.
+    if transaction.inode(inode)?.attributes.allocated_bytes == 0 {
+        return Ok(None);
+    }
+    let (removed, next) = remove_extents(transaction, inode, from, to, transaction.extents_left as usize)?;
+    transaction.extents_left -= removed as u32;
+    Ok(next)
+}
+
+/// Removes the extents that begin in `from..to`, at most `max`; parts beyond `to` stay. Returns how many were removed,
+/// and the offset of the first extent that is left in the range.
+fn remove_extents(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    from: u64,
+    to: u64,
+    max: usize,
+) -> Result<(usize, Option<u64>), Failure> {
+    let within = KeyRange::prefix(&inode.0.to_be_bytes())
+        .starting_at(&Extents::key(&(inode, from)))
+        .before(&Extents::key(&(inode, to)));
+    let mut rows = transaction
+        .writer
+        .collect::<Extents>(within, max.saturating_add(1))?;
+    let next = rows.get(max).map(|((_, offset), _)| *offset);
+    rows.truncate(max);
+    let removed = rows.len();
+    for ((inode, offset), extent) in rows {
+        remove_extent(transaction, inode, offset, &extent)?;
+        add_remainder(transaction, inode, offset, &extent, to)?;
+    }
+    Ok((removed, next))
+}
+
+pub(super) fn require_file(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
+    match transaction.inode(inode)?.attributes.kind {
+        FileKind::File => Ok(()),
+        FileKind::Directory => Err(FsError::IsDirectory.into()),
+        _ => Err(FsError::InvalidArgument.into()),
+    }
+}
+
+/// Writes `extents` at offsets relative to `base`, extending the file if necessary.
+fn put_extents(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    extents: &[Extent],
+    base: u64,
+) -> Result<(), Failure> {
+    if extents.is_empty() {
+        return Ok(());
+    }
+    let attributes = transaction.change(inode)?;
+    attributes.content_version += 1;
+    let version = attributes.content_version;
+    for extent in extents {
+        let from = base
+            .checked_add(extent.file_offset)
+            .ok_or(FsError::FileTooLarge)?;
+        let to = from
+            .checked_add(u64::from(extent.length))
+            .filter(|end| *end <= FILE_BYTES_MAX)
+            .ok_or(FsError::FileTooLarge)?;
+        clear_range(transaction, inode, from, to)?;
+        let record = ExtentRecord {
+            length: extent.length,
+            chunk: extent.chunk,
+            chunk_offset: extent.chunk_offset,
+            version,
+        };
+        add_extent(transaction, inode, from, &record)?;
+        let attributes = &mut transaction.inode_mut(inode)?.attributes;
+        attributes.size = attributes.size.max(to);
+    }
+    note_fragments(transaction, inode, extents, version);
+    Ok(())
+}
+
+/// Removes the range `from..to` from all extents.
+pub(super) fn clear_range(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    from: u64,
+    to: u64,
+) -> Result<(), Failure> {
+    let record = transaction.inode(inode)?;
+    // Most writes append: beyond the size there are only extents that cuts hide.
+    if record.attributes.allocated_bytes == 0 || (from >= record.attributes.size && record.cuts.is_empty()) {
+        return Ok(());
+    }
+    cut_extent_across(transaction, inode, from, to)?;
+    let (removed, next) = remove_extents(transaction, inode, from, to, transaction.replaced_left)?;
+    if next.is_some() {
+        return Err(transaction.too_fragmented(TooFragmented { inode, from, to }));
+    }
+    transaction.replaced_left -= removed;
+    Ok(())
+}
+
+/// Splits the extent that spans `from`, if there is one, and keeps only its parts below `from` and above `to`.
+pub(super) fn cut_extent_across(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    from: u64,
+    to: u64,
+) -> Result<(), Failure> {
+    let below = KeyRange::prefix(&inode.0.to_be_bytes()).before(&Extents::key(&(inode, from)));
+    let nearest = transaction
+        .writer
+        .layers
+        .scan::<Extents>(below, Direction::Down)?
+        .next()
+        .transpose()?;
+    let Some(((_, offset), extent)) = nearest else {
+        return Ok(());
+    };
+    if offset + u64::from(extent.length) <= from {
+        return Ok(());
+    }
+    remove_extent(transaction, inode, offset, &extent)?;
+    let kept = ExtentRecord {
+        length: (from - offset) as u32,
+        ..extent.clone()
+    };
+    add_extent(transaction, inode, offset, &kept)?;
+    add_remainder(transaction, inode, offset, &extent, to)
+}
+
+/// Adds the part beyond `to` of an extent at `offset` that was just removed.
+fn add_remainder(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    offset: u64,
+    extent: &ExtentRecord,
+    to: u64,
+) -> Result<(), Failure> {
+    let end = offset + u64::from(extent.length);
+    if end <= to {
+        return Ok(());
+    }
+    // `offset < to < end`, so the difference is below the extent's length.
+    let skipped = (to - offset) as u32;
+    let remainder = ExtentRecord {
+        length: extent.length - skipped,
+        chunk_offset: extent.chunk_offset + skipped,
+        ..extent.clone()
+    };
+    add_extent(transaction, inode, to, &remainder)
+}
+
+pub(crate) fn add_extent(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    offset: u64,
+    extent: &ExtentRecord,
+) -> Result<(), Failure> {
+    transaction.writer.put::<Extents>(&(inode, offset), extent);
+    transaction.add_reference(extent);
+    transaction.inode_mut(inode)?.attributes.allocated_bytes += u64::from(extent.length);
+    Ok(())
+}
+
+pub(crate) fn remove_extent(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    offset: u64,
+    extent: &ExtentRecord,
+) -> Result<(), Failure> {
+    transaction.writer.remove::<Extents>(&(inode, offset));
+    transaction.drop_reference(extent);
+    transaction.inode_mut(inode)?.attributes.allocated_bytes -= u64::from(extent.length);
+    Ok(())
+}
+
+/// Occasionally marks a file as fragmented when it is written in small extents.
+pub(super) fn note_fragments(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    extents: &[Extent],
+    version: u64,
+) {
+    let small = extents
+        .iter()
+        .filter(|extent| extent.length <= SMALL_EXTENT_BYTES_MAX)
+        .count() as u64;
+    let due = small > 0 && (version.is_multiple_of(NOTED_EVERY_VERSIONS) || small >= NOTED_EVERY_VERSIONS);
+    if due && transaction.bounded_work() {
+        transaction.writer.put::<Fragmented>(&inode, &version);
+    }
+}

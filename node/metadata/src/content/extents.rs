@@ -1,0 +1,118 @@
+//! Finds the extents of a range of a file.
+
+use std::ops::Range;
+
+use quorumfs_proto::InodeNumber;
+use quorumfs_proto::chunk::Extent;
+use quorumfs_proto::limits::CHUNK_BYTES_MAX;
+
+use crate::fault::{Failure, StorageFault};
+use crate::snapshots::past::Moment;
+use crate::store::overlay::{Direction, KeyRange, Layers};
+use crate::tables::{Extents, InodeRecord, NO_CHUNK, Rows as _};
+use crate::view::View;
+
+/// Maximum number of extents that one call skips because they are truncated or not part of the snapshot being read.
+const CUT_OFF_EXTENTS_PASSED_MAX: usize = 100_000;
+
+impl Layers {
+    /// Returns up to `max` data extents of the file that overlap `range`, and the offset up to which the list is complete.
+    pub(crate) fn content_within(
+        &self,
+        moment: Option<Moment>,
+        record: &InodeRecord,
+        range: Range<u64>,
+        max: usize,
+    ) -> Result<(Vec<Extent>, u64), StorageFault> {
+        let (mut extents, known_to) = self.extents_within(moment, record, range, max)?;
+        extents.retain(|extent| extent.chunk != NO_CHUNK);
+        Ok((extents, known_to))
+    }
+
+    /// Like [`Layers::content_within`], but includes extents that only reserve space.
+    pub(crate) fn extents_within(
+        &self,
+        moment: Option<Moment>,
+        record: &InodeRecord,
+        range: Range<u64>,
+        max: usize,
+    ) -> Result<(Vec<Extent>, u64), StorageFault> {
+        let mut extents = Vec::new();
+        if range.is_empty() || record.attributes.allocated_bytes == 0 {
+            return Ok((extents, range.end));
+        }
+        let inode = record.attributes.inode.in_present();
+        let below = |offset| KeyRange::prefix(&inode.0.to_be_bytes()).before(&Extents::key(&(inode, offset)));
+        let (before, from, to) = match moment {
+            None => (
+                self.scan::<Extents>(below(range.start), Direction::Down)?.next(),
+                range.start,
+                range.end,
+            ),
+            // Snapshots can be scanned only forwards, so start one chunk early. No data extent is longer than that.
+            Some(_) => (
+                None,
+                range.start.saturating_sub(CHUNK_BYTES_MAX.into()),
+                range.end.min(record.attributes.size),
+            ),
+        };
+        let before = before.map(|row| row.map(|(key, extent)| (key, Some(extent))));
+        let within = below(to).starting_at(&Extents::key(&(inode, from)));
+        let mut passed_over = 0;
+        for row in before.into_iter().chain(self.scan_at::<Extents>(moment, within)?) {
+            let ((_, offset), row) = row?;
+            let Some(row) = row else {
+                if passed_over == CUT_OFF_EXTENTS_PASSED_MAX {
+                    return Ok((extents, offset));
+                }
+                passed_over += usize::from(offset >= range.start);
+                continue;
+            };
+            let extent = Extent {
+                file_offset: offset,
+                length: row.length,
+                chunk: row.chunk,
+                chunk_offset: row.chunk_offset,
+            };
+            if extent.file_end() <= range.start {
+                continue;
+            }
+            if extents.len() == max || passed_over == CUT_OFF_EXTENTS_PASSED_MAX {
+                return Ok((extents, offset));
+            }
+            match record.is_cut_off(offset, &row) {
+                true => passed_over += 1,
+                false => extents.push(extent),
+            }
+        }
+        Ok((extents, range.end))
+    }
+}
+
+impl View {
+    /// Returns the total bytes that fallocate has reserved and that have not been written yet.
+    pub fn reserved_bytes(&self) -> u64 {
+        self.summary.reserved_bytes
+    }
+
+    /// Whether all of `range` in the file is reserved by fallocate and still unwritten. Always false if it spans more than 64
+    /// extents.
+    pub fn is_reserved(&self, inode: InodeNumber, range: Range<u64>) -> Result<bool, Failure> {
+        /// A range with more extents than this is treated as not reserved.
+        const EXTENTS_MAX: usize = 64;
+        let (extents, known_to) = self.layers.extents_within(
+            self.summary.moment_of(inode)?,
+            &self.inode(inode)?,
+            range.clone(),
+            EXTENTS_MAX,
+        )?;
+        let mut at = range.start;
+        for extent in extents {
+            if extent.chunk != NO_CHUNK || extent.file_offset > at {
+                return Ok(false);
+            }
+            at = extent.file_end();
+        }
+        Ok(at >= range.end && known_to >= range.end)
+    }
+}

@@ -1,0 +1,4 @@
+//! The extents of files.
+
+pub(crate) mod apply;
+mod extents;

@@ -1,0 +1,312 @@
+//! Applies file lock operations. The rules for ranges are in [`quorumfs_proto::lock`].
+//!
+//! If only one session has locks on a file, it becomes the *decider* and manages them locally, without commands. When another
+//! session requests a lock, the request is queued and the decider is told to report its locks. From then on each lock operation is
+//! a command, until only one session is left again. A session with a read-only mount token never becomes the decider, because a
+//! decider that does not report blocks every request, as an exclusive lock would.
+//!
+//! Queued requests are granted in order, and their sessions are notified ([`RowWriter::lock_news`]). A request that can neither be
+//! granted nor wait is dropped from the queue. Its session then retries and receives the error. A request that would downgrade a lock
+//! is also dropped once it is free: if its caller were interrupted, it would go on believing that its lock is exclusive.
+//!
+//! Invariant: `LockSessions` and `LockWaits` are exact indexes of `Locks` by session.
+
+use std::collections::BTreeSet;
+
+use quorumfs_proto::limits::FILE_LOCKS_MAX;
+use quorumfs_proto::lock::{FileLocks, Lock, LockAction, LockOwner, LockResult, QueuedLock};
+use quorumfs_proto::scope::Scope;
+use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId, level};
+
+use crate::apply::transaction::Transaction;
+use crate::apply::writer::RowWriter;
+use crate::fault::{Failure, StorageFault};
+use crate::sessions::apply::life_cycle::Left;
+use crate::store::overlay::KeyRange;
+use crate::tables::{LockSessions, LockWaits, Locks, Rows};
+use crate::tokens::apply::confinement::is_outside;
+
+/// Maximum number of owners that deadlock detection visits. Linux visits ten (`MAX_DEADLK_ITERATIONS`).
+const DEADLOCK_OWNERS_MAX: usize = 64;
+
+pub(crate) fn change_locks(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    action: &LockAction,
+) -> Result<OperationResult, Failure> {
+    let session = transaction.session()?;
+    let result = match (transaction.peek(inode)?, action) {
+        (Some(_), _) if !is_outside(transaction, inode)? => {
+            let scope = transaction.confinement.map(|confinement| confinement.scope);
+            transaction.writer.change_locks(session, scope, inode, action)?
+        }
+        (_, LockAction::Take { .. }) => return Err(FsError::Stale.into()),
+        // The file may have been moved out of the scope while the session had locks on it.
+        (Some(_), _) => {
+            transaction.writer.drop_session_locks(session, inode)?;
+            LockResult::Released
+        }
+        // The locks were removed together with the file.
+        (None, _) => LockResult::Released,
+    };
+    Ok(OperationResult::Locks(result))
+}
+
+impl RowWriter {
+    fn change_locks(
+        &mut self,
+        session: SessionId,
+        scope: Option<Scope>,
+        inode: InodeNumber,
+        action: &LockAction,
+    ) -> Result<LockResult, Failure> {
+        let before = self.get::<Locks>(&inode)?.unwrap_or_default();
+        let mut file = before.clone();
+        if file.decider == Some(session) {
+            // Either the session is reporting its locks, or it never learned that it was the decider and the stored locks are
+            // current.
+            file.decider = None;
+        }
+        let result = match action {
+            LockAction::Take { lock, waits } => {
+                self.remove_dormant(&mut file);
+                let may_decide = scope.is_none_or(|scope| !scope.is_read_only);
+                self.take_lock(inode, &mut file, lock, *waits, may_decide)?
+            }
+            LockAction::Release { owner, range } => {
+                file.held.release(session, *owner, *range);
+                if file.held.len() > 2 * FILE_LOCKS_MAX {
+                    return Err(FsError::NoLocks.into());
+                }
+                LockResult::Released
+            }
+            LockAction::StopWaiting { lock } => {
+                file.queue.retain(|queued| queued.lock != *lock);
+                match file.decider.is_none() && file.held.covers(lock) {
+                    // It was granted in the meantime.
+                    true => LockResult::Taken { decides: None },
+                    false => LockResult::Released,
+                }
+            }
+            LockAction::State { locks } => {
+                file.held.release_all(session);
+                for lock in locks {
+                    if file.decider.is_some() || file.held.conflicts(lock).next().is_some() {
+                        return Err(FsError::WouldBlock.into());
+                    }
+                    file.held.take(*lock);
+                }
+                // Otherwise each of a token's sessions could add a full report, and the work for this file would be unbounded.
+                if scope.is_some() && file.held.len() > before.held.len().max(2 * FILE_LOCKS_MAX) {
+                    return Err(FsError::NoLocks.into());
+                }
+                LockResult::Released
+            }
+        };
+        self.grant_queued(inode, &mut file)?;
+        self.put_locks(inode, &before, &file);
+        Ok(result)
+    }
+
+    fn take_lock(
+        &mut self,
+        inode: InodeNumber,
+        file: &mut FileLocks,
+        lock: &Lock,
+        waits: bool,
+        may_decide: bool,
+    ) -> Result<LockResult, Failure> {
+        if let Some(decider) = file.decider {
+            queue(file, lock, waits)?;
+            self.lock_news.push((decider, inode));
+            return Ok(LockResult::Queued);
+        }
+        if file.held.conflicts(lock).next().is_some() {
+            if !waits {
+                return Err(FsError::WouldBlock.into());
+            }
+            if self.would_deadlock(inode, file, lock)? {
+                return Err(FsError::Deadlock.into());
+            }
+            queue(file, lock, waits)?;
+            return Ok(LockResult::Queued);
+        }
+        file.queue.retain(|queued| queued.lock != *lock);
+        file.held.take(*lock);
+        if file.held.len() > FILE_LOCKS_MAX {
+            return Err(FsError::NoLocks.into());
+        }
+        let is_alone = file.queue.is_empty() && file.held.iter().all(|held| held.session == lock.session);
+        let decides = is_alone && may_decide;
+        file.decider = decides.then_some(lock.session);
+        Ok(LockResult::Taken {
+            decides: decides.then(|| file.held.clone()),
+        })
+    }
+
+    /// Grants the queued requests that have no conflict, and drops those that cannot wait.
+    pub(crate) fn grant_queued(
+        &mut self,
+        inode: InodeNumber,
+        file: &mut FileLocks,
+    ) -> Result<(), StorageFault> {
+        if file.decider.is_some() {
+            return Ok(());
+        }
+        let mut at = 0;
+        while let Some(QueuedLock { lock, waits }) = file.queue.get(at).copied() {
+            let is_free = file.held.conflicts(&lock).next().is_none() && file.held.len() < FILE_LOCKS_MAX;
+            if !is_free && waits && !self.would_deadlock(inode, file, &lock)? {
+                at += 1;
+                continue;
+            }
+            let is_only_woken =
+                self.summary.feature_level >= level::ABSENCES && !file.held.downgrades(&lock).is_empty();
+            if is_free && !is_only_woken {
+                file.held.take(lock);
+            }
+            file.queue.remove(at);
+            self.lock_news.push((lock.session, inode));
+        }
+        Ok(())
+    }
+
+    /// Whether a process that blocks `wanted` is itself waiting, directly or indirectly, for the owner of `wanted`. `file` holds
+    /// the locks on `inode`. As on Linux, only process locks are considered, because several processes may share an open file.
+    fn would_deadlock(
+        &self,
+        inode: InodeNumber,
+        file: &FileLocks,
+        wanted: &Lock,
+    ) -> Result<bool, StorageFault> {
+        if !matches!(wanted.owner, LockOwner::Process(_)) {
+            return Ok(false);
+        }
+        let mut seen = BTreeSet::new();
+        let mut blockers: Vec<Lock> = file.held.conflicts(wanted).copied().collect();
+        while let Some(blocker) = blockers.pop() {
+            if blocker.has_owner_of(wanted) {
+                return Ok(true);
+            }
+            let is_process = matches!(blocker.owner, LockOwner::Process(_));
+            if !is_process
+                || seen.len() == DEADLOCK_OWNERS_MAX
+                || !seen.insert((blocker.session, blocker.owner))
+            {
+                continue;
+            }
+            let waits = KeyRange::prefix(&blocker.session.0.to_be_bytes());
+            for (_, other) in self.collect_keys::<LockWaits>(waits, DEADLOCK_OWNERS_MAX)? {
+                let stored;
+                let there = match other == inode {
+                    true => file,
+                    false => {
+                        stored = self.get::<Locks>(&other)?.unwrap_or_default();
+                        &stored
+                    }
+                };
+                // A decider's locks are unknown until it reports them.
+                if there.decider.is_some() {
+                    continue;
+                }
+                for queued in there
+                    .queue
+                    .iter()
+                    .filter(|queued| queued.lock.has_owner_of(&blocker))
+                {
+                    blockers.extend(there.held.conflicts(&queued.lock));
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Stores the locks on a file and updates the per-session indexes.
+    pub(crate) fn put_locks(&mut self, inode: InodeNumber, before: &FileLocks, after: &FileLocks) {
+        if before == after {
+            return;
+        }
+        match *after == FileLocks::default() {
+            true => self.remove::<Locks>(&inode),
+            false => self.put::<Locks>(&inode, after),
+        }
+        self.put_sessions::<LockSessions>(inode, &sessions(before), &sessions(after));
+        self.put_sessions::<LockWaits>(inode, &waiting(before), &waiting(after));
+    }
+
+    /// Updates a file's rows in one per-session index.
+    fn put_sessions<R>(
+        &mut self,
+        inode: InodeNumber,
+        before: &BTreeSet<SessionId>,
+        after: &BTreeSet<SessionId>,
+    ) where
+        R: Rows<Key = (SessionId, InodeNumber), Value = ()>,
+    {
+        for session in before.difference(after) {
+            self.remove::<R>(&(*session, inode));
+        }
+        for session in after.difference(before) {
+            self.put::<R>(&(*session, inode), &());
+        }
+    }
+
+    /// Releases the locks of `session` on at most `max` files. Returns whether any may be left, and the number of files processed.
+    pub(crate) fn drop_locks(&mut self, session: SessionId, max: u32) -> Result<(Left, u32), StorageFault> {
+        let prefix = KeyRange::prefix(&session.0.to_be_bytes());
+        let locked = self.collect_keys::<LockSessions>(prefix, max as usize)?;
+        let dropped = locked.len() as u32;
+        for (_, inode) in locked {
+            self.drop_session_locks(session, inode)?;
+        }
+        Ok((Left::after(dropped, max), dropped))
+    }
+
+    /// Releases the locks and requests of `session` on one file.
+    pub(crate) fn drop_session_locks(
+        &mut self,
+        session: SessionId,
+        inode: InodeNumber,
+    ) -> Result<(), StorageFault> {
+        let before = self.get::<Locks>(&inode)?.unwrap_or_default();
+        let mut file = before.clone();
+        file.retain_sessions(|other| other != session);
+        self.grant_queued(inode, &mut file)?;
+        self.put_locks(inode, &before, &file);
+        Ok(())
+    }
+
+    /// Releases all locks on a file that is being freed.
+    pub(crate) fn drop_locks_on(&mut self, inode: InodeNumber) -> Result<(), StorageFault> {
+        if let Some(file) = self.get::<Locks>(&inode)? {
+            let wanted = file.queue.iter().map(|queued| (queued.lock.session, inode));
+            self.lock_news.extend(wanted);
+            self.put_locks(inode, &file, &FileLocks::default());
+        }
+        Ok(())
+    }
+}
+
+/// Queues a lock request, unless it is already queued.
+fn queue(file: &mut FileLocks, lock: &Lock, waits: bool) -> Result<(), FsError> {
+    if let Some(queued) = file.queue.iter_mut().find(|queued| queued.lock == *lock) {
+        queued.waits |= waits;
+        return Ok(());
+    }
+    if file.queue.len() == FILE_LOCKS_MAX {
+        return Err(FsError::NoLocks);
+    }
+    file.queue.push(QueuedLock { lock: *lock, waits });
+    Ok(())
+}
+
+/// Returns the sessions that hold, request or manage locks on the file.
+fn sessions(file: &FileLocks) -> BTreeSet<SessionId> {
+    let held = file.held.iter().map(|lock| lock.session);
+    held.chain(file.decider).chain(waiting(file)).collect()
+}
+
+/// Returns the sessions that have a queued lock request.
+fn waiting(file: &FileLocks) -> BTreeSet<SessionId> {
+    file.queue.iter().map(|queued| queued.lock.session).collect()
+}

@@ -1,0 +1,5 @@
+//! Names, attributes and directory trees.
+
+pub(crate) mod apply;
+pub(crate) mod names;
+pub(crate) mod usage;

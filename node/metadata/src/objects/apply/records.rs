@@ -1,0 +1,169 @@
+//! Applies [`quorumfs_proto::Operation::SetObject`].
+//!
+//! Invariants:
+//! - The record and the parts of an inode are replaced together, and a change to either updates its ctime, by which a restore
+//!   recognizes it.
+//! - A directory is explicit if S3 did not create it, or if its mode, owner or extended attributes have changed since. Only a restore
+//!   can make it implicit, because the next upload would recreate a pruned directory with default permissions.
+//!
+//! An upload marks only the directories that its own commands create as implicit, and the command that prunes a directory requires
+//! that it is empty and still implicit. A directory with a quota, a mount token or an exclusion from snapshots is never implicit. The
+//! command that names an object also stores its record. Mounts, WebDAV and archives neither show nor copy a record.
+
+use bytes::Bytes;
+use quorumfs_proto::command::Target;
+use quorumfs_proto::object::ObjectChange;
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Operation, OperationResult, codec, level};
+
+use crate::apply::transaction::Transaction;
+use crate::fault::Failure;
+use crate::objects::queries::ObjectRow;
+use crate::tables::{HiddenRow, Inodes, Xattrs};
+
+pub(crate) fn set_object(
+    transaction: &mut Transaction,
+    target: Target,
+    change: &ObjectChange,
+) -> Result<OperationResult, Failure> {
+    let inode = transaction.resolve(target)?;
+    let loaded = transaction.load(inode)?;
+    let (kind, version, is_new) = (
+        loaded.kind(),
+        loaded.record.attributes.content_version,
+        loaded.is_new(),
+    );
+    let result = OperationResult::Entry {
+        inode,
+        created: false,
+    };
+    let restored;
+    let (change, is_explicit) = if let ObjectChange::Restore { from } = change {
+        restored = recorded_in_snapshot(transaction, *from)?;
+        (
+            &restored,
+            kind == FileKind::Directory && is_explicit(transaction, *from)?,
+        )
+    } else if *change == ObjectChange::RestoreImplicit {
+        (&ObjectChange::Implicit, false)
+    } else {
+        (
+            change,
+            kind == FileKind::Directory && !is_new && is_explicit(transaction, inode)?,
+        )
+    };
+    let (row, parts) = match change {
+        _ if !matches!(kind, FileKind::File | FileKind::Directory) => {
+            return Err(FsError::InvalidArgument.into());
+        }
+        ObjectChange::Record { record, parts } => {
+            let record = record.clone();
+            let row = if is_explicit {
+                ObjectRow::ExplicitMarker(record)
+            } else {
+                ObjectRow::Record { version, record }
+            };
+            (Some(row), (!parts.is_empty()).then(|| codec::encode(parts)))
+        }
+        ObjectChange::Implicit | ObjectChange::ImplicitIfNew if kind != FileKind::Directory => {
+            return Err(FsError::NotDirectory.into());
+        }
+        ObjectChange::ImplicitIfNew if !is_new => return Ok(result),
+        ObjectChange::Implicit | ObjectChange::ImplicitIfNew if !is_explicit => {
+            (Some(ObjectRow::Implicit), None)
+        }
+        _ => (None, None),
+    };
+    set_hidden(
+        transaction,
+        inode,
+        HiddenRow::Object,
+        row.as_ref().map(codec::encode),
+    )?;
+    set_hidden(transaction, inode, HiddenRow::Parts, parts)?;
+    Ok(result)
+}
+
+/// Makes a directory explicit if `operation`, which has just succeeded, changed its mode, owner or extended attributes.
+pub(crate) fn keep_customized_directory(
+    transaction: &mut Transaction,
+    operation: &Operation,
+) -> Result<(), Failure> {
+    let (inode, is_xattr) = match operation {
+        _ if transaction.writer.summary.feature_level < level::OBJECTS => return Ok(()),
+        Operation::SetAttributes { inode, .. } => (transaction.resolve(*inode)?, false),
+        Operation::SetXattr { inode, .. } | Operation::RemoveXattr { inode, .. } => {
+            (transaction.resolve(*inode)?, true)
+        }
+        _ => return Ok(()),
+    };
+    let permissions = |of: &Attributes| (of.mode, of.uid, of.gid);
+    let loaded = transaction.load(inode)?;
+    // The command that creates a directory also sets the ACLs that it inherits.
+    if loaded.kind() != FileKind::Directory || loaded.is_new() {
+        return Ok(());
+    }
+    let after = permissions(&loaded.record.attributes);
+    let row = match object_row(transaction, inode)? {
+        Some(ObjectRow::Implicit) => None,
+        Some(ObjectRow::Record { record, .. }) => Some(ObjectRow::ExplicitMarker(record)),
+        Some(ObjectRow::ExplicitMarker(_)) | None => return Ok(()),
+    };
+    // The table still has the inode as it was before this command.
+    let before = transaction.writer.get::<Inodes>(&inode)?;
+    if is_xattr || before.is_some_and(|before| permissions(&before.attributes) != after) {
+        set_hidden(
+            transaction,
+            inode,
+            HiddenRow::Object,
+            row.as_ref().map(codec::encode),
+        )?;
+    }
+    Ok(())
+}
+
+fn is_explicit(transaction: &Transaction, directory: InodeNumber) -> Result<bool, Failure> {
+    Ok(matches!(
+        object_row(transaction, directory)?,
+        None | Some(ObjectRow::ExplicitMarker(_))
+    ))
+}
+
+fn object_row(transaction: &Transaction, inode: InodeNumber) -> Result<Option<ObjectRow>, Failure> {
+    transaction
+        .writer
+        .layers
+        .hidden(&transaction.writer.summary, inode, HiddenRow::Object)
+}
+
+/// Returns the change that records what is recorded about `source`.
+fn recorded_in_snapshot(transaction: &Transaction, source: InodeNumber) -> Result<ObjectChange, Failure> {
+    if !source.is_past() {
+        return Err(FsError::InvalidArgument.into());
+    }
+    let (layers, summary) = (&transaction.writer.layers, &transaction.writer.summary);
+    let object = layers.object(summary, layers.shown_inode(summary, source)?.attributes)?;
+    let parts = layers.parts(summary, &object)?;
+    Ok(match object.record.map(Box::new) {
+        Some(record) => ObjectChange::Record { record, parts },
+        None if object.is_implicit => ObjectChange::Implicit,
+        None => ObjectChange::Clear,
+    })
+}
+
+fn set_hidden(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    row: HiddenRow,
+    value: Option<Bytes>,
+) -> Result<(), Failure> {
+    let key = row.key(inode)?;
+    match value {
+        Some(value) => transaction.writer.put::<Xattrs>(&key, &value),
+        None if transaction.writer.layers.contains::<Xattrs>(&key)? => {
+            transaction.writer.remove::<Xattrs>(&key)
+        }
+        None => return Ok(()),
+    }
+    transaction.change(inode)?;
+    Ok(())
+}

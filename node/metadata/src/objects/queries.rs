@@ -1,0 +1,151 @@
+//! Reads what S3 has recorded about files and directories.
+//!
+//! The records are hidden rows of `xattrs`, so snapshots preserve them and they are freed with their inode.
+//!
+//! Invariant: the record of a file is returned only while the file has the content version that it describes.
+//!
+//! The hidden rows are named by the byte 255 and `object` or `parts`. Each holds the version 1 and a postcard encoding. In `object`,
+//! variant 0 is an implicit directory, variant 1 is a content version and a record, and variant 2 is the folder marker of a directory
+//! that cannot become implicit. `parts` is absent if there are no parts. A write does not remove these rows, so it costs the same as
+//! for any other file.
+
+use quorumfs_proto::limits::FILE_BYTES_MAX;
+use quorumfs_proto::object::{Object, ObjectDetail, ObjectLookup, ObjectRecord, Part};
+use quorumfs_proto::{AclKind, Attributes, FileKind, FsError, InodeNumber, Name, codec};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::tables::UploadBuckets;
+use crate::fault::Failure;
+use crate::snapshots::directories::is_list;
+use crate::store::overlay::{Direction, KeyRange, Layers};
+use crate::store::summary::Summary;
+use crate::tables::{HiddenRow, OPEN_END, Xattrs};
+use crate::view::View;
+
+/// Maximum number of components of a path, which bounds the reply. A path of PATH_MAX bytes has no more.
+const COMPONENTS_MAX: usize = 2048;
+/// Maximum number of extents in a lookup. A reader queries the others when it reaches them.
+const EXTENTS_MAX: u32 = 64;
+
+/// The value of [`HiddenRow::Object`]. Append variants, and never change one.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum ObjectRow {
+    Implicit,
+    Record {
+        /// The content version that the record describes. It is ignored for a directory.
+        version: u64,
+        record: Box<ObjectRecord>,
+    },
+    /// The folder marker of a directory that does not become implicit when it loses the marker.
+    ExplicitMarker(Box<ObjectRecord>),
+}
+
+impl Summary {
+    /// Whether the directory has a quota, a mount token or an exclusion from snapshots, which pruning it would discard.
+    pub(crate) fn has_settings(&self, directory: InodeNumber) -> bool {
+        self.is_boundary(directory) || self.omissions.exclusion_of(directory, OPEN_END).is_some()
+    }
+}
+
+impl Layers {
+    /// Returns the inode, which may be in a snapshot, with the record of its current data.
+    pub(crate) fn object(&self, summary: &Summary, attributes: Attributes) -> Result<Object, Failure> {
+        let row = self.hidden(summary, attributes.inode, HiddenRow::Object)?;
+        let is_current =
+            |version| attributes.kind == FileKind::Directory || version == attributes.content_version;
+        let (record, is_implicit) = match row {
+            Some(ObjectRow::Implicit) => (None, !summary.has_settings(attributes.inode)),
+            Some(ObjectRow::Record { version, record }) if is_current(version) => (Some(*record), false),
+            Some(ObjectRow::ExplicitMarker(record)) => (Some(*record), false),
+            _ => (None, false),
+        };
+        Ok(Object {
+            attributes,
+            record,
+            is_implicit,
+        })
+    }
+
+    /// Returns the parts that belong to the object's record.
+    pub(crate) fn parts(&self, summary: &Summary, object: &Object) -> Result<Vec<Part>, Failure> {
+        if object.record.is_none() {
+            return Ok(Vec::new());
+        }
+        Ok(self
+            .hidden(summary, object.attributes.inode, HiddenRow::Parts)?
+            .unwrap_or_default())
+    }
+
+    pub(crate) fn hidden<T: DeserializeOwned>(
+        &self,
+        summary: &Summary,
+        inode: InodeNumber,
+        row: HiddenRow,
+    ) -> Result<Option<T>, Failure> {
+        if is_list(inode) {
+            return Ok(None);
+        }
+        let value = self.get_at::<Xattrs>(summary.moment_of(inode)?, &row.key(inode.in_present())?)?;
+        // The checksum of the row is correct. Below feature level 3, however, clients could store anything under any name.
+        Ok(value.and_then(|value| codec::decode(&value).ok()))
+    }
+}
+
+impl View {
+    /// Returns the directories that may have unfinished multipart uploads.
+    pub fn upload_buckets(&self) -> Result<Vec<InodeNumber>, Failure> {
+        let range = KeyRange::prefix(UploadBuckets::PREFIX);
+        let keys = self.layers.scan_keys::<UploadBuckets>(range, Direction::Up)?;
+        Ok(keys.collect::<Result<_, _>>()?)
+    }
+
+    /// Returns the inode with the record of its current data. This reads one row.
+    pub fn object(&self, attributes: Attributes) -> Result<Object, Failure> {
+        self.layers.object(&self.summary, attributes)
+    }
+
+    /// Executes [`quorumfs_proto::Query::Object`].
+    pub fn look_up_object(
+        &self,
+        from: InodeNumber,
+        path: &[Name],
+        detail: ObjectDetail,
+    ) -> Result<ObjectLookup, Failure> {
+        if path.len() > COMPONENTS_MAX {
+            return Err(FsError::NameTooLong.into());
+        }
+        let mut lookup = ObjectLookup::default();
+        let mut at = self.attributes(from)?;
+        for name in path {
+            if at.kind != FileKind::Directory {
+                lookup.blocked_by = Some(at);
+                return Ok(lookup);
+            }
+            let directory = at.inode;
+            lookup.directories.push(Object {
+                record: None,
+                ..self.object(at)?
+            });
+            at = match Failure::split(self.lookup(directory, name))? {
+                Err(FsError::NotFound) => {
+                    lookup.default_acl =
+                        Failure::split(self.xattr(directory, &AclKind::Default.name()))?.ok();
+                    return Ok(lookup);
+                }
+                found => found?,
+            };
+        }
+        if detail.extents && at.kind == FileKind::File {
+            let page = self.extents(at.inode, 0, FILE_BYTES_MAX, EXTENTS_MAX)?;
+            lookup.extents = Some((page.extents, page.known_to));
+        }
+        lookup.has_settings = self.summary.has_settings(at.inode);
+        let found = self.object(at)?;
+        if detail.parts {
+            lookup.parts = self.layers.parts(&self.summary, &found)?;
+        }
+        lookup.found = Some(found);
+        Ok(lookup)
+    }
+}

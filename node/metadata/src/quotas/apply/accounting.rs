@@ -1,0 +1,378 @@
+//! Quota accounting and enforcement.
+//!
+//! Each inode records its innermost quota directory, and each quota records the enclosing quota. At the end of a mutation, the
+//! previous usage of its inodes is subtracted along that chain, and their new usage is added. An inode has only one quota
+//! directory, so a hard link across a quota boundary is rejected, except during a recount. Moving a non-empty directory across a
+//! boundary is rejected too, unless it has its own quota, because that would require recounting its subtree.
+//!
+//! When a non-empty directory gains or loses a quota, [`crate::LogBody::CountForQuotas`] steps through all directory entries of the
+//! filesystem in key order. During this recount, a new or moved inode finds its quota by walking up to the root, because its
+//! parent's record may be stale.
+//!
+//! The directory of a mount token is a boundary too, with or without limits, and [`crate::tokens::scopes`] relies on these records. A file
+//! whose hard links are older than a boundary between them stays in the first scope that it enters.
+//!
+//! Invariant: a quota's `used` is the sum over all linked inodes that record its directory, plus all quotas directly inside it.
+//!
+//! `apply` never rejects a deferred change for exceeding a quota, because its write lease included an allowance. The exception is a
+//! confined session, which may exceed a quota only by a fixed amount, because its claim that a change was deferred cannot be trusted.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use imbl::OrdMap;
+use quorumfs_proto::command::Target;
+use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
+use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Timestamp};
+
+use crate::apply::transaction::Transaction;
+use crate::apply::writer::RowWriter;
+use crate::command::Effects;
+use crate::fault::{Failure, StorageFault};
+use crate::limits::{COUNTED_ANCESTORS_MAX, OVERDRAFT_BYTES_MAX, OVERDRAFT_INODES_MAX, QUOTAS_MAX, level};
+use crate::quotas::queries::Counted;
+use crate::snapshots::apply::saving::KeptFor;
+use crate::store::overlay::KeyRange;
+use crate::tables::{Dirents, Inodes, QuotaCount, QuotaRecord, Quotas, Rows as _};
+
+/// Whether usage is added to a quota or subtracted from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Change {
+    Add,
+    TakeOff,
+}
+
+/// The quotas that a mutation changes.
+struct Ledger<'a> {
+    before: &'a OrdMap<InodeNumber, QuotaRecord>,
+    changed: BTreeMap<InodeNumber, QuotaRecord>,
+}
+
+impl Ledger<'_> {
+    fn quota(&mut self, directory: InodeNumber) -> Option<&mut QuotaRecord> {
+        if !self.changed.contains_key(&directory) {
+            let quota = self.before.get(&directory)?;
+            self.changed.insert(directory, quota.clone());
+        }
+        self.changed.get_mut(&directory)
+    }
+
+    /// Updates the usage of the quota of `directory` and of all enclosing quotas.
+    fn count(&mut self, directory: InodeNumber, change: Change, counted: QuotaUse) {
+        let apply = |count: &mut u64, by: u64| {
+            *count = match change {
+                Change::Add => count.saturating_add(by),
+                Change::TakeOff => count.saturating_sub(by),
+            }
+        };
+        let mut at = directory;
+        while let Some(quota) = self.quota(at) {
+            apply(&mut quota.used.bytes, counted.bytes);
+            apply(&mut quota.used.inodes, counted.inodes);
+            at = quota.around;
+        }
+    }
+
+    /// If `directory` has its own quota, moves its usage to the enclosing quota `around`. `None` means that the directory was
+    /// removed.
+    fn follow(&mut self, directory: InodeNumber, around: Option<InodeNumber>) {
+        let Some(quota) = self.quota(directory) else {
+            return;
+        };
+        let Some(around) = around else {
+            quota.limits = None;
+            return;
+        };
+        let (used, before) = (quota.used, std::mem::replace(&mut quota.around, around));
+        if before != around {
+            self.count(before, Change::TakeOff, used);
+            self.count(around, Change::Add, used);
+        }
+    }
+}
+
+pub(crate) fn set_quota(
+    transaction: &mut Transaction,
+    directory: InodeNumber,
+    limits: Option<QuotaLimits>,
+) -> Result<OperationResult, Failure> {
+    quorumfs_rules::names::directory(transaction, Target::Inode(directory))?;
+    if limits.is_none() && !transaction.writer.summary.has_quota(directory) {
+        return Err(FsError::NoAttribute.into());
+    }
+    let was_boundary = transaction.writer.summary.is_boundary(directory);
+    put_boundary(transaction, directory, limits)?;
+    if transaction.inode(directory)?.attributes.size > 0
+        && was_boundary != transaction.writer.summary.is_boundary(directory)
+    {
+        transaction.writer.begin_recount();
+    }
+    Ok(OperationResult::Done)
+}
+
+/// Writes the quota record of a directory, and keeps its usage.
+pub(crate) fn put_boundary(
+    transaction: &mut Transaction,
+    directory: InodeNumber,
+    limits: Option<QuotaLimits>,
+) -> Result<(), Failure> {
+    let record = transaction.inode(directory)?;
+    let (parent, around) = (record.attributes.parent, record.quota_directory);
+    let known = transaction.writer.summary.quotas.get(&directory);
+    if known.is_none() && transaction.writer.summary.quotas.len() >= QUOTAS_MAX {
+        return Err(FsError::NoSpace.into());
+    }
+    let used = known.map(|quota| quota.used).unwrap_or_default();
+    transaction
+        .writer
+        .put_quota(directory, QuotaRecord { limits, used, around });
+    let summary = &transaction.writer.summary;
+    if summary.feature_level >= level::MOUNT_TOKENS
+        && summary.counts_for_quotas
+        && directory != InodeNumber::ROOT
+    {
+        // A stale record may name a former boundary that is now below this directory, which would close a cycle.
+        let towards = quota_within(transaction, parent)?;
+        if towards != around {
+            // Sessions cannot see this field of a directory, so the inode is not reported as changed.
+            let record = &mut transaction.load(directory)?.record;
+            record.quota_directory = towards;
+            let record = record.clone();
+            transaction.writer.put::<Inodes>(&directory, &record);
+        }
+    }
+    Ok(())
+}
+
+/// Assigns an inode that is being linked into `directory` to that directory's quota. The inode keeps `names_left` other names.
+///
+/// # Errors
+/// [`FsError::CrossesQuota`] if its other names or its subtree would belong to a different quota.
+pub(crate) fn count_in(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    directory: InodeNumber,
+    names_left: u32,
+) -> Result<(), Failure> {
+    if transaction.writer.summary.quotas.is_empty() {
+        return Ok(());
+    }
+    let towards = quota_within(transaction, directory)?;
+    let record = transaction.inode(inode)?;
+    let attributes = &record.attributes;
+    let (before, is_known) = (record.quota_directory, record.quota_directory == towards);
+    let (kind, parent, has_entries) = (attributes.kind, attributes.parent, attributes.size > 0);
+    let summary = &transaction.writer.summary;
+    // Until a recount ends, the inodes that record a directory need not be the ones below it, so they cannot move with it.
+    let is_unsettled = || {
+        summary.feature_level >= level::MOUNT_TOKENS
+            && summary.quotas.contains_key(&inode)
+            && (summary.counts_for_quotas || !summary.is_boundary(inode))
+    };
+    let takes_stale_entries =
+        kind == FileKind::Directory && has_entries && !is_known && !summary.is_boundary(inode);
+    let leaves_others = match kind {
+        // The subtree of a directory with its own quota stays in that quota.
+        FileKind::Directory if (!has_entries || summary.is_boundary(inode)) && !is_unsettled() => false,
+        // The subtree may not have been recounted yet, so the record is not reliable.
+        FileKind::Directory => quota_within(transaction, parent)? != towards,
+        _ => {
+            names_left > 0
+                && !is_known
+                && (!summary.counts_for_quotas
+                    || summary.leaves_scope(before, towards)
+                    || summary.enters_counted_scope(before, towards))
+        }
+    };
+    if leaves_others {
+        return Err(FsError::CrossesQuota.into());
+    }
+    // A detached tree that was begun before the boundary existed does not record it yet.
+    if takes_stale_entries && !summary.counts_for_quotas && summary.innermost_scope(towards).is_some() {
+        transaction.writer.begin_recount();
+    }
+    if !is_known {
+        transaction.inode_mut(inode)?.quota_directory = towards;
+    }
+    Ok(())
+}
+
+fn quota_within(transaction: &Transaction, directory: InodeNumber) -> Result<InodeNumber, StorageFault> {
+    let summary = &transaction.writer.summary;
+    summary.quota_within(directory, |inode| transaction.peek(inode))
+}
+
+/// If the command has removed the directory of a multipart upload, returns the bytes that each quota is about to get back.
+fn removed_parts(transaction: &Transaction) -> BTreeMap<InodeNumber, u64> {
+    if let Some((upload, bytes)) = transaction.completed_upload
+        && let Some(loaded) = transaction.inodes.get(&upload)
+        && let (Some(before), None) = (loaded.counted_before, loaded.counted())
+    {
+        transaction
+            .writer
+            .summary
+            .chain(before.towards)
+            .map(|quota| (quota, bytes))
+            .collect()
+    } else {
+        BTreeMap::new()
+    }
+}
+
+/// Charges the mutation's changes to the quotas.
+///
+/// # Errors
+/// [`FsError::QuotaExceeded`] if usage grows and ends up above a limit, unless that growth was admitted under a write lease or
+/// is the temporary excess of a restore. The excess of a confined session is limited. Steps without a session, such as a
+/// recount, are never rejected.
+pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure> {
+    if transaction.writer.summary.quotas.is_empty() {
+        return Ok(());
+    }
+    // This clone is cheap, because the maps share their nodes.
+    let before = transaction.writer.summary.quotas.clone();
+    let mut ledger = Ledger {
+        before: &before,
+        changed: BTreeMap::new(),
+    };
+    for (inode, loaded) in &transaction.inodes {
+        let counted = loaded.counted();
+        if counted == loaded.counted_before {
+            continue;
+        }
+        ledger.follow(*inode, counted.map(|counted| counted.towards));
+        let changes = [(loaded.counted_before, Change::TakeOff), (counted, Change::Add)];
+        for (counted, change) in changes {
+            if let Some(Counted { towards, bytes }) = counted {
+                ledger.count(towards, change, QuotaUse { bytes, inodes: 1 });
+            }
+        }
+    }
+    let overdraft = |is_admitted: bool, confined_max: u64| match (is_admitted, transaction.confinement) {
+        (false, _) => 0,
+        // The log does not record allowances, so a client can claim one that it never got.
+        (true, Some(_)) => confined_max,
+        (true, None) => u64::MAX,
+    };
+    let extra_bytes = overdraft(transaction.is_within_allowance, OVERDRAFT_BYTES_MAX);
+    // A deferred creation may share its command with data that was not deferred.
+    let extra_inodes = overdraft(
+        transaction.is_within_allowance || transaction.has_deferred,
+        OVERDRAFT_INODES_MAX,
+    );
+    let removed_parts = removed_parts(transaction);
+    for (directory, quota) in ledger.changed {
+        let used_before = before.get(&directory).map(|quota| quota.used).unwrap_or_default();
+        let limits = quota
+            .limits
+            .filter(|_| transaction.session.is_some())
+            .unwrap_or_default();
+        let exceeds = |used: u64, before: u64, limit: Option<u64>, overdraft: u64| {
+            used > before && limit.is_some_and(|limit| used > limit.saturating_add(overdraft))
+        };
+        let leaving = removed_parts.get(&directory).copied().unwrap_or(0);
+        if exceeds(
+            quota.used.bytes.saturating_sub(leaving),
+            used_before.bytes,
+            limits.bytes,
+            extra_bytes,
+        ) || exceeds(quota.used.inodes, used_before.inodes, limits.inodes, extra_inodes)
+        {
+            return Err(FsError::QuotaExceeded.into());
+        }
+        transaction.writer.put_quota(directory, quota);
+    }
+    Ok(())
+}
+
+/// Applies [`crate::LogBody::CountForQuotas`].
+pub(crate) fn count_for_quotas(
+    writer: &mut RowWriter,
+    index: u64,
+    now: Timestamp,
+    entries_max: u32,
+) -> Result<Effects, StorageFault> {
+    let Some(after) = writer.get::<QuotaCount>(&())? else {
+        return Ok(Effects::default());
+    };
+    // Directories may have moved since a snapshot, so today's boundaries would put its files into the wrong scopes.
+    let newest = writer.summary.snapshots.get_max();
+    if !newest.is_some_and(|(id, _)| writer.summary.scopes.depends_on(*id)) {
+        writer.saving.kept_for = KeptFor::None;
+    }
+    let mut step = Transaction::new(writer, now, 0);
+    let done = count_some(&mut step, &after, entries_max.max(1) as usize);
+    step.finish_step(done, index, "counting for quotas")
+}
+
+fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -> Result<(), Failure> {
+    let all = KeyRange::prefix(&[]);
+    let rest = if after.is_empty() { all } else { all.after(after) };
+    let rows = transaction.writer.collect::<Dirents>(rest, entries_max)?;
+    let last = rows.last().filter(|_| rows.len() == entries_max);
+    let mut last = last.map(|(key, _)| Bytes::copy_from_slice(&Dirents::key(key)));
+    let mut known = None;
+    let ancestors = Cell::new(0u32);
+    let is_bounded = transaction.writer.summary.feature_level >= level::MOUNT_TOKENS;
+    for (at, (key, entry)) in rows.iter().enumerate() {
+        if is_bounded && ancestors.get() >= COUNTED_ANCESTORS_MAX {
+            last = Some(Bytes::copy_from_slice(&Dirents::key(&rows[at - 1].0)));
+            break;
+        }
+        let towards = match known {
+            Some((directory, towards)) if directory == key.directory => towards,
+            _ => transaction.writer.summary.quota_within(key.directory, |inode| {
+                ancestors.set(ancestors.get().saturating_add(1));
+                transaction.peek(inode)
+            })?,
+        };
+        known = Some((key.directory, towards));
+        let Some(record) = transaction
+            .peek(entry.inode)?
+            .filter(|record| record.quota_directory != towards)
+        else {
+            continue;
+        };
+        let has_other_names = entry.kind != FileKind::Directory && record.attributes.links > 1;
+        if !(has_other_names
+            && transaction
+                .writer
+                .summary
+                .leaves_scope(record.quota_directory, towards))
+        {
+            transaction.inode_mut(entry.inode)?.quota_directory = towards;
+        }
+    }
+    match last {
+        Some(last) => transaction.writer.put::<QuotaCount>(&(), &last),
+        None => {
+            transaction.writer.remove::<QuotaCount>(&());
+            transaction.writer.summary.counts_for_quotas = false;
+            transaction.writer.finish_scopes();
+        }
+    }
+    Ok(())
+}
+
+impl RowWriter {
+    /// Starts a recount from the first entry, even if one is already in progress.
+    pub(crate) fn begin_recount(&mut self) {
+        self.put::<QuotaCount>(&(), &Bytes::new());
+        self.summary.counts_for_quotas = true;
+    }
+
+    /// Writes a quota, or removes it if its directory is not a boundary and nothing counts towards it.
+    pub(crate) fn put_quota(&mut self, directory: InodeNumber, quota: QuotaRecord) {
+        if quota.limits.is_none()
+            && quota.used == QuotaUse::default()
+            && !self.summary.scopes.roots.contains_key(&directory)
+        {
+            self.remove::<Quotas>(&directory);
+            self.summary.quotas.remove(&directory);
+        } else {
+            self.put::<Quotas>(&directory, &quota);
+            self.summary.quotas.insert(directory, quota);
+        }
+    }
+}

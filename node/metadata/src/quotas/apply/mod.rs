@@ -1,0 +1,4 @@
+//! The deterministic rules for directory quotas.
+
+pub(crate) mod accounting;
+pub(crate) mod unnamed;

@@ -1,0 +1,5 @@
+//! Directory quotas.
+
+pub(crate) mod apply;
+pub(crate) mod queries;
+pub(crate) mod tables;

@@ -1,0 +1,167 @@
+//! Looks up the quotas that apply to an inode. The accounting is in `quotas::apply::accounting` and `quotas::apply::unnamed`.
+
+use quorumfs_proto::quota::Quota;
+use quorumfs_proto::{FileKind, InodeNumber, level};
+
+use super::tables::UnnamedBytes;
+use crate::fault::{Failure, StorageFault};
+use crate::store::summary::Summary;
+use crate::tables::{InodeRecord, Inodes, Unlinked};
+use crate::view::View;
+
+/// The quota directory of an inode that is outside all quotas.
+pub(crate) const NO_DIRECTORY: InodeNumber = InodeNumber(0);
+
+/// Maximum number of ancestors visited. A path of PATH_MAX bytes has far fewer components.
+const ANCESTORS_MAX: usize = 16_384;
+
+/// An inode's quota directory, and the bytes charged to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Counted {
+    pub(crate) towards: InodeNumber,
+    pub(crate) bytes: u64,
+}
+
+impl Counted {
+    /// Returns `None` for an unlinked inode: deleting a file must free quota immediately, even if the file is still open.
+    pub(crate) fn of(record: &InodeRecord) -> Option<Counted> {
+        (record.attributes.links > 0).then_some(Counted {
+            towards: record.quota_directory,
+            bytes: record.attributes.allocated_bytes,
+        })
+    }
+}
+
+impl Summary {
+    /// Returns the directory towards whose quota the entries of `directory` count. `record` reads an inode.
+    pub(crate) fn quota_within(
+        &self,
+        directory: InodeNumber,
+        record: impl Fn(InodeNumber) -> Result<Option<InodeRecord>, StorageFault>,
+    ) -> Result<InodeNumber, StorageFault> {
+        let mut at = directory;
+        for _ in 0..ANCESTORS_MAX {
+            if self.quotas.is_empty() || self.is_boundary(at) {
+                break;
+            }
+            // The parent of a removed directory may be gone, but nothing can be created there anyway.
+            let Some(record) = record(at)? else {
+                return Ok(NO_DIRECTORY);
+            };
+            if !self.counts_for_quotas {
+                return Ok(record.quota_directory);
+            }
+            // During a recount the record may be stale, so continue towards the root.
+            if at == InodeNumber::ROOT {
+                return Ok(NO_DIRECTORY);
+            }
+            at = record.attributes.parent;
+        }
+        Ok(if self.is_boundary(at) { at } else { NO_DIRECTORY })
+    }
+
+    /// Whether the directory has a quota or a mount token, so that the inodes below it record it.
+    pub(crate) fn is_boundary(&self, directory: InodeNumber) -> bool {
+        self.has_quota(directory) || self.scopes.roots.contains_key(&directory)
+    }
+
+    /// Returns the first directory with a mount token among `boundary` and the boundaries around it.
+    pub(crate) fn innermost_scope(&self, boundary: InodeNumber) -> Option<InodeNumber> {
+        self.chain(boundary).find(|at| self.scopes.roots.contains_key(at))
+    }
+
+    /// Whether an inode would leave the scope of a mount token if it recorded the boundary `to` instead of `from`.
+    pub(crate) fn leaves_scope(&self, from: InodeNumber, to: InodeNumber) -> bool {
+        self.innermost_scope(from)
+            .is_some_and(|root| self.chain(to).all(|at| at != root))
+    }
+
+    /// Whether an inode that records the boundary `from` is certainly outside a scope that contains `to`, even during a recount.
+    pub(crate) fn enters_counted_scope(&self, from: InodeNumber, to: InodeNumber) -> bool {
+        let is_counted = |at: &InodeNumber| {
+            let scope = self.scopes.roots.get(at);
+            scope.is_some_and(|scope| scope.hidden_through.is_some())
+        };
+        let root = self.chain(to).find(is_counted);
+        root.is_some_and(|root| self.chain(from).all(|at| at != root))
+    }
+
+    /// Returns `boundary` and the boundaries around it, innermost first.
+    pub(crate) fn chain(&self, boundary: InodeNumber) -> impl Iterator<Item = InodeNumber> {
+        std::iter::successors(Some(boundary), |at| self.quotas.get(at).map(|quota| quota.around))
+    }
+
+    /// Whether the directory has a quota of its own.
+    pub(crate) fn has_quota(&self, directory: InodeNumber) -> bool {
+        let quota = self.quotas.get(&directory);
+        quota.is_some_and(|quota| quota.limits.is_some())
+    }
+}
+
+impl View {
+    /// Returns the quotas that apply to an inode, innermost first, including a directory's own quota. The directory of a mount
+    /// token counts as a quota without limits, so that no mount defers a rename or link across it. For a file without a name, the
+    /// used bytes are those of all such files.
+    pub fn quotas(&self, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
+        let record = self.inode(inode)?;
+        let innermost = match record.attributes.kind {
+            FileKind::Directory => self
+                .summary
+                .quota_within(inode, |inode| self.layers.get::<Inodes>(&inode))?,
+            _ => record.quota_directory,
+        };
+        let is_unnamed = record.attributes.kind == FileKind::File
+            && record.attributes.links == 0
+            && self.summary.feature_level >= level::UNNAMED_QUOTAS;
+        let mut boundaries = Vec::from_iter(self.summary.chain(innermost));
+        if is_unnamed
+            && let Some(unlinked) = self.layers.get::<Unlinked>(&inode)?
+            && !unlinked.quotas.is_empty()
+        {
+            boundaries = unlinked.quotas;
+        }
+        let mut quotas = Vec::new();
+        for directory in boundaries {
+            if let Some(quota) = self.summary.quotas.get(&directory)
+                && self.summary.is_boundary(directory)
+            {
+                let mut used = quota.used;
+                if is_unnamed {
+                    used.bytes = self.unnamed_bytes(directory)?;
+                }
+                quotas.push(Quota {
+                    directory,
+                    limits: quota.limits.unwrap_or_default(),
+                    used,
+                    is_counting: self.summary.counts_for_quotas,
+                });
+            }
+        }
+        Ok(quotas)
+    }
+
+    /// Like [`View::quotas`], with the bytes of the named or of the unnamed files, whichever are more. The allowance of a write lease
+    /// must fit both, because its holder may spend it on either.
+    pub fn quotas_for_leases(&self, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
+        let mut quotas = self.quotas(inode)?;
+        for quota in quotas.iter_mut().filter(|quota| quota.limits.bytes.is_some()) {
+            let named_bytes = self.summary.quotas[&quota.directory].used.bytes;
+            quota.used.bytes = named_bytes.max(self.unnamed_bytes(quota.directory)?);
+        }
+        Ok(quotas)
+    }
+
+    fn unnamed_bytes(&self, directory: InodeNumber) -> Result<u64, StorageFault> {
+        Ok(self.layers.get::<UnnamedBytes>(&directory)?.unwrap_or(0))
+    }
+
+    /// Whether there are any quotas.
+    pub fn has_quotas(&self) -> bool {
+        !self.summary.quotas.is_empty()
+    }
+
+    /// Whether a [`crate::LogBody::CountForQuotas`] has work to do.
+    pub fn counts_for_quotas(&self) -> bool {
+        self.summary.counts_for_quotas
+    }
+}

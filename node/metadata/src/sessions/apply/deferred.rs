@@ -1,0 +1,176 @@
+//! Applies deferred operations, whose effects applications saw before they were committed.
+//!
+//! A session defers changes under write leases, which keep the state that it relied on valid. After an eviction, another session
+//! may have changed the same inodes. A deferred operation must then fail instead of destroying that session's work.
+
+use quorumfs_proto::command::SeenState;
+use quorumfs_proto::lease::Tenure;
+use quorumfs_proto::{
+    Attributes, Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Timestamp,
+};
+use quorumfs_rules::attributes::valid_time;
+
+use crate::apply::transaction::{Deferred, Transaction};
+use crate::fault::Failure;
+use crate::limits::level;
+use crate::tables::{DirentKey, Dirents};
+use crate::tokens::apply::confinement::record_reservation;
+use crate::unlinked::apply::orphans::prepare_first_link;
+
+pub(crate) fn begin_deferred(
+    transaction: &mut Transaction,
+    at: Timestamp,
+    inode: InodeNumber,
+    other: Option<InodeNumber>,
+) -> Result<OperationResult, Failure> {
+    // The time ends up in attributes that other mounts read.
+    if transaction.confinement.is_some() {
+        valid_time(at)?;
+    }
+    transaction.deferred = Some(Deferred { at, inode, other });
+    transaction.has_deferred = true;
+    Ok(OperationResult::Done)
+}
+
+/// Applies [`Operation::DeferredPermissions`].
+pub(crate) fn begin_deferred_permissions(
+    transaction: &mut Transaction,
+    at: Timestamp,
+    inode: InodeNumber,
+    (mode, uid, gid): (u16, u32, u32),
+) -> Result<OperationResult, Failure> {
+    let now = &transaction.inode(inode)?.attributes;
+    match (now.mode & 0o777, now.uid, now.gid) == (mode & 0o777, uid, gid) {
+        true => begin_deferred(transaction, at, inode, None),
+        false => Err(FsError::Stale.into()),
+    }
+}
+
+/// Applies [`Operation::DeferredWriteV1`].
+pub(crate) fn require_content_version(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    version: u64,
+) -> Result<OperationResult, Failure> {
+    match transaction.inode(inode)?.attributes.content_version == version {
+        true => Ok(OperationResult::Done),
+        false => Err(FsError::Stale.into()),
+    }
+}
+
+/// Checks a condition of a late [`Operation::DeferredRemoval`].
+pub(crate) fn require_unchanged(transaction: &mut Transaction, seen: &SeenState) -> Result<(), Failure> {
+    let Attributes {
+        kind,
+        content_version,
+        links,
+        ..
+    } = transaction.inode(seen.inode)?.attributes;
+    let loaded = transaction.load(seen.inode)?;
+    // A mount can predict a directory's version, but not a file's, which depends on how many writes commit its data.
+    let version = if kind == FileKind::Directory {
+        content_version
+    } else {
+        loaded.version_before
+    };
+    if loaded.is_new() || (version, links) == (seen.content_version, seen.links) {
+        Ok(())
+    } else {
+        Err(FsError::Stale.into())
+    }
+}
+
+/// Applies [`Operation::DeferredWrite`].
+pub(crate) fn require_unwritten(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    tenure: Tenure,
+    version: u64,
+    is_named: bool,
+) -> Result<OperationResult, Failure> {
+    if !is_late(transaction, tenure)? {
+        return Ok(OperationResult::Done);
+    }
+    let loaded = transaction.load(inode)?;
+    if is_named && !loaded.is_new() && loaded.counted_before.is_none() {
+        return Err(FsError::Stale.into());
+    }
+    require_content_version(transaction, inode, version)
+}
+
+/// Whether the sender has lost the write leases of `tenure`.
+pub(crate) fn is_late(transaction: &mut Transaction, tenure: Tenure) -> Result<bool, Failure> {
+    if transaction.tenure.is_none() {
+        transaction.tenure = Some(transaction.writer.layers.tenure(transaction.session()?)?);
+    }
+    Ok(transaction.tenure != Some(tenure))
+}
+
+/// Returns the inodes whose write leases a leader recalls for `command` in the current state.
+pub(crate) fn recalled_for(transaction: &Transaction, command: &Command) -> Vec<InodeNumber> {
+    command.concerned_inodes(|directory, name| {
+        // Ignore storage faults here: the operation itself will report them.
+        let entry = transaction
+            .writer
+            .get::<Dirents>(&DirentKey::new(directory, name));
+        Some(entry.ok()??.inode)
+    })
+}
+
+/// Asserts that every linked inode that `command` has used is in `recalled`. Otherwise another session could still have
+/// deferred changes to that inode.
+pub(crate) fn assert_recalled(transaction: &Transaction, command: &Command, recalled: &[InodeNumber]) {
+    // Locks and access times are never deferred, and setting a quota recalls every lease. A release frees the inodes below a
+    // removed tree, whose removal has recalled every lease.
+    let is_exempt = |operation: &Operation| {
+        matches!(
+            operation,
+            Operation::Locks { .. }
+                | Operation::Accessed { .. }
+                | Operation::SetQuota { .. }
+                | Operation::ReleaseUnlinked { .. }
+        )
+    };
+    for (inode, loaded) in &transaction.inodes {
+        assert!(
+            loaded.counted_before.is_none()
+                || recalled.binary_search(inode).is_ok()
+                || command.operations.iter().any(is_exempt),
+            "{command} uses inode {inode}, whose write lease is not recalled"
+        );
+    }
+}
+
+/// Applies [`Operation::ReserveInodes`]. The owner of the numbers is recorded only if it is a mount token.
+pub(crate) fn reserve_inodes(transaction: &mut Transaction, count: u32) -> Result<OperationResult, Failure> {
+    let first = transaction.take_numbers(count)?;
+    record_reservation(transaction, first, count)?;
+    Ok(OperationResult::Reserved { first })
+}
+
+/// Whether a creation may use this number: it has been issued, and no inode has it.
+pub(crate) fn is_reserved(transaction: &Transaction, inode: InodeNumber) -> Result<bool, Failure> {
+    let summary = &transaction.writer.summary;
+    let was_given = (InodeNumber::ROOT.0..summary.next_inode).contains(&inode.0);
+    Ok(summary.feature_level >= level::WRITE_BACK && was_given && transaction.peek(inode)?.is_none())
+}
+
+/// Turns an unused, unnamed inode of this session into a new inode with `attributes`. Older mounts reserve inode numbers this
+/// way.
+///
+/// # Errors
+/// [`FsError::Stale`] if no such inode has that number.
+pub(crate) fn adopt_unnamed(transaction: &mut Transaction, attributes: Attributes) -> Result<(), Failure> {
+    let inode = attributes.inode;
+    let unnamed = &transaction.inode(inode)?.attributes;
+    let is_unused = unnamed.links == 0
+        && unnamed.kind == FileKind::File
+        && unnamed.xattr_count == 0
+        && unnamed.content_version == 1;
+    if !is_unused {
+        return Err(FsError::Stale.into());
+    }
+    prepare_first_link(transaction, inode)?;
+    transaction.inode_mut(inode)?.attributes = attributes;
+    Ok(())
+}

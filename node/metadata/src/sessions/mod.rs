@@ -1,0 +1,5 @@
+//! Sessions, their write leases and their deferred operations.
+
+pub(crate) mod apply;
+pub(crate) mod marks;
+pub(crate) mod write_leases;

@@ -1,0 +1,5 @@
+//! The deterministic rules for snapshots, their history and their retention.
+
+pub(crate) mod catalog;
+mod retention;
+pub(crate) mod saving;

@@ -1,0 +1,12 @@
+//! Snapshots, their history and their retention.
+
+pub(crate) mod apply;
+pub(crate) mod directories;
+pub(crate) mod locks;
+pub(crate) mod past;
+pub(crate) mod presence;
+pub(crate) mod pruning;
+pub(crate) mod retained;
+pub(crate) mod retention;
+pub(crate) mod tables;
+mod versions;

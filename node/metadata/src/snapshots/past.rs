@@ -1,0 +1,215 @@
+//! Reads rows as they were in a snapshot.
+//!
+//! The first change to a row after a snapshot copies the old value into the table `history`, under the ID of the newest snapshot
+//! (`snapshots::apply::saving`). A snapshot therefore reads a row from the first history entry whose ID is at least its own, and otherwise
+//! from the live table.
+//!
+//! Inodes created after a snapshot, and names that refer to them, are always treated as absent from it. Temporary files therefore
+//! leave no history. Excluded and purged inodes are absent too; [`super::presence`] adds those checks to the reads here.
+
+use std::iter::Peekable;
+
+use bytes::Bytes;
+use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
+use quorumfs_proto::{FileKind, FsError, InodeNumber};
+
+use super::tables::{History, HistoryKey};
+use crate::fault::{Failure, StorageFault};
+use crate::store::overlay::{Direction, KeyRange, Layers, parse_key};
+use crate::store::summary::Summary;
+use crate::tables::{DirentRecord, InodeRecord, Inodes, RowKey, RowOf, Rows, Table, decode};
+
+/// The properties of a snapshot that are needed to read from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Moment {
+    pub(crate) id: SnapshotId,
+    next_inode: u64,
+}
+
+impl Moment {
+    pub(crate) fn of(snapshot: &Snapshot) -> Moment {
+        Moment {
+            id: snapshot.id,
+            next_inode: snapshot.next_inode,
+        }
+    }
+
+    /// Whether the inode to which the row of `key` belongs was created before the snapshot.
+    pub(crate) fn knows_owner(self, key: &[u8]) -> bool {
+        key.first_chunk()
+            .is_some_and(|inode| u64::from_be_bytes(*inode) < self.next_inode)
+    }
+
+    /// Whether a row with this value is visible in the snapshot.
+    pub(crate) fn shows(self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<bool, StorageFault> {
+        Ok(match value.filter(|_| self.knows_owner(key)) {
+            Some(entry) if table == Table::Dirents => {
+                decode::<DirentRecord>(entry)?.inode.0 < self.next_inode
+            }
+            value => value.is_some(),
+        })
+    }
+
+    fn decoded<R: Rows>(self, key: &[u8], value: Option<Bytes>) -> Result<Option<R::Value>, StorageFault> {
+        let is_shown = self.shows(R::TABLE, key, value.as_deref())?;
+        Ok(value
+            .filter(|_| is_shown)
+            .map(|value| decode(&value))
+            .transpose()?)
+    }
+}
+
+impl Summary {
+    /// Returns the snapshot that `inode` belongs to, or `None` for a live inode.
+    ///
+    /// # Errors
+    /// [`FsError::Stale`] if its snapshot is deleted.
+    pub(crate) fn moment_of(&self, inode: InodeNumber) -> Result<Option<Moment>, FsError> {
+        let living = |id| self.snapshots.get(&id).map(Moment::of).ok_or(FsError::Stale);
+        inode.snapshot().map(living).transpose()
+    }
+
+    /// Returns the newest snapshot that reads the history entry with the ID `until`, given that the previous entry has the ID
+    /// `after`.
+    pub(crate) fn newest_between(&self, after: SnapshotId, until: SnapshotId) -> Option<&Snapshot> {
+        let (id, newest) = self.snapshots.get_prev(&until)?;
+        (*id > after).then_some(newest)
+    }
+}
+
+/// Rows in key order. A key without a value is absent from this snapshot, and is yielded so that the reader can bound its work.
+pub(crate) type RowsAt<'a, R> =
+    Box<dyn Iterator<Item = Result<(<R as Rows>::Key, Option<<R as Rows>::Value>), StorageFault>> + 'a>;
+
+/// The history entries of one row, oldest first.
+pub(crate) struct RowHistory {
+    pub(crate) table: Table,
+    pub(crate) row: RowKey,
+    pub(crate) entries: Vec<(SnapshotId, Option<Bytes>)>,
+}
+
+impl Layers {
+    /// Returns the row's first history entry whose snapshot ID is at least `from.until`.
+    pub(crate) fn saved(&self, from: &HistoryKey) -> Result<Option<RowOf<History>>, StorageFault> {
+        let of_row = KeyRange::prefix(&HistoryKey::beginning(from.table, &from.row));
+        self.scan::<History>(of_row.starting_at(&History::key(from)), Direction::Up)?
+            .next()
+            .transpose()
+    }
+
+    /// Returns the row with `key` from a snapshot, or from the live table if `moment` is `None`.
+    pub(crate) fn get_at<R: Rows>(
+        &self,
+        moment: Option<Moment>,
+        key: &R::Key,
+    ) -> Result<Option<R::Value>, StorageFault> {
+        let Some(moment) = moment else {
+            return self.get::<R>(key);
+        };
+        let key = HistoryKey {
+            table: R::TABLE,
+            row: R::key(key),
+            until: moment.id,
+        };
+        let value = match self.saved(&key)? {
+            Some((_, saved)) => saved,
+            None => self.encoded(R::TABLE, &key.row)?,
+        };
+        moment.decoded::<R>(&key.row, value)
+    }
+
+    /// Returns an inode's record. In a snapshot, its inode numbers are translated to those of the snapshot.
+    ///
+    /// # Errors
+    /// [`FsError::Stale`] if the inode does not exist.
+    pub(crate) fn inode_at(
+        &self,
+        moment: Option<Moment>,
+        inode: InodeNumber,
+    ) -> Result<InodeRecord, Failure> {
+        let mut record = self
+            .get_at::<Inodes>(moment, &inode.in_present())?
+            .ok_or(FsError::Stale)?;
+        if let Some(Moment { id, .. }) = moment {
+            let attributes = &mut record.attributes;
+            // Snapshots do not preserve all rows of an unlinked inode.
+            if attributes.links == 0 {
+                return Err(FsError::Stale.into());
+            }
+            attributes.inode = inode.in_snapshot(id);
+            if attributes.kind == FileKind::Directory {
+                attributes.parent = attributes.parent.in_snapshot(id);
+            } else {
+                // Files in snapshots count towards no quota.
+                record.quota_directory = InodeNumber(0);
+            }
+        }
+        Ok(record)
+    }
+
+    /// Returns a range of the history, row by row.
+    pub(crate) fn histories(
+        &self,
+        range: KeyRange,
+    ) -> Result<impl Iterator<Item = Result<RowHistory, StorageFault>> + use<'_>, StorageFault> {
+        let mut all = self.scan::<History>(range, Direction::Up)?.peekable();
+        let mut next = move || {
+            let Some((HistoryKey { table, row, until }, value)) = all.next().transpose()? else {
+                return Ok(None);
+            };
+            let mut entries = vec![(until, value)];
+            while let Some((key, value)) = next_if(&mut all, |(key, _)| key.table == table && key.row == row)?
+            {
+                entries.push((key.until, value));
+            }
+            Ok(Some(RowHistory { table, row, entries }))
+        };
+        Ok(std::iter::from_fn(move || next().transpose()))
+    }
+
+    /// Returns the rows in `range` from a snapshot, or from the live table if `moment` is `None`.
+    pub(crate) fn scan_at<R: Rows + 'static>(
+        &self,
+        moment: Option<Moment>,
+        range: KeyRange,
+    ) -> Result<RowsAt<'_, R>, StorageFault> {
+        let Some(moment) = moment else {
+            let rows = self.scan::<R>(range, Direction::Up)?;
+            return Ok(Box::new(
+                rows.map(|row| row.map(|(key, value)| (key, Some(value)))),
+            ));
+        };
+        let mut changed = self.histories(range.in_history(R::TABLE))?.peekable();
+        let copied = |key: &[u8], value: &[u8]| Ok((RowKey::from(key), Bytes::copy_from_slice(value)));
+        let mut present = self.scan_with(R::TABLE, range, Direction::Up, copied)?.peekable();
+        let mut next = move || {
+            let is_due =
+                |history: &RowHistory| !matches!(present.peek(), Some(Ok((key, _))) if *key < history.row);
+            let history = next_if(&mut changed, is_due)?;
+            let now = next_if(&mut present, |(key, _)| {
+                history.as_ref().is_none_or(|history| history.row == *key)
+            })?;
+            let (key, value) = match (history, now) {
+                (None, None) => return Ok(None),
+                (None, Some((key, value))) => (key, Some(value)),
+                (Some(history), now) => {
+                    match history.entries.into_iter().find(|(until, _)| *until >= moment.id) {
+                        Some((_, saved)) => (history.row, saved),
+                        None => (history.row, now.map(|(_, value)| value)),
+                    }
+                }
+            };
+            Ok(Some((parse_key::<R>(&key)?, moment.decoded::<R>(&key, value)?)))
+        };
+        Ok(Box::new(std::iter::from_fn(move || next().transpose())))
+    }
+}
+
+/// Consumes the next item if it is a wanted row or a fault.
+fn next_if<T>(
+    rows: &mut Peekable<impl Iterator<Item = Result<T, StorageFault>>>,
+    is_wanted: impl FnOnce(&T) -> bool,
+) -> Result<Option<T>, StorageFault> {
+    rows.next_if(|row| row.as_ref().map_or(true, is_wanted))
+        .transpose()
+}

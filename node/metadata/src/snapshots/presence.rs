@@ -1,0 +1,286 @@
+//! Decides which snapshots contain an inode, and therefore which snapshots need a row. Reading, saving and pruning all ask here.
+//!
+//! An inode is *absent* from a snapshot if its record there is missing (as after a purge), has no links, or is that of a file with
+//! the mark of an exclusion. Marks are part of the record, so each snapshot sees the mark of its own time.
+//!
+//! Invariants:
+//!
+//! - A snapshot ignores the extents, extended attributes and names of an absent inode. They are not saved for it, so their values
+//!   there are arbitrary.
+//! - Marked directories are not absent, only hidden. Every file that a snapshot retains therefore has a path, by which it can be
+//!   purged.
+//! - Snapshots newer than the last omission skip these checks, so a cluster without omissions pays nothing.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
+use quorumfs_proto::{FileKind, FsError, InodeNumber, Name};
+
+use super::past::Moment;
+use super::tables::{History, HistoryKey};
+use crate::fault::{Failure, StorageFault};
+use crate::store::overlay::{Direction, KeyRange, Layers};
+use crate::store::summary::Summary;
+use crate::tables::{
+    DirentKey, DirentRecord, Dirents, InodeRecord, Inodes, Rows as _, SnapshotSet, Table, decode,
+};
+
+/// Maximum number of ancestors visited. A path of PATH_MAX bytes has far fewer components.
+const ANCESTORS_MAX: usize = 16_384;
+
+/// Inodes, each with the snapshots in which it was found.
+pub(crate) type Occurrences = BTreeMap<InodeNumber, SnapshotSet>;
+
+/// Returns the directories above `directory`, ending with the root, or `None` if it is in a removed tree. `record` reads an inode.
+pub(crate) fn ancestors(
+    directory: InodeNumber,
+    record: impl Fn(InodeNumber) -> Result<Option<InodeRecord>, StorageFault>,
+) -> Result<Option<Vec<InodeNumber>>, StorageFault> {
+    let (mut all, mut at) = (Vec::new(), directory);
+    while at != InodeNumber::ROOT {
+        match record(at)? {
+            Some(found) if found.attributes.links > 0 && all.len() < ANCESTORS_MAX => {
+                at = found.attributes.parent
+            }
+            _ => return Ok(None),
+        }
+        all.push(at);
+    }
+    Ok(Some(all))
+}
+
+impl Summary {
+    /// Whether the snapshot `id` contains the inode for which it reads `record`.
+    pub(crate) fn is_present(&self, record: &InodeRecord, id: SnapshotId) -> bool {
+        record.attributes.links > 0
+            && (record.attributes.kind == FileKind::Directory || !self.omissions.covers(record.exclusion, id))
+    }
+
+    /// Whether `directory` is in a snapshot that excludes its entries.
+    pub(crate) fn hides_entries(&self, directory: InodeNumber) -> bool {
+        let exclusion = |id| self.omissions.exclusion_of(directory.in_present(), id);
+        directory.snapshot().and_then(exclusion).is_some()
+    }
+
+    /// Returns the set of the existing snapshots for which `is_member` is true.
+    pub(crate) fn snapshots_where(&self, is_member: impl Fn(SnapshotId) -> bool) -> SnapshotSet {
+        let (mut set, mut previous) = (SnapshotSet::default(), SnapshotId(0));
+        for &id in self.snapshots.keys() {
+            if is_member(id) {
+                append(&mut set, previous, id);
+            }
+            previous = id;
+        }
+        set
+    }
+}
+
+/// Adds `id` to `set`. `previous` is the existing snapshot before it.
+fn append(set: &mut SnapshotSet, previous: SnapshotId, id: SnapshotId) {
+    match set.0.last_mut() {
+        Some((_, last)) if *last == previous => *last = id,
+        _ => set.0.push((id, id)),
+    }
+}
+
+/// All values of one row.
+pub(crate) struct RowVersions {
+    pub(crate) saved: Vec<(SnapshotId, Option<Bytes>)>,
+    pub(crate) live: Option<Bytes>,
+}
+
+impl RowVersions {
+    /// Returns the value that the snapshot `id` reads.
+    pub(crate) fn at(&self, id: SnapshotId) -> &Option<Bytes> {
+        let at = self.saved.partition_point(|(until, _)| *until < id);
+        self.saved.get(at).map_or(&self.live, |(_, value)| value)
+    }
+}
+
+impl Layers {
+    /// Whether a snapshot contains an inode to which one of its rows refers.
+    pub(crate) fn has_inode(
+        &self,
+        summary: &Summary,
+        moment: Moment,
+        inode: InodeNumber,
+    ) -> Result<bool, StorageFault> {
+        if moment.id > summary.omissions.through {
+            return Ok(true);
+        }
+        let record = self.get_at::<Inodes>(Some(moment), &inode)?;
+        Ok(record.is_some_and(|record| summary.is_present(&record, moment.id)))
+    }
+
+    /// Returns the newest snapshot after `after` and up to `until` for which [`Layers::has_inode`] is true.
+    pub(crate) fn newest_with<'s>(
+        &self,
+        summary: &'s Summary,
+        inode: InodeNumber,
+        after: SnapshotId,
+        mut until: SnapshotId,
+    ) -> Result<Option<&'s Snapshot>, StorageFault> {
+        let exists = |snapshot: &&Snapshot| inode.0 < snapshot.next_inode;
+        while let Some(snapshot) = summary.newest_between(after, until).filter(exists) {
+            if self.has_inode(summary, Moment::of(snapshot), inode)? {
+                return Ok(Some(snapshot));
+            }
+            // The inode is also absent from the older snapshots that read the same record, so continue with the previous record.
+            let key = HistoryKey {
+                table: Table::Inodes,
+                row: Inodes::key(&inode),
+                until: snapshot.id,
+            };
+            let earlier =
+                KeyRange::prefix(&HistoryKey::beginning(key.table, &key.row)).before(&History::key(&key));
+            match self.scan_keys::<History>(earlier, Direction::Down)?.next() {
+                Some(previous) => until = previous?.until,
+                None => break,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the newest snapshot after `after` and up to `until` that would show `value` if it read that value from the row.
+    pub(crate) fn newest_showing<'s>(
+        &self,
+        summary: &'s Summary,
+        (table, row): (Table, &[u8]),
+        value: Option<&[u8]>,
+        after: SnapshotId,
+        until: SnapshotId,
+    ) -> Result<Option<&'s Snapshot>, StorageFault> {
+        let (Some(newest), Some(value), Some(owner)) =
+            (summary.newest_between(after, until), value, row.first_chunk())
+        else {
+            return Ok(None);
+        };
+        let found = match table {
+            _ if newest.id > summary.omissions.through => Some(newest),
+            Table::Inodes => summary.is_present(&decode(value)?, newest.id).then_some(newest),
+            Table::Dirents => {
+                self.newest_with(summary, decode::<DirentRecord>(value)?.inode, after, until)?
+            }
+            _ => self.newest_with(summary, InodeNumber(u64::from_be_bytes(*owner)), after, until)?,
+        };
+        // An inode that is too new for this snapshot is too new for older ones.
+        Ok(match found {
+            Some(snapshot) if Moment::of(snapshot).shows(table, row, Some(value))? => found,
+            _ => None,
+        })
+    }
+
+    /// Returns the record of a live inode or of one in a snapshot, as clients see it.
+    ///
+    /// # Errors
+    /// [`FsError::Stale`] if the inode does not exist or is absent.
+    pub(crate) fn shown_inode(&self, summary: &Summary, inode: InodeNumber) -> Result<InodeRecord, Failure> {
+        let mut record = self.inode_at(summary.moment_of(inode)?, inode)?;
+        if inode
+            .snapshot()
+            .is_some_and(|id| !summary.is_present(&record, id))
+        {
+            return Err(FsError::Stale.into());
+        }
+        if summary.hides_entries(inode) {
+            (record.attributes.size, record.attributes.links) = (0, 2);
+        }
+        Ok(record)
+    }
+
+    /// Whether a snapshot hides `directory`, because it was below an excluded directory or is in a tree that is being purged.
+    pub(crate) fn is_hidden(
+        &self,
+        summary: &Summary,
+        moment: Moment,
+        directory: InodeNumber,
+    ) -> Result<bool, StorageFault> {
+        if moment.id > summary.omissions.through {
+            return Ok(false);
+        }
+        let above = ancestors(directory, |inode| self.get_at::<Inodes>(Some(moment), &inode))?;
+        let is_excluded = |inode: &InodeNumber| summary.hides_entries(inode.in_snapshot(moment.id));
+        Ok(above.is_none_or(|above| above.iter().any(is_excluded)))
+    }
+
+    pub(crate) fn versions_of(&self, table: Table, row: &[u8]) -> Result<RowVersions, StorageFault> {
+        let mut histories = self.histories(KeyRange::prefix(&HistoryKey::beginning(table, row)))?;
+        Ok(RowVersions {
+            saved: histories
+                .next()
+                .transpose()?
+                .map(|history| history.entries)
+                .unwrap_or_default(),
+            live: self.encoded(table, row)?,
+        })
+    }
+
+    /// Returns the inodes that a directory entry refers to in the snapshots `among`, including hidden ones.
+    pub(crate) fn occupants(
+        &self,
+        summary: &Summary,
+        key: &DirentKey,
+        among: &SnapshotSet,
+    ) -> Result<Occurrences, StorageFault> {
+        let entries = self.versions_of(Table::Dirents, &Dirents::key(key))?;
+        let (mut found, mut records, mut last) = (Occurrences::new(), BTreeMap::new(), SnapshotId(0));
+        for (&id, snapshot) in &summary.snapshots {
+            let previous = std::mem::replace(&mut last, id);
+            let Some(entry) = entries.at(id).as_ref().filter(|_| among.contains(id)) else {
+                continue;
+            };
+            let inode = decode::<DirentRecord>(entry)?.inode;
+            if let std::collections::btree_map::Entry::Vacant(unread) = records.entry(inode) {
+                unread.insert(self.versions_of(Table::Inodes, &Inodes::key(&inode))?);
+            }
+            if inode.max(key.directory).0 < snapshot.next_inode
+                && let Some(record) = records[&inode].at(id)
+                && summary.is_present(&decode(record)?, id)
+            {
+                append(found.entry(inode).or_default(), previous, id);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the directories that contain the last component of `path` in any snapshot. An ancestor may have been renamed, so the
+    /// path is resolved from the root and from each live directory along it, like the paths through their `.snapshots`.
+    pub(crate) fn places_of(&self, summary: &Summary, path: &[Name]) -> Result<Occurrences, StorageFault> {
+        let (mut places, mut reached, mut live) =
+            (Occurrences::new(), Occurrences::new(), Some(InodeNumber::ROOT));
+        for name in path {
+            if let Some(directory) = live {
+                reached.insert(directory, summary.snapshots_where(|_| true));
+                live = self
+                    .get::<Dirents>(&DirentKey::new(directory, name))?
+                    .map(|entry| entry.inode);
+            }
+            places.clear();
+            for (directory, among) in std::mem::take(&mut reached) {
+                for (inode, found) in self.occupants(summary, &DirentKey::new(directory, name), &among)? {
+                    for set in [
+                        places.entry(directory).or_default(),
+                        reached.entry(inode).or_default(),
+                    ] {
+                        set.add(&found);
+                    }
+                }
+            }
+        }
+        Ok(places)
+    }
+
+    /// Returns the keys of the directory entries in `range` that exist now or have a history.
+    pub(crate) fn entries_ever(
+        &self,
+        summary: &Summary,
+        range: KeyRange,
+    ) -> Result<impl Iterator<Item = Result<DirentKey, StorageFault>> + use<'_>, StorageFault> {
+        // A scan of any snapshot also yields the keys that it lacks.
+        let any = summary.snapshots.values().next().map(Moment::of);
+        Ok(self
+            .scan_at::<Dirents>(any, range)?
+            .map(|row| row.map(|(key, _)| key)))
+    }
+}

@@ -1,0 +1,480 @@
+//! The metadata store, which owns the database file and the two overlays, and freezes and flushes them.
+//!
+//! Invariants:
+//!
+//! - The database always holds the complete state at some log index, because one durable transaction writes both the frozen overlay
+//!   and that index.
+//! - Views are consistent: all layers change together under the `state` lock, which is held only briefly.
+//! - Only one flush or snapshot installation runs at a time (`flushing`). Applies and views do not wait for it.
+//!
+//! Commits use redb's `Immediate` durability and quick repair, so the file opens after a crash without a full scan. redb cannot
+//! recover from a full disk during a commit, so a flush starts only if the free space is at least
+//! `min(rows * 4096, file size) + 2 * overlay bytes + 4 MiB`.
+
+pub(crate) mod check;
+pub(crate) mod database;
+mod digest;
+mod files;
+pub(crate) mod options;
+pub(crate) mod overlay;
+pub(crate) mod raft_snapshot;
+mod state;
+pub(crate) mod summary;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
+use quorumfs_blocks::disk::within_quota;
+use quorumfs_proto::command::{NewInode, NewKind};
+use quorumfs_proto::layout::LayoutTable;
+use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
+
+use self::database::{CorruptionSignal, Database};
+use self::files::{
+    INSTALLATION, available_bytes, path_beside, remove_leftover, remove_unfinished_installations,
+    sync_directory_of, sync_file,
+};
+use self::options::MetadataOptions;
+use self::overlay::{Base, Overlay};
+use self::raft_snapshot::{Installation, RaftSnapshot, Received};
+use self::state::StoreState;
+use self::summary::Position;
+use super::command::{Applied, LogCommand};
+use super::fault::StorageFault;
+use super::limits::level;
+use super::tables::{
+    FORMAT, Format, InodeRecord, Inodes, Meta, MetaRecord, Record as _, Replicas, Rows, Table,
+};
+use super::view::View;
+use crate::apply::writer::RowWriter;
+
+/// Minimum number of bytes that redb writes for a changed row.
+const PAGE_BYTES: u64 = 4096;
+/// The permissions of a new root directory.
+const ROOT_MODE: u16 = 0o755;
+
+/// The metadata of one node.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub struct MetadataStore {
+    path: PathBuf,
+    options: MetadataOptions,
+    state: Mutex<StoreState>,
+    flushing: Mutex<()>,
+    /// The number in the file name of the next Raft snapshot that is received.
+    installations: AtomicU64,
+    corruption: CorruptionSignal,
+}
+
+impl MetadataStore {
+    /// Opens the database file at `path`, or creates it with an empty root directory.
+    ///
+    /// # Errors
+    /// [`StorageFault`] if the file cannot be opened, is corrupt, or was written by a newer version.
+    pub fn open(path: &Path, options: MetadataOptions) -> Result<MetadataStore, StorageFault> {
+        remove_unfinished_installations(path)?;
+        if !path
+            .try_exists()
+            .map_err(StorageFault::io("check whether the metadata database exists"))?
+        {
+            create_empty(path, options)?;
+        }
+        let database = Database::open(path, options.cache_bytes, CorruptionSignal::default())?;
+        MetadataStore::with(database, path, options)
+    }
+
+    /// Opens the database at `path` for reading, without modifying the file.
+    ///
+    /// # Errors
+    /// As [`MetadataStore::open`].
+    pub fn inspect(path: &Path) -> Result<MetadataStore, StorageFault> {
+        let options = MetadataOptions::default();
+        let database = Database::inspect(path, options.cache_bytes, CorruptionSignal::default())?;
+        MetadataStore::with(database, path, options)
+    }
+
+    /// Checks, without modifying the file, that this version can read the database at `path`. Other problems are found when it is
+    /// opened.
+    ///
+    /// # Errors
+    /// A [`StorageFault`] that names the unsupported format or feature level.
+    pub fn require_known_format(path: &Path) -> Result<(), StorageFault> {
+        match MetadataStore::inspect(path) {
+            Err(fault) if fault.needs_newer_version() => Err(fault),
+            _ => Ok(()),
+        }
+    }
+
+    fn with(
+        database: Database,
+        path: &Path,
+        options: MetadataOptions,
+    ) -> Result<MetadataStore, StorageFault> {
+        let corruption = database.corruption().clone();
+        Ok(MetadataStore {
+            path: path.to_path_buf(),
+            options,
+            state: Mutex::new(StoreState::open(Arc::new(database))?),
+            flushing: Mutex::new(()),
+            installations: AtomicU64::new(0),
+            corruption,
+        })
+    }
+
+    /// Sets a hook that is called once, when a reader finds corruption on the disk. From then on the state cannot be relied on. The
+    /// reader gets an error as well.
+    pub fn on_corruption(&self, hook: impl Fn(StorageFault) + Send + Sync + 'static) {
+        self.corruption.listen(hook);
+    }
+
+    /// Returns an immutable view of the current state, without waiting for an apply or a flush.
+    ///
+    /// # Errors
+    /// Currently none. Corruption is reported by the reads on the view.
+    pub fn view(&self) -> Result<View, StorageFault> {
+        Ok(self.state.lock().view())
+    }
+
+    /// Returns the log position that views see.
+    pub fn position(&self) -> Position {
+        self.state.lock().summary.position.clone()
+    }
+
+    /// Returns the timestamp of the last command that views see.
+    pub fn last_stamp(&self) -> Timestamp {
+        self.state.lock().summary.last_stamp
+    }
+
+    /// Returns the layout table, if the cluster has one.
+    pub fn layout(&self) -> Option<Arc<LayoutTable>> {
+        self.state.lock().summary.layout.clone()
+    }
+
+    /// Returns [`MetadataStore::position`] with the number of replicas and the layout table that apply there.
+    pub fn position_and_replicas(&self) -> (Position, Replicas, Option<Arc<LayoutTable>>) {
+        let state = self.state.lock();
+        (
+            state.summary.position.clone(),
+            state.summary.replicas,
+            state.summary.layout.clone(),
+        )
+    }
+
+    /// Returns the position up to which the database is durable.
+    pub fn durable_position(&self) -> Position {
+        self.state.lock().durable_position.clone()
+    }
+
+    /// Begins a batch. Only one thread may apply: of two concurrent batches, the first to be published would be lost.
+    pub fn begin(&self) -> Batch<'_> {
+        let state = self.state.lock();
+        let writer = RowWriter::new(state.layers.clone(), state.summary.clone());
+        Batch {
+            store: self,
+            writer,
+            freezes_at_begin: state.freezes,
+        }
+    }
+
+    /// Returns the approximate size of the active overlay, in bytes. The frozen overlay, if any, is not included.
+    pub fn overlay_bytes(&self) -> u64 {
+        self.state.lock().layers.active.bytes()
+    }
+
+    /// Returns the most that a flush of the active overlay can copy in a large database: one page for each row.
+    pub fn overlay_page_bytes(&self) -> u64 {
+        self.state.lock().layers.active.row_count() * PAGE_BYTES
+    }
+
+    /// Returns the bytes of the database's pages in memory.
+    pub fn cached_bytes(&self) -> u64 {
+        self.base().database().cached_bytes()
+    }
+
+    /// Returns the options with which the store was opened.
+    pub fn options(&self) -> MetadataOptions {
+        self.options
+    }
+
+    /// Freezes the active overlay for [`MetadataStore::flush`] and returns its position; `None` if there is nothing to
+    /// flush. While a frozen overlay still waits for its flush, its position is returned.
+    pub fn freeze(&self) -> Option<Position> {
+        let mut state = self.state.lock();
+        if state.layers.frozen.is_some() {
+            return Some(state.frozen_position.clone());
+        }
+        if state.layers.active.is_empty() {
+            return None;
+        }
+        state.layers.frozen = Some(std::mem::replace(
+            &mut state.layers.active,
+            Arc::new(Overlay::new()),
+        ));
+        state.frozen_position = state.summary.position.clone();
+        state.freezes += 1;
+        Some(state.frozen_position.clone())
+    }
+
+    /// Commits the frozen overlay, if there is one, and returns the durable position. Blocks until the commit is durable.
+    ///
+    /// # Errors
+    /// [`StorageFault::NoSpace`] if the disk has too little space; nothing was written then. Any other fault is fatal.
+    pub fn flush(&self) -> Result<Position, StorageFault> {
+        let _one_at_a_time = self.flushing.lock();
+        let (frozen, position, database) = {
+            let state = self.state.lock();
+            let Some(frozen) = state.layers.frozen.clone() else {
+                return Ok(state.durable_position.clone());
+            };
+            (
+                frozen,
+                state.frozen_position.clone(),
+                state.layers.base.database().clone(),
+            )
+        };
+        self.check_space(&frozen)?;
+        write_rows(&database, &frozen)?;
+        let base = Arc::new(Base::open(database)?);
+        let replaced = {
+            let mut state = self.state.lock();
+            state.durable_position = position.clone();
+            // The old overlay is dropped after the lock is released: freeing a large one takes a while.
+            (
+                state.layers.frozen.take(),
+                std::mem::replace(&mut state.layers.base, base),
+            )
+        };
+        drop(replaced);
+        Ok(position)
+    }
+
+    /// Commits an empty transaction. redb's own data (free pages, pages to be freed) is read only by a commit, and this detects
+    /// corruption in it. If there is no space for a commit, the next flush with space detects the corruption.
+    pub(super) fn commit_nothing(&self) -> Result<(), StorageFault> {
+        let _one_at_a_time = self.flushing.lock();
+        let database = self.state.lock().layers.base.database().clone();
+        match self.check_space(&Overlay::new()) {
+            Err(StorageFault::NoSpace { .. }) => return Ok(()),
+            room => room?,
+        }
+        database.guarded(|| Ok(database.begin_durable()?.commit()?))
+    }
+
+    /// Begins a stable read of the durable state; applies and flushes continue meanwhile.
+    pub fn snapshot(&self) -> Result<RaftSnapshot, StorageFault> {
+        let state = self.state.lock();
+        Ok(RaftSnapshot::new(
+            state.layers.base.clone(),
+            state.durable_position.clone(),
+        ))
+    }
+
+    /// Returns the durable state of the database.
+    pub(super) fn base(&self) -> Arc<Base> {
+        self.state.lock().layers.base.clone()
+    }
+
+    /// Begins to receive a Raft snapshot into a new file beside the database.
+    pub fn begin_install(&self) -> Result<Installation, StorageFault> {
+        let number = self.installations.fetch_add(1, Ordering::Relaxed);
+        let purpose = format!("{INSTALLATION}{number}");
+        // Corruption in that file does not concern this state until it is installed.
+        let installation = Installation::begin(
+            path_beside(&self.path, &purpose),
+            self.options,
+            CorruptionSignal::default(),
+        )?;
+        installation.check_space()?;
+        Ok(installation)
+    }
+
+    /// Replaces the state with a received snapshot. The caller must be the one that applies entries, and must have no batch open.
+    /// Waits for a running flush, drops the overlays, and durably renames the new file over the old one, which needs no free space.
+    /// Existing views keep the old state.
+    pub fn install(&self, received: Received) -> Result<Position, StorageFault> {
+        let _no_flush = self.flushing.lock();
+        let Received { state: next, file } = received;
+        within_quota(|| std::fs::rename(file.path(), &self.path))
+            .map_err(StorageFault::io("put the snapshot in place"))?;
+        sync_directory_of(&self.path)?;
+        let position = next.durable_position.clone();
+        next.layers
+            .base
+            .database()
+            .corruption()
+            .forward_to(&self.corruption);
+        let replaced = {
+            let mut state = self.state.lock();
+            let mut next = next;
+            next.freezes = state.freezes + 1;
+            next.summary.named_change.generation = state.summary.named_change.generation + 1;
+            std::mem::replace(&mut *state, next)
+        };
+        drop(replaced);
+        Ok(position)
+    }
+
+    /// Makes a batch visible.
+    fn publish(&self, writer: RowWriter, freezes_at_begin: u64) {
+        let mut state = self.state.lock();
+        let replaced = if state.freezes == freezes_at_begin {
+            std::mem::replace(&mut state.layers.active, writer.layers.active)
+        } else {
+            // The rows that existed when the batch began are in the frozen overlay (or the database) by now: only the
+            // rows that the batch wrote belong in the new active overlay.
+            let mut active = Overlay::clone(&state.layers.active);
+            for change in &writer.undo_log {
+                if let Some(cell) = writer.layers.active.get(change.table, &change.key) {
+                    active.set(change.table, change.key.clone(), cell.clone());
+                }
+            }
+            std::mem::replace(&mut state.layers.active, Arc::new(active))
+        };
+        state.summary = writer.summary;
+        drop(state);
+        drop(replaced);
+    }
+
+    /// Returns the length of the database file.
+    pub fn file_bytes(&self) -> Result<u64, StorageFault> {
+        std::fs::metadata(&self.path)
+            .map(|file| file.len())
+            .map_err(StorageFault::io("get the size of the metadata database"))
+    }
+
+    /// Returns the free space that is needed to flush everything that has been applied.
+    pub fn unflushed_bytes_max(&self) -> Result<u64, StorageFault> {
+        let (rows, bytes) = {
+            let layers = &self.state.lock().layers;
+            let overlays = layers.frozen.iter().chain([&layers.active]);
+            overlays.fold((0, 0), |(rows, bytes), overlay| {
+                (rows + overlay.row_count(), bytes + overlay.bytes())
+            })
+        };
+        self.flush_bytes_max(rows, bytes)
+    }
+
+    fn flush_bytes_max(&self, rows: u64, bytes: u64) -> Result<u64, StorageFault> {
+        let file_bytes = self.file_bytes()?;
+        // redb copies each changed page, in the worst case the entire file. New rows need additional pages, which are two thirds
+        // full.
+        Ok((rows * PAGE_BYTES).min(file_bytes) + bytes * 2 + FLUSH_MARGIN_BYTES)
+    }
+
+    /// Checks the free space: redb does not survive a full disk in the middle of a commit.
+    fn check_space(&self, frozen: &Overlay) -> Result<(), StorageFault> {
+        let needed_bytes = self.flush_bytes_max(frozen.row_count(), frozen.bytes())?;
+        let available_bytes = available_bytes(&self.path, frozen.bytes(), needed_bytes)?;
+        if available_bytes < needed_bytes {
+            return Err(StorageFault::NoSpace {
+                needed_bytes,
+                available_bytes,
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Entries that are being applied. Their changes are invisible before [`Batch::publish`]. A batch that is dropped
+/// changes nothing.
+pub struct Batch<'store> {
+    store: &'store MetadataStore,
+    writer: RowWriter,
+    freezes_at_begin: u64,
+}
+
+impl Batch<'_> {
+    /// Applies one entry atomically. After a storage fault, the batch must be dropped and the node must stop.
+    pub fn apply(&mut self, index: u64, entry: &LogCommand) -> Result<Applied, StorageFault> {
+        self.writer.apply(index, entry)
+    }
+
+    /// Like [`MetadataStore::overlay_page_bytes`], including the changes of this batch.
+    pub fn overlay_page_bytes(&self) -> u64 {
+        self.writer.layers.active.row_count() * PAGE_BYTES
+    }
+
+    /// Returns the sessions to notify about lock changes made since the last call, each with the affected file.
+    pub fn take_lock_news(&mut self) -> Vec<(SessionId, InodeNumber)> {
+        std::mem::take(&mut self.writer.lock_news)
+    }
+
+    /// Makes the batch's changes visible to views atomically. `position` is that of the last entry, even if it had no command.
+    pub fn publish(mut self, position: Position) {
+        self.writer.summary.position = position;
+        let meta = self.writer.summary.meta();
+        self.writer.put::<Meta>(&(), &meta);
+        self.store.publish(self.writer, self.freezes_at_begin);
+    }
+}
+
+/// Commits the rows of `overlay` durably, all or none.
+fn write_rows(database: &Database, overlay: &Overlay) -> Result<(), StorageFault> {
+    database.guarded(|| {
+        let transaction = database.begin_durable()?;
+        for table in Table::ALL {
+            let mut rows = overlay.rows(table).peekable();
+            if rows.peek().is_none() {
+                continue;
+            }
+            let mut into = transaction.open_table(table.definition())?;
+            for (key, cell) in rows {
+                match cell {
+                    Some(value) => into.insert(&key[..], &value[..])?,
+                    None => into.remove(&key[..])?,
+                };
+            }
+        }
+        transaction.commit()?;
+        Ok(())
+    })
+}
+
+/// Creates the database under another name and renames it when it is complete: a crash leaves all of it or nothing.
+fn create_empty(path: &Path, options: MetadataOptions) -> Result<(), StorageFault> {
+    let beside = path_beside(path, "new");
+    remove_leftover(&beside)?;
+    let database = Database::create(&beside, options.cache_bytes, CorruptionSignal::default())?;
+    write_rows(&database, &first_rows())?;
+    drop(database);
+    sync_file(&beside)?;
+    std::fs::rename(&beside, path).map_err(StorageFault::io("put the new metadata database in place"))?;
+    sync_directory_of(path)
+}
+
+/// Returns the rows of an empty filesystem, the same on every node.
+fn first_rows() -> Overlay {
+    let directory = NewInode {
+        kind: NewKind::Directory,
+        mode: ROOT_MODE,
+        uid: 0,
+        gid: 0,
+    };
+    let mut root = InodeRecord::new(directory.attributes(InodeNumber::ROOT, None, Timestamp::default()));
+    root.attributes.parent = InodeNumber::ROOT;
+    let meta = MetaRecord {
+        index: 0,
+        log_id: None,
+        membership: None,
+        last_stamp: Timestamp::default(),
+        feature_level: level::FIRST,
+        replicas: Replicas::DEFAULT,
+        next_inode: InodeNumber::ROOT.0 + 1,
+        inode_count: 1,
+    };
+    let mut rows = Overlay::new();
+    put::<Format>(&mut rows, &(), &FORMAT);
+    put::<Meta>(&mut rows, &(), &meta);
+    put::<Inodes>(&mut rows, &InodeNumber::ROOT, &root);
+    rows
+}
+
+fn put<R: Rows>(rows: &mut Overlay, key: &R::Key, value: &R::Value) {
+    rows.set(
+        R::TABLE,
+        R::key(key),
+        Some(Arc::from(&value.encode(level::FIRST)[..])),
+    );
+}

@@ -1,0 +1,183 @@
+//! Confines the mutations of a session that was opened with a mount token.
+//!
+//! Invariant: a confined transaction loads no inode outside its scope, whether an operation gives its number or finds it by name
+//! ([`RowWriter::load_inode`]). Outcomes contain only loaded inodes. The few operations that use an inode without loading it call
+//! [`self::is_outside`].
+
+use quorumfs_proto::{AclKind, Command, FileKind, FsError, InodeNumber, Operation};
+use quorumfs_rules::attributes::drop_privileges;
+
+use crate::apply::transaction::Transaction;
+use crate::apply::writer::RowWriter;
+use crate::fault::{Failure, StorageFault};
+use crate::limits::RESERVED_BLOCKS_MAX;
+use crate::quotas::queries::NO_DIRECTORY;
+use crate::store::overlay::KeyRange;
+use crate::tables::{InodeRecord, Inodes, NumberBlock};
+use crate::tokens::scope_index::Confinement;
+use crate::tokens::tables::Reservations;
+
+const SET_GROUP_ID: u16 = 0o2000;
+
+impl RowWriter {
+    /// Reads a live inode. Fails with [`FsError::Stale`] if it does not exist or is outside the scope.
+    pub(crate) fn load_inode(
+        &self,
+        confinement: Option<&Confinement>,
+        inode: InodeNumber,
+    ) -> Result<InodeRecord, Failure> {
+        let record = self.get::<Inodes>(&inode)?.ok_or(FsError::Stale)?;
+        if let Some(Confinement { scope, .. }) = confinement
+            && inode != scope.root
+            && !self
+                .layers
+                .reaches(&self.summary, None, record.quota_directory, scope.root)?
+        {
+            return Err(FsError::Stale.into());
+        }
+        Ok(record)
+    }
+}
+
+/// Checks that the session may send the operations of `command`.
+pub(crate) fn require_permitted(transaction: &Transaction, command: &Command) -> Result<(), FsError> {
+    let Some(Confinement { scope, .. }) = transaction.confinement else {
+        return Ok(());
+    };
+    let mut reservations = 0;
+    for operation in &command.operations {
+        // The leader appends this operation, and rejects it from a client.
+        if !matches!(operation, Operation::RecordWriteLeases { .. }) {
+            scope.permits(operation)?;
+        }
+        reservations += usize::from(matches!(operation, Operation::ReserveInodes { .. }));
+    }
+    // Commands full of reservations could use up the cluster's inode numbers.
+    if reservations > 1 {
+        Err(FsError::NotPermitted)
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether the session is confined, and `inode` is outside its scope or does not exist.
+pub(crate) fn is_outside(transaction: &Transaction, inode: InodeNumber) -> Result<bool, StorageFault> {
+    match &transaction.confinement {
+        Some(confinement) if !transaction.inodes.contains_key(&inode) => Ok(!transaction
+            .writer
+            .layers
+            .is_inside(&transaction.writer.summary, confinement, inode)?),
+        _ => Ok(false),
+    }
+}
+
+pub(crate) fn has_fixed_owner(transaction: &Transaction) -> bool {
+    transaction
+        .confinement
+        .is_some_and(|confinement| confinement.scope.owner.is_some())
+}
+
+/// Runs after each operation. A session with a fixed owner must not give more users access to a device or a privileged
+/// executable that an administrator has put into its directory.
+pub(crate) fn restrict_privileges(
+    transaction: &mut Transaction,
+    operation: &Operation,
+) -> Result<(), Failure> {
+    let (target, mode) = match operation {
+        _ if !has_fixed_owner(transaction) => return Ok(()),
+        Operation::SetAttributes { inode, changes }
+            if changes.mode.is_some() || changes.uid.is_some() || changes.gid.is_some() =>
+        {
+            (inode, changes.mode.unwrap_or(0))
+        }
+        Operation::SetXattr { inode, name, .. } | Operation::RemoveXattr { inode, name }
+            if AclKind::of(name).is_some() =>
+        {
+            (inode, 0)
+        }
+        _ => return Ok(()),
+    };
+    let inode = transaction.resolve(*target)?;
+    match transaction.inode(inode)?.attributes.kind {
+        FileKind::Directory => Ok(()),
+        FileKind::CharacterDevice | FileKind::BlockDevice => Err(FsError::NotPermitted.into()),
+        _ if mode & SET_GROUP_ID != 0 => Err(FsError::NotPermitted.into()),
+        _ => drop_privileges(transaction, inode),
+    }
+}
+
+/// Makes a new file unnamed. It stays inside the session's scope, whatever happens to its destination directory.
+pub(crate) fn make_unnamed(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
+    let root = transaction.confinement.map(|confinement| confinement.scope.root);
+    let record = transaction.inode_mut(inode)?;
+    record.attributes.links = 0;
+    record.quota_directory = root
+        .filter(|root| *root != InodeNumber::ROOT)
+        .unwrap_or(NO_DIRECTORY);
+    Ok(())
+}
+
+/// Keeps an inode that has lost its last name in its scope, even if a quota directory in between is removed while it is open.
+pub(crate) fn keep_in_scope(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
+    if transaction.writer.summary.scopes.roots.is_empty() {
+        return Ok(());
+    }
+    let boundary = transaction.inode(inode)?.quota_directory;
+    if let Some(root) = transaction.writer.summary.innermost_scope(boundary) {
+        transaction.inode_mut(inode)?.quota_directory = root;
+    }
+    Ok(())
+}
+
+/// Records reserved inode numbers for the session's token. A mount keeps its numbers when it opens a new session.
+pub(crate) fn record_reservation(
+    transaction: &mut Transaction,
+    first: InodeNumber,
+    count: u32,
+) -> Result<(), Failure> {
+    let Some(Confinement { token, .. }) = transaction.confinement else {
+        return Ok(());
+    };
+    // Old numbers cannot be dropped instead, because a mount may have given them to files that it has yet to commit.
+    let blocks = KeyRange::prefix(&token.0.to_be_bytes());
+    let blocks = transaction
+        .writer
+        .collect_keys::<Reservations>(blocks, RESERVED_BLOCKS_MAX)?;
+    if blocks.len() == RESERVED_BLOCKS_MAX {
+        return Err(FsError::NoSpace.into());
+    }
+    let numbers = first.0..first.0 + u64::from(count);
+    for block in numbers.start / NumberBlock::NUMBERS..numbers.end.div_ceil(NumberBlock::NUMBERS) {
+        let mut unused = transaction
+            .writer
+            .get::<Reservations>(&(token, block))?
+            .unwrap_or_default();
+        for number in numbers
+            .clone()
+            .filter(|number| number / NumberBlock::NUMBERS == block)
+        {
+            unused.insert(number);
+        }
+        transaction.writer.put::<Reservations>(&(token, block), &unused);
+    }
+    Ok(())
+}
+
+/// Uses up a number of the session's token, or fails with [`FsError::Stale`]. A number works only once, because its inode may
+/// leave the scope, and other mounts may still refer to it after it has been freed.
+pub(crate) fn use_reservation(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
+    let Some(Confinement { token, .. }) = transaction.confinement else {
+        return Ok(());
+    };
+    let key = (token, inode.0 / NumberBlock::NUMBERS);
+    let mut unused = transaction.writer.get::<Reservations>(&key)?.unwrap_or_default();
+    if !unused.remove(inode.0) {
+        return Err(FsError::Stale.into());
+    }
+    if unused == NumberBlock::default() {
+        transaction.writer.remove::<Reservations>(&key);
+    } else {
+        transaction.writer.put::<Reservations>(&key, &unused);
+    }
+    Ok(())
+}

@@ -1,0 +1,228 @@
+//! Creates and removes mount tokens, and binds sessions to them. Nothing is written below [`level::MOUNT_TOKENS`].
+//!
+//! Invariants:
+//!
+//! - The directory of a token, unless it is the root directory, has rows in `Scopes` and `Quotas` as long as the token exists.
+//! - A session is bound when it is first opened or never, and stays bound until it is forgotten.
+//!
+//! A token works only after its tree has been counted, and snapshots from before the count are hidden from it. A session cannot take
+//! an ID that another session or an existing chunk has. A reserved inode number works once, and only with the token that reserved it.
+
+use std::sync::Arc;
+
+use quorumfs_proto::command::Target;
+use quorumfs_proto::quota::QuotaUse;
+use quorumfs_proto::{FsError, InodeNumber, SessionId, Timestamp};
+
+use crate::apply::transaction::Transaction;
+use crate::apply::writer::RowWriter;
+use crate::command::{ApplyResult, SessionKey};
+use crate::fault::{Failure, StorageFault};
+use crate::limits::{CONFINED_SESSIONS_MAX, TOKEN_SESSIONS_MAX, TOKENS_MAX, level};
+use crate::quotas::apply::accounting::put_boundary;
+use crate::store::overlay::KeyRange;
+use crate::tables::{Chunks, Inodes, ScopeRecord, SessionKeys, Sessions, Tokens};
+use crate::tokens::scope_index::ScopeIndex;
+use crate::tokens::tables::{ClusterKeyRow, MountTokens, RemovedTokens, Reservations, Scopes, SessionTokens};
+use crate::tokens::{ClusterKey, MountToken, TokenId};
+
+impl RowWriter {
+    /// Applies [`crate::LogBody::CreateMountToken`].
+    pub(crate) fn create_mount_token(
+        &mut self,
+        now: Timestamp,
+        id: TokenId,
+        token: &MountToken,
+        cluster_key: ClusterKey,
+    ) -> Result<ApplyResult, StorageFault> {
+        let rejected = |error: FsError| Ok(ApplyResult::Outcome(Err(error)));
+        if self.summary.feature_level < level::MOUNT_TOKENS {
+            return rejected(FsError::NotSupported);
+        }
+        let known = self.summary.scopes.tokens.get(&id);
+        if known.is_some_and(|known| (known.secret, known.scope) == (token.secret, token.scope)) {
+            return Ok(ApplyResult::Done);
+        }
+        if known.is_some() || self.layers.contains::<Tokens>(&id)? {
+            return rejected(FsError::Exists);
+        }
+        if self.summary.scopes.tokens.len() >= TOKENS_MAX {
+            return rejected(FsError::NoSpace);
+        }
+        if token.scope.root != InodeNumber::ROOT {
+            let (index, mark) = (self.index, self.mark());
+            let mut step = Transaction::new(self, now, 0);
+            // Sessions cannot see the boundary that a directory records, so there are no leases to recall.
+            let added = add_scope(&mut step, token.scope.root).and_then(|()| step.finish(index));
+            if let Err(error) = Failure::split(added)? {
+                self.roll_back(mark);
+                return rejected(error);
+            }
+        }
+        self.ensure_cluster_key(cluster_key);
+        let token = MountToken {
+            created: now,
+            ..token.clone()
+        };
+        self.put::<MountTokens>(&id, &token);
+        self.scopes_mut().tokens.insert(id, token);
+        Ok(ApplyResult::Done)
+    }
+
+    /// Stores the key unless the cluster has one. Replacing it would invalidate every secret that is derived from it.
+    pub(crate) fn ensure_cluster_key(&mut self, cluster_key: ClusterKey) {
+        if self.summary.scopes.cluster_key.is_none() {
+            self.put::<ClusterKeyRow>(&(), &cluster_key);
+            self.scopes_mut().cluster_key = Some(cluster_key);
+        }
+    }
+
+    /// Applies [`crate::LogBody::RemoveMountToken`].
+    pub(crate) fn remove_mount_token(&mut self, id: TokenId) -> Result<(), StorageFault> {
+        let Some(token) = self.scopes_mut().tokens.remove(&id) else {
+            return Ok(());
+        };
+        self.remove::<MountTokens>(&id);
+        let mut removed = self.get::<RemovedTokens>(&())?.unwrap_or_default();
+        removed.push(id);
+        self.put::<RemovedTokens>(&(), &removed);
+
+        let root = token.scope.root;
+        let Some(mut scope) = self.scopes_mut().roots.remove(&root) else {
+            return Ok(());
+        };
+        if scope.tokens > 1 {
+            scope.tokens -= 1;
+            self.put_scope(root, scope);
+            return Ok(());
+        }
+        self.remove::<Scopes>(&root);
+        if let Some(quota) = self
+            .summary
+            .quotas
+            .get(&root)
+            .filter(|quota| quota.limits.is_none())
+            .cloned()
+        {
+            self.put_quota(root, quota);
+            let directory = self.get::<Inodes>(&root)?.map(|record| record.attributes);
+            if directory.is_some_and(|directory| directory.links > 0 && directory.size > 0) {
+                self.begin_recount();
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops at most `work_max` reservations of a removed token. Returns the remaining budget of work.
+    pub(crate) fn drop_reservations(&mut self, work_max: u32) -> Result<u32, StorageFault> {
+        let mut removed = self.get::<RemovedTokens>(&())?.unwrap_or_default();
+        let Some(token) = removed.pop() else {
+            return Ok(work_max);
+        };
+        let keys =
+            self.collect_keys::<Reservations>(KeyRange::prefix(&token.0.to_be_bytes()), work_max as usize)?;
+        for key in &keys {
+            self.remove::<Reservations>(key);
+        }
+        let work_left = work_max - keys.len() as u32;
+        if work_left > 0 && removed.is_empty() {
+            self.remove::<RemovedTokens>(&());
+        } else if work_left > 0 {
+            self.put::<RemovedTokens>(&(), &removed);
+        }
+        Ok(work_left)
+    }
+
+    /// Makes the tokens ready that were waiting for the recount which has just ended.
+    pub(crate) fn finish_scopes(&mut self) {
+        for (root, mut scope) in self.summary.scopes.roots.clone() {
+            if scope.hidden_through.is_none() {
+                scope.hidden_through = Some(self.summary.snapshot_counter.last);
+                self.put_scope(root, scope);
+                // The schedule must take a snapshot that the token can see, even if no file changes.
+                self.note_change();
+            }
+        }
+    }
+
+    /// Applies [`crate::LogBody::OpenScopedSession`]. `stamp` is the leader's clock.
+    pub(crate) fn open_scoped_session(
+        &mut self,
+        (now, stamp): (Timestamp, Timestamp),
+        session: SessionId,
+        description: &str,
+        key: &SessionKey,
+        token: TokenId,
+    ) -> Result<ApplyResult, StorageFault> {
+        let scopes = &self.summary.scopes;
+        // The ID 0 stands for "no session" in extents and leases.
+        if session == SessionId(0) || scopes.is_revoked(token, stamp) || scopes.confinement(token).is_err() {
+            return Ok(ApplyResult::UnknownSession);
+        }
+        let is_foreign = if self.layers.contains::<Sessions>(&session)? {
+            scopes.sessions.get(&session) != Some(&token)
+                || self.get::<SessionKeys>(&session)?.as_ref() != Some(key)
+        } else {
+            // A session may read its own chunks, so it must not take the ID of a forgotten session whose chunks still exist.
+            !self
+                .collect_keys::<Chunks>(KeyRange::prefix(&session.0.to_be_bytes()), 1)?
+                .is_empty()
+        };
+        if is_foreign {
+            return Ok(ApplyResult::WrongKey);
+        }
+        if !scopes.sessions.contains_key(&session) {
+            let living = self.summary.living.keys();
+            let tokens = Vec::from_iter(living.filter_map(|other| scopes.sessions.get(other).copied()));
+            let own = tokens.iter().filter(|other| **other == token).count();
+            if own >= TOKEN_SESSIONS_MAX || tokens.len() >= CONFINED_SESSIONS_MAX {
+                return Ok(ApplyResult::Outcome(Err(FsError::NoSpace)));
+            }
+        }
+        self.put::<SessionTokens>(&session, &token);
+        self.scopes_mut().sessions.insert(session, token);
+        self.open_session_with_key(now, session, description, key)
+    }
+
+    /// Removes the binding of a session that is being forgotten.
+    pub(crate) fn unbind_session(&mut self, session: SessionId) {
+        if self.scopes_mut().sessions.remove(&session).is_some() {
+            self.remove::<SessionTokens>(&session);
+        }
+    }
+
+    fn put_scope(&mut self, root: InodeNumber, scope: ScopeRecord) {
+        self.put::<Scopes>(&root, &scope);
+        self.scopes_mut().roots.insert(root, scope);
+    }
+
+    fn scopes_mut(&mut self) -> &mut ScopeIndex {
+        Arc::make_mut(&mut self.summary.scopes)
+    }
+}
+
+/// Counts one more token for a directory. The first one makes the directory a boundary.
+fn add_scope(transaction: &mut Transaction, root: InodeNumber) -> Result<(), Failure> {
+    quorumfs_rules::names::directory(transaction, Target::Inode(root))?;
+    if let Some(mut scope) = transaction.writer.summary.scopes.roots.get(&root).copied() {
+        scope.tokens += 1;
+        transaction.writer.put_scope(root, scope);
+        return Ok(());
+    }
+    let known = transaction.writer.summary.quotas.get(&root);
+    let (limits, used) = known.map(|quota| (quota.limits, quota.used)).unwrap_or_default();
+    // Even a directory with a quota is counted again, because its hard links may count elsewhere.
+    let is_empty = transaction.inode(root)?.attributes.size == 0 && used == QuotaUse::default();
+    let hidden_through = is_empty.then_some(transaction.writer.summary.snapshot_counter.last);
+    transaction.writer.put_scope(
+        root,
+        ScopeRecord {
+            tokens: 1,
+            hidden_through,
+        },
+    );
+    if !is_empty {
+        transaction.writer.begin_recount();
+    }
+    put_boundary(transaction, root, limits)
+}

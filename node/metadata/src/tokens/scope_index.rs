@@ -1,0 +1,91 @@
+//! The mount tokens, their directories and their sessions in memory, because every request of a confined mount needs them.
+//!
+//! Invariant: the index equals the rows from which [`ScopeIndex::load`] builds it.
+
+use imbl::OrdMap;
+use quorumfs_proto::scope::Scope;
+use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{Attributes, FsError, InodeNumber, SessionId, Timestamp};
+
+use super::tables::{ClusterKeyRow, MountTokens, Scopes, SessionTokens};
+use super::{ClusterKey, MountToken, TokenId};
+use crate::fault::StorageFault;
+use crate::store::overlay::Layers;
+use crate::tables::ScopeRecord;
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ScopeIndex {
+    pub(crate) tokens: OrdMap<TokenId, MountToken>,
+    pub(crate) roots: OrdMap<InodeNumber, ScopeRecord>,
+    pub(crate) sessions: OrdMap<SessionId, TokenId>,
+    pub(crate) cluster_key: Option<ClusterKey>,
+}
+
+/// The rights of a mount token that is ready for use.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Confinement {
+    pub(crate) token: TokenId,
+    pub(crate) scope: Scope,
+    /// The last snapshot whose rows do not tell what was inside the scope.
+    pub(crate) hidden_through: SnapshotId,
+}
+
+impl Confinement {
+    /// Makes the scope's root its own parent, like the root of any filesystem.
+    pub(crate) fn hide_parent(&self, attributes: &mut Attributes) {
+        let inode = attributes.inode;
+        if inode.in_present() == self.scope.root && inode.snapshot() != Some(SnapshotId::LIST) {
+            attributes.parent = inode;
+        }
+    }
+}
+
+impl ScopeIndex {
+    pub(crate) fn load(layers: &Layers) -> Result<ScopeIndex, StorageFault> {
+        Ok(ScopeIndex {
+            tokens: layers.scan_all::<MountTokens>()?.collect::<Result<_, _>>()?,
+            roots: layers.scan_all::<Scopes>()?.collect::<Result<_, _>>()?,
+            sessions: layers.scan_all::<SessionTokens>()?.collect::<Result<_, _>>()?,
+            cluster_key: layers.get::<ClusterKeyRow>(&())?,
+        })
+    }
+
+    /// Returns the rights of a token, or [`FsError::AccessDenied`] if it is unknown or its directory is still being counted.
+    pub(crate) fn confinement(&self, token: TokenId) -> Result<Confinement, FsError> {
+        let scope = self.tokens.get(&token).ok_or(FsError::AccessDenied)?.scope;
+        let hidden_through = if scope.root == InodeNumber::ROOT {
+            Some(SnapshotId(0))
+        } else {
+            self.roots.get(&scope.root).and_then(|root| root.hidden_through)
+        };
+        Ok(Confinement {
+            token,
+            scope,
+            hidden_through: hidden_through.ok_or(FsError::AccessDenied)?,
+        })
+    }
+
+    /// Whether the token has been removed or has expired.
+    pub(crate) fn is_revoked(&self, token: TokenId, now: Timestamp) -> bool {
+        self.tokens.get(&token).is_none_or(|token| token.has_expired(now))
+    }
+
+    /// Returns the rights of a session, or `None` if it is not confined. Fails with [`FsError::AccessDenied`] after a revocation.
+    pub(crate) fn of_session(
+        &self,
+        session: SessionId,
+        now: Timestamp,
+    ) -> Result<Option<Confinement>, FsError> {
+        match self.sessions.get(&session) {
+            None => Ok(None),
+            Some(token) if self.is_revoked(*token, now) => Err(FsError::AccessDenied),
+            Some(token) => self.confinement(*token).map(Some),
+        }
+    }
+
+    /// Whether the rows of this snapshot decide what some token may read.
+    pub(crate) fn depends_on(&self, snapshot: SnapshotId) -> bool {
+        let mut hidden = self.roots.values().filter_map(|root| root.hidden_through);
+        hidden.any(|through| through < snapshot)
+    }
+}

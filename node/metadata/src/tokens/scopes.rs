@@ -1,0 +1,272 @@
+//! Decides which inodes are inside the scope of a mount token, and answers the queries of confined mounts.
+//!
+//! Files have no parent pointer, but every inode records its innermost *boundary*: a directory with a quota or a mount token. An
+//! inode is inside a scope if its chain of boundaries reaches the scope's root. In a snapshot, the chain is read from that
+//! snapshot's rows. A token for the root directory needs no boundary.
+//!
+//! Invariant: an inode outside the scope gives [`FsError::Stale`], like one that does not exist.
+//!
+//! A file that is created without a name belongs to its session's scope, and an unlinked file stays in its last scope.
+
+use quorumfs_proto::query::{DirectoryPage, EntryDetail};
+use quorumfs_proto::quota::{Quota, QuotaLimits};
+use quorumfs_proto::scope::Scope;
+use quorumfs_proto::{
+    Attributes, Command, FileKind, FsError, InodeNumber, Name, Query, Reply, SessionId, Timestamp,
+};
+
+use super::scope_index::Confinement;
+use super::{ClusterKey, MountToken, TokenId};
+use crate::fault::{Failure, StorageFault};
+use crate::limits::QUOTAS_MAX;
+use crate::quotas::queries::NO_DIRECTORY;
+use crate::snapshots::directories::is_list;
+use crate::snapshots::past::Moment;
+use crate::store::overlay::Layers;
+use crate::store::summary::Summary;
+use crate::tables::Inodes;
+use crate::view::View;
+
+impl Layers {
+    /// Whether the chain of boundaries that begins with `boundary` reaches `root`.
+    pub(crate) fn reaches(
+        &self,
+        summary: &Summary,
+        moment: Option<Moment>,
+        mut boundary: InodeNumber,
+        root: InodeNumber,
+    ) -> Result<bool, StorageFault> {
+        for _ in 0..=QUOTAS_MAX {
+            if boundary == root || root == InodeNumber::ROOT {
+                return Ok(true);
+            }
+            if boundary == NO_DIRECTORY {
+                break;
+            }
+            boundary = match summary.quotas.get(&boundary).filter(|_| moment.is_none()) {
+                Some(quota) => quota.around,
+                // Quotas have no history, and an unlinked inode may record a directory that is no longer a boundary.
+                None => self
+                    .get_at::<Inodes>(moment, &boundary)?
+                    .map_or(NO_DIRECTORY, |directory| directory.quota_directory),
+            };
+        }
+        Ok(false)
+    }
+
+    /// Whether `inode` exists and is inside the scope. A `.snapshots` directory is inside if its parent is.
+    pub(crate) fn is_inside(
+        &self,
+        summary: &Summary,
+        confinement: &Confinement,
+        inode: InodeNumber,
+    ) -> Result<bool, StorageFault> {
+        let (live, root) = (inode.in_present(), confinement.scope.root);
+        let Ok(moment) = summary.moment_of(if is_list(inode) { live } else { inode }) else {
+            return Ok(false);
+        };
+        if moment.is_some_and(|moment| moment.id <= confinement.hidden_through) {
+            return Ok(false);
+        }
+        let Some(record) = self.get_at::<Inodes>(moment, &live)? else {
+            return Ok(false);
+        };
+        Ok(live == root || self.reaches(summary, moment, record.quota_directory, root)?)
+    }
+}
+
+impl View {
+    /// Returns a mount token, even if it has expired or is not ready.
+    pub fn mount_token(&self, id: TokenId) -> Option<&MountToken> {
+        self.summary.scopes.tokens.get(&id)
+    }
+
+    /// Returns all mount tokens.
+    pub fn mount_tokens(&self) -> Vec<(TokenId, MountToken)> {
+        let tokens = self.summary.scopes.tokens.iter();
+        tokens.map(|(id, token)| (*id, token.clone())).collect()
+    }
+
+    /// Whether the token exists and its directory has been counted. Later recounts do not change this.
+    pub fn is_mount_token_ready(&self, id: TokenId) -> bool {
+        self.summary.scopes.confinement(id).is_ok()
+    }
+
+    /// Returns the cluster key, which is stored with the first mount token and never changes.
+    pub fn cluster_key(&self) -> Option<ClusterKey> {
+        self.summary.scopes.cluster_key
+    }
+
+    /// Returns the mount token with which a known session was opened. The token may have been removed since.
+    pub fn session_token(&self, session: SessionId) -> Option<TokenId> {
+        self.summary.scopes.sessions.get(&session).copied()
+    }
+
+    /// Returns the live sessions whose mount token has been removed or has expired.
+    pub fn revoked_sessions(&self, now: Timestamp) -> Vec<SessionId> {
+        let living = self.summary.living.keys().copied();
+        living
+            .filter(|session| self.summary.scopes.of_session(*session, now).is_err())
+            .collect()
+    }
+
+    /// Whether the token is ready, and `inode` exists inside its scope.
+    pub fn is_in_scope(&self, token: TokenId, inode: InodeNumber) -> Result<bool, StorageFault> {
+        match self.summary.scopes.confinement(token) {
+            Ok(confinement) => self.layers.is_inside(&self.summary, &confinement, inode),
+            Err(_) => Ok(false),
+        }
+    }
+
+    /// Checks a command before the leader recalls leases for it, so that it cannot disturb mounts outside the scope. `apply` makes
+    /// the final decision. Inodes that do not exist pass, because this command or one in flight may create them.
+    pub fn check_command(&self, token: TokenId, command: &Command) -> Result<(), Failure> {
+        let confinement = self.summary.scopes.confinement(token)?;
+        for operation in &command.operations {
+            confinement.scope.permits(operation)?;
+        }
+        if confinement.scope.root == InodeNumber::ROOT {
+            return Ok(());
+        }
+        // Names in a directory that is inside need no lookup: the mount may recall their leases by listing it anyway.
+        for inode in command.concerned_inodes(|_, _| None) {
+            // To the lease table, the number 0 means every inode.
+            let may_be_new =
+                inode != NO_DIRECTORY && !inode.is_past() && !self.layers.contains::<Inodes>(&inode)?;
+            if !may_be_new && !self.layers.is_inside(&self.summary, &confinement, inode)? {
+                return Err(FsError::Stale.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the token allows `query`. The caller checks the token's secret and expiry.
+    pub fn check_query(&self, token: TokenId, query: &Query) -> Result<(), Failure> {
+        let confinement = self.summary.scopes.confinement(token)?;
+        match Scope::inode_required_by(query)? {
+            Some(inode) if !self.layers.is_inside(&self.summary, &confinement, inode)? => {
+                Err(FsError::Stale.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Like [`View::answer`], but checks the query first, and leaves everything outside the scope out of the reply.
+    pub fn answer_scoped(&self, token: TokenId, query: &Query) -> Result<Reply, Failure> {
+        self.check_query(token, query)?;
+        let confinement = &self.summary.scopes.confinement(token)?;
+        let resolve = |from, path: &[Name]| {
+            self.resolve_inside(confinement, from, path)
+                .map(Reply::Attributes)
+        };
+        match query {
+            _ if confinement.scope.root == InodeNumber::ROOT => self.answer(query),
+            Query::Attributes { inode } | Query::Identify { inode } => resolve(*inode, &[]),
+            Query::Lookup { parent, name } => resolve(*parent, std::slice::from_ref(name)),
+            Query::Resolve { from, path } => resolve(*from, path),
+            Query::ReadDirectory {
+                inode,
+                after,
+                bytes_max,
+                detail,
+            } => self
+                .list_inside(confinement, *inode, *after, *bytes_max, *detail)
+                .map(Reply::Entries),
+            Query::Quotas { inode } if !inode.is_past() => self
+                .quotas_inside(confinement.scope.root, *inode)
+                .map(Reply::Quotas),
+            _ => self.answer(query),
+        }
+    }
+
+    fn resolve_inside(
+        &self,
+        confinement: &Confinement,
+        from: InodeNumber,
+        path: &[Name],
+    ) -> Result<Attributes, Failure> {
+        let (mut at, mut last) = (from, None);
+        for name in path {
+            let found = self.lookup(at, name)?;
+            if !self.is_found_inside(confinement, &found)? {
+                let error = if is_list(at) {
+                    FsError::NotFound
+                } else {
+                    FsError::AccessDenied
+                };
+                return Err(error.into());
+            }
+            at = found.inode;
+            last = Some(found);
+        }
+        let mut found = last.map_or_else(|| self.attributes(from), Ok)?;
+        confinement.hide_parent(&mut found);
+        Ok(found)
+    }
+
+    /// Whether an entry of a directory that is inside is inside too. It may be a hidden snapshot, or an older hard link to a file of
+    /// another scope.
+    fn is_found_inside(&self, confinement: &Confinement, found: &Attributes) -> Result<bool, StorageFault> {
+        if found.inode.is_past() {
+            return self.layers.is_inside(&self.summary, confinement, found.inode);
+        }
+        // A reply has the boundary of a file in `parent`, which saves a second read for each entry of a listing.
+        Ok(found.kind == FileKind::Directory
+            || self
+                .layers
+                .reaches(&self.summary, None, found.parent, confinement.scope.root)?)
+    }
+
+    fn list_inside(
+        &self,
+        confinement: &Confinement,
+        directory: InodeNumber,
+        mut after: u64,
+        bytes_max: u32,
+        detail: EntryDetail,
+    ) -> Result<DirectoryPage, Failure> {
+        let mut shown = DirectoryPage::default();
+        // Only the last page may be empty, because a client continues after the last entry that it has received.
+        while shown.entries.is_empty() && !shown.end {
+            let page = self.read_directory(directory, after, bytes_max, detail)?;
+            shown.end = page.end;
+            for mut entry in page.entries {
+                after = entry.cookie;
+                if is_list(directory) && !self.layers.is_inside(&self.summary, confinement, entry.inode)? {
+                    continue;
+                }
+                if let Some(mut found) = entry.attributes.take()
+                    && self.is_found_inside(confinement, &found)?
+                {
+                    confinement.hide_parent(&mut found);
+                    entry.attributes = Some(found);
+                }
+                shown.entries.push(entry);
+            }
+        }
+        Ok(shown)
+    }
+
+    /// Returns the quotas of an inode. Each quota above `root` appears as a quota of `root` with the same free space.
+    fn quotas_inside(&self, root: InodeNumber, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
+        let (mut shown, mut of_root) = (Vec::new(), None::<Quota>);
+        for quota in self.quotas(inode)? {
+            if self.summary.has_quota(quota.directory) {
+                let rebase = |limit: Option<u64>, used: u64, inside: u64| {
+                    limit.map(|limit| limit.saturating_sub(used).saturating_add(inside))
+                };
+                shown.push(of_root.map_or(quota, |own| Quota {
+                    limits: QuotaLimits {
+                        bytes: rebase(quota.limits.bytes, quota.used.bytes, own.used.bytes),
+                        inodes: rebase(quota.limits.inodes, quota.used.inodes, own.used.inodes),
+                    },
+                    ..own
+                }));
+            }
+            if quota.directory == root {
+                of_root = Some(quota);
+            }
+        }
+        Ok(if of_root.is_some() { shown } else { Vec::new() })
+    }
+}

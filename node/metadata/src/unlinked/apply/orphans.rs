@@ -1,0 +1,357 @@
+//! Frees unreachable data, and tracks inodes that were unlinked below feature level 3 (*orphans*). From level 3 on, the module
+//! `holds` does the tracking.
+//!
+//! An unlinked inode is kept while any session may have it open. Each session that is alive when the last name is removed pins the
+//! inode, until it sends [`quorumfs_proto::Operation::ReleaseUnlinked`] or ends. A small inode is then freed immediately, and a
+//! large one in steps that the leader proposes.
+//!
+//! Invariants: `orphans` and `pins` store the same relation in both directions. `reclaimable` contains every unpinned orphan and
+//! every file with cuts. It may also contain stale entries, which the next step removes.
+
+use quorumfs_proto::command::Held;
+use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId, Timestamp};
+
+use super::holds::{Holding, is_kept, link_unnamed, make_unlinked};
+use crate::apply::transaction::Transaction;
+use crate::apply::writer::RowWriter;
+use crate::command::Effects;
+use crate::content::apply::writes::free_extents;
+use crate::fault::{Failure, StorageFault};
+use crate::limits::level;
+use crate::namespace::apply::trees::empty;
+use crate::snapshots::apply::saving::KeptFor;
+use crate::store::overlay::KeyRange;
+use crate::tables::{
+    Extents, Holds, InodeRecord, OrphanRecord, Orphans, Pins, Reclaimable, Rows as _, Symlinks, Unlinked,
+    UnlinkedQueue, Xattrs,
+};
+use crate::tokens::apply::confinement::is_outside;
+
+/// Applies [`crate::LogBody::ReclaimUnlinked`].
+pub(crate) fn reclaim_step(
+    writer: &mut RowWriter,
+    index: u64,
+    now: Timestamp,
+    inode: InodeNumber,
+    extents_max: u32,
+) -> Result<Effects, StorageFault> {
+    let mut step = Transaction::new(writer, now, extents_max.max(1));
+    let done = reclaim(&mut step, inode);
+    step.finish_step(done, index, format_args!("reclaiming {inode}"))
+}
+
+/// Starts tracking an inode that has lost its last name.
+pub(crate) fn make_orphan(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    held: Held,
+) -> Result<(), Failure> {
+    if transaction.writer.summary.feature_level >= level::BOUNDED_WORK {
+        return make_unlinked(transaction, inode, held);
+    }
+    let sender = transaction.session()?;
+    let may_hold = |session: &SessionId| held == Held::Open || *session != sender;
+    let waiting_for = transaction
+        .writer
+        .summary
+        .living
+        .keys()
+        .copied()
+        .filter(may_hold)
+        .collect();
+    put_orphan(
+        transaction,
+        inode,
+        &OrphanRecord {
+            waiting_for,
+            maker: None,
+        },
+    );
+    Ok(())
+}
+
+/// Stops tracking an unnamed inode that is about to get its first name.
+///
+/// # Errors
+/// [`FsError::NotFound`] if the inode's last name was removed, or if another session created it: for link(2) such an inode does
+/// not exist.
+pub(crate) fn prepare_first_link(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
+    if let Some(record) = transaction.writer.get::<Unlinked>(&inode)? {
+        return link_unnamed(transaction, inode, &record);
+    }
+    let orphan = transaction.writer.get::<Orphans>(&inode)?.ok_or_else(|| {
+        StorageFault::inconsistent(format!("inode {inode} has no name but is not an orphan"))
+    })?;
+    if orphan.maker != Some(transaction.session()?) {
+        return Err(FsError::NotFound.into());
+    }
+    for session in orphan.waiting_for {
+        transaction.writer.remove::<Pins>(&(session, inode));
+    }
+    transaction.writer.remove::<Orphans>(&inode);
+    if transaction.inode(inode)?.cuts.is_empty() {
+        transaction.writer.remove::<Reclaimable>(&inode);
+    }
+    Ok(())
+}
+
+pub(crate) fn release_unlinked(
+    transaction: &mut Transaction,
+    inodes: &[InodeNumber],
+) -> Result<OperationResult, Failure> {
+    let session = transaction.session()?;
+    for &inode in inodes {
+        let Some(mut orphan) = transaction.writer.get::<Orphans>(&inode)? else {
+            release_hold(transaction, inode)?;
+            continue;
+        };
+        if !orphan.waiting_for.contains(&session) {
+            continue;
+        }
+        orphan.waiting_for.retain(|waiting| *waiting != session);
+        transaction.writer.remove::<Pins>(&(session, inode));
+        transaction.writer.put::<Orphans>(&inode, &orphan);
+        if orphan.waiting_for.is_empty() {
+            transaction.writer.put_reclaimable(inode);
+            reclaim(transaction, inode)?;
+        }
+    }
+    Ok(OperationResult::Done)
+}
+
+/// Frees the unreachable data of an inode, within the budget `extents_left`.
+fn reclaim(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
+    if transaction.peek(inode)?.is_none() {
+        transaction.writer.remove::<Reclaimable>(&inode);
+        return Ok(());
+    }
+    transaction.oldest_reclaimed = Some(
+        transaction
+            .oldest_reclaimed
+            .map_or(inode, |oldest| oldest.min(inode)),
+    );
+    let mut kept_for = KeptFor::All;
+    let held = match transaction.writer.get::<Orphans>(&inode)? {
+        Some(orphan) => still_held(transaction, inode, orphan)?,
+        None => match transaction.writer.get::<Unlinked>(&inode)? {
+            Some(record) => {
+                kept_for = KeptFor::Before(record.since);
+                let is_kept = is_kept(transaction, inode, &record)?;
+                // A process inside a removed directory keeps only the directory itself, and not its entries.
+                let is_removed = transaction.inode(inode)?.attributes.links == 0;
+                if (is_removed || !is_kept) && !empty(transaction, inode)? {
+                    return Ok(());
+                }
+                is_kept
+            }
+            None => true,
+        },
+    };
+    if held {
+        return trim(transaction, inode);
+    }
+    transaction.writer.saving.kept_for = kept_for;
+    let dissolved = free_inode(transaction, inode);
+    transaction.writer.saving.kept_for = KeptFor::All;
+    dissolved
+}
+
+/// Removes ended sessions from the orphan, and returns whether another session may hold it.
+fn still_held(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    mut orphan: OrphanRecord,
+) -> Result<bool, StorageFault> {
+    let living = transaction.writer.summary.living.clone();
+    let (held_by, ended): (Vec<SessionId>, Vec<SessionId>) = orphan
+        .waiting_for
+        .iter()
+        .partition(|session| living.contains_key(*session));
+    if !ended.is_empty() {
+        for session in ended {
+            transaction.writer.remove::<Pins>(&(session, inode));
+        }
+        orphan.waiting_for = held_by;
+        put_orphan(transaction, inode, &orphan);
+    }
+    Ok(!orphan.waiting_for.is_empty())
+}
+
+/// Frees the rows of an unlinked inode within this command's budget, and the inode itself once no other rows are left.
+fn free_inode(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
+    transaction.writer.refund_unnamed(inode)?;
+    if !free_all_extents(transaction, inode)? {
+        return Ok(());
+    }
+    let range = KeyRange::prefix(&inode.0.to_be_bytes());
+    let xattrs = transaction
+        .writer
+        .collect_keys::<Xattrs>(range, transaction.extents_left as usize)?;
+    let freed = xattrs.len() as u32;
+    for key in xattrs {
+        transaction.writer.remove::<Xattrs>(&key);
+    }
+    transaction.extents_left -= freed;
+    let attributes = &mut transaction.inode_mut(inode)?.attributes;
+    // An unlinked inode can be queried until it is gone, so the count must stay correct between steps.
+    attributes.xattr_count -= freed.min(attributes.xattr_count);
+    if attributes.xattr_count > 0 || transaction.extents_left == 0 {
+        return Ok(());
+    }
+    transaction.writer.remove::<Symlinks>(&inode);
+    match transaction.writer.layers.contains::<Unlinked>(&inode)? {
+        true => transaction.writer.remove::<Unlinked>(&inode),
+        false => transaction.writer.remove::<Orphans>(&inode),
+    }
+    transaction.writer.remove::<Reclaimable>(&inode);
+    transaction.writer.drop_locks_on(inode)?;
+    transaction.drop_inode(inode)
+}
+
+/// Frees extents of an unlinked inode, and returns whether all are gone. Each step resumes at a cursor, because a scan from the
+/// start would have to skip every unflushed tombstone.
+fn free_all_extents(transaction: &mut Transaction, inode: InodeNumber) -> Result<bool, Failure> {
+    if !transaction.bounded_work() {
+        return Ok(free_extents(transaction, inode, 0, u64::MAX)?.is_none());
+    }
+    let record = transaction.inode(inode)?;
+    // If there are cuts, the cursor belongs to `trim`, which leaves live extents below it.
+    let from = match record.cuts.is_empty() {
+        true => record.trim_cursor,
+        false => 0,
+    };
+    if let Some(next) = free_extents(transaction, inode, from, u64::MAX)? {
+        let record = transaction.inode_mut(inode)?;
+        record.cuts.clear();
+        record.trim_cursor = next;
+        return Ok(false);
+    }
+    if transaction.inode(inode)?.attributes.allocated_bytes == 0 {
+        return Ok(true);
+    }
+    // A write has added extents below the cursor since an earlier step, so start over.
+    transaction.inode_mut(inode)?.trim_cursor = 0;
+    Ok(false)
+}
+
+/// Frees truncated extents, starting at the cursor. Removes the cuts once all extents have been examined.
+fn trim(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
+    let record = transaction.inode(inode)?.clone();
+    if record.cuts.is_empty() {
+        transaction.writer.remove::<Reclaimable>(&inode);
+        return Ok(());
+    }
+    let max = transaction.extents_left as usize;
+    let from = Extents::key(&(inode, record.trim_cursor));
+    let rest = KeyRange::prefix(&inode.0.to_be_bytes()).starting_at(&from);
+    let rows = transaction.writer.collect::<Extents>(rest, max)?;
+    transaction.extents_left -= rows.len() as u32;
+    let seen_all = rows.len() < max;
+    let mut freed_bytes = 0;
+    let mut cursor = record.trim_cursor;
+    for ((inode, offset), extent) in rows {
+        cursor = offset + 1;
+        if record.is_cut_off(offset, &extent) {
+            transaction.writer.remove::<Extents>(&(inode, offset));
+            transaction.drop_reference(&extent);
+            freed_bytes += u64::from(extent.length);
+        }
+    }
+    let record: &mut InodeRecord = transaction.inode_mut(inode)?;
+    record.attributes.allocated_bytes -= freed_bytes;
+    record.trim_cursor = cursor;
+    if seen_all {
+        record.cuts.clear();
+        record.trim_cursor = 0;
+        transaction.writer.remove::<Reclaimable>(&inode);
+    }
+    Ok(())
+}
+
+/// Writes an orphan and its pins, and marks the inode as reclaimable if no session pins it.
+pub(crate) fn put_orphan(transaction: &mut Transaction, inode: InodeNumber, orphan: &OrphanRecord) {
+    for session in &orphan.waiting_for {
+        transaction.writer.put::<Pins>(&(*session, inode), &());
+    }
+    if orphan.waiting_for.is_empty() {
+        transaction.writer.put_reclaimable(inode);
+    }
+    transaction.writer.put::<Orphans>(&inode, orphan);
+}
+
+/// Applies [`crate::LogBody::Reclaim`].
+pub(crate) fn reclaim_some(
+    writer: &mut RowWriter,
+    index: u64,
+    now: Timestamp,
+    work_max: u32,
+) -> Result<Effects, StorageFault> {
+    let work_left = writer.drop_departed(work_max.max(1))?;
+    let work_left = writer.drop_reservations(work_left)?;
+    let mut step = Transaction::new(writer, now, work_left);
+    let done = reclaim_ready(&mut step).and_then(|()| reclaim_answered(&mut step));
+    step.finish_step(done, index, "reclaiming")
+}
+
+/// Frees inodes in `Reclaimable`.
+fn reclaim_ready(transaction: &mut Transaction) -> Result<(), Failure> {
+    let max = transaction.extents_left as usize;
+    let range = transaction.writer.summary.reclaimable();
+    let ready = transaction.writer.collect::<Reclaimable>(range, max)?;
+    // The next scan can start at the first row found, or after the newest inode if there was none.
+    if max > 0 {
+        let first = ready.first().map(|(inode, ())| *inode);
+        let newest = InodeNumber(transaction.writer.summary.next_inode);
+        transaction.writer.summary.reclaimable_from = first.unwrap_or(newest);
+    }
+    for (inode, ()) in ready {
+        if transaction.extents_left == 0 {
+            break;
+        }
+        reclaim(transaction, inode)?;
+        transaction.extents_left = transaction.extents_left.saturating_sub(1);
+    }
+    Ok(())
+}
+
+/// Removes from the queue the inodes for which all sessions have replied, and frees those that no session holds.
+fn reclaim_answered(transaction: &mut Transaction) -> Result<(), Failure> {
+    let lowest = transaction.writer.summary.marks.lowest();
+    let mut answered = transaction.writer.summary.queued();
+    if let Some(next) = lowest.checked_add(1) {
+        answered = answered.before(&UnlinkedQueue::key(&(next, InodeNumber(0))));
+    }
+    let max = transaction.extents_left as usize;
+    for ((since, inode), ()) in transaction.writer.collect::<UnlinkedQueue>(answered, max)? {
+        if transaction.extents_left == 0 {
+            break;
+        }
+        transaction.writer.remove::<UnlinkedQueue>(&(since, inode));
+        // Entries leave the queue in order, and new ones are added at its end.
+        transaction.writer.summary.queue_from = (since, inode);
+        let record = transaction.writer.unlinked(inode)?;
+        if record.holds == 0 {
+            // The row is removed again when the inode has been freed.
+            transaction.writer.put_reclaimable(inode);
+            reclaim(transaction, inode)?;
+        }
+        transaction.extents_left = transaction.extents_left.saturating_sub(1);
+    }
+    Ok(())
+}
+
+/// Drops the hold of this mutation's session on the inode, if there is one.
+fn release_hold(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
+    let session = transaction.session()?;
+    if !is_outside(transaction, inode)? {
+        transaction.writer.refund_unnamed(inode)?;
+    }
+    if transaction.writer.layers.contains::<Holds>(&(session, inode))?
+        && transaction.writer.drop_hold(session, inode)? == Holding::Nobody
+        // Freeing may touch inodes that have left the scope, so it is left to the leader.
+        && transaction.confinement.is_none()
+    {
+        reclaim(transaction, inode)?;
+    }
+    Ok(())
+}
