@@ -6,83 +6,38 @@ It starts its own cluster on loopback and needs root. It fails if the image or a
 import argparse
 import contextlib
 import hashlib
-import json
 import os
 import random
 import statistics
 import subprocess
 import tempfile
 import time
-import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from launcher import Launcher
+
 MIB = 1 << 20
-HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def wait_until(what: str, condition: Callable[[], bool], limit_s: float) -> None:
-    end = time.monotonic() + limit_s
-    while not condition():
-        if time.monotonic() > end:
-            raise SystemExit(f"{what}: not within {limit_s} s")
-        time.sleep(0.2)
-
-
-class Cluster:
-    """Nodes that run until `stack` is closed."""
-
-    def __init__(self, stack: contextlib.ExitStack, programs: Path, nodes: int, port: int) -> None:
-        self.programs = programs
-        self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorumfs-bench.")))
-        self.members = ",".join(f"127.0.0.1:{port + at}" for at in range(nodes))
-        self.http = [f"127.0.0.1:{port + nodes + at}" for at in range(nodes)]
-        self.data = [self.directory / f"node-{at + 1}" for at in range(nodes)]
-        for at in range(nodes):
-            flags = ["--slot", str(at + 1), "--members", self.members, "--http", self.http[at], "--open", "--ntp", "none"]
-            stack.enter_context(self.running("quorumfs-node", *flags, "--data", str(self.data[at])))
-        wait_until("a writable cluster", self.is_writable, 60)
-
-    @contextlib.contextmanager
-    def running(self, program: str, *arguments: str) -> Iterator[None]:
-        command = [str(self.programs / program), *arguments]
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
-            try:
-                yield
-            finally:
-                process.kill()
-
+class Cluster(Launcher):
     @contextlib.contextmanager
     def mounted(self) -> Iterator[Path]:
-        at = self.directory / "mount"
-        at.mkdir(exist_ok=True)
-        with self.running("quorumfs-mount", self.members, str(at), "--foreground"):
-            wait_until("the mount", at.is_mount, 60)
-            try:
-                yield at
-            finally:
-                subprocess.run(["umount", at], check=True)
+        at = self.mount("mount")
+        yield at
+        self.unmount(at)
 
     def get(self, path: str) -> list[dict[str, Any]]:
-        replies = []
-        for address in self.http:
-            with HTTP.open(f"http://{address}{path}", timeout=60) as reply:
-                replies.append(json.load(reply))
-        return replies
-
-    def is_writable(self) -> bool:
-        with contextlib.suppress(OSError):
-            return all(status.get("writable") for status in self.get("/status"))
-        return False
+        return [self.request(slot, path) for slot in self.running]
 
     def snapshot(self, *arguments: str) -> None:
-        command = [str(self.programs / "quorumfs"), "--node", self.http[0], "snapshot", *arguments]
+        command = [str(self.programs / "quorumfs"), "--node", self.http[1], "snapshot", *arguments]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
 
     def disk_bytes(self) -> int:
         """Returns the size of the largest data directory, including its log and metadata."""
-        return max(map(disk_bytes, self.data))
+        return max(disk_bytes(self.data(slot)) for slot in self.running)
 
 
 def disk_bytes(path: Path) -> int:
@@ -155,7 +110,9 @@ def main() -> None:
     if min(size, piece, options.nodes) < 1 or options.passes < 0 or size % piece:
         parser.error("the numbers must be positive, and the size must be a multiple of the piece size")
     with contextlib.ExitStack() as stack:
-        cluster = Cluster(stack, options.programs.resolve(), options.nodes, options.port)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorumfs-bench.")))
+        cluster = Cluster(options.programs, directory, stack, options.nodes, options.port)
+        cluster.start_cluster(options.nodes)
         if options.schedule == "off":
             cluster.snapshot("schedule", "--off")
         with cluster.mounted() as mount:
@@ -168,7 +125,7 @@ def main() -> None:
             settled_s = settle(cluster, options.quiet_s, options.limit_s)
             on_disk, metrics = cluster.disk_bytes(), cluster.get("/metrics")
             print(f"settled in {settled_s:.0f} s: {on_disk // MIB} MiB on disk, {on_disk / size:.2f} of the image")
-            print("  MiB:", {part.name: used for part in cluster.data[0].iterdir() if (used := disk_bytes(part) // MIB)})
+            print("  MiB:", {part.name: used for part in cluster.data(1).iterdir() if (used := disk_bytes(part) // MIB)})
             stored, moved = metrics[0]["content"]["bytes"], sum(node["compaction"]["moved_bytes"] for node in metrics)
             snapshots = len(list(mount.glob(".snapshots/*")))
             print(f"  {stored // MIB} MiB of chunks, {moved // MIB} MiB moved, {snapshots} snapshots", flush=True)

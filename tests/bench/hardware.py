@@ -11,7 +11,6 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -22,6 +21,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from launcher import ClusterError, Launcher, wait_until
 
 MIB = 1 << 20
 HANG_S = 180
@@ -44,13 +45,9 @@ class Machine:
 UNEQUAL = [Machine((size,)) for size in (300, 300, 1000, 1000, 2000)]
 
 
-class TrialError(Exception):
-    """The cluster did not do what it should."""
-
-
 def expect(condition: object, what: str) -> None:
     if not condition:
-        raise TrialError(f"expected that {what}")
+        raise ClusterError(f"expected that {what}")
 
 
 def run(*words: object) -> str:
@@ -64,44 +61,25 @@ def fio(directory: Path, *options: str) -> None:
         "--file_service_type=sequential", "--fsync_on_close=1", "--end_fsync=1", "--thread", *options)
 
 
-class Site:
+class Site(Launcher):
     """The machines of one trial. Everything that it starts or mounts is registered with `cleanup`."""
 
     def __init__(self, programs: Path, directory: Path, cleanup: contextlib.ExitStack) -> None:
-        self.programs, self.directory, self.cleanup = programs, directory, cleanup
+        super().__init__(programs, directory, cleanup, slots=9)
         self.began = time.monotonic()
-        self.options: dict[int, list[object]] = {}
-        self.running: dict[int, subprocess.Popen[bytes]] = {}
         self.jobs: list[tuple[str, ...]] = []
-        self.grpc = {slot: self.reserve_address() for slot in range(1, 10)}
-        self.http = {slot: self.reserve_address() for slot in self.grpc}
         self.files = directory / "mount"
-
-    def reserve_address(self) -> str:
-        """A bound socket that does not listen keeps other programs off the port while its node is dead."""
-        holder = self.cleanup.enter_context(socket.socket())
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{holder.getsockname()[1]}"
 
     def say(self, text: str) -> None:
         print(f"{time.monotonic() - self.began:6.1f} s  {text}", flush=True)
 
-    def wait(self, what: str, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + HANG_S
-        while not condition():
-            expect(time.monotonic() < deadline, what)
-            for slot, node in self.running.items():
-                expect(node.poll() is None, f"node {slot} keeps running")
-            time.sleep(0.5)
+    def wait(self, what: str, condition: Callable[[], object]) -> float:
+        waited_s = wait_until(what, condition, self.running.values(), HANG_S)
         self.say(what)
+        return waited_s
 
-    def spawn(self, name: str, program: str, *options: object) -> subprocess.Popen[bytes]:
-        with (self.directory / f"{name}.log").open("a") as log:
-            process = subprocess.Popen([self.programs / program, *map(str, options)], stdout=log, stderr=log, process_group=0)
-        self.cleanup.callback(process.wait)
-        self.cleanup.callback(process.kill)
-        return process
+    def data(self, slot: int) -> Path:
+        return self.disk(slot, 0) / "data"
 
     def disk(self, slot: int, number: int) -> Path:
         return self.directory / f"disk-{slot}-{number}"
@@ -125,39 +103,24 @@ class Site:
         self.wait("the pulled disk has failed", lambda: self.ask("disk", slot=slot)["disks"][1]["state"] == "failed")
 
     def install(self, machine: Machine, *options: str) -> int:
-        slot = len(self.options) + 1
-        home, *added = (self.plug(self.disk(slot, number), mib) for number, mib in enumerate(machine.disks))
-        self.options[slot] = ["--slot", slot, "--http", self.http[slot], "--data", home / "data", "--open", "--ntp=none",
-                              "--recovery-mib-per-s", RECOVERY_MIB_PER_S, "--election-ms", ELECTION_MS, *options, *machine.options,
-                              *(f"--disk={disk}" for disk in added)]
-        self.start(slot)
-        return slot
+        slot = len(self.commands) + 1
+        _, *added = (self.plug(self.disk(slot, number), mib) for number, mib in enumerate(machine.disks))
+        return self.add_node("--recovery-mib-per-s", RECOVERY_MIB_PER_S, "--election-ms", ELECTION_MS, *options, *machine.options,
+                             *(f"--disk={disk}" for disk in added))
 
     def bootstrap(self, machines: list[Machine]) -> None:
         for machine in machines:
-            self.install(machine, "--members", ",".join(list(self.grpc.values())[:len(machines)]))
+            self.install(machine, "--members", self.members(len(machines)))
         self.settle()
         self.mount(self.files)
 
     def join(self, machine: Machine) -> int:
-        return self.install(machine, "--join", self.grpc[min(self.running)], "--grpc", self.grpc[len(self.options) + 1])
-
-    def start(self, *slots: int) -> None:
-        for slot in slots:
-            self.running[slot] = self.spawn(f"node-{slot}", "quorumfs-node", *self.options[slot])
+        return self.install(machine, "--join", self.grpc[min(self.running)], "--grpc", self.grpc[len(self.commands) + 1])
 
     def kill(self, *slots: int) -> None:
+        super().kill(*slots)
         for slot in slots:
-            self.running[slot].kill()
-            self.running.pop(slot).wait()
             self.say(f"node {slot} is killed")
-
-    def mount(self, at: Path) -> Path:
-        at.mkdir(exist_ok=True)
-        self.spawn(at.name, "quorumfs-mount", "--foreground", ",".join(self.grpc[slot] for slot in self.options), at)
-        self.cleanup.callback(subprocess.run, ["umount", "--internal-only", "--lazy", str(at)], check=False)
-        self.wait("the filesystem is mounted", at.is_mount)
-        return at
 
     def command(self, *words: object, slot: int | None = None) -> list[str]:
         addresses = self.http[slot] if slot else ",".join(self.http[slot] for slot in self.running)
@@ -351,7 +314,7 @@ def passes(programs: Path, name: str) -> bool:
         site = Site(programs, directory, cleanup)
         try:
             TRIALS[name](site)
-        except (TrialError, subprocess.TimeoutExpired) as error:
+        except (ClusterError, subprocess.TimeoutExpired) as error:
             site.say(f"FAILED: {error}; the logs are in {directory}")
             for report in "status", "layout":
                 subprocess.run(site.command(report), check=False)

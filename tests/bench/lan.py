@@ -37,6 +37,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from launcher import START_S_MAX, ClusterError, node_command, spawn, wait_until
+
 MIB = 1 << 20
 REPLICAS = 3
 MOUNTS = 3
@@ -45,7 +47,6 @@ SYSTEMS = ["quorumfs", "moosefs", "cephfs"]
 PAYLOAD_SHARE = 0.956
 # An address range that is reserved for documentation.
 NET = "198.51.100"
-START_S_MAX = 60
 REBALANCE_S_MAX = 1800
 # The pause after a row, in which the last replicas are written.
 SETTLE_S = 3
@@ -139,13 +140,8 @@ class Lan:
         self.cleanup.callback(process.kill)
 
     def start(self, host: str, *words: object) -> None:
-        command = ["nsenter", f"--net=/run/netns/{host}", *map(str, words)]
-        environment = {**os.environ, "QUORUMFS_NTP": "none"}
-        with open(self.directory / f"{len(self.processes)}.log", "w") as log:
-            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
-        self.processes.append(process)
-        self.cleanup.callback(process.wait)
-        self.cleanup.callback(process.kill)
+        log = self.directory / f"{len(self.processes)}.log"
+        self.processes.append(spawn(self.cleanup, log, "nsenter", f"--net=/run/netns/{host}", *words))
 
     def mount(self, *words: object) -> str:
         """Runs `words` with a new mount point on a new host that cannot see the nodes' files; returns the host."""
@@ -160,12 +156,10 @@ class Lan:
         return host
 
     def wait_for(self, what: str, is_ready: Callable[[], bool], limit_s: int = START_S_MAX) -> None:
-        deadline = time.monotonic() + limit_s
-        while not is_ready():
-            if time.monotonic() > deadline:
-                logs = "".join(log.read_text()[-600:] for log in sorted(self.directory.glob("*.log")))
-                sys.exit(f"{logs}\n{what} is not ready after {limit_s} s")
-            time.sleep(0.1)
+        try:
+            wait_until(what, is_ready, [], limit_s, self.directory)
+        except ClusterError as error:
+            sys.exit(str(error))
 
     def cpu_s(self) -> float:
         """Returns the CPU time that all processes have used."""
@@ -198,8 +192,8 @@ def node_address(lan: Lan, slot: int) -> str:
 
 
 def start_node(programs: Path, lan: Lan, slot: int, *membership: str) -> None:
-    flags = ("--slot", slot, *membership, "--http", f"{node_address(lan, slot)}:8081", "--data", lan.data / str(slot))
-    lan.start(lan.add_host(slot), programs / "quorumfs-node", *flags, "--insecure-plaintext", "--open")
+    command = node_command(programs, slot, f"{node_address(lan, slot)}:8081", lan.data / str(slot), *membership)
+    lan.start(lan.add_host(slot), *command, "--insecure-plaintext")
 
 
 def start_quorumfs(programs: Path, lan: Lan, nodes: int, mounts: int = MOUNTS) -> None:
