@@ -1,12 +1,12 @@
 //! Counts the kernel's requests by type ([`Verb`]).
 //!
 //! Users read the statistics from the extended attribute [`ATTRIBUTE`] of the mount's root, and the cluster receives them with
-//! the keep-alives. Recording a request costs a few atomic additions (see [`quorumfs_measure`]).
+//! the keep-alives. Recording a request costs a few atomic additions (see [`quorumfs_proto::measure`]).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorumfs_measure::{CallCounter, Ending};
+use quorumfs_proto::measure::{CallCounter, Ending};
 use quorumfs_proto::statistics::{CacheStatistics, ClientStatistics, FailedTask, VerbStatistics};
 use quorumfs_runtime::Tasks;
 

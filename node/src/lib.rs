@@ -80,15 +80,16 @@
 //! # Layers
 //!
 //! [`server`] builds and connects the node's components, and [`api`] exposes them to mounts, peers and administrators. `server`
-//! imports `api`, never the reverse. The components, and all decisions about data and metadata, belong in [`quorumfs_node_core`].
+//! imports `api`, never the reverse. The components, and all decisions about data and metadata, belong in [`quorumfs_node_cluster`].
 //!
-//! [`WritePath::put_chunk`]: quorumfs_node_core::leader::write::WritePath::put_chunk
-//! [`PeerChunks::push`]: quorumfs_node_core::replication::PeerChunks::push
-//! [`LeaderCalls::mutate`]: quorumfs_node_core::leader::calls::LeaderCalls::mutate
-//! [`WritePath::mutate`]: quorumfs_node_core::leader::write::WritePath::mutate
-//! [`ReadPath::barrier`]: quorumfs_node_core::leader::read::ReadPath::barrier
-//! [`ReadPath::query`]: quorumfs_node_core::leader::read::ReadPath::query
-//! [`ReadPath::chunk`]: quorumfs_node_core::leader::read::ReadPath::chunk
+//! [`WritePath::put_chunk`]: quorumfs_node_leader::write::WritePath::put_chunk
+//! [`PeerChunks::push`]: quorumfs_node_cluster::replication::PeerChunks::push
+//! [`LeaderCalls::mutate`]: quorumfs_node_leader::calls::LeaderCalls::mutate
+//! [`WritePath::mutate`]: quorumfs_node_leader::write::WritePath::mutate
+//! [`ReadPath::barrier`]: quorumfs_node_leader::read::ReadPath::barrier
+//! [`ReadPath::query`]: quorumfs_node_leader::read::ReadPath::query
+//! [`ReadPath::chunk`]: quorumfs_node_leader::read::ReadPath::chunk
 
 pub mod api;
+pub mod node;
 pub mod server;

@@ -10,11 +10,11 @@ use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigHandler, Signal};
 use quorumfs_node::server::{self, Listeners, StartAgain};
-use quorumfs_node_core::config::{Config, ConfigError, RecoverSettings, Settings};
-use quorumfs_node_core::logging::Limited;
-use quorumfs_node_core::membership::identity::DataDirectory;
-use quorumfs_node_core::membership::recover::{Consent, recover, rejoin};
-use quorumfs_node_core::private_files;
+use quorumfs_node_cluster::config::{Config, ConfigError, RecoverSettings, Settings, with_moved_modules};
+use quorumfs_node_cluster::logging::Limited;
+use quorumfs_node_cluster::membership::identity::DataDirectory;
+use quorumfs_node_cluster::membership::recover::{Consent, recover, rejoin};
+use quorumfs_node_storage::private_files;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
@@ -68,7 +68,9 @@ fn main() -> ExitCode {
         Err(error) => return usage(&error),
     };
     tracing_subscriber::registry()
-        .with(tracing_subscriber::EnvFilter::new(&config.log))
+        .with(tracing_subscriber::EnvFilter::new(with_moved_modules(
+            &config.log,
+        )))
         .with(Limited::default())
         .with(
             tracing_subscriber::fmt::layer()

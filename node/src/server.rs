@@ -20,7 +20,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use quorumfs_node_core::replication::Context;
+use quorumfs_node_cluster::replication::Context;
 use quorumfs_proto::{Addresses, ClusterId, Member};
 use tokio::sync::watch;
 use tracing::info;
@@ -36,20 +36,20 @@ use self::shutdown::{let_mounts_commit, shut_down};
 use self::stores::{
     consensus_options, has_others, is_corrupt_metadata, lost_state, open_directory, open_disks, open_stores,
 };
+use crate::node::{Components, Node};
+use quorumfs_consensus::transport::Transport;
 use quorumfs_consensus::{Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::Stopped;
 use quorumfs_metadata::Position;
-use quorumfs_node_core::config::{ADDRESS_FILE, Config};
-use quorumfs_node_core::connection_info::require_role_of_node;
-use quorumfs_node_core::leader::leases::Leases;
-use quorumfs_node_core::membership::bootstrap::find_membership;
-use quorumfs_node_core::membership::formats::{LOG_DIRECTORY, METADATA_FILE};
-use quorumfs_node_core::membership::rejoin::{Permission, RejoinRequest, StateDiscarded};
-use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_cluster::config::{ADDRESS_FILE, Config};
+use quorumfs_node_cluster::membership::bootstrap::find_membership;
+use quorumfs_node_cluster::membership::formats::{LOG_DIRECTORY, METADATA_FILE};
+use quorumfs_node_cluster::membership::rejoin::{Permission, RejoinRequest, StateDiscarded};
 use quorumfs_node_gateway::files::ClientHandle;
+use quorumfs_node_leader::connection_info::require_role_of_node;
+use quorumfs_node_leader::leases::Leases;
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::Certificates;
-use quorumfs_transport::Transport;
 
 /// Maximum number of applied batches queued for recovery and the sweeper. After an overflow, their full passes find the rest.
 const EFFECTS_QUEUED_MAX: usize = 4096;

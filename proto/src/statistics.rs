@@ -1,6 +1,6 @@
 //! Client statistics. A mount shows them to its users and sends them to the leader with its keep-alives.
 
-use quorumfs_measure::Latency;
+use crate::measure::Latency;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

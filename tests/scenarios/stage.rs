@@ -12,7 +12,7 @@ use clap::Parser as _;
 use nix::sys::signal::Signal;
 use quorumfs_machines::{Hardware, Link, Machine, Simulation, seed_of_test};
 use quorumfs_node::server::StartAgain;
-use quorumfs_node_core::config::{Config, Settings};
+use quorumfs_node_cluster::config::{Config, Settings};
 use quorumfs_tests::process::Process;
 use quorumfs_tests::simulated::{Host, World};
 use quorumfs_tests::{Cluster, Sandbox};

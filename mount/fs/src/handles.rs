@@ -12,8 +12,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorumfs_proto::command::{AttributeChanges, Privileges};
 use quorumfs_proto::lease::Tenure;
+use quorumfs_proto::rules::attributes::without_privileges;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, SessionId, Timestamp};
-use quorumfs_rules::attributes::without_privileges;
 
 use crate::at_risk::Mark;
 use crate::caches::extent_cache::{ExtentCache, ExtentCount};

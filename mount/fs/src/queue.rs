@@ -26,7 +26,7 @@ pub(crate) struct Change {
     pub(crate) names: Vec<(InodeNumber, Name)>,
     /// The attributes of `inodes`, and the entries of `names`, after the change.
     pub(crate) predicted: Vec<Attributes>,
-    pub(crate) named: Vec<Option<quorumfs_rules::Entry>>,
+    pub(crate) named: Vec<Option<quorumfs_proto::rules::Entry>>,
     /// The inode that it creates, moves, links, removes or changes.
     pub(crate) subject: InodeNumber,
     /// The new inode.

@@ -13,8 +13,8 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorumfs_client::LeaseHolder;
-use quorumfs_measure::Ending;
 use quorumfs_proto::lease::RecalledInode;
+use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, scope};
 use quorumfs_runtime::Tasks;
 

@@ -48,6 +48,7 @@ mod succession;
 #[cfg(test)]
 mod tests;
 mod transfer;
+pub mod transport;
 mod types;
 mod unstored;
 mod vote_request;
@@ -86,10 +87,10 @@ use self::snapshot::SnapshotTraffic;
 use self::state_machine::{Outlets, StateMachine};
 use self::succession::Succession;
 use self::types::{TypeConfig, VoterId, member};
+use crate::transport::Transport;
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{ApplyResult, LogCommand, MetadataStore, StorageFault, View};
 use quorumfs_runtime::ToEnd;
-use quorumfs_transport::Transport;
 
 pub use self::error::{BarrierError, ConsensusError, MembershipError, ProposeError};
 pub use self::fatal::FatalError;

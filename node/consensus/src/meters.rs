@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorumfs_measure::{Distribution, HistogramSnapshot};
+use quorumfs_proto::measure::{Distribution, HistogramSnapshot};
 
 use super::Consensus;
 

@@ -39,7 +39,7 @@ use super::repeats::{Previous, REPEATS_KEY};
 use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, SnapshotData, SnapshotTraffic, parts};
 use super::types::{SnapshotMeta, TypeConfig, Vote, VoterId};
 use super::vote_request::WireVoteRequest;
-use quorumfs_transport::{Peer, Purpose, Transport};
+use crate::transport::{Peer, Purpose, Transport};
 
 /// Timeout of an append. It is generous because the follower flushes before it responds, and a slow disk should not cause
 /// retransmission. It also applies to opening a stream, which may queue behind the entries of the previous stream.

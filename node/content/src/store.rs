@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use quorumfs_blocks::disk::Disk;
-use quorumfs_measure::HistogramSnapshot;
 use quorumfs_proto::limits::BLOCK_BYTES;
+use quorumfs_proto::measure::HistogramSnapshot;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
 
 use super::error::{ContentError, Stopped};

@@ -21,8 +21,8 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use quorumfs_blocks::disk::reserve::Reserve;
 use quorumfs_blocks::disk::{Disk, DiskSpace};
-use quorumfs_measure::{Distribution, HistogramSnapshot};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
+use quorumfs_proto::measure::{Distribution, HistogramSnapshot};
 
 use self::stream::Stream;
 use super::error::{ContentError, Stopped};

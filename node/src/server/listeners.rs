@@ -28,14 +28,14 @@ use crate::api::http::authorization::{self, Authorizer};
 use crate::api::http::metrics::{with_request_metrics, with_s3_metrics};
 use crate::api::http::stopping::until_stopping;
 use crate::api::http::{admin, aliases, pages, status};
-use quorumfs_node_core::config::Config;
-use quorumfs_node_core::connection_info::{incoming, note_client, only_from_nodes, protected, role_of};
-use quorumfs_node_core::node::Node;
+use crate::node::Node;
+use quorumfs_node_cluster::config::Config;
 use quorumfs_node_gateway::connections::{self, Limits, Tls};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::{ClientHandle, Gateway, RestState};
 use quorumfs_node_gateway::s3::S3Options;
 use quorumfs_node_gateway::s3::syntax::error::S3Error;
+use quorumfs_node_leader::connection_info::{incoming, note_client, only_from_nodes, protected, role_of};
 use quorumfs_runtime::tls::Certificates;
 
 /// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput (measured). A client's stream

@@ -10,10 +10,10 @@ use quorumfs_fs::Filesystem;
 use tokio::sync::watch;
 use tracing::info;
 
-use quorumfs_node_core::config::Config;
-use quorumfs_node_core::membership::credential;
-use quorumfs_node_core::observe::metrics::kinds::REST_DESCRIPTION;
+use quorumfs_node_cluster::config::Config;
+use quorumfs_node_cluster::membership::credential;
 use quorumfs_node_gateway::files::{ClientHandle, filesystem_options};
+use quorumfs_node_leader::metrics::kinds::REST_DESCRIPTION;
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::Certificates;
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::Weak;
 use std::time::Duration;
 
-use quorumfs_node_core::node::{Components, Node};
-use quorumfs_node_core::observe::health::{NodeSummary, NodeView};
-use quorumfs_node_core::observe::history::{SAMPLE_INTERVAL_S, Sample, Situation};
-use quorumfs_node_core::observe::metrics::summary;
-use quorumfs_node_core::observe::notifier::Progress;
+use crate::node::{Components, Node};
+use quorumfs_node_cluster::health::{NodeSummary, NodeView};
+use quorumfs_node_status::history::{SAMPLE_INTERVAL_S, Sample, Situation};
+use quorumfs_node_status::metrics::summary;
+use quorumfs_node_status::notifier::Progress;
 use quorumfs_runtime::wall_clock::unix_ms;
 use quorumfs_runtime::{Step, StepResult};
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use quorumfs_node_core::leader::living_mounts::living_mounts;
-use quorumfs_node_core::leader::mounts::STOP_GRACE;
-use quorumfs_node_core::node::{Components, Node};
+use crate::node::{Components, Node};
+use quorumfs_consensus::transport::Purpose;
+use quorumfs_node_leader::living_mounts::living_mounts;
+use quorumfs_node_leader::mounts::STOP_GRACE;
 use quorumfs_proto::level;
-use quorumfs_transport::Purpose;
 use quorumfs_wire::AdministerMountsRequest;
 use quorumfs_wire::administer_mounts_request::Action;
 

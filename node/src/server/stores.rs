@@ -7,18 +7,18 @@ use quorumfs_proto::ClusterId;
 use tracing::info;
 
 use super::log_only;
+use crate::node::Node;
 use quorumfs_consensus::{ConsensusOptions, FatalError};
 use quorumfs_content::{ContentOptions, ContentStore, Unlisted};
 use quorumfs_metadata::{MetadataOptions, MetadataStore, StorageFault};
-use quorumfs_node_core::config::Config;
-use quorumfs_node_core::disks::{DiskManager, Disks, Mover, Owner, first_marked};
-use quorumfs_node_core::integrity::repair::Repair;
-use quorumfs_node_core::membership::formats::{
+use quorumfs_node_cluster::config::Config;
+use quorumfs_node_cluster::integrity::repair::Repair;
+use quorumfs_node_cluster::membership::formats::{
     CONTENT_DIRECTORY, LOG_DIRECTORY, METADATA_FILE, record_version, require_known_formats,
 };
-use quorumfs_node_core::membership::identity::DataDirectory;
-use quorumfs_node_core::membership::rejoin::StateDiscarded;
-use quorumfs_node_core::node::Node;
+use quorumfs_node_cluster::membership::identity::DataDirectory;
+use quorumfs_node_cluster::membership::rejoin::StateDiscarded;
+use quorumfs_node_storage::{DiskManager, Disks, Mover, Owner, first_marked};
 use quorumfs_runtime::Tasks;
 
 /// The metadata store (or the error from opening it) and the chunk store.

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use super::{Listeners, serve_with};
-use quorumfs_node_core::config::{Config, Settings};
+use quorumfs_node_cluster::config::{Config, Settings};
 use quorumfs_runtime::{TaskState, Tasks, Work};
 
 const LIMIT: Duration = Duration::from_secs(60);

@@ -1,6 +1,6 @@
 //! Conversions of the statistics of a client to and from messages.
 
-use quorumfs_measure::Latency;
+use quorumfs_proto::measure::Latency;
 use quorumfs_proto::statistics::{
     CacheStatistics, ClientStatistics, FailedTask, LinkStatistics, VerbStatistics,
 };

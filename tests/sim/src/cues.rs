@@ -14,13 +14,13 @@ use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
 
 const MODULES: [&str; 4] = [
-    "quorumfs_node_core::disks",
-    "quorumfs_node_core::leader::rebalance",
-    "quorumfs_node_core::membership::changes",
-    "quorumfs_node_core::replication::recovery::excess",
+    "quorumfs_node_storage",
+    "quorumfs_node_leader::rebalance",
+    "quorumfs_node_cluster::membership::changes",
+    "quorumfs_node_cluster::replication::recovery::excess",
 ];
 
-const EVICTIONS: &str = "quorumfs_node_core::leader::eviction";
+const EVICTIONS: &str = "quorumfs_node_leader::eviction";
 
 static HAS_EVICTED: AtomicBool = AtomicBool::new(false);
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use quorumfs_machines::{Link, Machine};
-use quorumfs_node_core::membership::formats::{CONTENT_DIRECTORY, LOG_DIRECTORY, METADATA_FILE};
+use quorumfs_node_cluster::membership::formats::{CONTENT_DIRECTORY, LOG_DIRECTORY, METADATA_FILE};
 use rand::seq::SliceRandom as _;
 use rand::{random_bool, random_range};
 use serde_json::json;

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use quorumfs_machines::{Hardware, Machine};
 use quorumfs_node::server::{Listeners, StartAgain, serve};
-use quorumfs_node_core::config::{Config, Settings};
+use quorumfs_node_cluster::config::{Config, Settings};
 use reqwest::Method;
 use serde_json::Value;
 use tokio::sync::Notify;

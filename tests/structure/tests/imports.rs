@@ -1,4 +1,4 @@
-//! Checks that no two files of a crate import each other, directly or through other files.
+//! Checks that no two files of a crate import each other, directly or through other files, and that imports respect the layers.
 //!
 //! Cargo rules out cycles between crates, but nothing does within one. This test builds a graph of the files of every target
 //! in the workspace. A path in a file's code leads to the file that defines the item, through any re-exports on the way.
@@ -21,6 +21,20 @@ use syn::visit::{self, Visit};
 type Segments = Vec<String>;
 /// Pairs of an importing file and an imported file.
 type Imports = BTreeSet<(PathBuf, PathBuf)>;
+
+/// The top-level modules of a crate, from top to bottom. A module may import only from those after it.
+const LAYERS: &[(&str, &str)] = &[
+    ("node/src", "server api node"),
+    (
+        "node/gateway/src",
+        "router openapi backup snapshots s3 dav rest files connections",
+    ),
+    (
+        "node/cluster/src",
+        "integrity membership health clock replication config command_clock logging rate",
+    ),
+    ("mount/src", "serve fuse mountpoint"),
+];
 
 /// Maximum number of `use` declarations followed for one path. It ends the recursion on a declaration like `use time::time`.
 const HOPS_MAX: usize = 8;
@@ -224,8 +238,35 @@ fn cycles(imports: &Imports) -> Vec<Vec<String>> {
         .collect()
 }
 
+/// Whether an import points to a higher layer, or concerns a module of the node that has no layer.
+fn breaks_layers((from, to): &(PathBuf, PathBuf)) -> bool {
+    let Some((directory, layers)) = LAYERS.iter().find(|(directory, _)| from.starts_with(directory)) else {
+        return false;
+    };
+    let layer_of = |file: &Path| {
+        let module = Path::new(file.strip_prefix(directory).ok()?.iter().next()?).file_stem()?;
+        ["main", "lib"]
+            .into_iter()
+            .chain(layers.split(' '))
+            .position(|layer| module == layer)
+    };
+    match (layer_of(from), layer_of(to)) {
+        (Some(from), Some(to)) => to < from,
+        _ => from.starts_with("node"),
+    }
+}
+
 #[test]
-fn no_import_runs_in_a_circle() {
+fn upward_imports_are_found() {
+    let breaks =
+        |from, to| breaks_layers(&(Path::new("node/src").join(from), Path::new("node/src").join(to)));
+    assert!(!breaks("server.rs", "api/http/mod.rs"));
+    assert!(breaks("api/http/mod.rs", "server.rs"));
+    assert!(breaks("server.rs", "unlisted.rs"));
+}
+
+#[test]
+fn imports_have_layers_and_no_cycles() {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--no-deps", "--format-version=1"])
         .output()
@@ -253,6 +294,8 @@ fn no_import_runs_in_a_circle() {
     assert!(imports.len() > 500, "only {} imports were found", imports.len());
     let cycles = cycles(&imports);
     assert!(cycles.is_empty(), "files that depend on each other: {cycles:#?}");
+    imports.retain(breaks_layers);
+    assert!(imports.is_empty(), "imports against LAYERS: {imports:#?}");
 }
 
 #[test]

@@ -59,7 +59,7 @@ fn node_flags_that_cannot_be_are_named() {
     let members = cluster.members();
     let http = cluster.http(1).address();
     // One invalid setting is enough to show that the binary reports them. The individual messages are tested in
-    // `node/core/src/config`.
+    // `node/cluster/src/config`.
     let mut command = Command::new(binary("quorumfs-node"));
     command
         .args(["--slot", "4", "--members", &members, "--http", http, "--data"])

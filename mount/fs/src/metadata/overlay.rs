@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage, Reply};
+use quorumfs_proto::rules::Entry;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
-use quorumfs_rules::Entry;
 
 use crate::Cluster;
 use crate::queue::Change;

@@ -1,14 +1,14 @@
-//! Predicts the outcome of an operation by applying the cluster's rules ([`quorumfs_rules`]) to cached metadata, without I/O.
+//! Predicts the outcome of an operation by applying the cluster's rules ([`quorumfs_proto::rules`]) to cached metadata, without I/O.
 //!
 //! A prediction is valid only if no other mount can change its inputs or observe its effects. Errors are never predicted.
 
 use quorumfs_proto::command::{NewInode, RenameMode, SeenState, Target};
 use quorumfs_proto::lease::Tenure;
+use quorumfs_proto::rules::attributes::stamp;
+use quorumfs_proto::rules::{Accounting, Entry, Rows};
 use quorumfs_proto::{
     Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Timestamp,
 };
-use quorumfs_rules::attributes::stamp;
-use quorumfs_rules::{Accounting, Entry, Rows};
 
 use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
@@ -65,7 +65,7 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
         names: Vec::new(),
         quota: None,
     };
-    let result = quorumfs_rules::apply(&mut prediction, operation)?.ok()?;
+    let result = quorumfs_proto::rules::apply(&mut prediction, operation)?.ok()?;
     if !prediction
         .inodes
         .iter()

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use quorumfs_measure::HistogramSnapshot;
+use quorumfs_proto::measure::HistogramSnapshot;
 use serde::Serialize;
 
 use super::LogStore;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
-use quorumfs_measure::Distribution;
+use quorumfs_proto::measure::Distribution;
 
 #[derive(Debug, Default)]
 pub struct Counters {

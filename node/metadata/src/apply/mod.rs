@@ -3,7 +3,7 @@
 //! A [`Batch`](crate::Batch) applies entries in order to a private copy of the layers, and then publishes it atomically. This file
 //! assigns each entry its time, and uses session lanes to apply each mutation exactly once. `writer` writes and rolls back rows,
 //! `transaction` holds the state of one mutation, and `operations` passes its operations to the features' `apply` modules. `rows`
-//! connects to [`quorumfs_rules`], which implements the operations on names and attributes.
+//! connects to [`quorumfs_proto::rules`], which implements the operations on names and attributes.
 //!
 //! The effective time of a command is the later of its timestamp and the last effective time plus 1 ns. From level 16, `SetTimeBack`
 //! replaces the last effective time by its own timestamp.

@@ -1,9 +1,9 @@
 //! Runs the operations of one mutation, by passing each to the feature that implements it. No feature depends on this module.
 
 use quorumfs_proto::call::Mutation;
+use quorumfs_proto::rules::Rows as _;
+use quorumfs_proto::rules::names::directory;
 use quorumfs_proto::{FsError, Operation, OperationResult, Outcome, Timestamp};
-use quorumfs_rules::Rows as _;
-use quorumfs_rules::names::directory;
 
 use super::transaction::{Deferred, Transaction};
 use super::writer::RowWriter;
@@ -89,7 +89,7 @@ pub(super) fn run(
 }
 
 fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<OperationResult, Failure> {
-    if let Some(decided) = quorumfs_rules::apply(transaction, operation) {
+    if let Some(decided) = quorumfs_proto::rules::apply(transaction, operation) {
         return decided;
     }
     match operation {

@@ -1,8 +1,8 @@
-//! Connects [`quorumfs_rules`] to the tables, and implements the accounting hooks that only a node can perform.
+//! Connects [`quorumfs_proto::rules`] to the tables, and implements the accounting hooks that only a node can perform.
 
 use quorumfs_proto::command::{NewInode, Privileges, Target};
+use quorumfs_proto::rules::{Accounting, Entry, Rows};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Timestamp, level};
-use quorumfs_rules::{Accounting, Entry, Rows};
 
 use super::transaction::Transaction;
 use crate::content::apply::writes::truncate;

@@ -143,7 +143,7 @@ impl<'w> Transaction<'w> {
         let loaded = self.load(inode)?;
         loaded.state = LoadedState::Changed;
         let attributes = &mut loaded.record.attributes;
-        quorumfs_rules::attributes::stamp(attributes, now, loaded.ctime_before);
+        quorumfs_proto::rules::attributes::stamp(attributes, now, loaded.ctime_before);
         Ok(attributes)
     }
 

@@ -103,7 +103,7 @@ impl InodeRecord {
 }
 
 /// An entry of a directory.
-pub(crate) use quorumfs_rules::Entry as DirentRecord;
+pub(crate) use quorumfs_proto::rules::Entry as DirentRecord;
 
 /// The chunk ID of an extent that only reserves space. No session has the ID 0.
 pub(crate) const NO_CHUNK: ChunkId = ChunkId {

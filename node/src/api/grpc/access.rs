@@ -17,10 +17,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::node::{Components, NodeHandle};
 use futures::{Stream, StreamExt as _, stream};
 use quorumfs_metadata::{MountToken, TokenId, View};
-use quorumfs_node_core::connection_info::{connection_of, role_of_client};
-use quorumfs_node_core::node::{Components, NodeHandle};
+use quorumfs_node_leader::connection_info::{connection_of, role_of_client};
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::lease::{OtherNames, Recall, RecallScope};
 use quorumfs_wire::calls::ReplyStream;

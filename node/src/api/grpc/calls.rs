@@ -15,12 +15,12 @@ use quorumfs_wire as wire;
 use tracing::error;
 
 use super::access::Confinement;
-use quorumfs_node_core::call_stream::CallStream;
-use quorumfs_node_core::connection_info::Role;
-use quorumfs_node_core::leader::leases::LeaseCall;
-use quorumfs_node_core::node::{Components, Node};
-use quorumfs_node_core::observe::metrics::CountedCommand;
-use quorumfs_node_core::observe::metrics::kinds::{OperationKind, Origin};
+use crate::node::{Components, Node};
+use quorumfs_node_leader::call_stream::CallStream;
+use quorumfs_node_leader::connection_info::Role;
+use quorumfs_node_leader::leases::LeaseCall;
+use quorumfs_node_leader::metrics::CountedCommand;
+use quorumfs_node_leader::metrics::kinds::{OperationKind, Origin};
 
 /// Maximum number of unlinked inodes that a session is queried about in one response.
 const UNLINKED_ASKED_MAX: usize = 2048;

@@ -5,8 +5,8 @@
 //!
 //! A put also needs a token that may write, and cannot change a chunk that a file references.
 
+use crate::node::Components;
 use quorumfs_metadata::View;
-use quorumfs_node_core::node::Components;
 use quorumfs_proto::{ChunkId, InodeNumber, Sha256};
 use quorumfs_wire::{ChunkPart, ChunkStatus, GetChunkRequest, GetChunkResponse, PutChunkRequest, Ticket};
 

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorumfs_content::ContentStore;
-use quorumfs_node_core::disks::{Disks, Store};
-use quorumfs_node_core::leader::read::ReadPath;
-use quorumfs_node_core::replication::messages::{get_error, get_response, place_response, requested_range};
+use quorumfs_node_cluster::replication::messages::{
+    get_error, get_response, place_response, requested_range,
+};
+use quorumfs_node_leader::read::ReadPath;
+use quorumfs_node_storage::{Disks, Store};
 use quorumfs_proto::ChunkId;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_wire::{ChunkPart, ChunkStatus, GetChunkRequest, GetChunkResponse};

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorumfs_node_core::call_stream::Notice;
-use quorumfs_node_core::node::{Components, NodeHandle};
+use crate::node::{Components, NodeHandle};
+use quorumfs_node_leader::call_stream::Notice;
 use quorumfs_proto::layout::{Layout, LayoutTable, Slot};
 use quorumfs_wire::{ClusterView, GroupUpdate};
 use tokio::sync::mpsc::{Sender, WeakSender};

@@ -11,6 +11,7 @@ mod mounts;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorumfs_node_cluster::health::encode_disk;
 use quorumfs_proto::{ClientResponse, ClusterId, FsError, Member, Refusal, codec};
 use quorumfs_wire as wire;
 use quorumfs_wire::calls::ReplyStream;
@@ -18,15 +19,15 @@ use quorumfs_wire::peer_server::Peer;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Rpc;
+use crate::node::{Components, Node, NodeHandle};
+use quorumfs_consensus::transport::{CLUSTER_KEY, NODE_KEY};
 use quorumfs_consensus::{BarrierError, Consensus, ProposeError};
 use quorumfs_metadata::{Token, TokenId, level};
-use quorumfs_node_core::leader::leadership::Transfer;
-use quorumfs_node_core::membership::changes::{ChangeError, Gone, IfSilent, TheirData};
-use quorumfs_node_core::membership::identity::Membership;
-use quorumfs_node_core::node::{Components, Node, NodeHandle};
-use quorumfs_node_core::observe::metrics::links::slow_links;
-use quorumfs_node_core::replication::lost::LostChunks;
-use quorumfs_transport::{CLUSTER_KEY, NODE_KEY};
+use quorumfs_node_cluster::membership::changes::{ChangeError, Gone, IfSilent, TheirData};
+use quorumfs_node_cluster::membership::identity::Membership;
+use quorumfs_node_cluster::replication::lost::LostChunks;
+use quorumfs_node_leader::leadership::Transfer;
+use quorumfs_node_status::metrics::links::slow_links;
 
 /// The error that peers get while this node starts. It omits the reason, which might quote an error from those same peers.
 const NOT_READY: &str = "the node is still starting; its /status shows the reason";
@@ -489,16 +490,7 @@ impl Peer for PeerService {
     async fn node_status(&self, request: Request<wire::NodeStatusRequest>) -> Rpc<wire::NodeStatusResponse> {
         let parts = self.admit(&request)?;
         let space = parts.space.own();
-        let disks = || {
-            Vec::from_iter(
-                parts
-                    .context
-                    .content
-                    .list()
-                    .into_iter()
-                    .map(wire::MemberDisk::from),
-            )
-        };
+        let disks = || Vec::from_iter(parts.context.content.list().into_iter().map(encode_disk));
         // Omit the field `node`: no version reads it, and it would make up a third of this frequent message.
         let brief = wire::NodeStatusResponse {
             capacity_bytes: space.capacity_bytes,

@@ -15,10 +15,10 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::observe::metrics::Metrics;
-use quorumfs_node_core::observe::metrics::kinds::Endpoint;
+use crate::node::Node;
 use quorumfs_node_gateway::s3::syntax::operation::Operation;
+use quorumfs_node_leader::metrics::Metrics;
+use quorumfs_node_leader::metrics::kinds::Endpoint;
 
 /// Adds a layer to `router` that records its requests in the metrics of `node`.
 pub fn with_request_metrics(router: Router, node: &Node) -> Router {
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
     use axum::http::StatusCode;
     use axum::routing::{get, post};
-    use quorumfs_node_core::observe::metrics::kinds::Endpoint;
+    use quorumfs_node_leader::metrics::kinds::Endpoint;
     use tower::ServiceExt as _;
 
     async fn ask(router: &Router, method: &str, path: &str, body: &'static str) -> Response {

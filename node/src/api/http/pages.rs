@@ -23,10 +23,10 @@ const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; c
                       img-src 'self' data:; media-src 'self'; frame-src 'self'; \
                       form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
 
-const PAGE: &str = include_str!("pages/assets/page.html");
+const PAGE: &str = include_str!("../../../web/page.html");
 
 macro_rules! assets {
-    ($($name:literal)*) => { &[$(($name, include_str!(concat!("pages/assets/", $name)))),*] };
+    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../../../web/", $name)))),*] };
 }
 
 /// The names and contents of the files under `/assets/`.

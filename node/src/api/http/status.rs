@@ -4,15 +4,15 @@ use quorumfs_proto::Member;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::node::{Components, Node, OPEN_WARNING};
 use quorumfs_consensus::Role;
 use quorumfs_metadata::Failure;
-use quorumfs_node_core::leader::snapshots::SnapshotUse;
-use quorumfs_node_core::node::{Components, Node, OPEN_WARNING};
-use quorumfs_node_core::observe::clock::ClockReport;
-use quorumfs_node_core::observe::cluster_health::ClusterHealth;
-use quorumfs_node_core::replication::space::ClusterSpace;
+use quorumfs_node_cluster::clock::ClockReport;
+use quorumfs_node_cluster::replication::space::ClusterSpace;
 use quorumfs_node_gateway::files::StatusCopy;
 use quorumfs_node_gateway::rest::status::StatusClient;
+use quorumfs_node_leader::snapshots::SnapshotUse;
+use quorumfs_node_status::cluster_health::ClusterHealth;
 use quorumfs_runtime::TaskReport;
 
 /// The identity and the addresses of a node.

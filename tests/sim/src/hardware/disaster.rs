@@ -3,7 +3,7 @@
 //! The cluster is idle, and fewer machines are destroyed than each chunk has replicas. The recovery must therefore lose nothing.
 
 use anyhow::{Context as _, ensure};
-use quorumfs_node_core::membership::recover::{Consent, recover, rejoin};
+use quorumfs_node_cluster::membership::recover::{Consent, recover, rejoin};
 use rand::seq::SliceRandom as _;
 use rand::{random_bool, random_range};
 use serde_json::json;

@@ -20,10 +20,10 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::super::open_session;
+use crate::transport::Transport;
 use crate::{AppliedEffects, BarrierError, Consensus, ConsensusError, ConsensusOptions, ProposeError};
 use quorumfs_content::{ContentOptions, ContentStore};
 use quorumfs_metadata::{ApplyResult, LogCommand, MetadataOptions, MetadataStore};
-use quorumfs_transport::Transport;
 
 type Member = quorumfs_proto::Member;
 

@@ -8,8 +8,8 @@
 use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::command::{Privileges, Target};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
+use quorumfs_proto::rules::attributes::valid_time;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Timestamp};
-use quorumfs_rules::attributes::valid_time;
 
 use crate::apply::transaction::Transaction;
 use crate::command::TooFragmented;

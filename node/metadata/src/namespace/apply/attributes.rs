@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorumfs_proto::command::{Privileges, Target, XattrMode};
+use quorumfs_proto::rules::attributes::{drop_privileges, valid_time};
 use quorumfs_proto::{AclKind, FsError, InodeNumber, OperationResult, Timestamp, XattrName, level};
-use quorumfs_rules::attributes::{drop_privileges, valid_time};
 
 use super::acl::{has_acls, set_acl};
 use super::xattr_rows::{put_xattr, take_xattr};

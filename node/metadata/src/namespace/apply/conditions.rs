@@ -1,9 +1,9 @@
 //! Checks the preconditions of a command.
 
 use quorumfs_proto::command::Condition;
+use quorumfs_proto::rules::Rows as _;
+use quorumfs_proto::rules::names::directory;
 use quorumfs_proto::{FsError, OperationResult};
-use quorumfs_rules::Rows as _;
-use quorumfs_rules::names::directory;
 
 use crate::apply::transaction::Transaction;
 use crate::fault::Failure;

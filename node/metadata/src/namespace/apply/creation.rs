@@ -1,8 +1,8 @@
 //! Creates inodes, with or without a name.
 
 use quorumfs_proto::command::{NewInode, NewKind, Target};
+use quorumfs_proto::rules::names::directory;
 use quorumfs_proto::{FsError, InodeNumber, OperationResult, level};
-use quorumfs_rules::names::directory;
 
 use crate::apply::transaction::Transaction;
 use crate::fault::Failure;

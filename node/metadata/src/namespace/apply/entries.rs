@@ -2,7 +2,7 @@
 
 use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
 use quorumfs_proto::level;
-use quorumfs_rules::Entry;
+use quorumfs_proto::rules::Entry;
 
 use crate::apply::transaction::Transaction;
 use crate::objects::tables::UploadBuckets;

@@ -8,9 +8,9 @@
 //! Invariant: every non-empty directory without a name is in `Reclaimable`, unless it is detached and its session still holds it.
 
 use quorumfs_proto::command::{Held, Target};
+use quorumfs_proto::rules::Rows as _;
+use quorumfs_proto::rules::names::{directory, drop_link, remove_entry};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, OperationResult};
-use quorumfs_rules::Rows as _;
-use quorumfs_rules::names::{directory, drop_link, remove_entry};
 
 use super::entries::write_entry;
 use crate::apply::transaction::Transaction;

@@ -97,7 +97,7 @@ pub(crate) fn set_quota(
     directory: InodeNumber,
     limits: Option<QuotaLimits>,
 ) -> Result<OperationResult, Failure> {
-    quorumfs_rules::names::directory(transaction, Target::Inode(directory))?;
+    quorumfs_proto::rules::names::directory(transaction, Target::Inode(directory))?;
     if limits.is_none() && !transaction.writer.summary.has_quota(directory) {
         return Err(FsError::NoAttribute.into());
     }

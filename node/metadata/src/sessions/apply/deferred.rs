@@ -5,10 +5,10 @@
 
 use quorumfs_proto::command::SeenState;
 use quorumfs_proto::lease::Tenure;
+use quorumfs_proto::rules::attributes::valid_time;
 use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Timestamp,
 };
-use quorumfs_rules::attributes::valid_time;
 
 use crate::apply::transaction::{Deferred, Transaction};
 use crate::fault::Failure;

@@ -4,8 +4,8 @@
 //! ([`RowWriter::load_inode`]). Outcomes contain only loaded inodes. The few operations that use an inode without loading it call
 //! [`self::is_outside`].
 
+use quorumfs_proto::rules::attributes::drop_privileges;
 use quorumfs_proto::{AclKind, Command, FileKind, FsError, InodeNumber, Operation};
-use quorumfs_rules::attributes::drop_privileges;
 
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;

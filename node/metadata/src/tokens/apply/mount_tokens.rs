@@ -203,7 +203,7 @@ impl RowWriter {
 
 /// Counts one more token for a directory. The first one makes the directory a boundary.
 fn add_scope(transaction: &mut Transaction, root: InodeNumber) -> Result<(), Failure> {
-    quorumfs_rules::names::directory(transaction, Target::Inode(root))?;
+    quorumfs_proto::rules::names::directory(transaction, Target::Inode(root))?;
     if let Some(mut scope) = transaction.writer.summary.scopes.roots.get(&root).copied() {
         scope.tokens += 1;
         transaction.writer.put_scope(root, scope);

@@ -6,11 +6,11 @@ use quorumfs_wire as wire;
 use quorumfs_wire::calls::{ReplyStream, answer_calls};
 use tonic::{Request, Status, Streaming};
 
-use quorumfs_node_core::connection_info::reports_for;
-use quorumfs_node_core::node::Components;
-use quorumfs_node_core::replication::ReplicaCheck;
-use quorumfs_node_core::replication::messages::{get_error, get_response, put_status, requested_range};
-use quorumfs_node_core::replication::peers::VERIFY_IDS_MAX;
+use crate::node::Components;
+use quorumfs_node_cluster::replication::ReplicaCheck;
+use quorumfs_node_cluster::replication::messages::{get_error, get_response, put_status, requested_range};
+use quorumfs_node_cluster::replication::peers::VERIFY_IDS_MAX;
+use quorumfs_node_leader::connection_info::reports_for;
 
 /// Maximum number of concurrent chunks of one stream.
 const CHUNKS_PER_STREAM_MAX: usize = 64;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorumfs_node_core::leader::rebalance::{MemberChange, Rebalancer};
-use quorumfs_node_core::membership::changes::ChangeError;
+use quorumfs_node_cluster::membership::changes::ChangeError;
+use quorumfs_node_leader::rebalance::{MemberChange, Rebalancer};
 use quorumfs_wire::ChangeLayoutRequest;
 use quorumfs_wire::change_layout_request::Change;
 

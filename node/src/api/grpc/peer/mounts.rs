@@ -3,9 +3,9 @@
 
 use std::collections::HashMap;
 
+use crate::node::{Components, Node};
 use quorumfs_metadata::{TokenId, level};
-use quorumfs_node_core::leader::mounts::MountAdministration;
-use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_leader::mounts::MountAdministration;
 use quorumfs_proto::{Refusal, SessionId, codec};
 use quorumfs_wire::administer_mounts_request::Action;
 use quorumfs_wire::{AdministerMountsRequest, AdministerMountsResponse, MountContact};

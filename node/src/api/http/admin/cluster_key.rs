@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use crate::node::Components;
 use axum::http::StatusCode;
 use quorumfs_metadata::{ClusterKey, View, level};
-use quorumfs_node_core::node::Components;
 use quorumfs_node_gateway::files::error::ApiError;
 
 use super::membership::RETRY_INTERVAL;

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::parts;
-use quorumfs_node_core::config::disk_path;
-use quorumfs_node_core::disks::DiskError;
-use quorumfs_node_core::node::Node;
+use crate::node::Node;
+use quorumfs_node_cluster::config::disk_path;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_node_storage::DiskError;
 
 /// A disk of this node.
 #[derive(Debug, Serialize, utoipa::ToSchema)]

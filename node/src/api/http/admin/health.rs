@@ -12,11 +12,11 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 use super::parts;
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::observe::cluster_health::{ClusterHealth, ClusterState};
-use quorumfs_node_core::observe::health::HealthReport;
+use crate::node::Node;
+use quorumfs_node_cluster::health::HealthReport;
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_status::cluster_health::{ClusterHealth, ClusterState};
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new()

@@ -6,8 +6,8 @@ use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
 
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::observe::history::HistoryReport;
+use crate::node::Node;
+use quorumfs_node_status::history::HistoryReport;
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new().route("/history", get(history))

@@ -19,11 +19,11 @@ use quorumfs_proto::{ChunkId, SessionId, Sha256};
 use serde::Serialize;
 
 use super::parts;
-use quorumfs_node_core::integrity::sweep::DeleteError;
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::replication::recovery::{OfferError, OfferOutcome};
+use crate::node::Node;
+use quorumfs_consensus::transport::ClusterSecret;
+use quorumfs_node_cluster::integrity::sweep::DeleteError;
+use quorumfs_node_cluster::replication::recovery::{OfferError, OfferOutcome};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
-use quorumfs_transport::ClusterSecret;
 
 /// Header with the SHA-256 of the body, in hexadecimal.
 const SHA256_HEADER: &str = "x-content-sha256";

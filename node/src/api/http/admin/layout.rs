@@ -18,11 +18,11 @@ use tonic::{Code, Status};
 use super::layout_view::LayoutView;
 use super::membership::call_leader;
 use super::parts;
-use quorumfs_node_core::config::{check_weight, check_zone};
-use quorumfs_node_core::node::Node;
+use crate::node::Node;
+use quorumfs_consensus::transport::Peer;
+use quorumfs_node_cluster::config::{check_weight, check_zone};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
-use quorumfs_transport::Peer;
 
 /// The request has no fields. A body such as `{"enabled": false}` must not enable the table.
 #[derive(Debug, Deserialize, utoipa::ToSchema)]

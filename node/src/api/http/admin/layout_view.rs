@@ -3,9 +3,9 @@
 use quorumfs_proto::layout::{GROUP_COUNT, LayoutTable, Participation};
 use serde::Serialize;
 
-use quorumfs_node_core::leader::rebalance::RebalanceProgress;
-use quorumfs_node_core::node::{Components, Node};
-use quorumfs_node_core::observe::metrics::hardware::{HardwareReport, RebalanceFigures};
+use crate::node::{Components, Node};
+use quorumfs_node_leader::rebalance::RebalanceProgress;
+use quorumfs_node_status::metrics::hardware::{HardwareReport, RebalanceFigures};
 
 /// How the cluster places its data.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
@@ -109,7 +109,7 @@ pub(super) fn hardware_report(node: &Node, parts: &Components) -> HardwareReport
             .content
             .list()
             .into_iter()
-            .map(|disk| quorumfs_wire::MemberDisk::from(disk).into())
+            .map(|disk| quorumfs_node_cluster::health::encode_disk(disk).into())
             .collect(),
         zone: own.and_then(|own| own.zone.clone()),
         weight_bytes: own.map_or(0, |own| own.weight_bytes),

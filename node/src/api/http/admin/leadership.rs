@@ -14,10 +14,10 @@ use tonic::{Code, Status};
 
 use super::membership::call_leader;
 use super::parts;
-use quorumfs_node_core::node::Node;
+use crate::node::Node;
+use quorumfs_consensus::transport::Peer;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
-use quorumfs_transport::Peer;
 
 /// Maximum time to wait until this node has heard from the new leader.
 const NEWS_TIMEOUT: Duration = Duration::from_secs(1);

@@ -19,11 +19,11 @@ use serde::{Deserialize, Serialize};
 use tonic::Code;
 
 use super::parts;
-use quorumfs_node_core::config::is_host_and_port;
-use quorumfs_node_core::node::Node;
+use crate::node::Node;
+use quorumfs_consensus::transport::{Peer, Purpose};
+use quorumfs_node_cluster::config::is_host_and_port;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body;
-use quorumfs_transport::{Peer, Purpose};
 
 /// The timeout of a change. It is long because a removal may have to re-replicate data first.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(150);

@@ -8,19 +8,19 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use quorumfs_measure::Distribution;
 use quorumfs_proto::limits::INLINE_BYTES_MAX;
+use quorumfs_proto::measure::Distribution;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::layout_view::hardware_report;
 use super::parts;
-use quorumfs_node_core::node::{Components, Node};
-use quorumfs_node_core::observe::metrics::exposition;
-use quorumfs_node_core::observe::metrics::kinds::OperationKind;
-use quorumfs_node_core::observe::metrics::report::MetricsReport;
-use quorumfs_node_core::observe::metrics::tradeoffs::{self, Inputs, Tradeoffs};
+use crate::node::{Components, Node};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_leader::metrics::kinds::OperationKind;
+use quorumfs_node_status::metrics::exposition;
+use quorumfs_node_status::metrics::report::MetricsReport;
+use quorumfs_node_status::metrics::tradeoffs::{self, Inputs, Tradeoffs};
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new()

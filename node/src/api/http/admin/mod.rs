@@ -33,13 +33,13 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use tower_http::timeout::RequestBodyTimeoutLayer;
 
+use crate::node::{Components, Node};
+use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_metadata::{Failure, View};
-use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::connections::ClientTimeouts;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
-use quorumfs_transport::ClusterSecret;
 
 pub use self::shares::share_downloads;
 

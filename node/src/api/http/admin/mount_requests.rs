@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
+use crate::node::{Components, Node};
 use axum::http::StatusCode;
+use quorumfs_consensus::transport::Peer;
 use quorumfs_metadata::{View, level};
-use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_proto::{FsError, codec};
-use quorumfs_transport::Peer;
 use quorumfs_wire::administer_mounts_request::Action;
 use quorumfs_wire::{AdministerMountsRequest, MountContact};
 

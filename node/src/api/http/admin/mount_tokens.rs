@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
+use crate::node::{Components, Node};
 use bytes::Bytes;
 use quorumfs_metadata::{MountToken, Token, TokenId, TokenScope};
-use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::{Owner, Scope};

@@ -6,15 +6,15 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use crate::node::Node;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{delete, get};
 use axum::{Json, Router};
 use quorumfs_metadata::{Failure, View, level};
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::observe::metrics::kinds::Origin;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::times::rfc3339;
+use quorumfs_node_leader::metrics::kinds::Origin;
 use quorumfs_proto::SessionId;
 use quorumfs_wire::MountContact;
 use quorumfs_wire::administer_mounts_request::Action;

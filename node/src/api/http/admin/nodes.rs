@@ -7,8 +7,8 @@ use axum::routing::get;
 use axum::{Json, Router};
 
 use super::parts;
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::observe::health::NodeView;
+use crate::node::Node;
+use quorumfs_node_cluster::health::NodeView;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> Router<Arc<Node>> {

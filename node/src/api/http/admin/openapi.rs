@@ -14,7 +14,7 @@ use utoipa::openapi::{Content, PathItem, Ref, Response, ResponseBuilder};
 use crate::api::http::authorization::login;
 use crate::api::http::authorization::requirement::is_public;
 use crate::api::http::{pages, status};
-use quorumfs_node_core::node::Node;
+use crate::node::Node;
 use quorumfs_node_gateway::files::error::ErrorBody;
 use quorumfs_node_gateway::openapi::FilesDocument;
 
@@ -192,6 +192,9 @@ mod tests {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 routes_in(&path, found);
+                continue;
+            }
+            if path.ends_with("tests.rs") {
                 continue;
             }
             let text = std::fs::read_to_string(&path).unwrap();

@@ -8,8 +8,8 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 
 use super::parts;
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::replication::recovery::{RecoveryStatus, SyncReport};
+use crate::node::Node;
+use quorumfs_node_cluster::replication::recovery::{RecoveryStatus, SyncReport};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> Router<Arc<Node>> {

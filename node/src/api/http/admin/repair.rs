@@ -14,13 +14,13 @@ use serde::Deserialize;
 
 use super::membership::call_leader;
 use super::parts;
-use quorumfs_node_core::integrity::audit::AuditReport;
-use quorumfs_node_core::integrity::repair::RepairStatus;
-use quorumfs_node_core::integrity::repair::verify::{FileResult, VerifyError};
-use quorumfs_node_core::node::Node;
+use crate::node::Node;
+use quorumfs_consensus::transport::Peer;
+use quorumfs_node_cluster::integrity::audit::AuditReport;
+use quorumfs_node_cluster::integrity::repair::RepairStatus;
+use quorumfs_node_cluster::integrity::repair::verify::{FileResult, VerifyError};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body;
-use quorumfs_transport::Peer;
 
 /// The maximum length of a decoded path (Linux's PATH_MAX).
 const PATH_BYTES_MAX: usize = 4096;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::node::Node;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::http::header::CACHE_CONTROL;
@@ -9,7 +10,6 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use quorumfs_metadata::{ClusterKey, Token, TokenId};
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use serde::Serialize;
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use crate::node::Node;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{Request, State};
 use axum::http::header::ACCEPT;
@@ -15,7 +16,6 @@ use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use bytes::Bytes;
 use quorumfs_metadata::{Token, TokenId, TokenScope, View};
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::PermittedDirectory;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;

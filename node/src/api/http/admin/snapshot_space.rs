@@ -12,7 +12,7 @@ use serde::Serialize;
 use tokio::sync::Mutex;
 
 use super::{current_view, parts, refusal};
-use quorumfs_node_core::node::Node;
+use crate::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::path::display;
 use quorumfs_node_gateway::snapshots::{no_snapshot, snapshot_named_in};

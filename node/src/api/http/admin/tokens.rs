@@ -21,12 +21,12 @@ use super::s3_credentials::S3Credentials;
 use super::{Urls, existing_directory, mount_tokens, parts};
 use crate::api::http::authorization::scope_name;
 use crate::api::token_text::TokenText;
-use quorumfs_node_core::node::{Components, Node};
+use crate::node::{Components, Node};
+use quorumfs_consensus::transport::Peer;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{ListPrefix, display, joined};
 use quorumfs_node_gateway::files::times::rfc3339;
-use quorumfs_transport::Peer;
 
 const NAME_BYTES_MAX: usize = 100;
 /// The maximum validity period of a token: a century.

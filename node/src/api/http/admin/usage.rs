@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio::sync::Mutex;
 
 use super::{existing_directory, parts, refusal};
-use quorumfs_node_core::node::Node;
+use crate::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 use quorumfs_node_gateway::files::names_of;
 use quorumfs_node_gateway::files::path::display;

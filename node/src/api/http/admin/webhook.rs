@@ -8,7 +8,7 @@ use axum::routing::post;
 use axum::{Json, Router};
 use serde::Serialize;
 
-use quorumfs_node_core::node::Node;
+use crate::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
 
 /// A test message that the receiver has accepted.

@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::node::{Components, Node};
 use parking_lot::Mutex;
-use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::ApiError;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

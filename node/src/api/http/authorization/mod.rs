@@ -34,14 +34,14 @@ use self::freshness::Freshness;
 use self::own_token::OwnToken;
 use self::requirement::{Requirement, endpoint_of, is_public, requirement_of};
 use crate::api::token_text::TokenText;
-use quorumfs_node_core::connection_info::Role;
-use quorumfs_node_core::logging::RecentMessages;
-use quorumfs_node_core::node::{Node, OPEN_WARNING};
+use crate::node::{Node, OPEN_WARNING};
+use quorumfs_node_cluster::logging::RecentMessages;
 use quorumfs_node_gateway::dav::is_same_name;
 use quorumfs_node_gateway::files::PermittedDirectory;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::snapshots::Unprivileged;
+use quorumfs_node_leader::connection_info::Role;
 
 /// The name of the cookie that stores a browser's token.
 const COOKIE_NAME: &str = "quorumfs_token";

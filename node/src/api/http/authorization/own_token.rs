@@ -8,7 +8,7 @@ use quorumfs_metadata::TokenId;
 use quorumfs_proto::Sha256;
 
 use crate::api::token_text::TokenText;
-use quorumfs_node_core::private_files::create_private;
+use quorumfs_node_storage::private_files::create_private;
 
 const FILE: &str = "admin-token";
 

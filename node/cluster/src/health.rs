@@ -1,0 +1,503 @@
+//! The health monitor: one loop that polls the members, and one table of the results.
+//!
+//! The loop sends three kinds of request:
+//!
+//! - A *probe* tests the Raft connection, because a node whose Raft connection is stuck cannot follow the log, even if it responds
+//!   elsewhere. A probe queues like a heartbeat, so it measures heartbeat latency. It also fails if the peer is still starting or a
+//!   different incarnation responds. [`peer_health`] turns the results into a state. Probes carry each node's view of its peers in
+//!   both directions ([`merged`]), and the responses carry the peer's time for [`CommandClock`].
+//! - A *status request* fetches a member's report on its space, load and recovery ([`NodeSummary`]). It uses the control connection,
+//!   so it does not delay heartbeats or wait behind log entries.
+//! - A *large probe* tests whether file data can pass between a voter and the leader ([`bulk`]).
+//!
+//! Readers get the latest results and never wait for the network. Elections do not depend on this module.
+
+mod bulk;
+mod disks;
+mod encoding;
+mod members;
+pub mod merged;
+pub mod peer_health;
+mod report;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use quorumfs_proto::{Member, NodeId};
+use quorumfs_runtime::{Step, StepResult};
+use quorumfs_wire as wire;
+use tracing::{info, warn};
+
+use self::encoding::{VIEWS_MAX, node_from_wire, view_from_wire, view_to_wire};
+use self::members::{Committed, Confirmation};
+use self::merged::{AgedView, Belief, Merged, View};
+use self::peer_health::{Change, HealthState, PeerHealth};
+use crate::clock::ClockMonitor;
+use crate::replication::Context;
+use crate::replication::rpc;
+use crate::replication::space::SpaceMonitor;
+use quorumfs_consensus::transport::Purpose;
+
+pub use self::disks::{DiskSummary, encode_disk};
+pub use self::members::{NodeSummary, NodeView};
+pub use self::report::HealthReport;
+
+/// Timeout of probes and status requests. It is longer than an election timeout and shorter than the timeout of client calls.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a leadership confirmation. It is shorter than the request timeout, so the leader's error reaches the caller.
+const CONFIRM_TIMEOUT_MS: u64 = 1_500;
+/// Interval at which a leader whose clock has not been compared asks its peers again.
+const FIRST_COMPARISON_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of probe rounds for which a received view stays fresh.
+const FRESH_ROUNDS: u32 = 3;
+
+/// Polls the members of the cluster and keeps the results.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub struct HealthMonitor {
+    context: Arc<Context>,
+    own: NodeId,
+    interval: Duration,
+    clock: Arc<ClockMonitor>,
+    /// Receives the members' reports of their space.
+    pub space: Arc<SpaceMonitor>,
+    // One entry per member, including this node. The lock is never held across an await.
+    peers: Mutex<BTreeMap<NodeId, Peer>>,
+    confirmation: Mutex<Option<Confirmation>>,
+    committed: Mutex<Committed>,
+    bulk: Mutex<bulk::LastTest>,
+    notifier_state: Mutex<Bytes>,
+}
+
+/// Everything that the monitor knows about one member. This node's own entry has only a `status`.
+#[derive(Default)]
+struct Peer {
+    /// The address of the last probe.
+    grpc_address: String,
+    /// `None` until the first probe has completed.
+    health: Option<PeerHealth>,
+    /// The peer's clock, and the time at which it was read.
+    wall: Option<(SystemTime, Instant)>,
+    /// When the peer last probed this node.
+    probed_us: Option<Instant>,
+    /// The peer's view of the other nodes, and the time at which that view was current.
+    view: Option<(View, Instant)>,
+    /// The state of the peer's notifier; empty if it has none.
+    notifier_state: Bytes,
+    /// The start and the result of the latest status request.
+    status: Option<(Instant, Result<NodeSummary, String>)>,
+}
+
+impl Peer {
+    fn report(&self) -> Option<&NodeSummary> {
+        self.status.as_ref()?.1.as_ref().ok()
+    }
+}
+
+impl HealthMonitor {
+    /// Creates a monitor that probes every `interval`, once it [starts](HealthMonitor::start).
+    pub fn new(
+        context: &Arc<Context>,
+        interval: Duration,
+        clock: &Arc<ClockMonitor>,
+        space: &Arc<SpaceMonitor>,
+    ) -> Arc<HealthMonitor> {
+        Arc::new(HealthMonitor {
+            context: context.clone(),
+            own: context.consensus.id(),
+            interval,
+            clock: clock.clone(),
+            space: space.clone(),
+            peers: Mutex::default(),
+            confirmation: Mutex::default(),
+            committed: Mutex::default(),
+            bulk: Mutex::default(),
+            notifier_state: Mutex::default(),
+        })
+    }
+
+    /// Starts polling. The monitor also polls its own node, which must be ready to respond.
+    pub fn start(self: &Arc<Self>) {
+        let tasks = &self.context.tasks;
+        tasks
+            .worker("health-clocks", self)
+            .now_and_every(FIRST_COMPARISON_INTERVAL)
+            .start(Self::compare_clocks_before_stamping);
+        // The jobs are separate, so that a timeout in one does not delay the others.
+        tasks.worker("health-probes", self).start(Self::probe_all);
+        tasks.worker("survey", self).start(async |monitor: Arc<Self>| {
+            monitor.refresh().await;
+            monitor.forget_former_members();
+            Ok(Step::Rest(monitor.status_interval()))
+        });
+        tasks
+            .worker("health-bulk", self)
+            .start(async |monitor: Arc<Self>| {
+                monitor.test_bulk_link().await;
+                Ok(Step::Rest(bulk::BUSY_INTERVAL))
+            });
+    }
+
+    /// Probes every peer once.
+    async fn probe_all(self: Arc<Self>) -> StepResult {
+        let began = Instant::now();
+        let probes = self
+            .others()
+            .into_iter()
+            .map(|member| self.probe_and_record(member));
+        futures::future::join_all(probes).await;
+        self.compare_clocks();
+        self.forget_former_members();
+        Ok(Step::Rest(self.interval.saturating_sub(began.elapsed())))
+    }
+
+    fn forget_former_members(&self) {
+        let members = self.context.consensus.members();
+        self.peers
+            .lock()
+            .retain(|id, _| members.iter().any(|member| member.id == *id));
+    }
+
+    /// Returns the monitor of this node's clock.
+    pub fn clock(&self) -> &ClockMonitor {
+        &self.clock
+    }
+
+    /// Puts the state of this node's notifier into the responses to probes.
+    pub fn share_notifier_state(&self, state: Bytes) {
+        *self.notifier_state.lock() = state;
+    }
+
+    /// Returns the states that the healthy peers share.
+    pub fn notifier_states(&self) -> Vec<Bytes> {
+        let is_healthy =
+            |peer: &&Peer| peer.health.as_ref().map(PeerHealth::state) == Some(HealthState::Healthy);
+        let peers = self.peers.lock();
+        peers
+            .values()
+            .filter(is_healthy)
+            .map(|peer| peer.notifier_state.clone())
+            .collect()
+    }
+
+    fn others(&self) -> Vec<Member> {
+        let members = self.context.consensus.members().into_iter();
+        members.filter(|member| member.id != self.own).collect()
+    }
+
+    /// Fetches the peers' clocks immediately if this node becomes leader before its probes have reached a majority, because commands
+    /// wait for the first clock comparison. These extra probes do not affect the peers' health states.
+    async fn compare_clocks_before_stamping(self: Arc<Self>) -> StepResult {
+        if self.context.stamps.is_compared() {
+            return Ok(Step::Done);
+        }
+        if self.context.consensus.is_leader() {
+            let asked = self.others().into_iter().map(|member| {
+                let monitor = self.clone();
+                async move {
+                    let answer = monitor.ask_for_clock(&member).await.ok()?;
+                    Some((member, answer.1))
+                }
+            });
+            let mut asked: FuturesUnordered<_> = asked.collect();
+            while !self.compare_clocks()
+                && let Some(answer) = asked.next().await
+            {
+                if let Some((member, wall)) = answer {
+                    self.peers.lock().entry(member.id).or_default().wall = Some(wall);
+                }
+            }
+        }
+        Ok(Step::Idle)
+    }
+
+    /// Sends one probe. Returns the round-trip time, the peer's clock, and the instant at which the peer read its clock.
+    async fn ask_for_clock(&self, member: &Member) -> Result<(Duration, (SystemTime, Instant)), String> {
+        let begun = Instant::now();
+        let answer = self.probe(member, Leadership::DoNotConfirm).await?;
+        let now = Instant::now();
+        self.learn(&answer.views);
+        self.peers.lock().entry(member.id).or_default().notifier_state = answer.notifier_state;
+        // Assume that the peer read its clock halfway through the round trip.
+        let halfway = begun + (now - begun) / 2;
+        let wall = u64::try_from(answer.wall_clock_ns).unwrap_or_default();
+        Ok((now - begun, (UNIX_EPOCH + Duration::from_nanos(wall), halfway)))
+    }
+
+    async fn probe_and_record(&self, member: Member) {
+        let outcome = self.ask_for_clock(&member).await;
+        let now = Instant::now();
+        self.context.placement.view.update(member.id, |known| {
+            known.silent_since = outcome.is_err().then(|| known.silent_since.unwrap_or(now))
+        });
+        let change = {
+            let mut peers = self.peers.lock();
+            let peer = peers.entry(member.id).or_default();
+            peer.grpc_address = member.addresses.grpc;
+            if let Ok((_, wall)) = &outcome {
+                peer.wall = Some(*wall);
+            }
+            let health = peer.health.get_or_insert_with(|| PeerHealth::new(now));
+            health.record(now, outcome.map(|(time, _)| time))
+        };
+        let slot = member.id.slot;
+        match change {
+            None | Some(Change::BecameHealthy(None)) => {}
+            Some(Change::BecameHealthy(Some(after))) => {
+                info!(node = slot, after_s = after.as_secs(), "node is healthy again");
+            }
+            Some(Change::BecameUnhealthy(reason)) => {
+                warn!(
+                    node = slot,
+                    reason, "node is unhealthy: three probes in a row failed"
+                );
+            }
+        }
+    }
+
+    /// Sends one probe.
+    async fn probe(&self, member: &Member, leadership: Leadership) -> Result<wire::ProbeResponse, String> {
+        let peer = self.context.transport.peer(member, Purpose::Raft);
+        let request = wire::ProbeRequest {
+            from: Some(self.own.into()),
+            views: self.views_for(Some(member.id), Message::Probe),
+            confirm_leader: leadership == Leadership::Confirm,
+            ..Default::default()
+        };
+        let answer = rpc::call(peer, REQUEST_TIMEOUT, |mut peer| async move {
+            peer.probe(request).await
+        })
+        .await?;
+        match node_from_wire(answer.node.as_ref()) {
+            Some(id) if id == member.id => Ok(answer),
+            Some(id) => Err(format!("a different node, {id}, responds at its address")),
+            None => Err("the response has no node ID".to_string()),
+        }
+    }
+
+    /// Handles a probe from another node.
+    pub async fn answer(&self, request: wire::ProbeRequest) -> wire::ProbeResponse {
+        let from = node_from_wire(request.from.as_ref());
+        if let Some(from) = from
+            && let Some(peer) = self.peers.lock().get_mut(&from)
+        {
+            peer.probed_us = Some(Instant::now());
+        }
+        self.learn(&request.views);
+        let not_leading = if request.confirm_leader {
+            self.confirm_leadership().await.err().unwrap_or_default()
+        } else {
+            String::new()
+        };
+        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        wire::ProbeResponse {
+            node: Some(self.own.into()),
+            wall_clock_ns: i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX),
+            views: self.views_for(from, Message::Reply),
+            not_leading,
+            padding: request.padding,
+            notifier_state: self.notifier_state.lock().clone(),
+        }
+    }
+
+    /// Checks within 2 s that the leader (this node or another) is reachable and that a quorum confirms its leadership.
+    async fn request_confirmation(&self) -> Result<(), String> {
+        if self.context.consensus.is_leader() {
+            return self.confirm_leadership().await;
+        }
+        let leader = self.context.consensus.leader().ok_or("no leader is known")?;
+        let slot = leader.id.slot;
+        match self.probe(&leader, Leadership::Confirm).await {
+            Err(reason) => Err(format!("the leader, node {slot}, is unreachable: {reason}")),
+            Ok(answer) if answer.not_leading.is_empty() => Ok(()),
+            Ok(_) => Err(format!("no majority follows the last leader, node {slot}")),
+        }
+    }
+
+    async fn confirm_leadership(&self) -> Result<(), String> {
+        let timeout = Duration::from_millis(CONFIRM_TIMEOUT_MS);
+        match tokio::time::timeout(timeout, self.context.consensus.barrier()).await {
+            Err(_) => Err(format!(
+                "no quorum confirmed the leader within {CONFIRM_TIMEOUT_MS} ms"
+            )),
+            Ok(Err(error)) => Err(error.to_string()),
+            Ok(Ok(())) => Ok(()),
+        }
+    }
+
+    /// Returns the shortest recent round trip to each healthy peer. It is zero for a peer at a loopback address, where probes
+    /// measure only the load of this machine.
+    pub fn shortest_round_trips(&self) -> BTreeMap<NodeId, Duration> {
+        let round_trip = |(id, peer): (&NodeId, &Peer)| {
+            let health = peer.health.as_ref()?;
+            let time = health.times().recent_minimum()?;
+            let is_local = is_loopback(&peer.grpc_address);
+            (health.state() == HealthState::Healthy)
+                .then_some((*id, if is_local { Duration::ZERO } else { time }))
+        };
+        self.peers.lock().iter().filter_map(round_trip).collect()
+    }
+
+    /// Returns the members that `observer` has recently reported as unreachable.
+    pub fn unreachable_from(&self, observer: NodeId) -> Vec<NodeId> {
+        let merged = self.merged(Instant::now());
+        let view = merged.views().get(&observer);
+        let beliefs = view.into_iter().flat_map(|aged| &aged.view.beliefs);
+        let unhealthy = beliefs.filter(|belief| belief.state == HealthState::Unhealthy);
+        unhealthy.map(|belief| belief.subject).collect()
+    }
+
+    /// Stores the received views that come from members and are newer than the stored ones.
+    fn learn(&self, views: &[wire::HealthView]) {
+        let now = Instant::now();
+        let members = self.others();
+        let heard = views.iter().take(VIEWS_MAX).filter_map(view_from_wire);
+        let mut peers = self.peers.lock();
+        for (observer, aged) in heard {
+            let Some(made_at) = now.checked_sub(aged.age) else {
+                continue;
+            };
+            if members.iter().any(|member| member.id == observer) {
+                let view = &mut peers.entry(observer).or_default().view;
+                view.take_if(|(_, at)| *at < made_at);
+                view.get_or_insert((aged.view, made_at));
+            }
+        }
+    }
+
+    /// Returns this node's own view at `now`.
+    fn own_view(&self, now: Instant) -> View {
+        let clock = self.clock.belief();
+        let peers = self.peers.lock();
+        let probed = peers
+            .iter()
+            .filter_map(|(id, peer)| Some((*id, peer.health.as_ref()?)));
+        let beliefs = probed.map(|(subject, health)| Belief {
+            subject,
+            state: health.state(),
+            state_age: now.saturating_duration_since(health.since()),
+            last_error: health.last_error().map(ToString::to_string),
+            mean_us: health.times().mean_us(),
+        });
+        View {
+            beliefs: beliefs.collect(),
+            clock,
+        }
+    }
+
+    /// Returns this node's view and all received views.
+    fn views(&self, now: Instant) -> BTreeMap<NodeId, AgedView> {
+        let own = AgedView {
+            view: self.own_view(now),
+            age: Duration::ZERO,
+        };
+        let peers = self.peers.lock();
+        let heard = peers.iter().filter_map(|(observer, peer)| {
+            let (view, made_at) = peer.view.as_ref()?;
+            let aged = AgedView {
+                view: view.clone(),
+                age: now.saturating_duration_since(*made_at),
+            };
+            Some((*observer, aged))
+        });
+        heard.chain([(self.own, own)]).collect()
+    }
+
+    /// Returns the views to send to `receiver`, omitting those that it is known to get from its own probes. A response to a probe
+    /// always includes this node's view.
+    fn views_for(&self, receiver: Option<NodeId>, message: Message) -> Vec<wire::HealthView> {
+        let mut views = self.views(Instant::now());
+        views.retain(|_, aged| aged.age <= self.fresh());
+        let of_receiver = receiver.and_then(|receiver| views.remove(&receiver));
+        for belief in of_receiver.iter().flat_map(|aged| &aged.view.beliefs) {
+            if belief.state == HealthState::Healthy
+                && (belief.subject != self.own || message == Message::Probe)
+            {
+                views.remove(&belief.subject);
+            }
+        }
+        let mut views = Vec::from_iter(views);
+        // This node's view has age zero, so it is always within the limit.
+        views.sort_by_key(|(_, aged)| aged.age);
+        views
+            .iter()
+            .take(VIEWS_MAX)
+            .map(|(observer, aged)| view_to_wire(*observer, aged))
+            .collect()
+    }
+
+    /// Returns the age up to which a received view is fresh.
+    fn fresh(&self) -> Duration {
+        self.interval * FRESH_ROUNDS + 2 * REQUEST_TIMEOUT
+    }
+
+    fn merged(&self, now: Instant) -> Merged {
+        let mut members: Vec<NodeId> = self.others().iter().map(|member| member.id).collect();
+        members.push(self.own);
+        let round = self.interval + REQUEST_TIMEOUT;
+        Merged::new(members, self.views(now), self.fresh(), round)
+    }
+
+    /// Returns the peers' clocks, extrapolated to `now`.
+    fn clocks_of_others(&self, now: Instant) -> BTreeMap<NodeId, SystemTime> {
+        let peers = self.peers.lock();
+        let fresh = self.fresh();
+        let clocks = peers.iter().filter_map(|(id, peer)| {
+            let (wall, at) = peer.wall?;
+            let age = now.saturating_duration_since(at);
+            (age <= fresh).then_some((*id, wall + age))
+        });
+        clocks.collect()
+    }
+
+    /// Compares this node's clock with its peers'. Returns whether any comparison so far has covered a majority.
+    fn compare_clocks(&self) -> bool {
+        let (wall, now) = (SystemTime::now(), Instant::now());
+        let clocks = self.clocks_of_others(now);
+        // Commands wait for this comparison, so it must not need more nodes than they do.
+        let voters = self.context.consensus.voter_sets();
+        let is_majority = voters.iter().next().is_some()
+            && voters.is_quorum(|voter| *voter == self.own || clocks.contains_key(voter));
+        let others: Vec<SystemTime> = clocks.into_values().collect();
+        if self.context.stamps.compare(wall, now, others) {
+            match self.context.stamps.ahead() {
+                Some(ahead) => warn!(
+                    ahead_ms = ahead.as_millis() as u64,
+                    "the clock of this node is ahead of its peers' clocks, and is not used for timestamps"
+                ),
+                None => info!(
+                    "the clock of this node agrees with its peers' clocks again, and is used for timestamps"
+                ),
+            }
+        }
+        if is_majority {
+            self.context.stamps.note_compared();
+        }
+        self.context.stamps.is_compared()
+    }
+}
+
+/// A message that carries views.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Message {
+    Probe,
+    Reply,
+}
+
+/// Whether the probed node must confirm that it leads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Leadership {
+    Confirm,
+    DoNotConfirm,
+}
+
+/// Whether `address`, a `HOST:PORT`, is on the loopback interface. Names are not resolved.
+fn is_loopback(address: &str) -> bool {
+    let parsed = address.parse::<SocketAddr>();
+    address.starts_with("localhost:") || parsed.is_ok_and(|address| address.ip().is_loopback())
+}

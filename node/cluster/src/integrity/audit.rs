@@ -1,0 +1,396 @@
+//! Audits detect nodes whose metadata has diverged from the majority's.
+//!
+//! Applying the same log must produce the same state on every node. A memory error, undetected disk corruption or a bug could
+//! otherwise make a node serve wrong results forever. The leader periodically logs an audit entry, at which every node takes a view
+//! of its metadata. Each node hashes that view in the background, requests the other members' digests, and compares them itself.
+//!
+//! A node that differs from a majority quarantines its log and metadata, keeps its chunks, and rejoins as a new incarnation from a
+//! Raft snapshot. If it is the leader, it transfers leadership first. If no majority agrees, the nodes only report that.
+//!
+//! Audits also run soon after a node starts, the leader changes or inconsistent rows are found; see [`schedule`]. Rebuilding the
+//! node is outside this module.
+
+mod schedule;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use quorumfs_proto::{Member, NodeId, Sha256};
+use quorumfs_runtime::Leader as _;
+use quorumfs_runtime::{Step, StepResult};
+use quorumfs_wire as wire;
+use serde::Serialize;
+use tokio::sync::watch;
+use tracing::{debug, error, warn};
+
+use self::schedule::{Action, AuditState, Schedule};
+use crate::replication::Context;
+use crate::replication::rpc;
+use quorumfs_consensus::ProposeError;
+use quorumfs_consensus::transport::{Peer, Purpose};
+use quorumfs_metadata::{LogBody, StorageFault, View, level};
+use quorumfs_runtime::wall_clock::unix_ms;
+
+/// The interval at which the schedule is checked, and the delay of a digest after its log entry.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of recent digests kept for other nodes to query.
+const DIGESTS_KEPT: usize = 4;
+/// The interval between queries to members that have not supplied a digest yet.
+const QUERY_INTERVAL_MS: u64 = 500;
+/// Maximum time to wait for the digests of slow or unreachable voters.
+const QUERY_TIMEOUT_MS: u64 = 600_000;
+/// The corresponding time for members without a vote. Their digests are only reported, so they must not delay the next audit.
+const LEARNER_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout of one query, which the peer serves from memory.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The result of an audit for this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum AuditOutcome {
+    /// This node's metadata matches that of a majority of the voters.
+    Agreed,
+    /// A majority agrees on different metadata, so this node rebuilds its own.
+    Contradicted,
+    /// No majority agrees: too few voters responded, or their metadata differs.
+    Undecided,
+}
+
+/// An audit as seen by this node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub struct AuditReport {
+    /// The log entry at which the nodes were compared.
+    pub index: u64,
+    /// SHA-256 of this node's metadata at that entry, in hexadecimal.
+    pub sha256: String,
+    /// The result, or null while the audit is in progress.
+    pub outcome: Option<AuditOutcome>,
+    /// Node IDs of the members whose metadata matches this node's.
+    pub same: Vec<u16>,
+    /// Node IDs of the members whose metadata differs from this node's.
+    pub different: Vec<u16>,
+    /// Time of the audit, in milliseconds since 1970.
+    pub unix_ms: u64,
+    /// Time to compute the digest, in milliseconds.
+    pub digest_ms: u64,
+}
+
+/// The auditor of a node.
+pub struct Auditor {
+    context: Arc<Context>,
+    interval: Duration,
+    digests: Mutex<VecDeque<(u64, Sha256)>>,
+    last: Mutex<Option<AuditReport>>,
+    /// Whether an audit is in progress on this node.
+    is_comparing: AtomicBool,
+    contradicted: watch::Sender<Option<u64>>,
+    note: Arc<NoteContradicted>,
+}
+
+/// Durably records the log index at which this node differed from a majority. May block.
+type NoteContradicted = dyn Fn(u64) + Send + Sync;
+
+impl Auditor {
+    /// Starts to take part in audits, and to begin one every `interval` while this node leads. `note` records durably that a
+    /// majority has contradicted this node.
+    pub fn start(
+        context: &Arc<Context>,
+        interval: Duration,
+        note: impl Fn(u64) + Send + Sync + 'static,
+    ) -> Arc<Auditor> {
+        let auditor = Arc::new(Auditor {
+            context: context.clone(),
+            interval,
+            digests: Mutex::default(),
+            last: Mutex::default(),
+            is_comparing: AtomicBool::new(false),
+            contradicted: watch::Sender::new(None),
+            note: Arc::new(note),
+        });
+        context
+            .tasks
+            .worker("audit-comparing", &auditor)
+            .on(|own| own.context.consensus.next_applied())
+            .gathering(POLL_INTERVAL)
+            .start(Self::take_part);
+        context
+            .tasks
+            .worker("audit-schedule", &auditor)
+            .every(POLL_INTERVAL)
+            .expecting_errors()
+            .start_with_state(Self::follow_schedule);
+        auditor
+    }
+
+    /// Returns the digest of this node's metadata at entry `index`, if it is known.
+    pub fn digest_at(&self, index: u64) -> Option<Sha256> {
+        let digests = self.digests.lock();
+        digests
+            .iter()
+            .find(|(at, _)| *at == index)
+            .map(|(_, digest)| *digest)
+    }
+
+    /// Returns the last audit.
+    pub fn report(&self) -> Option<AuditReport> {
+        self.last.lock().clone()
+    }
+
+    /// Starts an audit on all nodes. Must be called on the leader.
+    ///
+    /// # Errors
+    /// [`ProposeError`] if the entry cannot be committed, or the feature level does not allow audits yet.
+    pub async fn begin(&self) -> Result<(), ProposeError> {
+        let unavailable = |reason: String| ProposeError::Unavailable { reason };
+        let view = self.context.metadata.view();
+        let level = view
+            .map_err(|fault| unavailable(fault.to_string()))?
+            .feature_level();
+        if level < level::AUDITS {
+            return Err(unavailable(
+                "not all nodes have confirmed that they support audits; retry shortly, or upgrade them"
+                    .to_string(),
+            ));
+        }
+        self.context.propose(LogBody::Audit).await.map(drop)
+    }
+
+    /// Waits until this node is found to differ from a majority, and returns the audit's log index.
+    pub async fn contradicted(&self) -> u64 {
+        let mut heard = self.contradicted.subscribe();
+        let found = heard.wait_for(Option::is_some).await.map(|index| *index);
+        match found {
+            Ok(Some(index)) => index,
+            // Cannot happen: the sender lives as long as `self`.
+            Ok(None) | Err(_) => std::future::pending().await,
+        }
+    }
+
+    async fn follow_schedule(self: Arc<Self>, schedule: &mut Option<Schedule>) -> StepResult {
+        let schedule = schedule.get_or_insert_with(|| Schedule::new(self.interval, Instant::now()));
+        if self.context.consensus.take_suspicion() {
+            warn!("this node's metadata has inconsistent rows; requesting an audit");
+            schedule.suspect();
+        }
+        let last = self
+            .last
+            .lock()
+            .as_ref()
+            .map(|report| (report.index, report.digest_ms));
+        let state = AuditState {
+            leads_in: self.context.consensus.leads_in(),
+            last,
+            is_comparing: self.is_comparing.load(Ordering::Relaxed),
+        };
+        let begun = match schedule.next(state, Instant::now()) {
+            None => return Ok(Step::Idle),
+            Some(Action::Begin) => self.begin().await.map_err(|error| error.to_string()),
+            Some(Action::AskLeader) => self.ask_leader().await,
+        };
+        begun.map_err(|error| anyhow::anyhow!("cannot start an audit: {error}"))?;
+        Ok(Step::Idle)
+    }
+
+    /// Requests an audit from the leader.
+    async fn ask_leader(&self) -> Result<(), String> {
+        let leader = self.context.consensus.leader().ok_or("no leader is known")?;
+        let peer = self.context.transport.peer(&leader, Purpose::Control);
+        let send = |mut peer: Peer| async move { peer.begin_audit(wire::BeginAuditRequest {}).await };
+        rpc::call(peer, REPLY_TIMEOUT, send).await.map(drop)
+    }
+
+    async fn take_part(self: Arc<Self>) -> StepResult {
+        self.is_comparing.store(false, Ordering::Relaxed);
+        let Some(view) = self.context.consensus.take_audited() else {
+            return Ok(Step::Idle);
+        };
+        self.is_comparing.store(true, Ordering::Relaxed);
+        let (index, began) = (view.index(), Instant::now());
+        let digest = match quorumfs_runtime::blocking(move || digest(&view)).await {
+            Ok(Ok(digest)) => digest,
+            Ok(Err(fault)) => {
+                error!(%fault, "cannot compute the digest of the metadata for an audit");
+                self.context.consensus.unreadable(&fault);
+                return Ok(Step::Busy);
+            }
+            Err(panic) => {
+                error!(%panic, "cannot compute the digest of the metadata for an audit");
+                return Ok(Step::Busy);
+            }
+        };
+        {
+            let mut digests = self.digests.lock();
+            digests.push_back((index, digest));
+            if digests.len() > DIGESTS_KEPT {
+                digests.pop_front();
+            }
+        }
+        *self.last.lock() = Some(AuditReport {
+            index,
+            sha256: digest.to_string(),
+            outcome: None,
+            same: Vec::new(),
+            different: Vec::new(),
+            unix_ms: unix_ms(),
+            digest_ms: began.elapsed().as_millis() as u64,
+        });
+        self.compare(index, digest).await;
+        Ok(Step::Busy)
+    }
+
+    /// Polls the other members for their digests until all have responded, a majority disagrees with this node, `QUERY_TIMEOUT_MS`
+    /// has passed, or a newer audit begins. If a majority disagrees, gives up leadership and triggers the rebuild.
+    async fn compare(&self, index: u64, own: Sha256) {
+        let began = Instant::now();
+        let mut answers = BTreeMap::from([(self.context.consensus.id(), own)]);
+        loop {
+            let voters = self.context.consensus.voters();
+            let mut open = self.context.consensus.members();
+            let members = BTreeSet::from_iter(open.iter().map(|member| member.id));
+            open.retain(|member| !answers.contains_key(&member.id));
+            let asked = open.iter().map(|member| self.ask(member, index));
+            for (member, answer) in open.iter().zip(join_all(asked).await) {
+                answers.extend(answer.map(|digest| (member.id, digest)));
+            }
+            // Ignore nodes that have left. A learner checks itself, but its digest decides nothing for other nodes.
+            answers.retain(|node, _| members.contains(node) || *node == self.context.consensus.id());
+            let outcome = outcome_of(&answers, own, &voters);
+            let awaits_learners = outcome == AuditOutcome::Agreed && began.elapsed() < LEARNER_TIMEOUT;
+            let awaited = if awaits_learners { &members } else { &voters };
+            let all_answered = awaited.iter().all(|node| answers.contains_key(node));
+            // Once a majority disagrees with this node, further replies cannot change the result.
+            let is_over = all_answered
+                || outcome == AuditOutcome::Contradicted
+                || began.elapsed() >= Duration::from_millis(QUERY_TIMEOUT_MS);
+            let slots = |same: bool| -> Vec<u16> {
+                let alike = answers.iter().filter(|(_, digest)| (**digest == own) == same);
+                alike.map(|(node, _)| node.slot).collect()
+            };
+            if let Some(report) = self.last.lock().as_mut() {
+                (report.same, report.different) = (slots(true), slots(false));
+                report.outcome = (is_over || outcome == AuditOutcome::Agreed).then_some(outcome);
+            }
+            if is_over {
+                conclude(index, outcome, &slots(false));
+                if outcome == AuditOutcome::Contradicted {
+                    self.context.consensus.stand_down();
+                    let note = self.note.clone();
+                    // A panic has been logged; the result stands in any case.
+                    let _ = quorumfs_runtime::blocking(move || note(index)).await;
+                    let agreed = majority(&answers, &voters);
+                    self.context
+                        .consensus
+                        .step_down(|node| agreed.contains(&node))
+                        .await;
+                    self.contradicted.send_replace(Some(index));
+                }
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(QUERY_INTERVAL_MS)).await;
+            // A newer audit replaces this one.
+            if self.context.consensus.has_audited() {
+                return;
+            }
+        }
+    }
+
+    async fn ask(&self, member: &Member, index: u64) -> Option<Sha256> {
+        let mut peer = self.context.transport.peer(member, Purpose::Control).ok()?;
+        let asked = peer.state_digest(wire::StateDigestRequest { index });
+        let answer = tokio::time::timeout(REPLY_TIMEOUT, asked).await;
+        let digest = answer.ok()?.ok()?.into_inner().sha256;
+        digest.as_ref().try_into().ok().map(Sha256)
+    }
+}
+
+/// Logs the result.
+fn conclude(index: u64, outcome: AuditOutcome, different: &[u16]) {
+    match outcome {
+        AuditOutcome::Agreed if different.is_empty() => debug!(index, "all nodes have the same metadata"),
+        AuditOutcome::Agreed => warn!(
+            index,
+            ?different,
+            "the metadata of some nodes differs from the majority's; they will rebuild it"
+        ),
+        AuditOutcome::Undecided => {
+            warn!(
+                index,
+                ?different,
+                "the audit is undecided: no majority of the voters has the same metadata"
+            );
+        }
+        AuditOutcome::Contradicted => {
+            error!(
+                index,
+                ?different,
+                "this node's metadata differs from that of a majority: it will be quarantined and rebuilt from the other nodes"
+            );
+        }
+    }
+}
+
+/// Returns the voters with the digest that more than half of `voters` have, if any. The digest of a learner does not count.
+fn majority(answers: &BTreeMap<NodeId, Sha256>, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let alike = |digest: Sha256| -> BTreeSet<NodeId> {
+        let same = answers
+            .iter()
+            .filter(|(node, other)| voters.contains(node) && **other == digest);
+        same.map(|(node, _)| *node).collect()
+    };
+    let mut sets = answers.values().map(|digest| alike(*digest));
+    sets.find(|set| set.len() > voters.len() / 2).unwrap_or_default()
+}
+
+/// Returns the result for a node whose digest is `own`.
+fn outcome_of(answers: &BTreeMap<NodeId, Sha256>, own: Sha256, voters: &BTreeSet<NodeId>) -> AuditOutcome {
+    match majority(answers, voters).first() {
+        None => AuditOutcome::Undecided,
+        Some(node) if answers[node] == own => AuditOutcome::Agreed,
+        Some(_) => AuditOutcome::Contradicted,
+    }
+}
+
+/// Computes the digest, sleeping half of the time to leave CPU for other work.
+fn digest(view: &View) -> Result<Sha256, StorageFault> {
+    let mut since = Instant::now();
+    view.digest(|| {
+        std::thread::sleep(since.elapsed());
+        since = Instant::now();
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_majority_decides_and_nothing_less() {
+        let digest = |of: &str| Sha256::of(of.as_bytes());
+        let said = |digests: &[&str]| -> BTreeMap<NodeId, Sha256> {
+            let nodes = digests.iter().zip(1u16..).map(|(of, slot)| {
+                let node = NodeId { slot, incarnation: 1 };
+                (node, digest(of))
+            });
+            nodes.collect()
+        };
+        let voters = |count| BTreeSet::from_iter((1..=count).map(|slot| NodeId { slot, incarnation: 1 }));
+        let outcome =
+            |digests: &[&str], count| outcome_of(&said(digests), digest(digests[0]), &voters(count));
+        assert_eq!(outcome(&["a", "a", "a"], 3), AuditOutcome::Agreed);
+        assert_eq!(outcome(&["a", "a", "b"], 3), AuditOutcome::Agreed);
+        assert_eq!(outcome(&["a", "b", "b"], 3), AuditOutcome::Contradicted);
+        assert_eq!(outcome(&["a", "b", "c"], 3), AuditOutcome::Undecided);
+        assert_eq!(outcome(&["a", "b"], 3), AuditOutcome::Undecided);
+        assert_eq!(outcome(&["a", "b", "b"], 5), AuditOutcome::Undecided);
+        assert_eq!(outcome(&["a"], 1), AuditOutcome::Agreed);
+
+        let of_learner = |digests: [&str; 4]| outcome_of(&said(&digests), digest(digests[3]), &voters(3));
+        assert_eq!(of_learner(["a", "b", "b", "a"]), AuditOutcome::Contradicted);
+        assert_eq!(of_learner(["a", "b", "c", "a"]), AuditOutcome::Undecided);
+        assert_eq!(of_learner(["a", "b", "b", "b"]), AuditOutcome::Agreed);
+    }
+}

@@ -1,0 +1,459 @@
+//! Finds corrupt replicas, quarantines them, and replaces them with intact ones.
+//!
+//! The scrub ([`Repair::start`]) regularly reads all local chunks at a limited rate, and checks their CRCs and SHA-256. Corruption
+//! is also detected by reads from clients and peers ([`Repair::report_corrupt`]), and by requests to verify a file ([`verify`]).
+//!
+//! A reported replica is checked again. If it is corrupt, it immediately stops counting as held, and recovery fetches a replacement.
+//! The corrupt replica is deleted once the replacement is on disk. Each corrupt replica is thus counted once, however it was found,
+//! and is in exactly one state: repaired, obsolete (unreferenced or assigned to other nodes), or under repair. A chunk under repair
+//! is reported as unrepairable if every node has responded and none has an intact replica.
+
+mod metadata;
+pub mod scrub_pass;
+mod status;
+pub mod verify;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use parking_lot::Mutex;
+use quorumfs_proto::ChunkId;
+use quorumfs_runtime::atomic_file::Flush;
+use quorumfs_runtime::{Step, StepResult};
+use tokio::sync::Notify;
+use tracing::{debug, error, info, warn};
+
+use self::scrub_pass::ScrubPass;
+use crate::clock::uptime;
+use crate::config::ScrubPolicy;
+use crate::rate::Pacer;
+use crate::replication::Context;
+use crate::replication::names::FileNameCache;
+use crate::replication::recovery::Recovery;
+use crate::replication::recovery::ledger::WalkReason;
+use quorumfs_content::{ContentError, Quarantined};
+use quorumfs_metadata::ChunkRecord;
+use quorumfs_runtime::wall_clock::unix_ms;
+
+pub use self::metadata::MetadataCheck;
+pub use self::status::RepairStatus;
+
+/// Maximum number of corrupt replicas tracked until their replacement. Replicas beyond this limit are still repaired, by a full
+/// recovery pass.
+const UNDER_REPAIR_MAX: usize = 64 << 10;
+/// Number of attempts to read a replica before the scrub skips it for the rest of the pass.
+const READ_ATTEMPTS_MAX: u32 = 3;
+/// Chunks listed at a time.
+const PAGE_CHUNKS: usize = 1024;
+/// Fixed cost per chunk for rate limiting, which covers a disk read and a metadata lookup. Without it, a million small files would
+/// keep a CPU and the disk permanently busy.
+const CHUNK_COST_BYTES: u64 = 16 << 10;
+/// Bytes verified between two checks of the rate.
+const SLICE_BYTES: u64 = 4 << 20;
+/// Interval between saves of the scrub cursor, and so the maximum amount of work repeated after a crash.
+const SAVE_INTERVAL_MS: u64 = 5_000;
+/// The factor by which the scrub slows down while this node transfers bulk data for clients.
+const BUSY_SLOWDOWN: u64 = 4;
+/// Interval between checks for replacement replicas.
+const SETTLE_TICK: Duration = Duration::from_millis(100);
+
+/// The most recent error.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, utoipa::ToSchema)]
+pub struct LastError {
+    /// Time, in milliseconds since 1970.
+    pub unix_ms: u64,
+    /// Description of the problem.
+    pub message: String,
+}
+
+impl LastError {
+    fn now(message: String) -> LastError {
+        LastError {
+            unix_ms: unix_ms(),
+            message,
+        }
+    }
+}
+
+/// The settings of the scrub.
+#[derive(Clone, Debug)]
+pub struct RepairOptions {
+    /// The rate and the interval. If a pass takes longer than the interval, the next one starts as soon as it ends.
+    pub policy: ScrubPolicy,
+    /// File in which the cursor is stored.
+    pub cursor_file: PathBuf,
+}
+
+/// Scrubs and repairs this node's replicas.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub struct Repair {
+    context: Arc<Context>,
+    recovery: Arc<Recovery>,
+    options: RepairOptions,
+    // Locked to change a few numbers; never during I/O.
+    state: Mutex<RepairState>,
+    scrubbing: AtomicBool,
+    settle_soon: Notify,
+    names: FileNameCache,
+    /// The last check of the metadata that found it intact.
+    metadata_check: Mutex<Option<MetadataCheck>>,
+    /// Number of successful SHA-256 checks of local replicas.
+    verified_chunks: AtomicU64,
+    verified_bytes: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct RepairState {
+    pass: ScrubPass,
+    /// The machine's uptime when the age of `pass` was last updated.
+    aged_at: Duration,
+    /// Corrupt replicas without a replacement, and why they are corrupt.
+    under_repair: BTreeMap<ChunkId, String>,
+    found_corrupt: u64,
+    repaired: u64,
+    obsolete: u64,
+    last_error: Option<LastError>,
+    /// The replica that could not be read, and the number of attempts so far.
+    unreadable: Option<(ChunkId, u32)>,
+}
+
+impl RepairState {
+    /// Returns the pass, after updating its age.
+    fn aged_pass(&mut self) -> &mut ScrubPass {
+        let elapsed_ms = uptime().saturating_sub(self.aged_at).as_millis() as u64;
+        self.aged_at += Duration::from_millis(elapsed_ms);
+        self.pass.age_ms += elapsed_ms;
+        self.pass.aged_unix_ms = unix_ms();
+        &mut self.pass
+    }
+}
+
+/// The result of examining the replica of a chunk on this node's disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum LocalCheck {
+    /// The replica is intact and has this length.
+    Healthy(u32),
+    /// There is no replica.
+    Missing,
+    /// The replica is corrupt, for this reason.
+    Bad(String),
+    /// The replica could not be read for an unrelated reason, such as too many open files or a stopped store.
+    Unknown(String),
+}
+
+impl Repair {
+    /// Creates the component. It does not scrub until [`Repair::start`] is called.
+    pub fn start(context: &Arc<Context>, recovery: &Arc<Recovery>, options: RepairOptions) -> Arc<Repair> {
+        let mut pass = ScrubPass::load(&options.cursor_file);
+        pass.add_downtime(unix_ms());
+        let state = RepairState {
+            pass,
+            aged_at: uptime(),
+            ..RepairState::default()
+        };
+        let repair = Arc::new(Repair {
+            names: FileNameCache::new(context.metadata.clone()),
+            context: context.clone(),
+            recovery: recovery.clone(),
+            options,
+            state: Mutex::new(state),
+            scrubbing: AtomicBool::new(false),
+            settle_soon: Notify::new(),
+            metadata_check: Mutex::default(),
+            verified_chunks: AtomicU64::new(0),
+            verified_bytes: AtomicU64::new(0),
+        });
+        context
+            .tasks
+            .worker("repair-settling", &repair)
+            .on_notify(|repair| &repair.settle_soon)
+            .start(Self::count_repairs);
+        context
+            .tasks
+            .worker("scrub", &repair)
+            .start_with_state(Self::scrub_if_due);
+        context
+            .tasks
+            .worker("metadata-check", &repair)
+            .now_and_every(metadata::CHECK_INTERVAL)
+            .start(Self::record_metadata_check);
+        repair
+    }
+
+    /// Reports that this node's replica of `id` is corrupt. The replica is checked again. If it is corrupt, it is no longer served
+    /// when this returns, and a replacement has been requested.
+    pub async fn report_corrupt(self: &Arc<Self>, id: ChunkId, reason: String) {
+        let repair = Arc::clone(self);
+        let handled = quorumfs_runtime::blocking(move || repair.quarantine(id, &reason)).await;
+        if let Err(panic) = handled {
+            warn!(chunk = %id, %panic, "cannot quarantine a corrupt replica");
+        }
+    }
+
+    fn quarantine(&self, id: ChunkId, reason: &str) {
+        let named = self.named(id).map(|record| record.sha256);
+        match self.context.content.quarantine(id, named) {
+            Ok(Quarantined::Quarantine) => self.count_corrupt(id, reason),
+            Ok(Quarantined::Healthy) => {
+                debug!(chunk = %id, reason, "a replica reported as corrupt is intact")
+            }
+            Ok(Quarantined::NotHeld) => {}
+            Err(error) => warn!(chunk = %id, %error, "cannot quarantine a corrupt replica"),
+        }
+    }
+
+    /// Records replicas that segment compaction found to be corrupt and dropped. Blocking.
+    pub fn dropped(&self, ids: &[ChunkId]) {
+        for id in ids {
+            self.count_corrupt(*id, "found while its segment was rewritten");
+        }
+    }
+
+    fn count_corrupt(&self, id: ChunkId, reason: &str) {
+        error!(chunk = %id, reason, "a replica failed its check; it is quarantined and will be replaced");
+        let fits = {
+            let mut state = self.state.lock();
+            state.found_corrupt += 1;
+            state.last_error = Some(LastError::now(format!("chunk {id}: {reason}")));
+            let fits = state.under_repair.len() < UNDER_REPAIR_MAX;
+            if fits {
+                state.under_repair.insert(id, reason.to_string());
+            }
+            fits
+        };
+        self.recovery.request_fetch(id);
+        if !fits {
+            self.recovery.request_comparison(WalkReason::ContentLost);
+        }
+        self.settle_soon.notify_one();
+    }
+
+    /// Returns the [`cost_bytes`] of a pass over all held chunks.
+    fn pass_bytes(&self) -> u64 {
+        let (chunks, bytes) = self.context.content.counts();
+        cost_bytes(chunks, bytes)
+    }
+
+    fn bytes_per_s(&self) -> u64 {
+        self.options.policy.bytes_per_s(self.pass_bytes())
+    }
+
+    fn interval(&self) -> Duration {
+        self.options.policy.interval(self.pass_bytes())
+    }
+
+    /// Returns the time until the scrub has work.
+    fn due_in(&self) -> Duration {
+        let pass = *self.state.lock().aged_pass();
+        if pass.is_unfinished() || pass.completed == 0 {
+            return Duration::ZERO;
+        }
+        self.interval().saturating_sub(Duration::from_millis(pass.age_ms))
+    }
+
+    async fn scrub_if_due(self: Arc<Self>, has_begun: &mut bool) -> StepResult {
+        let is_first = !std::mem::replace(has_begun, true);
+        let mut outcome = Ok(());
+        // Where passes are frequent anyway, one at startup finds the corruption from a crash without delay.
+        if self.due_in().is_zero() || (is_first && self.interval() <= ScrubPolicy::SHORT_INTERVAL) {
+            self.scrubbing.store(true, Ordering::Release);
+            outcome = self.scrub().await;
+            self.scrubbing.store(false, Ordering::Release);
+        }
+        self.save().await;
+        let pause = match outcome {
+            Ok(()) => self.due_in(),
+            Err(reason) => {
+                warn!(reason, "the scrub pass is interrupted, and continues shortly");
+                self.interval()
+            }
+        };
+        // The wait has steps, because the interval changes with the data, and a restart must find the time that has passed.
+        Ok(Step::Rest(pause.min(ScrubPolicy::SHORT_INTERVAL)))
+    }
+
+    /// Verifies held chunks from the cursor to the end of the scrub pass.
+    async fn scrub(self: &Arc<Self>) -> Result<(), String> {
+        let mut pacer = Pacer::new(self.bytes_per_s());
+        let mut saved = Instant::now();
+        self.state.lock().aged_pass().begin(unix_ms());
+        loop {
+            let after = self.state.lock().pass.cursor;
+            let mut page = self.context.content.ids_after(after, PAGE_CHUNKS);
+            if page.is_empty() {
+                self.end_scrub_pass();
+                return Ok(());
+            }
+            while !page.is_empty() {
+                let repair = Arc::clone(self);
+                let slice = quorumfs_runtime::blocking(move || {
+                    let bytes = repair.scrub_slice(&mut page)?;
+                    Ok::<_, String>((page, bytes))
+                });
+                let (rest, bytes) = slice.await.map_err(|panic| panic.to_string())??;
+                page = rest;
+                // The bytes have already been read, so apply the rate limit afterwards.
+                let slowdown = if self.context.peers.is_busy() {
+                    BUSY_SLOWDOWN
+                } else {
+                    1
+                };
+                pacer.take(Instant::now(), bytes * slowdown);
+                tokio::time::sleep(pacer.take(Instant::now(), 0)).await;
+                if saved.elapsed() >= Duration::from_millis(SAVE_INTERVAL_MS) {
+                    saved = Instant::now();
+                    self.save().await;
+                }
+            }
+        }
+    }
+
+    /// Verifies chunks from the front of `page` and removes them from the list, up to about [`SLICE_BYTES`] or 0.1 s at the rate
+    /// limit. Returns their [`cost_bytes`]. Blocking.
+    fn scrub_slice(&self, page: &mut Vec<ChunkId>) -> Result<u64, String> {
+        let most = SLICE_BYTES.min(self.bytes_per_s() / 10);
+        let mut bytes = 0;
+        let mut done = 0;
+        for id in page.iter() {
+            if bytes >= most && done > 0 {
+                break;
+            }
+            done += 1;
+            // Charge for corrupt replicas too, so that a failing disk is not loaded more heavily than a healthy one.
+            bytes += cost_bytes(1, self.context.content.length(*id).map_or(0, u64::from));
+            let length = match self.check_replica(*id) {
+                LocalCheck::Healthy(length) => length,
+                LocalCheck::Missing => 0,
+                LocalCheck::Bad(reason) => {
+                    self.quarantine(*id, &reason);
+                    0
+                }
+                LocalCheck::Unknown(reason) => self.should_skip(*id, &reason).then_some(0).ok_or(reason)?,
+            };
+            self.state.lock().pass.examined(*id, length);
+        }
+        page.drain(..done);
+        Ok(bytes)
+    }
+
+    /// Records a failed read, and returns whether to skip the replica. If not, the scrub pauses and then retries it.
+    fn should_skip(&self, id: ChunkId, reason: &str) -> bool {
+        let mut state = self.state.lock();
+        let attempts = match state.unreadable {
+            Some((before, attempts)) if before == id => attempts + 1,
+            _ => 1,
+        };
+        state.unreadable = Some((id, attempts));
+        state.last_error = Some(LastError::now(format!("chunk {id} cannot be read: {reason}")));
+        attempts >= READ_ATTEMPTS_MAX
+    }
+
+    /// Reads the replica of `id` from disk and checks it. Blocking.
+    fn check_replica(&self, id: ChunkId) -> LocalCheck {
+        let named = self.named(id);
+        match self.context.content.verify(id) {
+            Ok((sha256, length)) => {
+                if named.is_some_and(|named| named.sha256 != sha256 || named.length != length) {
+                    // This is not a disk error: different data was stored under the same ID, and this node cannot tell which is
+                    // right.
+                    return LocalCheck::Bad(
+                        "its checksums are valid, but its SHA-256 differs from that in the metadata"
+                            .to_string(),
+                    );
+                }
+                self.verified_chunks.fetch_add(1, Ordering::Relaxed);
+                self.verified_bytes
+                    .fetch_add(u64::from(length), Ordering::Relaxed);
+                LocalCheck::Healthy(length)
+            }
+            Err(ContentError::NotFound { .. }) => LocalCheck::Missing,
+            Err(error) if error.is_corruption() => LocalCheck::Bad(error.to_string()),
+            Err(error) => LocalCheck::Unknown(error.to_string()),
+        }
+    }
+
+    fn named(&self, id: ChunkId) -> Option<ChunkRecord> {
+        let view = self.context.metadata.view().ok()?;
+        view.chunk(id).ok()?
+    }
+
+    fn end_scrub_pass(&self) {
+        let pass = {
+            let mut state = self.state.lock();
+            state.aged_pass().complete(unix_ms());
+            state.pass
+        };
+        debug!(
+            chunks = pass.completed_chunks,
+            ms = pass.completed_duration_ms,
+            "all held chunks were verified"
+        );
+    }
+
+    async fn save(&self) {
+        let (pass, file) = (*self.state.lock().aged_pass(), self.options.cursor_file.clone());
+        let flush = if self.options.policy.is_short(self.pass_bytes()) {
+            // The pass is cheap to repeat.
+            Flush::Nothing
+        } else {
+            Flush::Contents
+        };
+        // The panic hook has already logged any panic.
+        if let Ok(Err(failed)) = quorumfs_runtime::blocking(move || pass.save(&file, flush)).await {
+            let message = format!("cannot store the progress of the scrub: {failed}");
+            self.state.lock().last_error = Some(LastError::now(message));
+        }
+    }
+
+    async fn count_repairs(self: Arc<Self>) -> StepResult {
+        if self.state.lock().under_repair.is_empty() {
+            return Ok(Step::Idle);
+        }
+        let settled = quorumfs_runtime::blocking(move || self.settle()).await;
+        settled.context("cannot count the repaired replicas")?;
+        Ok(Step::Rest(SETTLE_TICK))
+    }
+
+    /// Counts and deletes the quarantined replicas that have been replaced or are no longer needed. Blocking.
+    fn settle(&self) {
+        let waiting: Vec<ChunkId> = self.state.lock().under_repair.keys().copied().collect();
+        let mut repaired = Vec::new();
+        let mut obsolete = Vec::new();
+        for id in waiting {
+            if self.context.content.holds(id) {
+                repaired.push(id);
+            } else if let Ok(view) = self.context.metadata.view()
+                && (matches!(view.chunk(id), Ok(None)) || !self.context.placement.should_hold(id))
+            {
+                obsolete.push(id);
+            }
+        }
+        if repaired.is_empty() && obsolete.is_empty() {
+            return;
+        }
+        for ids in [&repaired, &obsolete] {
+            if let Err(error) = self.context.content.discard_quarantined(ids) {
+                debug!(%error, "cannot free the space of corrupt replicas");
+            }
+        }
+        let mut state = self.state.lock();
+        for id in repaired.iter().chain(&obsolete) {
+            state.under_repair.remove(id);
+        }
+        state.repaired += repaired.len() as u64;
+        state.obsolete += obsolete.len() as u64;
+        drop(state);
+        for id in repaired {
+            info!(chunk = %id, "a corrupt replica was replaced by an intact one");
+        }
+    }
+}
+
+/// Returns the rate-limit cost of scrubbing this many `chunks` with a total size of `bytes`.
+fn cost_bytes(chunks: u64, bytes: u64) -> u64 {
+    bytes + chunks * CHUNK_COST_BYTES
+}

@@ -1,0 +1,571 @@
+//! Cluster bootstrap and discovery.
+//!
+//! A node whose data directory belongs to no cluster polls the configured members until one of these cases applies:
+//!
+//! - All members respond and are empty. Those that should vote (`first_layout`) become the initial members of a new cluster, and the
+//!   others join it. The cluster ID is a digest of the initial members' IDs, so each computes the same ID independently.
+//! - A member's cluster lists this exact incarnation as an initial member. The node adopts that cluster.
+//! - A member's cluster does not list this incarnation. The disk may have been wiped and its vote lost, so the node must not vote as
+//!   its former self. It asks the leader to add it as a new incarnation (`changes`), and reports the reason if it is refused.
+//! - A leader invites the node.
+//!
+//! A node never bootstraps a cluster if it was started with `--join`, or if its directory or a disk belonged to another incarnation.
+//!
+//! Nodes that see different sets of empty members cannot create two working clusters, because each node durably binds its directory
+//! to one cluster before announcing it, and never serves another.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorumfs_proto::{ClusterId, Member};
+use quorumfs_wire as wire;
+use sha2::Digest as _;
+use tracing::{error, info, warn};
+
+use super::first_layout::{OwnProfile, first_layout};
+use super::identity::{DataDirectory, IdentityError, Membership};
+use super::relocation::Relocations;
+use crate::config::{Config, MEMBERS_MAX, Profile};
+use crate::logging::RecentMessages;
+use crate::replication::rpc;
+use quorumfs_consensus::transport::{Purpose, Transport};
+use quorumfs_metadata::level;
+
+/// Interval at which a node that has no cluster yet polls the members.
+const ASK_INTERVAL_MS: u64 = 300;
+/// Interval at which the members are polled to check that they still belong to the same cluster.
+const STRANGER_INTERVAL_MS: u64 = 5_000;
+/// Maximum number of `STRANGER_INTERVAL_MS` intervals between two rounds while all members have responded as expected and nothing
+/// changes.
+const CALM_INTERVALS_MAX: u32 = 12;
+/// Timeout of a join request, for which the leader must commit a log entry.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for a member to respond.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The reason why this node is waiting, shown in `/status`.
+pub type WaitReason = Arc<Mutex<Option<String>>>;
+
+/// A leader's notification that it has added this node.
+pub type Invitation = Arc<Mutex<Option<Membership>>>;
+
+/// Polls the members until this node's cluster is known, and stores the result durably.
+pub async fn find_membership(
+    config: &Config,
+    directory: &DataDirectory,
+    own: &Member,
+    transport: &Transport,
+    waiting_for: &WaitReason,
+    invitation: &Invitation,
+    profile: &OwnProfile,
+) -> Result<Membership, IdentityError> {
+    if let Some(membership) = directory.membership() {
+        return Ok(membership);
+    }
+    info!(members = ?config.members, "data directory is new; looking for the other members");
+    let mut recent = RecentMessages::default();
+    loop {
+        let answers = ask_all(&config.members, own, None, &config.profile, transport).await;
+        let invited = invitation.lock().take();
+        let decision = match invited {
+            Some(membership) => Decision::Bind {
+                membership,
+                begins_table: false,
+            },
+            None => decide(&answers, own, config, directory.is_fresh()),
+        };
+        let decision = match decision {
+            Decision::Join { cluster, at, reason } => match join(config, own, cluster, at, transport).await {
+                Ok(membership) => Decision::Bind {
+                    membership,
+                    begins_table: false,
+                },
+                Err(refusal) => Decision::Wait(format!("{reason}; its request to join failed: {refusal}")),
+            },
+            decided => decided,
+        };
+        match decision {
+            // `join` was tried above.
+            Decision::Join { reason, .. } => *waiting_for.lock() = Some(reason),
+            Decision::Bind {
+                membership,
+                begins_table,
+            } => {
+                profile.record(begins_table)?;
+                directory.bind(membership.clone())?;
+                info!(cluster = %membership.cluster, "this node belongs to a cluster");
+                *waiting_for.lock() = None;
+                return Ok(membership);
+            }
+            Decision::Wait(mut reason) => {
+                if let Some(disk) = directory.marked_disk() {
+                    let disk = disk.display();
+                    reason = format!(
+                        "{reason} (the disk {disk} belongs to a cluster; to create a new one, empty it and restart)"
+                    );
+                }
+                if recent.is_new(&reason) {
+                    warn!("not serving yet: {reason}");
+                }
+                *waiting_for.lock() = Some(reason);
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(ASK_INTERVAL_MS)).await;
+    }
+}
+
+/// Polls the members to detect address changes, and reports if this node was removed or the configured members belong to another
+/// cluster. In those cases the node cannot talk to its peers, and the administrator needs to know why. The node keeps running,
+/// because it cannot be sure which side is misconfigured.
+pub async fn watch_members(
+    config: Config,
+    cluster: ClusterId,
+    waiting_for: WaitReason,
+    relocations: Arc<Relocations>,
+) {
+    let own = relocations.own();
+    let (mut leaders, mut told) = (Vec::new(), None);
+    loop {
+        let members = relocations.members();
+        let mut addresses = relocations.addresses_to_ask();
+        addresses.extend(config.members.iter().cloned());
+        addresses.extend(leaders);
+        let addresses: Vec<String> = addresses.into_iter().collect();
+        let answers = ask_all(
+            &addresses,
+            own,
+            Some(cluster),
+            &config.profile,
+            relocations.transport(),
+        )
+        .await;
+        let same = answers
+            .iter()
+            .flatten()
+            .filter(|answer| answer.cluster == Some(cluster));
+        let found: Vec<Member> = same.map(|answer| answer.node.clone()).collect();
+        let twin = relocations.settle(found).await;
+        // Only the leader can confirm a removal, and it may have joined after this node left.
+        leaders = Vec::from_iter(
+            answers
+                .iter()
+                .flatten()
+                .filter_map(|answer| answer.leader.clone()),
+        );
+        let is_confirmed = answers.iter().flatten().any(|answer| answer.confirms_removal);
+        let removed = (is_confirmed || (relocations.is_removed() && !relocations.is_settled())).then(|| {
+            format!("this node was removed from its cluster {cluster}: stop it; its data directory is no longer needed")
+        });
+        let strange = stranger(&answers, own, cluster).or(twin);
+        relocations.set_removed(strange.is_none() && removed.is_some());
+        let strange = strange.or(removed);
+        let previous = std::mem::replace(&mut *waiting_for.lock(), strange.clone());
+        if let Some(reason) = strange.filter(|reason| previous.as_ref() != Some(reason)) {
+            error!("{reason}");
+        }
+        // The initial members that do not vote join a moment after the bootstrap, so the settings that name them are right.
+        let is_joining = |answer: &Reply| {
+            let is_member = members.iter().any(|member| member.id == answer.node.id);
+            answer.cluster.is_none() && !is_member
+        };
+        let is_forming = answers.iter().flatten().any(is_joining);
+        let outdated = relocations.outdated_settings().filter(|_| !is_forming);
+        if let Some(reason) = outdated.as_ref().filter(|reason| told.as_ref() != Some(*reason)) {
+            warn!("the settings of this node are outdated: {reason}");
+        }
+        told = outdated;
+        let knows_us = |answer: &Reply| answer.cluster == Some(cluster) && answer.knows_us != Some(false);
+        let is_calm =
+            waiting_for.lock().is_none() && answers.iter().all(|answer| answer.as_ref().is_ok_and(knows_us));
+        for _ in 0..CALM_INTERVALS_MAX {
+            tokio::time::sleep(Duration::from_millis(STRANGER_INTERVAL_MS)).await;
+            if !is_calm || !relocations.is_settled() || relocations.members() != members {
+                break;
+            }
+        }
+    }
+}
+
+/// Returns a warning if more of the responding peers belong to other clusters than to this node's.
+fn stranger(answers: &[Result<Reply, String>], own: &Member, cluster: ClusterId) -> Option<String> {
+    let others = || answers.iter().flatten().filter(|answer| answer.node.id != own.id);
+    let same = others().filter(|answer| answer.cluster == Some(cluster)).count();
+    let strange: Vec<&Reply> = others()
+        .filter(|answer| answer.cluster.is_some_and(|other| other != cluster))
+        .collect();
+    let first = strange.first().filter(|_| strange.len() > same)?;
+    let other = first.cluster?;
+    Some(format!(
+        "this node's data directory belongs to cluster {cluster}, but {} belongs to cluster {other}. If one of the two was made \
+         by `quorumfs-node recover`, keep every data directory, which may have the only replica of some data: leave the \
+         recovered node running, stop the others, and run `quorumfs-node recover --rejoin` on them. Otherwise, give this node \
+         the directory it had in that cluster, or an empty one",
+        first.node.addresses.grpc
+    ))
+}
+
+/// A member's response to `Hello`.
+#[derive(Clone, Debug)]
+struct Reply {
+    node: Member,
+    cluster: Option<ClusterId>,
+    empty: bool,
+    initial_members: Vec<Member>,
+    /// Whether the peer considers this node a member of its cluster; `None` if it cannot tell.
+    knows_us: Option<bool>,
+    /// Whether the peer leads this node's cluster, and is certain that this node is not a member.
+    confirms_removal: bool,
+    /// The address of the leader of this node's cluster, if the peer knows it.
+    leader: Option<String>,
+    /// `None` if the peer runs an older release.
+    profile: Option<Profile>,
+}
+
+async fn ask_all(
+    addresses: &[String],
+    own: &Member,
+    cluster: Option<ClusterId>,
+    profile: &Profile,
+    transport: &Transport,
+) -> Vec<Result<Reply, String>> {
+    let asked = addresses.iter().map(|address| async move {
+        if *address == own.addresses.grpc {
+            return Ok(Reply {
+                node: own.clone(),
+                cluster: None,
+                empty: true,
+                initial_members: Vec::new(),
+                profile: Some(profile.clone()),
+                knows_us: None,
+                confirms_removal: false,
+                leader: None,
+            });
+        }
+        let ask = async {
+            let peer = transport.peer_at(address, Purpose::Control);
+            let request = wire::HelloRequest {
+                from: Some(own.clone().into()),
+                cluster_id: cluster.map(|id| id.0.to_vec().into()).unwrap_or_default(),
+            };
+            let answer = rpc::call(peer, REPLY_TIMEOUT, |mut peer| async move {
+                peer.hello(request).await
+            })
+            .await?;
+            let node = answer.node.ok_or("the response has no node ID")?;
+            Ok(Reply {
+                node: Member::try_from(node).map_err(|e| e.to_string())?,
+                cluster: ClusterId::from_bytes(&answer.cluster_id),
+                empty: answer.empty,
+                initial_members: answer
+                    .members
+                    .into_iter()
+                    .filter_map(|m| Member::try_from(m).ok())
+                    .collect(),
+                knows_us: answer.asker_is_member,
+                confirms_removal: answer.asker_was_removed,
+                leader: answer.leader,
+                profile: answer.profile.map(Profile::from),
+            })
+        };
+        ask.await.map_err(|reason: String| format!("{address}: {reason}"))
+    });
+    futures::future::join_all(asked).await
+}
+
+/// Asks the leader of `cluster` to add this node. Tries the addresses in `at` and follows redirects.
+async fn join(
+    config: &Config,
+    own: &Member,
+    cluster: ClusterId,
+    at: Vec<String>,
+    transport: &Transport,
+) -> Result<Membership, String> {
+    let mut asked = BTreeSet::new();
+    let mut to_ask: VecDeque<String> = at.into();
+    let mut refusals = Vec::new();
+    while let Some(address) = to_ask.pop_front() {
+        if asked.len() > MEMBERS_MAX || !asked.insert(address.clone()) {
+            continue;
+        }
+        let request = wire::JoinRequest {
+            node: Some(own.clone().into()),
+            cluster_id: bytes::Bytes::copy_from_slice(&cluster.0),
+            feature_level: level::NEWEST,
+            replace: config.replace,
+        };
+        let peer = transport.peer_at(&address, Purpose::Control);
+        let joined = rpc::call(
+            peer,
+            JOIN_TIMEOUT,
+            |mut peer| async move { peer.join(request).await },
+        );
+        match joined.await {
+            Ok(answer) if answer.not_leader => {
+                if !answer.leader.is_empty() {
+                    to_ask.push_front(answer.leader);
+                }
+            }
+            Ok(_) => {
+                // Leave the list empty, so that this node is never mistaken for an initial member.
+                return Ok(Membership {
+                    cluster,
+                    initial_members: Vec::new(),
+                });
+            }
+            Err(refusal) => refusals.push(format!("{address}: {refusal}")),
+        }
+    }
+    if refusals.is_empty() {
+        Err("no leader is known".to_string())
+    } else {
+        Err(refusals.join("; "))
+    }
+}
+
+enum Decision {
+    Bind {
+        membership: Membership,
+        begins_table: bool,
+    },
+    /// `cluster` exists without this node, and has members at the addresses in `at`.
+    Join {
+        cluster: ClusterId,
+        at: Vec<String>,
+        reason: String,
+    },
+    Wait(String),
+}
+
+fn decide(
+    answers: &[Result<Reply, String>],
+    own: &Member,
+    config: &Config,
+    directory_is_fresh: bool,
+) -> Decision {
+    let heard: Vec<&Reply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
+    for answer in &heard {
+        if let Some(cluster) = answer.cluster
+            && answer.initial_members.iter().any(|member| member.id == own.id)
+        {
+            return Decision::Bind {
+                membership: Membership {
+                    cluster,
+                    initial_members: answer.initial_members.clone(),
+                },
+                begins_table: answer
+                    .profile
+                    .as_ref()
+                    .is_some_and(|profile| profile.begins_table),
+            };
+        }
+    }
+    if let Some((cluster, answer)) = heard.iter().find_map(|answer| Some((answer.cluster?, answer))) {
+        let of_it = heard.iter().filter(|answer| answer.cluster == Some(cluster));
+        let initial = &answer.initial_members;
+        let may_have_voted = initial.is_empty() || initial.iter().any(|member| member.id.slot == own.id.slot);
+        let reason = if config.bootstraps && directory_is_fresh && may_have_voted {
+            format!(
+                "this node's data directory is empty although its cluster {cluster} exists (node {} belongs to it); it may \
+                 have lost its Raft state, so it must rejoin before it votes",
+                answer.node.addresses.grpc
+            )
+        } else {
+            format!("this node does not belong to cluster {cluster} yet")
+        };
+        return Decision::Join {
+            cluster,
+            at: of_it.map(|answer| answer.node.addresses.grpc.clone()).collect(),
+            reason,
+        };
+    }
+    if !config.bootstraps || !directory_is_fresh {
+        let silent = answers.iter().find_map(|answer| answer.as_ref().err());
+        return Decision::Wait(match silent {
+            Some(silent) => {
+                format!("this node must join a running cluster, but none of its nodes is reachable; {silent}")
+            }
+            None => "this node must join a running cluster, but no reachable node belongs to one".to_string(),
+        });
+    }
+    if let Some(silent) = answers.iter().find_map(|answer| answer.as_ref().err()) {
+        return Decision::Wait(format!(
+            "the cluster is bootstrapped once all members are reachable; {silent}"
+        ));
+    }
+    for (at, answer) in heard.iter().enumerate() {
+        if usize::from(answer.node.id.slot) != at + 1 {
+            return Decision::Wait(format!(
+                "{} says it is slot {}, but is number {} in --members; give all nodes the same list",
+                config.members[at],
+                answer.node.id.slot,
+                at + 1
+            ));
+        }
+        if !answer.empty {
+            return Decision::Wait(format!(
+                "{} is not empty, though it belongs to no cluster",
+                config.members[at]
+            ));
+        }
+    }
+    let first = match first_layout(&Vec::from_iter(heard.iter().map(|answer| answer.profile.clone()))) {
+        Ok(first) if first.voters.contains(&own.id.slot) => first,
+        Ok(_) => {
+            return Decision::Wait(
+                "this node joins once the voters have bootstrapped the cluster".to_string(),
+            );
+        }
+        Err(reason) => return Decision::Wait(reason),
+    };
+    let mut initial_members: Vec<Member> = heard.iter().map(|answer| answer.node.clone()).collect();
+    initial_members.retain(|member| first.voters.contains(&member.id.slot));
+    let mut digest = sha2::Sha256::new();
+    for member in &initial_members {
+        digest.update(member.id.slot.to_be_bytes());
+        digest.update(member.id.incarnation.to_be_bytes());
+    }
+    let mut cluster = [0; 16];
+    cluster.copy_from_slice(&digest.finalize()[..16]);
+    Decision::Bind {
+        membership: Membership {
+            cluster: ClusterId(cluster),
+            initial_members,
+        },
+        begins_table: first.begins_table,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorumfs_proto::{Addresses, NodeId};
+
+    fn member(slot: u16, incarnation: u64) -> Member {
+        let addresses = Addresses {
+            grpc: format!("127.0.0.1:{}", 3029 + slot),
+            http: "127.0.0.1:1".into(),
+        };
+        Member {
+            id: NodeId { slot, incarnation },
+            addresses,
+        }
+    }
+
+    fn empty(slot: u16) -> Result<Reply, String> {
+        Ok(Reply {
+            node: member(slot, 10 + u64::from(slot)),
+            cluster: None,
+            empty: true,
+            initial_members: vec![],
+            knows_us: None,
+            confirms_removal: false,
+            leader: None,
+            profile: None,
+        })
+    }
+
+    fn config() -> Config {
+        use clap::Parser as _;
+        let members = "127.0.0.1:3030,127.0.0.1:3031,127.0.0.1:3032";
+        let args = [
+            "n",
+            "--slot",
+            "1",
+            "--members",
+            members,
+            "--http",
+            "127.0.0.1:1",
+            "--data",
+            "/d",
+        ];
+        crate::config::Settings::try_parse_from(args)
+            .unwrap()
+            .resolve()
+            .unwrap()
+    }
+
+    #[test]
+    fn a_cluster_is_made_only_when_all_answer_and_all_are_empty() {
+        let own = member(1, 11);
+        let Decision::Bind { membership: made, .. } =
+            decide(&[empty(1), empty(2), empty(3)], &own, &config(), true)
+        else {
+            panic!("waits")
+        };
+        assert_eq!(made.initial_members.len(), 3);
+        // Every member computes the same cluster.
+        let Decision::Bind { membership: same, .. } =
+            decide(&[empty(1), empty(2), empty(3)], &member(3, 13), &config(), true)
+        else {
+            panic!("waits")
+        };
+        assert_eq!(made, same);
+        let silent = Err("127.0.0.1:3032: does not respond".to_string());
+        assert!(
+            matches!(decide(&[empty(1), empty(2), silent], &own, &config(), true), Decision::Wait(r) if r.contains("3032"))
+        );
+        assert!(
+            matches!(decide(&[empty(1), empty(3), empty(2)], &own, &config(), true), Decision::Wait(r) if r.contains("slot"))
+        );
+    }
+
+    #[test]
+    fn a_foreign_folder_is_told_from_a_foreign_neighbour() {
+        let of = |slot, cluster| {
+            let cluster = Some(ClusterId([cluster; 16]));
+            let node = member(slot, 10 + u64::from(slot));
+            Ok(Reply {
+                node,
+                cluster,
+                empty: false,
+                initial_members: vec![],
+                knows_us: None,
+                confirms_removal: false,
+                leader: None,
+                profile: None,
+            })
+        };
+        let own = member(3, 13);
+        let strange = stranger(&[of(1, 7), of(2, 7), empty(3)], &own, ClusterId([8; 16]));
+        assert!(strange.is_some_and(|reason| reason.contains("belongs to cluster")));
+        assert_eq!(
+            stranger(&[of(1, 8), of(2, 7), empty(3)], &own, ClusterId([8; 16])),
+            None
+        );
+        assert_eq!(
+            stranger(&[of(1, 8), of(2, 8), empty(3)], &own, ClusterId([8; 16])),
+            None
+        );
+    }
+
+    #[test]
+    fn a_wiped_node_asks_and_a_founder_belongs() {
+        let initial_members = vec![member(1, 11), member(2, 12), member(3, 13)];
+        let made = Ok(Reply {
+            node: member(2, 12),
+            cluster: Some(ClusterId([1; 16])),
+            empty: false,
+            initial_members,
+            knows_us: None,
+            confirms_removal: false,
+            leader: None,
+            profile: None,
+        });
+        let answers = [empty(1), made, empty(3)];
+        assert!(matches!(
+            decide(&answers, &member(1, 11), &config(), true),
+            Decision::Bind { .. }
+        ));
+        let wiped = decide(&answers, &member(1, 99), &config(), true);
+        assert!(matches!(wiped, Decision::Join { reason, at, .. }
+            if reason.contains("must rejoin before it votes") && at == ["127.0.0.1:3031"]));
+        // A node with data from an earlier incarnation does not bootstrap a cluster, even if all others would.
+        let all_empty = [empty(1), empty(2), empty(3)];
+        assert!(matches!(
+            decide(&all_empty, &member(1, 11), &config(), false),
+            Decision::Wait(_)
+        ));
+    }
+}

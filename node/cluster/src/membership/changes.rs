@@ -1,0 +1,357 @@
+//! Online membership changes.
+//!
+//! A node joins as a learner: it receives the log and new chunks, and fetches the existing ones. A learner is a full member;
+//! [`voting`] decides who votes, and [`departure`] removes members. Both work from the layout table. Until all members support one,
+//! the only change of voters is that a new incarnation takes over its slot.
+//!
+//! Invariants:
+//! - A change of voters is proposed only if enough members for the new voters hold each chunk that was referenced a moment earlier, or if the
+//!   change reduces no chunk's replica count.
+//! - Only the leader makes changes, and openraft allows one at a time. A new leader finds unfinished changes in the membership,
+//!   including a joint configuration, and completes them.
+//!
+//! [`removal`] handles requests to remove nodes. [`rejoin`] allows a node to discard its state and be rebuilt.
+
+mod departure;
+mod rejoin;
+mod removal;
+mod voting;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorumfs_planner::voters::PAUSED_MEMBERS_MAX;
+use quorumfs_proto::layout::{LayoutChange, LayoutTable};
+use quorumfs_proto::{FsError, Member, NodeId};
+use quorumfs_runtime::{Step, StepResult};
+use quorumfs_wire as wire;
+use tracing::{debug, info};
+
+use self::departure::Departures;
+use crate::config::MEMBERS_MAX;
+use crate::health::HealthMonitor;
+use crate::replication::Context;
+use crate::replication::rpc;
+use crate::replication::survey::Surveyor;
+use quorumfs_consensus::transport::{Peer, Purpose};
+use quorumfs_consensus::{FormerVoters, MembershipError, ProposeError};
+use quorumfs_metadata::{ApplyResult, LogBody};
+
+pub use self::removal::{Gone, TheirData};
+
+/// The name of the task that changes the voters and removes members.
+pub const CHANGES_TASK: &str = "membership-promotions";
+/// Interval at which the leader checks whether learners can become voters.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A learner that lags by more log entries than this is not considered for promotion.
+const LAG_ENTRIES_MAX: u64 = 1_024;
+/// Timeout of `Hello` and `Invite` requests.
+const HELLO_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// An unreachable member keeps its slot for this long, which is enough for a reboot.
+const SLOT_KEPT: Duration = Duration::from_mins(15);
+
+/// How to handle a join request for a slot that belongs to an unreachable member at another address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfSilent {
+    /// Refuse, because the slot may be mistyped and the member may return.
+    Wait,
+    /// Replace the member, which the administrator has declared lost.
+    Replace,
+}
+
+/// Why a change was not made.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ChangeError {
+    /// This node is not the leader. The value is the leader, if one is known.
+    #[error("this node is not the leader")]
+    NotLeader(Option<Member>),
+    /// The change is not allowed.
+    #[error("{0}")]
+    Refused(String),
+    /// The change is not possible now; it may be later.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The target node is unreachable.
+    #[error("{0}")]
+    NobodyThere(String),
+}
+
+impl From<MembershipError> for ChangeError {
+    fn from(error: MembershipError) -> ChangeError {
+        match error {
+            MembershipError::NotLeader { leader } => ChangeError::NotLeader(leader),
+            MembershipError::Refused { reason } => ChangeError::Unavailable(reason),
+        }
+    }
+}
+
+/// Adds, promotes and removes members while this node leads.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub struct MembershipChanges {
+    context: Arc<Context>,
+    health: Arc<HealthMonitor>,
+    /// Asks the members whether they have their groups.
+    pub surveyor: Surveyor,
+    /// Serializes changes, so that one change cannot rely on nodes that another removes.
+    changing: tokio::sync::Mutex<()>,
+    /// The last node that was allowed to discard its state, and when. The lock is held while a request is checked.
+    rejoining: tokio::sync::Mutex<Option<(NodeId, Instant)>>,
+    // This lock is never held across an await.
+    departures: Mutex<Departures>,
+}
+
+impl MembershipChanges {
+    /// Starts to promote learners and to carry out removals while this node leads.
+    pub fn start(context: &Arc<Context>, health: &Arc<HealthMonitor>) -> Arc<MembershipChanges> {
+        let changes = Arc::new(MembershipChanges {
+            context: context.clone(),
+            surveyor: Surveyor::new(context),
+            health: health.clone(),
+            changing: tokio::sync::Mutex::new(()),
+            rejoining: tokio::sync::Mutex::default(),
+            departures: Mutex::default(),
+        });
+        context
+            .tasks
+            .worker(CHANGES_TASK, &changes)
+            .every(POLL_INTERVAL)
+            .start_with_state(Self::step);
+        changes
+    }
+
+    /// Waits for any change of the membership in progress, and keeps others from starting while the result lives.
+    pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.changing.lock().await
+    }
+
+    /// Adds `member` as a learner and returns all members. Idempotent. `knows` is the highest feature level that the node supports.
+    pub async fn add_learner(
+        &self,
+        member: &Member,
+        knows: u32,
+        if_silent: IfSilent,
+    ) -> Result<Vec<Member>, ChangeError> {
+        self.must_lead()?;
+        let view = self.context.metadata.view();
+        let level = view
+            .map_err(|fault| ChangeError::Unavailable(fault.to_string()))?
+            .feature_level();
+        if knows < level {
+            return Err(ChangeError::Refused(format!(
+                "node {} supports feature level {knows}, but the cluster is at {level}: upgrade the node",
+                member.id.slot
+            )));
+        }
+        let _turn = self.changing.lock().await;
+        let members = self.context.consensus.members();
+        if members.iter().any(|known| known.id == member.id) {
+            return Ok(members);
+        }
+        let voters = self.context.consensus.voters();
+        for known in &members {
+            let same_slot = known.id.slot == member.id.slot;
+            if known.addresses.grpc == member.addresses.grpc && !same_slot {
+                return Err(ChangeError::Refused(format!(
+                    "{} is the address of slot {}; a node in slot {} needs its own",
+                    known.addresses.grpc, known.id.slot, member.id.slot
+                )));
+            }
+            if !same_slot {
+                continue;
+            }
+            self.require_gone(known, member, if_silent).await?;
+            if !voters.contains(&known.id) {
+                self.context.consensus.remove_learners([known.id].into()).await?;
+            }
+        }
+        let slots = BTreeSet::from_iter(members.iter().map(|known| known.id.slot));
+        let is_new_slot = !slots.contains(&member.id.slot);
+        let (limit, remedy) = if self.context.placement.enabled_table().is_some() || self.awaits_table() {
+            (MEMBERS_MAX, "")
+        } else {
+            (PAUSED_MEMBERS_MAX, ", or run `quorumfs layout enable`")
+        };
+        if is_new_slot && slots.len() >= limit {
+            return Err(ChangeError::Refused(format!(
+                "the cluster has {limit} members already; remove one first{remedy}"
+            )));
+        }
+        if is_new_slot || if_silent == IfSilent::Replace {
+            // The removal of the slot's previous member must not take this node with it.
+            self.keep(member.id.slot).await?;
+        }
+        info!(node = %member.id, address = member.addresses.grpc, "a node joins as a learner");
+        self.context.consensus.add_learner(member.clone()).await?;
+        Ok(self.context.consensus.members())
+    }
+
+    /// Checks that `new` may take the slot of the member `known`.
+    async fn require_gone(
+        &self,
+        known: &Member,
+        new: &Member,
+        if_silent: IfSilent,
+    ) -> Result<(), ChangeError> {
+        let (slot, address) = (known.id.slot, &known.addresses.grpc);
+        let found = self.identify(address).await.map(|(found, _)| found.id);
+        if found == Ok(known.id) {
+            return Err(ChangeError::Refused(format!(
+                "slot {slot} is in use by the node at {address}, which is running; give the new node a slot of its own and \
+                 an empty data directory"
+            )));
+        }
+        // A new node at the member's own address is the same machine, with a new disk or with its old state quarantined.
+        if found == Ok(new.id)
+            || if_silent == IfSilent::Replace
+            || self.context.placement.view.silence_of(known.id) >= Some(SLOT_KEPT)
+        {
+            return Ok(());
+        }
+        Err(ChangeError::Refused(format!(
+            "slot {slot} belongs to the node at {address}, which has not been unreachable for long and may be restarting; \
+             give the new node another slot and an empty data directory, or start it with --replace if that node is \
+             permanently lost"
+        )))
+    }
+
+    /// Adds the node that is waiting at `address`, and notifies it.
+    pub async fn invite(&self, address: &str) -> Result<Member, ChangeError> {
+        self.must_lead()?;
+        let (found, knows) = self.identify(address).await.map_err(|reason| {
+            ChangeError::NobodyThere(format!("no node is reachable at {address}: {reason}"))
+        })?;
+        let members = self.add_learner(&found, knows, IfSilent::Wait).await?;
+        self.cancel_removal(&[found.id.slot].into()).await?;
+        let invitation = wire::InviteRequest {
+            node: Some(found.clone().into()),
+            cluster_id: bytes::Bytes::copy_from_slice(&self.context.consensus.cluster().0),
+            members: members.into_iter().map(Into::into).collect(),
+        };
+        let peer = self.context.transport.peer_at(address, Purpose::Control);
+        rpc::call(peer, HELLO_TIMEOUT, |mut peer| async move {
+            peer.invite(invitation).await
+        })
+        .await
+        .map_err(|reason| ChangeError::Unavailable(format!("cannot invite {address}: {reason}")))?;
+        Ok(found)
+    }
+
+    async fn step(self: Arc<Self>, told: &mut String) -> StepResult {
+        if !self.context.consensus.claims_to_lead() {
+            *self.departures.lock() = Departures::default();
+        }
+        if !self.context.consensus.is_leader() {
+            return Ok(Step::Idle);
+        }
+        match self.promote().await {
+            Ok(()) => told.clear(),
+            Err(ChangeError::NotLeader(_)) => {}
+            Err(error) => {
+                let reason = error.to_string();
+                if reason != *told {
+                    info!(reason, "the membership cannot change yet");
+                    *told = reason;
+                }
+            }
+        }
+        Ok(Step::Idle)
+    }
+
+    async fn promote(&self) -> Result<(), ChangeError> {
+        if self.context.consensus.voter_sets().are_changing() {
+            // Finish an interrupted change. The lock waits for any change that this leader has in progress.
+            let _turn = self.changing.lock().await;
+            let former = match self.latest_table().await? {
+                Some(_) => FormerVoters::Stay,
+                None => FormerVoters::Leave,
+            };
+            self.context.consensus.finish_change(former).await?;
+        }
+        if let Some(table) = self.context.metadata.layout() {
+            return self.follow_table(&table).await;
+        }
+        let present = LayoutTable::paused(self.context.placement.hashed_group());
+        self.adjust_voters(&present, &BTreeSet::new()).await
+    }
+
+    /// Returns the layout table, including all changes that earlier leaders have committed.
+    pub async fn latest_table(&self) -> Result<Option<Arc<LayoutTable>>, ChangeError> {
+        let confirmed = self.context.consensus.barrier().await;
+        self.must_lead()?;
+        confirmed.map_err(|error| ChangeError::Unavailable(error.to_string()))?;
+        Ok(self.context.metadata.layout())
+    }
+
+    /// Logs a change of the table whose epoch is `based_on`. Returns false if another change came first.
+    pub async fn change_layout(&self, based_on: u64, change: LayoutChange) -> Result<bool, ChangeError> {
+        match self
+            .context
+            .propose(LogBody::ChangeLayout { based_on, change })
+            .await
+        {
+            Ok(ApplyResult::Outcome(Err(FsError::Stale))) => Ok(false),
+            Ok(ApplyResult::Outcome(Err(error))) => Err(ChangeError::Refused(format!(
+                "the layout table cannot be changed: {error}"
+            ))),
+            Ok(_) => {
+                debug!(based_on, "the layout table has changed");
+
+                Ok(true)
+            }
+            Err(ProposeError::NotLeader { leader }) => Err(ChangeError::NotLeader(leader)),
+            Err(error) => Err(ChangeError::Unavailable(error.to_string())),
+        }
+    }
+
+    /// Whether the cluster was bootstrapped with weights and zones, and they are not in effect yet.
+    pub fn awaits_table(&self) -> bool {
+        let profiles = || {
+            self.health
+                .members()
+                .into_iter()
+                .filter_map(|view| view.report?.profile)
+        };
+        self.context.placement.enabled_table().is_none() && profiles().any(|profile| profile.begins_table)
+    }
+
+    /// Whether the member in `slot` is a witness.
+    pub fn is_witness(&self, slot: u16) -> bool {
+        let table = self.context.metadata.layout();
+        table.is_some_and(|table| table.members.get(&slot).is_some_and(|record| record.is_witness()))
+    }
+
+    /// Fails unless this node leads.
+    pub fn must_lead(&self) -> Result<(), ChangeError> {
+        if self.context.consensus.is_leader() {
+            Ok(())
+        } else {
+            Err(ChangeError::NotLeader(self.context.consensus.leader()))
+        }
+    }
+
+    /// Returns the identity and the supported feature level of the node at `address`.
+    async fn identify(&self, address: &str) -> Result<(Member, u32), String> {
+        let peer = self.context.transport.peer_at(address, Purpose::Control);
+        let hello = rpc::call(peer, HELLO_TIMEOUT, |mut peer| async move {
+            peer.hello(wire::HelloRequest::default()).await
+        })
+        .await?;
+        let node = hello.node.ok_or("the response has no node ID")?;
+        let member = Member::try_from(node).map_err(|error| error.to_string())?;
+        Ok((member, hello.feature_level))
+    }
+
+    /// Returns a connection to `member`.
+    pub fn peer_of(&self, member: &Member, purpose: Purpose) -> Result<Peer, String> {
+        self.context
+            .transport
+            .member(member, purpose)
+            .map_err(|error| error.to_string())
+    }
+}
+
+fn slots_of(ids: &BTreeSet<NodeId>) -> Vec<u16> {
+    ids.iter().map(|id| id.slot).collect()
+}

@@ -1,0 +1,209 @@
+//! Obtains permission for this node to discard its state and rejoin as a new incarnation.
+//!
+//! A node with a corrupt log or metadata is rebuilt from its peers. It discards nothing until a leader confirms that a majority is
+//! intact without it (`changes::rejoin`), and reports what it is waiting for. If its log is intact, the node keeps appending and
+//! voting in the meantime, but does not lead or serve calls. This also applies to corruption found at startup. A leader that cannot
+//! transfer leadership stops Raft instead.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use quorumfs_proto::{ClusterId, Member};
+use quorumfs_wire as wire;
+use tracing::{error, warn};
+
+use crate::config::{Config, MEMBERS_MAX};
+use crate::replication::rpc;
+use quorumfs_consensus::transport::{Purpose, Transport};
+use quorumfs_consensus::{Consensus, ConsensusError, SteppedDown};
+
+/// Interval between requests for the leader's permission.
+const ASK_INTERVAL: Duration = Duration::from_millis(500);
+/// Request timeout. It includes the time that the leader waits for its followers.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time for which the final request is retried, in case an election is in progress.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(6);
+/// Maximum time for the consensus to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum time between two log messages when the reason to wait changes.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Why the node discards its state.
+#[derive(Debug, thiserror::Error)]
+pub enum StateDiscarded {
+    /// The cluster lost its majority and was recovered from another node.
+    #[error("the cluster was recovered from another node; the log and the metadata were quarantined")]
+    Superseded,
+    /// The log is corrupt or gone.
+    #[error("{0}; the remaining files were quarantined, and the node rejoins as a new incarnation")]
+    Log(ConsensusError),
+    /// The metadata is corrupt.
+    #[error("{reason}; the metadata was quarantined, and the node rejoins as a new incarnation")]
+    Metadata {
+        /// A description of the corruption.
+        reason: String,
+        /// The entry that could not be applied, unless local corruption was the cause. The leader permits the rejoin only if it has
+        /// applied this entry itself.
+        entry: Option<u64>,
+    },
+    /// The metadata differs from the majority's.
+    #[error(
+        "the metadata at entry {index} differs from that of a majority; it was quarantined, and the node rejoins as a new \
+         incarnation"
+    )]
+    State {
+        /// The log index of the audit.
+        index: u64,
+    },
+}
+
+impl StateDiscarded {
+    /// Describes only the problem, for messages that are shown before the node has discarded its state.
+    pub fn trouble(&self) -> String {
+        match self {
+            StateDiscarded::Superseded => "the cluster was recovered from another node".to_string(),
+            StateDiscarded::Log(error) => error.to_string(),
+            StateDiscarded::Metadata { reason, .. } => reason.clone(),
+            StateDiscarded::State { index } => {
+                format!("the metadata at entry {index} differs from that of a majority")
+            }
+        }
+    }
+}
+
+/// The result of a request to discard the node's state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Permission {
+    /// A majority is intact without this node, which has stopped participating.
+    Granted,
+    /// No leader confirmed the permission in time after this node had stopped Raft, for example because the majority was lost. The
+    /// node must restart with its state unchanged.
+    Withdrawn(String),
+}
+
+/// A node's request to discard its state and rejoin.
+pub struct RejoinRequest<'a> {
+    /// The node's settings.
+    pub config: &'a Config,
+    /// The node itself.
+    pub own: &'a Member,
+    /// The node's cluster.
+    pub cluster: ClusterId,
+    /// The connections to other nodes.
+    pub transport: &'a Transport,
+    /// The node's consensus, unless the log is lost or was not opened.
+    pub consensus: Option<Consensus>,
+    /// The reason for the request.
+    pub why: &'a StateDiscarded,
+}
+
+impl RejoinRequest<'_> {
+    /// Waits until the node may discard its state. `tell` is called with the reason for waiting.
+    pub async fn wait(&self, tell: impl Fn(String)) -> Permission {
+        let trouble = self.why.trouble();
+        error!("{trouble}; this node is asking its peers for permission to rebuild its state");
+        tell(format!(
+            "{trouble}; this node is asking its peers for permission to rebuild its state"
+        ));
+        let mut part = self.consensus.as_ref();
+        let mut told: Option<(String, tokio::time::Instant)> = None;
+        loop {
+            // Step down whenever this node is the leader, because a leader that serves no calls blocks the cluster. If the transfer
+            // fails, stop Raft so that the peers elect a leader without this node.
+            if let Some(consensus) = part
+                && consensus.step_down(|_| true).await == SteppedDown::InVain
+            {
+                stop(consensus).await;
+                part = None;
+            }
+            match (self.ask().await, part) {
+                (Ok(()), None) => return Permission::Granted,
+                (Ok(()), Some(consensus)) => return self.stop_and_confirm(consensus).await,
+                (Err(refusal), _) => {
+                    let waits = format!(
+                        "{trouble}; this node keeps its state until a majority is intact without it: {refusal}. If a \
+                         majority is permanently lost, see `quorumfs-node recover --help`"
+                    );
+                    let is_new = told
+                        .as_ref()
+                        .is_none_or(|(before, at)| *before != refusal && at.elapsed() > LOG_INTERVAL);
+                    if is_new {
+                        warn!("{waits}");
+                        told = Some((refusal, tokio::time::Instant::now()));
+                    }
+                    tell(waits);
+                }
+            }
+            tokio::time::sleep(ASK_INTERVAL).await;
+        }
+    }
+
+    async fn stop_and_confirm(&self, consensus: &Consensus) -> Permission {
+        stop(consensus).await;
+        let began = tokio::time::Instant::now();
+        loop {
+            match self.ask().await {
+                Ok(()) => return Permission::Granted,
+                Err(refusal) if began.elapsed() > CONFIRM_TIMEOUT => return Permission::Withdrawn(refusal),
+                Err(_) => tokio::time::sleep(ASK_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Sends the request to the leader, trying each known member and following redirects.
+    pub(super) async fn ask(&self) -> Result<(), String> {
+        let mut to_ask: VecDeque<String> = self.config.members.iter().cloned().collect();
+        if let Some(consensus) = &self.consensus {
+            to_ask.extend(
+                consensus
+                    .members()
+                    .into_iter()
+                    .map(|member| member.addresses.grpc),
+            );
+        }
+        let mut asked = BTreeSet::from([self.config.grpc.clone()]);
+        let mut refusals = Vec::new();
+        while let Some(address) = to_ask.pop_front() {
+            if asked.len() > MEMBERS_MAX || !asked.insert(address.clone()) {
+                continue;
+            }
+            match self.ask_one(&address).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(leader)) => to_ask.push_front(leader),
+                Err(refusal) => refusals.push(format!("{address}: {refusal}")),
+            }
+        }
+        if refusals.is_empty() {
+            Err("no other node leads".to_string())
+        } else {
+            Err(refusals.join("; "))
+        }
+    }
+
+    /// Sends the request to the node at `address`. Returns the address of the leader if that node does not lead.
+    async fn ask_one(&self, address: &str) -> Result<Option<String>, String> {
+        let request = wire::MayRenounceRequest {
+            node: Some(self.own.clone().into()),
+            cluster_id: bytes::Bytes::copy_from_slice(&self.cluster.0),
+            entry: match self.why {
+                StateDiscarded::Metadata { entry, .. } => entry.unwrap_or(0),
+                _ => 0,
+            },
+        };
+        let peer = self.transport.peer_at(address, Purpose::Control);
+        let answer = rpc::call(peer, REPLY_TIMEOUT, |mut peer| async move {
+            peer.may_renounce(request).await
+        })
+        .await?;
+        if answer.not_leader && answer.leader.is_empty() {
+            return Err("it knows no leader".to_string());
+        }
+        Ok(answer.not_leader.then_some(answer.leader))
+    }
+}
+
+/// Stops participating in Raft.
+async fn stop(consensus: &Consensus) {
+    // The shutdown hangs if `apply` is stuck, but the node stops handling messages either way.
+    let _ = tokio::time::timeout(STOP_TIMEOUT, consensus.shutdown()).await;
+}

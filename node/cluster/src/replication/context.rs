@@ -1,0 +1,94 @@
+//! What every component of a node works with: the log, the stores and the other members.
+//!
+//! The context holds no component that acts on its own. A component that needs another one takes it as an argument, so the node's
+//! assembly shows all such dependencies.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorumfs_consensus::transport::{Purpose, Transport};
+use quorumfs_consensus::{Consensus, ProposeError};
+use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore};
+use quorumfs_runtime::Tasks;
+
+use super::peers::PeerChunks;
+use super::placement::Placement;
+use crate::command_clock::CommandClock;
+use quorumfs_node_storage::Disks;
+
+/// Maximum wait to learn the commit index and to apply up to it.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The shared state of a node that knows its cluster.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub struct Context {
+    /// The replicated log.
+    pub consensus: Consensus,
+    /// The metadata produced by applying the log.
+    pub metadata: Arc<MetadataStore>,
+    /// This node's chunk stores.
+    pub content: Arc<Disks>,
+    /// The connections to the other members.
+    pub transport: Arc<Transport>,
+    /// The chunk stores of the other members.
+    pub peers: Arc<PeerChunks>,
+    /// Which members should hold each chunk, and what is known of them.
+    pub placement: Arc<Placement>,
+    /// The source of the commands' timestamps.
+    pub stamps: CommandClock,
+    /// The node's background tasks.
+    pub tasks: Arc<Tasks>,
+}
+
+impl Context {
+    /// Creates the context of a node whose log has started.
+    pub fn new(
+        consensus: Consensus,
+        metadata: Arc<MetadataStore>,
+        content: Arc<Disks>,
+        transport: Arc<Transport>,
+        tasks: Arc<Tasks>,
+    ) -> Arc<Context> {
+        let stamped = metadata.clone();
+        Arc::new(Context {
+            peers: Arc::new(PeerChunks::new(transport.clone())),
+            placement: Placement::start(&tasks, consensus.clone(), metadata.clone()),
+            stamps: CommandClock::new(move || stamped.last_stamp()),
+            consensus,
+            metadata,
+            content,
+            transport,
+            tasks,
+        })
+    }
+
+    /// Timestamps and commits a command that references no chunks. Only the leader can do this.
+    pub async fn propose(&self, body: LogBody) -> Result<ApplyResult, ProposeError> {
+        let stamp = self.stamps.stamp().await;
+        self.consensus.propose(LogCommand { stamp, body }).await
+    }
+
+    /// Waits until this node has applied everything that was acknowledged before the call.
+    ///
+    /// # Errors
+    /// The reason, if that takes more than a few seconds or no quorum confirms the leader.
+    pub async fn catch_up(&self) -> Result<(), String> {
+        let consensus = &self.consensus;
+        let reach = async {
+            if consensus.is_leader() {
+                return consensus.barrier().await.map_err(|error| error.to_string());
+            }
+            let leader = consensus.leader().ok_or("no leader is known")?;
+            let peer = self.transport.peer(&leader, Purpose::Control);
+            let mut peer = peer.map_err(|error| error.to_string())?;
+            let response = peer.read_index(quorumfs_wire::ReadIndexRequest {}).await;
+            let goal = response.map_err(|status| status.to_string())?.into_inner().index;
+            consensus.until(|| self.metadata.position().index >= goal).await;
+            Ok(())
+        };
+        tokio::time::timeout(CATCH_UP_TIMEOUT, reach).await.map_err(|_| {
+            let limit_ms = CATCH_UP_TIMEOUT.as_millis();
+            format!("this node did not catch up with the leader within {limit_ms} ms")
+        })?
+    }
+}

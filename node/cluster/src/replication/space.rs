@@ -1,0 +1,569 @@
+//! Tracks the nodes' free disk space. The leader rejects writes with ENOSPC if too few nodes have space for the log or for the data.
+//!
+//! Each node checks its own disks. The leader also polls its peers. If it is full itself while enough others have space, it
+//! transfers leadership, because it could not log writes that the others can store. A follower learns from the leader whether the
+//! cluster is full, and computes the free space from the reports that the health monitor fetches.
+//!
+//! Space reserved by fallocate(2) is not free: only writes to the reserved ranges may use it.
+//!
+//! A node without a recent report counts as full, so with one of three nodes down and another full, writes fail with ENOSPC. This
+//! applies only while a quorum is reachable; without one, calls wait instead (P6). During a leader's first seconds, nodes that have
+//! not reported yet count as having space.
+
+mod commands;
+mod demand;
+mod figures;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorumfs_proto::limits::QUEUE_BYTES_MAX;
+use quorumfs_proto::{Member, NodeId};
+use quorumfs_runtime::{Step, StepResult};
+use quorumfs_wire as wire;
+use tracing::{info, warn};
+
+use super::context::Context;
+use super::placement::PlacementSnapshot;
+use super::recovery::Recovery;
+use quorumfs_blocks::disk::DiskSpace;
+use quorumfs_blocks::disk::reserve::Reserve;
+use quorumfs_consensus::transport::{Peer, Purpose};
+use quorumfs_content::ContentOptions;
+use quorumfs_node_storage::DiskState;
+use quorumfs_planner::reports::{NodeSpace, QuorumSpace, Reports};
+use quorumfs_planner::space::SpaceView;
+use quorumfs_planner::spread::Spread;
+use quorumfs_planner::thresholds::{AMPLE_BYTES, FULL_BYTES, RESUME_BYTES};
+
+pub use self::demand::{Demand, Outlook, Waiter};
+pub use self::figures::ClusterSpace;
+
+/// Interval at which the local disk is checked and peers are polled.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// While the cluster is idle and every holder has ample space, a node is polled only when its report reaches this age. The health
+/// monitor usually fetches a new report before then.
+const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(3_900);
+/// Time for which a report is valid, and for which a new leader waits for reports.
+const REPLY_AGE_MS_MAX: u64 = 5_000;
+/// Time for which a report is valid on a follower, unless a later request fails. Large clusters exchange reports less often.
+const FOLLOWER_REPORT_AGE_MAX: Duration = Duration::from_secs(30);
+/// Time after which unchanged reports are evaluated again, because they expire and the layout changes.
+const EVALUATION_AGE_MAX: Duration = Duration::from_millis(100);
+/// The bytes that one client can send to stand-ins before the leader hears of them: its window of puts.
+const UNADMITTED_BYTES_MAX: u64 = 32 << 20;
+
+/// A report of a leader.
+#[derive(Debug)]
+struct LeaderReport {
+    leader: NodeId,
+    at: Instant,
+    is_full: bool,
+}
+
+/// Tracks the free space of this node and the cluster.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub struct SpaceMonitor {
+    context: Arc<Context>,
+    /// The writes that wait for space.
+    pub demand: Demand,
+    /// Bytes that only unprotected snapshots retain.
+    reclaimable_bytes: AtomicU64,
+    recovery: Arc<Recovery>,
+    own: Mutex<NodeSpace>,
+    /// Bytes of data that this node has accepted as leader since its start.
+    accepted_bytes: AtomicU64,
+    /// The last evaluation of `own` and the peers' reports. It is locked before them, and cleared after they change.
+    evaluation: Mutex<Option<(Instant, Arc<SpaceView>)>>,
+    /// The summary of the layout, and the placement from which it was made.
+    spread: Mutex<Option<(Arc<PlacementSnapshot>, Arc<Spread>)>>,
+    /// When this node began to poll its peers as leader.
+    leading_since: Mutex<Option<Instant>>,
+    /// The last report of a leader, on a follower.
+    leader_report: Mutex<Option<LeaderReport>>,
+    /// Wakes an idle leader, so that it polls its peers.
+    asked: tokio::sync::Notify,
+    was_asked: AtomicBool,
+}
+
+impl SpaceMonitor {
+    /// Measures this node's disks, and starts to follow the space of all members.
+    pub fn start(context: &Arc<Context>, recovery: &Arc<Recovery>) -> Arc<SpaceMonitor> {
+        let own = Mutex::new(NodeSpace {
+            has_content_space: true,
+            has_log_space: true,
+            has_metadata_reserve: true,
+            ..NodeSpace::default()
+        });
+        let monitor = SpaceMonitor {
+            context: context.clone(),
+            demand: Demand::default(),
+            reclaimable_bytes: AtomicU64::new(0),
+            recovery: recovery.clone(),
+            accepted_bytes: AtomicU64::new(0),
+            own,
+            evaluation: Mutex::new(None),
+            spread: Mutex::new(None),
+            leading_since: Mutex::new(None),
+            leader_report: Mutex::new(None),
+            asked: tokio::sync::Notify::new(),
+            was_asked: AtomicBool::new(false),
+        };
+        monitor.check_own_disk();
+        let monitor = Arc::new(monitor);
+        context
+            .tasks
+            .worker("space", &monitor)
+            .now_and_every(CHECK_INTERVAL)
+            .on_notify(|monitor| &monitor.asked)
+            .start_with_state(Self::check);
+        monitor
+    }
+
+    /// Measures the local disks, and polls the peers or the leader.
+    async fn check(self: Arc<Self>, before: &mut Option<(u64, NodeSpace)>) -> StepResult {
+        self.check_own_disk();
+        let now = (self.context.metadata.position().index, self.own());
+        let was_asked = self.was_asked.swap(false, Ordering::Relaxed);
+        let is_idle = before.replace(now) == Some(now)
+            && !was_asked
+            && self
+                .view()
+                .present
+                .holders_keep_free(AMPLE_BYTES, self.reserved_bytes(), 0);
+        let age_max = if is_idle {
+            IDLE_REPORT_AGE_MAX
+        } else {
+            Duration::ZERO
+        };
+        if self.context.consensus.is_leader() {
+            self.leading_since.lock().get_or_insert_with(Instant::now);
+            self.ask_peers(age_max, CHECK_INTERVAL).await;
+            self.transfer_leadership_if_full().await;
+        } else {
+            *self.leading_since.lock() = None;
+            self.ask_leader(age_max).await;
+        }
+        Ok(if is_idle {
+            Step::Idle
+        } else {
+            Step::Rest(CHECK_INTERVAL)
+        })
+    }
+
+    /// Records a peer's request for the free space. A follower sends such a request when its own space has changed, so an idle
+    /// leader polls its peers in turn.
+    pub fn note_asked(&self) {
+        if self.context.consensus.is_leader() {
+            self.was_asked.store(true, Ordering::Relaxed);
+            self.asked.notify_one();
+        }
+    }
+
+    /// Returns the disk space of this node.
+    pub fn own(&self) -> NodeSpace {
+        *self.own.lock()
+    }
+
+    /// Returns how much file data this node's disks could hold if they were empty.
+    pub fn own_usable_bytes(&self) -> u64 {
+        let active = self
+            .context
+            .content
+            .list()
+            .into_iter()
+            .filter(|disk| disk.state == DiskState::Active);
+        let reserve_bytes: u64 = active.map(|disk| reserve_of(disk.capacity_bytes)).sum();
+        let kept_bytes = reserve_bytes + self.context.consensus.empty_log_bytes();
+        self.own()
+            .capacity_bytes
+            .saturating_sub(kept_bytes)
+            .max(FULL_BYTES)
+    }
+
+    /// Records that the disk of `node` refused a write: it counts as full until the next report.
+    pub fn note_disk_full(&self, node: NodeId) {
+        if node == self.context.consensus.id() {
+            self.own.lock().has_content_space = false;
+        } else {
+            self.context.placement.view.update(node, |known| {
+                if let Some((_, space)) = &mut known.space {
+                    space.has_content_space = false;
+                }
+            });
+        }
+        *self.evaluation.lock() = None;
+    }
+
+    /// Records that `bytes` of data are being written to the disks.
+    pub fn accept(&self, bytes: u64) {
+        self.accepted_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns `false` if a quorum is reachable but too few nodes have unreserved space.
+    pub fn quorum_has_space(&self) -> bool {
+        self.quorum_space_now(self.reserved_bytes()) != QuorumSpace::Full
+    }
+
+    /// Returns `false` if a quorum is reachable but too few nodes have space even for a restore.
+    pub fn quorum_has_metadata_reserve(&self) -> bool {
+        self.decide(|reports| reports.for_log(|space| space.has_metadata_reserve)) != QuorumSpace::Full
+    }
+
+    /// Whether the write-back queues of all sessions would still fit after reserving another `reserved_bytes`.
+    ///
+    /// Every reporting holder and witness must have the space, not just a quorum, so that the queues still fit if a node fails.
+    pub fn has_space_for_write_back(&self, reserved_bytes: u64) -> bool {
+        let (reports, queue_bytes) = (&self.view().present, self.sessions() * QUEUE_BYTES_MAX);
+        let reserved_bytes = self.reserved_bytes().saturating_add(reserved_bytes);
+        reports.holders_keep_free(queue_bytes, reserved_bytes, self.accepted_bytes())
+            && reports.witnesses_keep_free(queue_bytes, self.accepted_bytes())
+            && reports.logs_keep_free(queue_bytes)
+    }
+
+    /// Whether every node that receives chunks has enough space to store them before the leader has admitted them.
+    pub fn is_plentiful(&self) -> bool {
+        let (reports, bytes) = (
+            &self.view().present,
+            self.sessions() * (QUEUE_BYTES_MAX + UNADMITTED_BYTES_MAX),
+        );
+        reports.holders_keep_free(bytes, self.reserved_bytes(), self.accepted_bytes())
+            && (!reports.forecast.needs_witness || reports.witnesses_keep_free(bytes, self.accepted_bytes()))
+    }
+
+    /// Returns `false` if a quorum is reachable but too few nodes have `bytes` free, counting reserved space as free.
+    pub fn quorum_keeps_free(&self, bytes: u64) -> bool {
+        self.decide(|reports| reports.keeping_free(bytes, self.accepted_bytes())) != QuorumSpace::Full
+    }
+
+    /// Returns why writes fail with ENOSPC, if they do.
+    pub fn why_full(&self) -> Option<&'static str> {
+        (!self.quorum_has_space()).then(|| {
+            let present = &self.view().present;
+            if self.judge(SpaceView::is_short) {
+                "the disks of too many nodes are full: no quorum has free space"
+            } else if present.forecast.needs_witness {
+                "a data node is unreachable, and the witness that stores new data in its place is full: \
+                 start that node, or give the witness more space"
+            } else if present.lacks_log_space() && present.forecast.data_bytes >= AMPLE_BYTES {
+                "the disks with the log and the metadata of too many voters are full: free space beside their data directories"
+            } else {
+                "the disks of too many nodes are full while other nodes or disks are absent: bring those back, or give them up with \
+                 `quorumfs members remove` or `quorumfs disk forget`"
+            }
+        })
+    }
+
+    /// Returns the bytes of file data that `fallocate` has reserved.
+    fn reserved_bytes(&self) -> u64 {
+        // The error can be ignored, because corrupt metadata stops the node.
+        self.context
+            .metadata
+            .view()
+            .map_or(0, |view| view.reserved_bytes())
+    }
+
+    fn sessions(&self) -> u64 {
+        self.context
+            .metadata
+            .view()
+            .map_or(0, |view| view.living_count() as u64)
+    }
+
+    fn accepted_bytes(&self) -> u64 {
+        self.accepted_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Evaluates the reports, treating `reserved_bytes` of the cluster's space as unavailable.
+    fn quorum_space_now(&self, reserved_bytes: u64) -> QuorumSpace {
+        self.decide(|reports| reports.beyond_reserved(reserved_bytes, self.accepted_bytes()))
+    }
+
+    fn decide(&self, as_leader: impl FnOnce(&Reports) -> QuorumSpace) -> QuorumSpace {
+        if self.context.consensus.is_leader() {
+            return as_leader(&self.view().present);
+        }
+        let leader = self.context.consensus.leader().map(|member| member.id);
+        match &*self.leader_report.lock() {
+            Some(report) if report.is_full && Some(report.leader) == leader && is_fresh(report.at) => {
+                QuorumSpace::Full
+            }
+            _ => QuorumSpace::Unknown,
+        }
+    }
+
+    /// Evaluates the reports, including this node's.
+    fn view(&self) -> Arc<SpaceView> {
+        let is_leader = self.context.consensus.is_leader();
+        let is_new_leader = is_leader && self.leading_since.lock().is_none_or(is_fresh);
+        let mut evaluation = self.evaluation.lock();
+        // A new leader must not decide on what it concluded as a follower.
+        if let Some((at, reports)) = &*evaluation
+            && at.elapsed() < EVALUATION_AGE_MAX
+            && reports.present.is_new_leader == is_new_leader
+        {
+            return Arc::clone(reports);
+        }
+        let quorum = self.context.placement.quorum();
+        let mut nodes = BTreeMap::from([(self.context.consensus.id(), self.own())]);
+        let mut last_known = BTreeMap::from([(self.context.consensus.id().slot, self.own())]);
+        let placement = self.context.placement.snapshot();
+        for (id, known) in self.context.placement.view.of(&quorum.members) {
+            let Some((at, space)) = known.space.filter(|_| !placement.is_replaced(id)) else {
+                continue;
+            };
+            last_known.insert(id.slot, space);
+            // A leader lets reports expire, so that a brief interruption fails no write.
+            let is_current = if is_leader {
+                is_fresh(at)
+            } else {
+                at.elapsed() < FOLLOWER_REPORT_AGE_MAX && known.unanswered_at < Some(at)
+            };
+            nodes.extend(is_current.then_some((id, space)));
+        }
+        let reports = Arc::new(SpaceView::new(
+            Reports::new(quorum, self.spread(), nodes, is_new_leader),
+            &last_known,
+        ));
+        *evaluation = Some((Instant::now(), Arc::clone(&reports)));
+        reports
+    }
+
+    /// Returns the summary of the current layout.
+    pub fn spread(&self) -> Arc<Spread> {
+        let snapshot = self.context.placement.snapshot();
+        let mut known = self.spread.lock();
+        known.take_if(|(of, _)| !Arc::ptr_eq(of, &snapshot));
+        let (_, spread) = known.get_or_insert_with(|| {
+            let spread = snapshot.newest().map(|layout| match layout.table() {
+                Some(table) => Spread::of_groups(&table.groups),
+                None => Spread::hashed(layout.nodes().iter().map(|node| node.slot), layout.copies()),
+            });
+            (snapshot, Arc::new(spread.unwrap_or_default()))
+        });
+        Arc::clone(spread)
+    }
+
+    /// Returns the available bytes of each reporting node in ascending order, while followers of older releases may need them.
+    pub fn available_bytes_of_all(&self) -> Vec<u64> {
+        if self.context.placement.feature_level() >= quorumfs_proto::level::LAYOUT {
+            return Vec::new();
+        }
+        let mut all = Vec::from_iter(
+            self.view()
+                .present
+                .nodes
+                .values()
+                .map(|space| space.available_bytes),
+        );
+        all.sort_unstable();
+        all
+    }
+
+    fn check_own_disk(&self) {
+        let accepted_before = self.accepted_bytes();
+        let space = match self.context.content.space() {
+            Ok(space) => space,
+            Err(error) => {
+                warn!(%error, "cannot determine the free disk space");
+                return;
+            }
+        };
+        let (before, available_bytes) = (self.own(), space.space_bytes);
+        let needed = |had_space| if had_space { FULL_BYTES } else { RESUME_BYTES };
+        let has_content_space = available_bytes >= needed(before.has_content_space);
+        let disks = self.context.content.list();
+        let home = disks.iter().find(|disk| disk.is_home);
+        let home_bytes = home.map_or(available_bytes, |home| home.free_bytes);
+        let added_available_bytes = available_bytes.saturating_sub(home_bytes);
+        // Inline data must leave the log for the home store, however much space the other disks have.
+        let is_only_home_full =
+            added_available_bytes >= RESUME_BYTES && home_bytes < needed(before.has_log_space);
+        let now = NodeSpace {
+            accepted_before,
+            capacity_bytes: space.capacity_bytes,
+            available_bytes,
+            added_available_bytes,
+            stored_bytes: self.context.content.counts().1,
+            has_content_space,
+            has_log_space: self.context.consensus.has_room() && !is_only_home_full,
+            has_metadata_reserve: self.context.consensus.has_metadata_reserve(),
+            has_lost_disk: omits_disk(
+                space.capacity_bytes,
+                disks.iter().map(|disk| (disk.state.name(), disk.capacity_bytes)),
+            ),
+        };
+        if before.has_space() && !now.has_space() {
+            warn!(
+                available_bytes,
+                "the disk is full; only changes that free space are accepted"
+            );
+        } else if !before.has_space() && now.has_space() {
+            info!(available_bytes, "the disk has free space again");
+        }
+        *self.own.lock() = now;
+        *self.evaluation.lock() = None;
+    }
+
+    async fn transfer_leadership_if_full(&self) {
+        let own = self.own();
+        if own.has_space() || self.quorum_space_now(0) != QuorumSpace::Available {
+            return;
+        }
+        let better = self.view().present.better_leaders(&own);
+        if better.is_empty() {
+            return;
+        }
+        match self.context.consensus.transfer_to_any(better).await {
+            Ok(to) => info!(
+                to = to.slot,
+                "the disk of this node is full; transferring leadership"
+            ),
+            Err(error) => {
+                warn!(%error, "the disk of this node is full, but leadership cannot be transferred; trying again")
+            }
+        }
+    }
+
+    /// Polls all peers, and returns the highest feature level that all members support; `None` if one does not respond. An earlier
+    /// report does not count, because its node may have been downgraded since.
+    pub async fn common_feature_level(&self) -> Option<u32> {
+        let began = Instant::now();
+        self.ask_peers(Duration::ZERO, 2 * CHECK_INTERVAL).await;
+        let mut peers = self
+            .context
+            .consensus
+            .members()
+            .into_iter()
+            .filter(|member| member.id != self.context.consensus.id());
+        peers.try_fold(quorumfs_proto::level::NEWEST, |level, member| {
+            let known = self.context.placement.view.get(member.id);
+            (known.space?.0 >= began).then_some(level.min(known.feature_level))
+        })
+    }
+
+    /// Polls the peers that are full or whose reports are at least `age_max` old.
+    async fn ask_peers(&self, age_max: Duration, patience: Duration) {
+        let has_report = |id| {
+            self.context
+                .placement
+                .view
+                .get(id)
+                .space
+                .is_some_and(|(at, space)| space.has_space() && at.elapsed() < age_max)
+        };
+        let mut members = self.context.consensus.members();
+        members.retain(|member| member.id != self.context.consensus.id() && !has_report(member.id));
+        futures::future::join_all(members.into_iter().map(|member| self.ask(member, patience))).await;
+    }
+
+    async fn ask_leader(&self, age_max: Duration) {
+        let has_report = |id| {
+            let report = self.leader_report.lock();
+            report
+                .as_ref()
+                .is_some_and(|report| report.leader == id && !report.is_full && report.at.elapsed() < age_max)
+        };
+        if let Some(leader) = self
+            .context
+            .consensus
+            .leader()
+            .filter(|leader| !has_report(leader.id))
+        {
+            self.ask(leader, CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn ask(&self, member: Member, patience: Duration) {
+        if let Ok(peer) = self.context.transport.member(&member, Purpose::Control) {
+            let status = self.poll(member.id, peer, wire::NodeStatusRequest { brief: true });
+            // The health monitor reports peers that are down.
+            let _ = tokio::time::timeout(patience, status).await;
+        }
+    }
+
+    /// Requests the status of `node` through `peer`, and records what it says about free space.
+    pub async fn poll(
+        &self,
+        node: NodeId,
+        mut peer: Peer,
+        request: wire::NodeStatusRequest,
+    ) -> Result<wire::NodeStatusResponse, tonic::Status> {
+        let accepted_before = self.accepted_bytes();
+        // Polls may overlap, and an older report must not replace a newer one.
+        let at = Instant::now();
+        let status = peer.node_status(request).await?.into_inner();
+        if node == self.context.consensus.id() {
+            return Ok(status);
+        }
+        let disks = status
+            .disks
+            .iter()
+            .map(|disk| (&*disk.state, disk.capacity_bytes));
+        let space = NodeSpace {
+            accepted_before,
+            capacity_bytes: status.capacity_bytes,
+            available_bytes: status.available_bytes,
+            added_available_bytes: status.added_available_bytes,
+            stored_bytes: status.chunk_bytes_held,
+            has_content_space: status.has_room || status.has_only_content_space,
+            has_log_space: status.has_room || status.has_only_log_space,
+            has_metadata_reserve: status.has_metadata_reserve,
+            has_lost_disk: omits_disk(status.capacity_bytes, disks),
+        };
+        self.context.placement.view.update(node, |known| {
+            if known.space.is_none_or(|(other, _)| other <= at) {
+                (known.space, known.feature_level) = (Some((at, space)), status.feature_level);
+            }
+        });
+        *self.evaluation.lock() = None;
+        if self
+            .context
+            .consensus
+            .leader()
+            .is_some_and(|leader| leader.id == node)
+        {
+            let mut report = self.leader_report.lock();
+            report.take_if(|known| known.at <= at);
+            report.get_or_insert(LeaderReport {
+                leader: node,
+                at,
+                is_full: status.cluster_full,
+            });
+        }
+        Ok(status)
+    }
+}
+
+/// Whether one of a node's `disks`, given by state and size, is lost, is read-only, or has returned after `capacity_bytes` was measured.
+fn omits_disk<'a>(capacity_bytes: u64, disks: impl Iterator<Item = (&'a str, u64)>) -> bool {
+    let mut active_bytes = 0_u64;
+    for (state, bytes) in disks {
+        if [DiskState::Missing, DiskState::Failed, DiskState::ReadOnly]
+            .map(DiskState::name)
+            .contains(&state)
+        {
+            return true;
+        } else if state == DiskState::Active.name() {
+            active_bytes = active_bytes.saturating_add(bytes);
+        }
+    }
+    active_bytes > capacity_bytes
+}
+
+/// Returns the bytes that new data leaves free on a disk of `capacity_bytes`.
+fn reserve_of(capacity_bytes: u64) -> u64 {
+    let empty = DiskSpace {
+        capacity_bytes,
+        available_bytes: capacity_bytes,
+        is_under_quota: false,
+    };
+    Reserve::of(&empty, ContentOptions::default().reserve_bytes).after_writes
+}
+
+fn is_fresh(at: Instant) -> bool {
+    at.elapsed() < Duration::from_millis(REPLY_AGE_MS_MAX)
+}

@@ -1,8 +1,0 @@
-//! Observability: metrics, health, clocks, history and notifications.
-
-pub mod clock;
-pub mod cluster_health;
-pub mod health;
-pub mod history;
-pub mod metrics;
-pub mod notifier;

@@ -1,0 +1,411 @@
+//! Accepts gRPC connections and tracks each one's peer address, whether the peer has closed it, and the role in its TLS certificate.
+//!
+//! A certificate's role is a URI among its subject alternative names. Only node certificates may use the peer service, because anyone
+//! who can send Raft messages can overwrite the log. A client without a certificate has no role, and loses its connection unless it
+//! soon presents a valid mount token.
+
+mod slots;
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use futures::{Stream, StreamExt as _};
+use parking_lot::Mutex;
+use quorumfs_flow::{Activity, Watched};
+use rustls::pki_types::pem::PemObject as _;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio_rustls::server::TlsStream;
+use tonic::transport::CertificateDer;
+use tonic::transport::server::{Connected, TlsConnectInfo};
+use tonic::{Extensions, Request, Status};
+use tracing::warn;
+
+use self::slots::{NEWCOMERS_MAX, Slot, Slots, User};
+use quorumfs_node_cluster::logging::RecentMessages;
+use quorumfs_runtime::tls::{Certificates, IdentityFiles, Port, uris_of};
+use quorumfs_wire::calls::{ProgressReport, Reports, wants_notices};
+
+/// The URI in the certificate of a node.
+const NODE_URI: &str = "quorumfs:node";
+/// The URI in the certificate of an administrator.
+const ADMINISTRATOR_URI: &str = "quorumfs:admin";
+
+/// Maximum time for a TLS handshake, in which either side may be short of CPU time. Stalled ones make way for new ones sooner.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
+/// A connection is closed, and its resources are freed, after this much silence. The server pings idle clients every five seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Time within which a client without a certificate must present a valid mount token.
+const ANONYMOUS_TIME_MAX: Duration = Duration::from_secs(15);
+/// Delay after a failed accept, for example without free file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The role that a certificate grants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// A node of the cluster.
+    Node,
+    /// An administrator or an administration tool.
+    Administrator,
+    /// Any other client, such as a mount.
+    Mount,
+}
+
+/// Returns the role that a certificate grants. A certificate without a readable role counts as a mount's.
+pub fn role_of(certificate: &CertificateDer<'_>) -> Role {
+    let uris = uris_of(certificate);
+    let has = |role: &str| uris.iter().any(|uri| uri == role);
+    match (has(NODE_URI), has(ADMINISTRATOR_URI)) {
+        (true, _) => Role::Node,
+        (false, true) => Role::Administrator,
+        (false, false) => Role::Mount,
+    }
+}
+
+/// Checks that this node's certificate has the node role, which its peers require.
+///
+/// # Errors
+/// Fails with instructions if the certificate predates roles or has another role.
+pub fn require_role_of_node(tls: &IdentityFiles, data: &Path) -> anyhow::Result<()> {
+    let file = tls.certificate.display();
+    let certificate = CertificateDer::from_pem_file(&tls.certificate)
+        .map_err(|error| anyhow::anyhow!("cannot use the TLS file {file}: {error}"))?;
+    ensure!(
+        role_of(&certificate) == Role::Node,
+        "{file} is not the certificate of a node: it has no URI {NODE_URI}, which the other nodes require. Create a new \
+         one with `quorumfs tls node HOST`. To use your own CA, first put its ca.pem and ca-key.pem into the directory \
+         quorumfs-tls. Nothing was changed in {}",
+        data.display()
+    );
+    Ok(())
+}
+
+/// An incoming connection.
+#[derive(Clone, Debug)]
+pub struct Connection {
+    peer: Option<SocketAddr>,
+    ended: Arc<AtomicBool>,
+    has_token: Arc<AtomicBool>,
+    arrivals: Activity,
+    slot: Arc<Slot>,
+}
+
+impl Connection {
+    /// Whether the peer has closed or reset the connection. That happens when its process exits, but not in a network partition.
+    pub fn was_ended_by_peer(&self) -> bool {
+        self.ended.load(Ordering::Relaxed)
+    }
+
+    /// Returns the address of the peer.
+    pub fn peer(&self) -> Option<SocketAddr> {
+        self.peer
+    }
+
+    /// Records that the client has presented a valid mount token.
+    pub fn note_token(&self) {
+        self.has_token.store(true, Ordering::Relaxed);
+        self.slot.note_user(User::Client);
+    }
+
+    /// Whether both are the same connection.
+    pub fn is(&self, other: &Connection) -> bool {
+        Arc::ptr_eq(&self.ended, &other.ended)
+    }
+
+    /// Whether the connection's peer address is among the local `addresses` that the client reports.
+    pub fn comes_from(&self, addresses: &[String]) -> bool {
+        // A dual-stack listener sees IPv4 addresses as IPv4-mapped IPv6 addresses.
+        let seen = self
+            .peer
+            .map(|peer| SocketAddr::new(peer.ip().to_canonical(), peer.port()));
+        seen.is_some_and(|seen| addresses.contains(&seen.to_string()))
+    }
+
+    /// Creates a connection that counts as closed once `ended` is set.
+    #[cfg(test)]
+    pub fn for_tests(ended: Arc<AtomicBool>) -> Connection {
+        Connection {
+            peer: None,
+            ended,
+            slot: Slots::new(1).admit(Activity::default()),
+            has_token: Arc::default(),
+            arrivals: Activity::default(),
+        }
+    }
+}
+
+/// The connection on which a request came, if it came over TCP.
+pub fn connection_of(extensions: &Extensions) -> Option<Connection> {
+    let plain = extensions.get::<Connection>();
+    let protected = || {
+        extensions
+            .get::<TlsConnectInfo<Connection>>()
+            .map(TlsConnectInfo::get_ref)
+    };
+    plain.or_else(protected).cloned()
+}
+
+/// Returns the progress reports for the stream that `request` opens, if its client wants them. `work` tracks the progress of the
+/// work that the stream's calls are waiting for.
+pub fn reports_for<T, A: ProgressReport>(request: &Request<T>, work: Activity) -> Option<Reports<A>> {
+    let connection = connection_of(request.extensions()).filter(|_| wants_notices(request))?;
+    Some(Reports::new(connection.arrivals, work))
+}
+
+/// Returns the role of a request's client, or `None` if it has no certificate. Without TLS nobody is authenticated, so every client has
+/// the rights of a node.
+pub fn role_of_client(extensions: &Extensions) -> Option<Role> {
+    let Some(tls) = extensions.get::<TlsConnectInfo<Connection>>() else {
+        return Some(Role::Node);
+    };
+    tls.peer_certs()
+        .and_then(|certificates| certificates.first().map(role_of))
+}
+
+/// Rejects a TLS request unless the client has a node certificate.
+pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
+    if role_of_client(request.extensions()) == Some(Role::Node) {
+        note_user(&request, User::Peer);
+        Ok(request)
+    } else {
+        Err(Status::permission_denied(format!(
+            "this is not a node certificate: it must have the URI {NODE_URI} among its subject alternative names"
+        )))
+    }
+}
+
+/// Protects the connection of a client with a role from eviction by anonymous ones. Rejects nothing.
+pub fn note_client(request: Request<()>) -> Result<Request<()>, Status> {
+    if role_of_client(request.extensions()).is_some() {
+        note_user(&request, User::Client);
+    }
+    Ok(request)
+}
+
+fn note_user(request: &Request<()>, user: User) {
+    if let Some(connection) = connection_of(request.extensions()) {
+        connection.slot.note_user(user);
+    }
+}
+
+/// The connections that arrive at `listener`, of which at most `connections_max` stay open.
+pub fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<Item = io::Result<Incoming>> {
+    futures::stream::unfold(
+        (listener, Slots::new(connections_max)),
+        |(listener, slots)| async move {
+            let socket = slots.socket().await;
+            let stream = accept(&listener).await;
+            let arrivals = Activity::default();
+            let connection = Connection {
+                peer: stream.peer_addr().ok(),
+                ended: Arc::default(),
+                has_token: Arc::default(),
+                arrivals: arrivals.clone(),
+                slot: slots.admit(arrivals.clone()),
+            };
+            let incoming = Incoming {
+                stream: Watched::new(stream, SILENCE_MAX, arrivals),
+                connection,
+                token_due: None,
+                _socket: socket,
+            };
+            Some((Ok(incoming), (listener, slots)))
+        },
+    )
+    .boxed()
+}
+
+/// Waits for a connection. No failure is permanent, and tonic would retry without a pause.
+async fn accept(listener: &TcpListener) -> TcpStream {
+    let mut failures = RecentMessages::default();
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+            Err(error) => {
+                if failures.is_new(&error.to_string()) {
+                    warn!(%error, "cannot accept gRPC connections");
+                }
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// Performs the TLS handshakes of `incoming` concurrently. Failures are logged, at most once a minute per peer and reason, because
+/// the peer sees only a closed connection.
+pub fn protected(
+    incoming: impl Stream<Item = io::Result<Incoming>>,
+    certificates: Arc<Certificates>,
+) -> impl Stream<Item = io::Result<TlsStream<Incoming>>> {
+    let refused = Arc::new(Mutex::new(RecentMessages::default()));
+    let accept = move |accepted: io::Result<Incoming>| {
+        let (acceptor, refused) = (certificates.acceptor(Port::Grpc), Arc::clone(&refused));
+        async move {
+            let stream = match accepted {
+                Ok(stream) => stream,
+                Err(error) => return Some(Err(error)),
+            };
+            let from = stream.connection.peer.map(|peer| peer.ip().to_canonical());
+            let reason = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+                Ok(Ok(mut stream)) => {
+                    let (incoming, tls) = stream.get_mut();
+                    if tls.peer_certificates().is_none() {
+                        incoming.token_due = Some(Instant::now() + ANONYMOUS_TIME_MAX);
+                    }
+                    return Some(Ok(stream));
+                }
+                // The peer was only checking whether the port is open.
+                Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => return None,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => return None,
+            };
+            let from = from.map_or_else(|| "an unknown address".to_string(), |from| from.to_string());
+            if refused.lock().is_new(&format!("{from} {reason}")) {
+                warn!(%from, reason, "a TLS handshake failed");
+            }
+            None
+        }
+    };
+    incoming
+        .map(accept)
+        .buffer_unordered(NEWCOMERS_MAX + 1)
+        .filter_map(std::future::ready)
+}
+
+/// A TCP stream that notes when its other end closes it.
+#[derive(Debug)]
+pub struct Incoming {
+    stream: Watched,
+    connection: Connection,
+    /// The deadline for a client without a certificate. It needs no timer, because the replies to pings cause reads.
+    token_due: Option<Instant>,
+    _socket: OwnedSemaphorePermit,
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        self.connection.slot.release();
+    }
+}
+
+impl Incoming {
+    fn note(&self, error: &io::Error) {
+        use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
+        if matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset) {
+            self.connection.ended.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Connected for Incoming {
+    type ConnectInfo = Connection;
+
+    fn connect_info(&self) -> Connection {
+        self.connection.clone()
+    }
+}
+
+impl AsyncRead for Incoming {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self
+            .token_due
+            .is_some_and(|due| !self.connection.has_token.load(Ordering::Relaxed) && due <= Instant::now())
+        {
+            return Poll::Ready(Err(io::ErrorKind::PermissionDenied.into()));
+        }
+        self.connection.slot.check(context)?;
+        let (before, room) = (buffer.filled().len(), buffer.remaining());
+        let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        match &read {
+            Ok(()) if room > 0 && buffer.filled().len() == before => {
+                self.connection.ended.store(true, Ordering::Relaxed);
+            }
+            Ok(()) => {}
+            Err(error) => self.note(error),
+        }
+        Poll::Ready(read)
+    }
+}
+
+impl AsyncWrite for Incoming {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.connection.slot.check(context)?;
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
+        Poll::Ready(written.inspect_err(|error| self.note(error)))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::AsyncReadExt as _;
+
+    #[tokio::test]
+    async fn a_connection_that_its_other_end_closes_is_noted() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut arriving = Box::pin(incoming(listener, 4));
+        let client = TcpStream::connect(address).await.unwrap();
+        let own = client.local_addr().unwrap().to_string();
+        let mut accepted = arriving.next().await.unwrap().unwrap();
+        let connection = accepted.connect_info();
+        assert!(connection.comes_from(&[String::from("127.0.0.1:1"), own]));
+        assert!(!connection.comes_from(&[]));
+        assert!(!connection.was_ended_by_peer());
+        drop(client);
+        assert_eq!(accepted.read(&mut [0; 8]).await.unwrap(), 0);
+        assert!(connection.was_ended_by_peer());
+    }
+
+    #[tokio::test]
+    async fn a_connection_without_a_certificate_lasts_only_with_a_token() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        drop(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let mut accepted = Box::pin(incoming(listener, 4)).next().await.unwrap().unwrap();
+        accepted.token_due = Some(Instant::now());
+        assert!(accepted.read(&mut [0; 8]).await.is_err());
+        accepted.connect_info().note_token();
+        assert_eq!(accepted.read(&mut [0; 8]).await.unwrap(), 0);
+    }
+
+    #[test]
+    fn what_is_no_certificate_gives_no_role() {
+        assert_eq!(
+            role_of(&CertificateDer::from(&b"no certificate"[..])),
+            Role::Mount
+        );
+    }
+}

@@ -1,0 +1,177 @@
+//! Asks the other mounts before a late removal or replacement takes the last name of a file that they may be writing to.
+//!
+//! The cluster knows neither which files are open nor what mounts have buffered, so the content version alone would let the removal
+//! destroy data whose `fsync` then succeeds.
+//!
+//! Invariant: no mount starts to use the file between its answer and the decision. A mount that has been asked queries the file's
+//! attributes at its next open, and that query waits until the command has been applied or rejected.
+
+use std::time::Duration;
+
+use quorumfs_metadata::{Failure, View};
+use quorumfs_proto::command::RenameMode;
+use quorumfs_proto::{Command, FileKind, InodeNumber, Operation, SessionId};
+
+use super::{COMMIT_TIME_MAX, Leases, OPTIONS, State};
+use crate::call_stream::{Notice, Occasion};
+use crate::living_mounts::living_mounts;
+
+/// Interval at which an unanswered question is repeated, because the mount may have had no stream.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A question to one mount.
+#[derive(Debug)]
+pub(super) struct Question {
+    pub(super) session: SessionId,
+    /// Whether the mount uses one of the files, once it has answered.
+    pub(super) is_used: Option<bool>,
+}
+
+/// A late removal, from the questions until the decision. Queries of its files wait until it is dropped.
+pub struct LateRemoval<'a> {
+    leases: &'a Leases,
+    files: Vec<InodeNumber>,
+    /// The mounts to ask, each with the files that it can reach.
+    others: Vec<(SessionId, Vec<InodeNumber>)>,
+    /// The numbers of the questions.
+    numbers: Vec<u64>,
+}
+
+impl Leases {
+    /// Begins the check of `command`, if it removes or replaces existing files after an eviction of its sender, `session`.
+    pub fn begin_late_removal(
+        &self,
+        view: &View,
+        session: SessionId,
+        command: &Command,
+    ) -> Result<Option<LateRemoval<'_>>, Failure> {
+        let files = removed_late(view, session, command)?;
+        if files.is_empty() {
+            return Ok(None);
+        }
+        let mut others = Vec::new();
+        for other in living_mounts(view)?.into_iter().filter(|other| *other != session) {
+            let mut reachable = Vec::new();
+            for &file in &files {
+                if may_write(view, other, file)? {
+                    reachable.push(file);
+                }
+            }
+            others.extend((!reachable.is_empty()).then_some((other, reachable)));
+        }
+        self.state.lock().removing.extend(&files);
+        Ok(Some(LateRemoval {
+            leases: self,
+            files,
+            others,
+            numbers: Vec::new(),
+        }))
+    }
+
+    /// Waits until no late removal of `inode` is being decided.
+    pub async fn wait_for_late_removal(&self, inode: InodeNumber) {
+        let is_pending = |state: &mut State| state.removing.contains(&inode);
+        self.wait(|state| is_pending(state).then(|| self.now() + OPTIONS.length))
+            .await;
+    }
+}
+
+impl LateRemoval<'_> {
+    /// Returns whether every other mount has confirmed in time that it does not use the files.
+    pub async fn is_safe(&mut self) -> bool {
+        let leases = self.leases;
+        let mut requests = Vec::new();
+        for &(session, _) in &self.others {
+            let state = &mut *leases.state.lock();
+            // An older mount sees only this request, and commits its data. The changed version then rejects the removal.
+            let request = state.table.unrecorded_request_to_commit();
+            let is_used = None;
+            state
+                .questions
+                .insert(request.number, Question { session, is_used });
+            self.numbers.push(request.number);
+            requests.push(request);
+        }
+        let verdict = |state: &State| {
+            let answers = || self.numbers.iter().map(|number| state.questions[number].is_used);
+            if answers().any(|is_used| is_used == Some(true)) {
+                return Some(false);
+            }
+            answers().all(|is_used| is_used.is_some()).then_some(true)
+        };
+        let deadline = leases.now() + COMMIT_TIME_MAX;
+        loop {
+            for (request, (session, files)) in requests.iter().zip(&self.others) {
+                let state = leases.state.lock();
+                if state.questions[&request.number].is_used.is_none() {
+                    let occasion = Occasion::LateRemoval(files.clone());
+                    state.tell(*session, Notice::Request(request.clone(), occasion));
+                }
+            }
+            let until = leases.now() + REPEAT_INTERVAL;
+            leases
+                .wait(|state| (verdict(state).is_none() && leases.now() < until).then_some(until))
+                .await;
+            let verdict = verdict(&leases.state.lock());
+            if verdict.is_some() || leases.now() >= deadline {
+                return verdict == Some(true);
+            }
+        }
+    }
+}
+
+impl Drop for LateRemoval<'_> {
+    fn drop(&mut self) {
+        {
+            let state = &mut *self.leases.state.lock();
+            for number in &self.numbers {
+                state.questions.remove(number);
+            }
+            for file in &self.files {
+                if let Some(at) = state.removing.iter().position(|other| other == file) {
+                    state.removing.swap_remove(at);
+                }
+            }
+        }
+        self.leases.returned.notify_waiters();
+    }
+}
+
+/// Returns the existing regular files that the late operations of `command` remove or replace.
+fn removed_late(view: &View, session: SessionId, command: &Command) -> Result<Vec<InodeNumber>, Failure> {
+    let (mut files, mut current) = (Vec::new(), None);
+    for pair in command.operations.windows(2) {
+        let Operation::DeferredRemoval {
+            inode, other, tenure, ..
+        } = pair[0]
+        else {
+            continue;
+        };
+        let current = match current {
+            Some(current) => current,
+            None => *current.insert(view.tenure(session)?),
+        };
+        let removed = match pair[1] {
+            Operation::Unlink { .. } => Some(inode),
+            Operation::Rename { mode, .. } if mode != RenameMode::Exchange => other,
+            _ => None,
+        };
+        if let Some(removed) = removed.filter(|_| tenure != current)
+            && Failure::split(view.attributes(removed))?.is_ok_and(|found| found.kind == FileKind::File)
+        {
+            files.push(removed);
+        }
+    }
+    Ok(files)
+}
+
+/// Whether the mount token of `session`, if it has one, lets it write to `file`.
+fn may_write(view: &View, session: SessionId, file: InodeNumber) -> Result<bool, Failure> {
+    let Some(id) = view.session_token(session) else {
+        return Ok(true);
+    };
+    let is_writable = view
+        .mount_token(id)
+        .is_some_and(|token| !token.scope.is_read_only);
+    Ok(is_writable && view.is_in_scope(id, file)?)
+}

@@ -1,0 +1,283 @@
+//! Creates the layout table, and changes its settings and the members' records, automatically or for an administrator.
+//!
+//! Invariants: the first table describes the placement that the cluster already has. Whether a member is leaving is decided in
+//! [`quorumfs_node_cluster::membership::changes`], never here. All operations are idempotent, and fail on a node that does not lead.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorumfs_planner::departure::has_groups;
+use quorumfs_proto::layout::{LayoutChange, LayoutSettings, LayoutTable, MemberRecord, Participation, Slot};
+use quorumfs_proto::level;
+use tracing::{info, warn};
+
+use super::{Outlook, Rebalancer};
+use quorumfs_node_cluster::config::check_zone;
+use quorumfs_node_cluster::health::NodeSummary;
+use quorumfs_node_cluster::membership::changes::ChangeError;
+
+/// An administrator's change of a member. Fields that are `None` stay as they are.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberChange {
+    /// The new zone; `Some(None)` makes the member a zone of its own.
+    pub zone: Option<Option<String>>,
+    /// The new weight; `Some(None)` makes it follow the capacity, and 0 makes the member a witness.
+    pub fixed_weight_bytes: Option<Option<u64>>,
+}
+
+impl Rebalancer {
+    /// Gives the cluster a table of its present placement, once all members support that.
+    pub(super) async fn begin_paused(&self) -> Result<(), ChangeError> {
+        // Without its own report, this node cannot tell whether it has bootstrapped the cluster with weights and zones.
+        if self.context.placement.feature_level() >= level::PAUSED_LAYOUT
+            && self.reports().values().any(Option::is_some)
+        {
+            let _turn = self.settled_turn().await?;
+            self.propose(
+                0,
+                LayoutChange::BeginPaused(self.context.placement.hashed_group()),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Puts the weights and zones of the members' settings into effect.
+    pub async fn enable(&self) -> Result<(), ChangeError> {
+        self.changes.must_lead()?;
+        if self.context.placement.feature_level() < level::LAYOUT {
+            return Err(ChangeError::Refused(
+                "not all members are known to support a layout table: upgrade and start all of them, then try again".to_string(),
+            ));
+        }
+        while self.context.placement.enabled_table().is_none() {
+            self.health.refresh().await;
+            let _turn = self.settled_turn().await?;
+            let (based_on, change) = match self.context.metadata.layout() {
+                Some(table) if !table.is_paused() => break,
+                Some(table) => (
+                    table.epoch,
+                    LayoutChange::Resume(self.configured_records(&table)?),
+                ),
+                None => {
+                    let group = self.context.placement.hashed_group();
+                    let members = self.configured_records(&LayoutTable::paused(group.clone()))?;
+                    (0, LayoutChange::Begin { members, group })
+                }
+            };
+            if self.propose(based_on, change).await? {
+                info!("the cluster now places its data by a layout table");
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the voters from changing while the result lives.
+    async fn settled_turn(&self) -> Result<tokio::sync::MutexGuard<'_, ()>, ChangeError> {
+        let turn = self.changes.turn().await;
+        if self.context.consensus.voter_sets().are_changing() {
+            return Err(ChangeError::Unavailable(
+                "the voters are changing; try again".to_string(),
+            ));
+        }
+        Ok(turn)
+    }
+
+    /// Returns the records that the members' settings call for in place of those of the `paused` table.
+    fn configured_records(&self, paused: &LayoutTable) -> Result<BTreeMap<Slot, MemberRecord>, ChangeError> {
+        let reports = self.reports().into_iter();
+        let mut members =
+            BTreeMap::from_iter(reports.filter_map(|(slot, report)| Some((slot, first_record(&report?)?))));
+        let voters = self.context.consensus.voters();
+        for (slot, old) in &paused.members {
+            if old.participation != Participation::In {
+                members.insert(*slot, old.clone());
+            } else if !members.contains_key(slot)
+                && (has_groups(paused, *slot) || voters.iter().any(|voter| voter.slot == *slot))
+            {
+                return Err(ChangeError::Unavailable(format!(
+                    "node {slot} does not respond, so its size and zone are unknown: start it or replace it first"
+                )));
+            }
+        }
+        // A new cluster has no replicas to lose.
+        if !self.changes.awaits_table() {
+            for slot in members
+                .keys()
+                .filter(|slot| members[slot].is_witness() && has_groups(paused, **slot))
+            {
+                check_witness(&members, *slot).map_err(|reason| {
+                    ChangeError::Refused(format!("{reason}, or take `witness` out of its settings"))
+                })?;
+            }
+        }
+        Ok(members)
+    }
+
+    /// Sets how long a member or a disk may be absent before its data is rebuilt. `None` means never.
+    pub async fn set_rebuild_after(&self, rebuild_after_s: Option<u32>) -> Result<(), ChangeError> {
+        if rebuild_after_s == Some(0) {
+            return Err(ChangeError::Refused(
+                "every restart would cause a rebuild: choose a time of at least one second".to_string(),
+            ));
+        }
+        let settings = rebuild_after_s.map_or(LayoutSettings::NeverRebuild, LayoutSettings::RebuildAfter);
+        loop {
+            let table = self.confirmed_table().await?;
+            if table.settings == settings
+                || self
+                    .propose(table.epoch, LayoutChange::SetSettings(settings))
+                    .await?
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Suspends rebuilding for the member during `duration`, even if it has begun. `None` ends the maintenance.
+    pub async fn set_maintenance(&self, slot: Slot, duration: Option<Duration>) -> Result<(), ChangeError> {
+        let seconds = duration.map(|duration| i64::try_from(duration.as_secs()).unwrap_or(i64::MAX));
+        let until_s = seconds.map(|seconds| self.context.stamps.now().seconds.saturating_add(seconds));
+        self.edit_record(slot, |_, record| {
+            record.maintenance_until_s = until_s;
+            if until_s.is_some() {
+                record.participation = Participation::In;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Changes the zone or the weight of a member.
+    pub async fn set_member(&self, slot: Slot, change: MemberChange) -> Result<(), ChangeError> {
+        self.edit_record(slot, |table, record| {
+            if let Some(zone) = &change.zone {
+                zone.as_deref().map(check_zone).transpose()?;
+                record.zone.clone_from(zone);
+            }
+            if change.fixed_weight_bytes == Some(Some(0)) && !record.is_witness() {
+                check_witness(&table.members, slot)?;
+            }
+            record.fixed_weight_bytes = change.fixed_weight_bytes.unwrap_or(record.fixed_weight_bytes);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Returns the next record to add or change.
+    pub(super) fn next_record(&self, outlook: &Outlook, is_rebuilding: bool) -> Option<(Slot, MemberRecord)> {
+        let (table, reports) = (&outlook.table, self.reports());
+        let mut joined = reports
+            .iter()
+            .filter(|(slot, _)| !table.members.contains_key(slot));
+        if let Some((slot, mut record)) =
+            joined.find_map(|(slot, report)| Some((*slot, first_record(report.as_ref()?)?)))
+        {
+            if table.is_paused() {
+                (record.zone, record.fixed_weight_bytes) = (None, None);
+            }
+            return Some((slot, record));
+        }
+        let now_s = self.context.stamps.now().seconds;
+        self.absences
+            .lock()
+            .next_change(table, &outlook.goal, now_s, is_rebuilding)
+    }
+
+    /// Logs a record. Returns false if the table has changed meanwhile.
+    pub(super) async fn write_record(
+        &self,
+        table: &LayoutTable,
+        slot: Slot,
+        record: MemberRecord,
+    ) -> Result<bool, ChangeError> {
+        let is_written = self
+            .propose(table.epoch, LayoutChange::SetMember(slot, Some(record.clone())))
+            .await?;
+        if is_written {
+            let was_out = table
+                .members
+                .get(&slot)
+                .is_some_and(|old| old.participation == Participation::Out);
+            match (was_out, record.participation == Participation::Out) {
+                (false, true) => warn!(
+                    node = slot,
+                    "a node has been silent for too long; the other members take over its data and its vote"
+                ),
+                (true, false) => info!(node = slot, "a node is no longer out"),
+                _ => info!(
+                    node = slot,
+                    weight_bytes = record.weight_bytes(),
+                    zone = record.zone.as_deref(),
+                    maintenance = record.maintenance_until_s.is_some(),
+                    "the layout table has a new record of a node"
+                ),
+            }
+        }
+        Ok(is_written)
+    }
+
+    async fn edit_record(
+        &self,
+        slot: Slot,
+        edit: impl Fn(&LayoutTable, &mut MemberRecord) -> Result<(), String>,
+    ) -> Result<(), ChangeError> {
+        loop {
+            let table = self.confirmed_table().await?;
+            let Some(old) = table.members.get(&slot) else {
+                return Err(if self.reports().contains_key(&slot) {
+                    ChangeError::Unavailable(format!(
+                        "node {slot} has not reported its size yet: check that it runs, and try again"
+                    ))
+                } else {
+                    ChangeError::Refused(format!(
+                        "there is no member in slot {slot}: it was removed or never joined"
+                    ))
+                });
+            };
+            if old.participation == Participation::Leaving {
+                return Err(ChangeError::Refused(format!(
+                    "node {slot} is being removed: cancel the removal first"
+                )));
+            }
+            let mut new = old.clone();
+            edit(&table, &mut new).map_err(ChangeError::Refused)?;
+            if new == *old || self.write_record(&table, slot, new).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the table with all acknowledged changes.
+    async fn confirmed_table(&self) -> Result<Arc<LayoutTable>, ChangeError> {
+        self.changes.must_lead()?;
+        self.changes.latest_table().await?;
+        self.context.placement.enabled_table().ok_or_else(|| {
+            if self.changes.awaits_table() {
+                ChangeError::Unavailable("the cluster is creating its layout table; try again".to_string())
+            } else {
+                ChangeError::Refused(
+                    "the cluster has no layout table: run `quorumfs layout enable` first".to_string(),
+                )
+            }
+        })
+    }
+}
+
+/// Checks that the data keeps two replicas if the member in `slot` becomes a witness.
+fn check_witness(members: &BTreeMap<Slot, MemberRecord>, slot: Slot) -> Result<(), String> {
+    let others = members
+        .iter()
+        .filter(|(other, record)| **other != slot && record.takes_groups());
+    if others.count() < 2 {
+        return Err(format!(
+            "node {slot} can become a witness only if two other members store the data: add a node first"
+        ));
+    }
+    Ok(())
+}
+
+fn first_record(report: &NodeSummary) -> Option<MemberRecord> {
+    Some(report.profile.as_ref()?.first_record(report.usable_bytes.max(1)))
+}

@@ -1,0 +1,422 @@
+//! Copies file data to new chunks on the leader, for background compaction and for writes that too many extents block.
+//!
+//! A new chunk is stored on f + 1 voters (P2) before a command refers to it. Applications see no change. A client that has cached the
+//! old extents finds their chunks gone and looks the extents up again.
+//!
+//! Every client mutation passes through [`Rewriter::mutate`]. If it would replace more extents than one command may, the extents are
+//! compacted and the mutation is proposed again.
+//!
+//! The new chunks belong to a session of this node. The session is short-lived, because freeing unlinked files waits for every live
+//! session.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use futures::{StreamExt as _, TryStreamExt as _};
+use quorumfs_proto::call::Mutation;
+use quorumfs_proto::limits::BLOCK_BYTES;
+use quorumfs_proto::{
+    Chunk, ChunkBody, ChunkId, ClientResponse, Extent, FsError, InodeNumber, NewChunk, Refusal, SessionId,
+    Sha256,
+};
+use tracing::{debug, info, warn};
+
+use crate::read::ReadPath;
+use crate::sessions::SessionTracker;
+use crate::write::WritePath;
+use quorumfs_content::COMPACTION_COUNTER_MIN;
+use quorumfs_metadata::{
+    ApplyResult, COMMAND_FREED_EXTENTS_MAX, Failure, LogBody, Run, Runs, SessionKey, TooFragmented, View,
+};
+use quorumfs_node_cluster::replication::Context;
+
+/// Lifetime of a session of this node.
+const SESSION_LIFE: Duration = Duration::from_secs(10);
+/// Extents of a run read concurrently.
+const READS_CONCURRENT_MAX: usize = 16;
+/// Maximum time spent on one mutation before its client is told to retry.
+const COMBINE_MS_MAX: u64 = 20_000;
+/// The human-readable description of the session.
+const DESCRIPTION: &str = "rewriting of fragmented files";
+
+/// Copies file data to new chunks.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub struct Rewriter {
+    context: Arc<Context>,
+    write_path: Arc<WritePath>,
+    read_path: Arc<ReadPath>,
+    sessions: Arc<SessionTracker>,
+    session: tokio::sync::Mutex<Option<Arc<OwnSession>>>,
+    /// Ensures that extents are compacted for only one mutation at a time.
+    combining: tokio::sync::Mutex<()>,
+}
+
+/// A session of this node.
+struct OwnSession {
+    id: SessionId,
+    term: u64,
+    opened: Instant,
+    next_counter: AtomicU64,
+}
+
+/// The reason for a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A client waits for it.
+    Write,
+    /// Background work that frees space, and may therefore use the reserve of a full disk.
+    Compaction,
+}
+
+/// The result of a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rewritten {
+    Done,
+    /// The file has changed in that range.
+    Overtaken,
+    /// No reachable node can deliver this chunk, although it is in use.
+    Unreadable(ChunkId),
+}
+
+impl Rewriter {
+    /// Creates a rewriter.
+    pub fn new(
+        context: &Arc<Context>,
+        write_path: &Arc<WritePath>,
+        read_path: &Arc<ReadPath>,
+        sessions: &Arc<SessionTracker>,
+    ) -> Arc<Rewriter> {
+        Arc::new(Rewriter {
+            context: context.clone(),
+            write_path: write_path.clone(),
+            read_path: read_path.clone(),
+            sessions: sessions.clone(),
+            session: tokio::sync::Mutex::new(None),
+            combining: tokio::sync::Mutex::new(()),
+        })
+    }
+
+    /// Applies a client's mutation, compacting extents first if necessary.
+    pub async fn mutate(&self, mutation: Mutation) -> ClientResponse {
+        let may_be_too_fragmented = mutation
+            .command
+            .signatures()
+            .any(|signature| signature.content.is_some());
+        let again = may_be_too_fragmented.then(|| mutation.clone());
+        let mut fragmented = match self.write_path.mutate(mutation).await {
+            Ok(reply) => return reply,
+            Err(fragmented) => fragmented,
+        };
+        let Some(mutation) = again else {
+            let inode = fragmented.inode;
+            return Refusal::unavailable(format!(
+                "inode {inode} has too many extents to be changed by one command"
+            ))
+            .into();
+        };
+        let unavailable = |fragmented: TooFragmented, why: &str| {
+            let inode = fragmented.inode;
+            Refusal::unavailable(format!(
+                "the extents of inode {inode} must be compacted first{why}"
+            ))
+            .into()
+        };
+        let deadline = Instant::now() + Duration::from_millis(COMBINE_MS_MAX);
+        while Instant::now() < deadline {
+            if let Err(reason) = self.combine_extents(fragmented, deadline).await {
+                warn!(inode = %fragmented.inode, reason, "cannot compact the extents that block a write");
+                return unavailable(fragmented, &format!(": {reason}"));
+            }
+            match self.write_path.mutate(mutation.clone()).await {
+                Ok(reply) => return reply,
+                Err(again) => fragmented = again,
+            }
+        }
+        unavailable(fragmented, "")
+    }
+
+    /// Makes one compaction pass over the extents that block a mutation.
+    async fn combine_extents(&self, fragmented: TooFragmented, deadline: Instant) -> Result<(), String> {
+        let _turn = self.combining.lock().await;
+        let TooFragmented { inode, from, to } = fragmented;
+        let mut at = from;
+        let mut extents = 0;
+        while Instant::now() < deadline {
+            let found = match self.runs(inode, at, to).await? {
+                // The file is gone; the mutation gets that as its result.
+                None => return Ok(()),
+                Some(found) => found,
+            };
+            if found.has_cuts {
+                let extents_max = COMMAND_FREED_EXTENTS_MAX;
+                let step = LogBody::ReclaimUnlinked { inode, extents_max };
+                self.write_path
+                    .housekeep(step)
+                    .await
+                    .map_err(|error| error.to_string())?;
+                continue;
+            }
+            extents += found.extents;
+            for run in &found.runs {
+                if let Rewritten::Unreadable(chunk) = self.rewrite(inode, run).await? {
+                    return Err(format!("cannot read chunk {chunk}"));
+                }
+            }
+            match found.goes_on_at {
+                Some(next) => at = next,
+                None => break,
+            }
+        }
+        info!(%inode, from, to, extents, "compacted the extents that blocked a write");
+        Ok(())
+    }
+
+    /// Reads a run, stores it as one chunk, and replaces the extents.
+    async fn rewrite(&self, inode: InodeNumber, run: &Run) -> Result<Rewritten, String> {
+        let body = |chunk| LogBody::Rewrite {
+            inode,
+            from: run.from(),
+            extents: run.replaced,
+            digest: run.digest,
+            chunk,
+        };
+        self.copy(&run.extents, run.from()..run.to(), Purpose::Write, body)
+            .await
+    }
+
+    /// Stores the `range` of a file with these `extents` as one chunk, and commits the command that `body` makes for it.
+    pub(super) async fn copy(
+        &self,
+        extents: &[Extent],
+        range: Range<u64>,
+        purpose: Purpose,
+        body: impl FnOnce(NewChunk) -> LogBody,
+    ) -> Result<Rewritten, String> {
+        let payload = match self.read(extents, range).await {
+            Ok(payload) => payload,
+            Err((chunk, reason)) => {
+                debug!(%chunk, reason, "cannot read a chunk in order to copy it");
+                let record = self.read_metadata(move |view| view.chunk(chunk)).await?;
+                return Ok(record.map_or(Rewritten::Overtaken, |_| Rewritten::Unreadable(chunk)));
+            }
+        };
+        self.end_session_after(SESSION_LIFE).await;
+        let first_counter = match purpose {
+            Purpose::Write => 0,
+            Purpose::Compaction => COMPACTION_COUNTER_MIN,
+        };
+        let session = self.own_session().await?;
+        self.sessions.in_use(session.id);
+        let id = ChunkId {
+            session: session.id,
+            counter: first_counter + session.next_counter.fetch_add(1, Ordering::Relaxed),
+        };
+        let created = quorumfs_runtime::blocking(move || Chunk::new(id, payload));
+        let stored = created.await.map_err(|panic| panic.to_string())?;
+        let stored = stored.map_err(|bad| bad.to_string())?;
+        let chunk = NewChunk {
+            id,
+            length: stored.length(),
+            sha256: stored.sha256(),
+            body: ChunkBody::Stored,
+        };
+        let put = match purpose {
+            Purpose::Write => self.write_path.put_chunk(stored, None).await,
+            Purpose::Compaction => self.write_path.put_admitted(stored).await,
+        };
+        put.map_err(|error| error.to_string())?;
+        match self.write_path.commit_with_chunk(body(chunk), id).await {
+            Ok(ApplyResult::Done) => Ok(Rewritten::Done),
+            Ok(ApplyResult::Outcome(Err(FsError::Stale | FsError::TooBig))) => Ok(Rewritten::Overtaken),
+            Ok(other) => {
+                self.forget_session().await;
+                Err(format!("the rewrite has an unexpected result: {other}"))
+            }
+            Err(error) => {
+                self.forget_session().await;
+                Err(error.to_string())
+            }
+        }
+    }
+
+    /// Reads a range of a file, with zeros for holes. An error names the chunk that could not be read, and the reason.
+    async fn read(&self, extents: &[Extent], range: Range<u64>) -> Result<bytes::Bytes, (ChunkId, String)> {
+        let mut extents = extents.to_vec();
+        extents.sort_by_key(|extent| (extent.chunk, extent.chunk_offset));
+        let read = |wanted: ReadRange| async move {
+            let chunk = wanted.chunk();
+            let (offset, length) = (wanted.offset, wanted.end - wanted.offset);
+            let range = self.read_path.chunk_in_background(chunk, offset, length).await;
+            let range = range.map_err(|error| (chunk, error.to_string()))?;
+            let parts = wanted.extents.into_iter().map(|extent| {
+                let bytes = range.exactly(extent.chunk_offset, extent.length);
+                bytes.map(|bytes| (extent, bytes))
+            });
+            let parts: Option<Vec<(Extent, bytes::Bytes)>> = parts.collect();
+            parts.ok_or_else(|| (chunk, "the replica is too short".to_string()))
+        };
+        let parts = futures::stream::iter(read_ranges(&extents))
+            .map(read)
+            .buffered(READS_CONCURRENT_MAX)
+            .try_collect::<Vec<_>>()
+            .await?;
+        let mut bytes = BytesMut::zeroed((range.end - range.start) as usize);
+        for (extent, part) in parts.into_iter().flatten() {
+            let at = (extent.file_offset - range.start) as usize;
+            bytes[at..at + part.len()].copy_from_slice(&part);
+        }
+        Ok(bytes.freeze())
+    }
+
+    async fn runs(&self, inode: InodeNumber, from: u64, to: u64) -> Result<Option<Runs>, String> {
+        self.read_metadata(move |view| match view.runs(inode, from, to) {
+            Ok(found) => Ok(Some(found)),
+            Err(Failure::Rejected(_)) => Ok(None),
+            Err(fault) => Err(fault),
+        })
+        .await
+    }
+
+    /// Reads the metadata on a blocking thread.
+    pub(super) async fn read_metadata<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&View) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, String> {
+        let metadata = self.context.metadata.clone();
+        let result = quorumfs_runtime::blocking(move || read(&metadata.view()?)).await;
+        match result {
+            Ok(found) => found.map_err(|fault| fault.to_string()),
+            Err(panic) => Err(panic.to_string()),
+        }
+    }
+
+    /// Returns the session that owns new chunks, opening one if necessary.
+    async fn own_session(&self) -> Result<Arc<OwnSession>, String> {
+        let mut own = self.session.lock().await;
+        let term = self.context.consensus.term();
+        if let Some(session) = own.as_ref().filter(|session| session.term == term) {
+            return Ok(Arc::clone(session));
+        }
+        let session = OwnSession {
+            id: SessionId(rand::random()),
+            term,
+            opened: Instant::now(),
+            next_counter: AtomicU64::new(0),
+        };
+        let open = LogBody::OpenContentSession {
+            session: session.id,
+            description: DESCRIPTION.to_string(),
+            key: SessionKey {
+                secret: Sha256(rand::random()),
+                certificate: None,
+            },
+        };
+        match self.write_path.housekeep(open).await {
+            Ok(ApplyResult::Done) => Ok(Arc::clone(own.insert(Arc::new(session)))),
+            Ok(other) => Err(format!("opening a session has an unexpected result: {other}")),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Ends the session if it is unused and at least `age` old. Its referenced chunks are unaffected.
+    pub(super) async fn end_session_after(&self, age: Duration) {
+        let mut own = self.session.lock().await;
+        let ends = own
+            .as_ref()
+            .is_some_and(|session| Arc::strong_count(session) == 1 && session.opened.elapsed() >= age);
+        let Some(session) = own.take_if(|_| ends) else {
+            return;
+        };
+        drop(own);
+        for body in [
+            LogBody::EndSession { session: session.id },
+            LogBody::ForgetSession { session: session.id },
+        ] {
+            // If this is not committed, this leader or a later one ends the session after its timeout.
+            if let Err(error) = self.write_path.housekeep(body).await {
+                debug!(%error, "cannot end a session of this node; it will expire");
+            }
+        }
+    }
+
+    /// Abandons the session and lets it expire, because its last command had an unknown or unexpected result.
+    async fn forget_session(&self) {
+        *self.session.lock().await = None;
+    }
+}
+
+/// A range of one chunk that covers several nearby extents and is read in one request.
+struct ReadRange {
+    /// Offset in the chunk.
+    offset: u32,
+    end: u32,
+    /// At least one extent.
+    extents: Vec<Extent>,
+}
+
+impl ReadRange {
+    fn chunk(&self) -> ChunkId {
+        self.extents[0].chunk
+    }
+}
+
+fn read_ranges(extents: &[Extent]) -> Vec<ReadRange> {
+    let mut read_ranges: Vec<ReadRange> = Vec::new();
+    for extent in extents {
+        let end = extent.chunk_offset + extent.length;
+        match read_ranges.last_mut() {
+            Some(last)
+                if last.chunk() == extent.chunk
+                    && (last.end..=last.end.saturating_add(BLOCK_BYTES)).contains(&extent.chunk_offset) =>
+            {
+                last.end = end;
+                last.extents.push(*extent);
+            }
+            _ => read_ranges.push(ReadRange {
+                offset: extent.chunk_offset,
+                end,
+                extents: vec![*extent],
+            }),
+        }
+    }
+    read_ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neighbours_in_one_chunk_are_read_together() {
+        let extent = |file_offset, counter, chunk_offset, length| Extent {
+            file_offset,
+            length,
+            chunk: ChunkId {
+                session: SessionId(1),
+                counter,
+            },
+            chunk_offset,
+        };
+        let extents = [
+            extent(0, 1, 0, 10),
+            extent(10, 1, 10, 5),
+            extent(15, 1, 20, 5),
+            extent(20, 2, 25, 5),
+            extent(25, 1, 25, 5),
+            extent(30, 1, 1 << 19, 5),
+            extent(35, 1, 0, 5),
+        ];
+        let read: Vec<(u32, u32, usize)> = read_ranges(&extents)
+            .into_iter()
+            .map(|range| (range.offset, range.end, range.extents.len()))
+            .collect();
+        let far = 1 << 19;
+        assert_eq!(
+            read,
+            [(0, 25, 3), (25, 30, 1), (25, 30, 1), (far, far + 5, 1), (0, 5, 1)]
+        );
+    }
+}

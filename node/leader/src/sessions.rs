@@ -1,0 +1,552 @@
+//! Session tracking on the leader. The tracker expires silent sessions, asks sessions which unlinked inodes they have open, and
+//! drives the freeing of deleted files and the counting of quota usage.
+//!
+//! The time of a session's last call is kept only in the leader's memory. The leader periodically logs how long sessions have been
+//! silent, so that its successor can continue counting. A session without a logged silence gets the full timeout from the start of
+//! the term. Sessions are ended by a log entry, so all nodes agree.
+//!
+//! A session ends early if its process has evidently exited: its host closed the connection, no proxy is involved, and the client did
+//! not reconnect within [`RECONNECT_MS_MAX`]. It also ends when its mount token is revoked or expires.
+
+mod contacts;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use parking_lot::Mutex;
+use quorumfs_proto::limits::{HELD_ASKED_MAX, SESSION_TIMEOUT_MS};
+use quorumfs_proto::{InodeNumber, Refusal, SessionId, Timestamp};
+use quorumfs_runtime::{Step, StepResult};
+use quorumfs_wire as wire;
+use tokio::sync::{Notify, mpsc, oneshot};
+use tracing::info;
+
+use crate::call_stream::CallStream;
+use crate::connection_info::Connection;
+use quorumfs_consensus::ProposeError;
+use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
+use quorumfs_node_cluster::replication::Context;
+
+/// Interval at which the leader checks sessions.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Old records of ended sessions are deleted once in this many checks.
+const CHECKS_PER_FORGETTING: u64 = 120;
+/// Time for which the results of an ended session are kept, in seconds: a day.
+const RESULTS_KEPT_S: i64 = 24 * 3600;
+/// Maximum number of live sessions; each costs a keep-alive every few seconds.
+const SESSIONS_LIVING_MAX: usize = 4096;
+/// Time within which a running client reconnects. The client's own timeouts for an unresponsive leader are shorter.
+const RECONNECT_MS_MAX: u64 = 10_000;
+/// A session's silence is logged each time it has grown by this much.
+const SILENCE_RECORDED_MS: u64 = 10_000;
+/// Grace period in which a new leader lets no session time out: three keep-alive intervals.
+const NEW_LEADER_GRACE_MS: u64 = 15_000;
+/// Maximum number of session replies in one command, and of inodes in those replies.
+const REPLIES_PER_COMMAND_MAX: usize = 256;
+const HELD_PER_COMMAND_MAX: usize = 4096;
+/// Maximum rate of keep-alive requests, across all sessions.
+const ASKED_PER_S_MAX: u64 = 200;
+
+/// The reason for ending a session whose mount may only be asleep or offline.
+const SILENT: &str = "it sent no keep-alive in time";
+
+/// Rows freed by one command: keeps each apply short.
+pub(super) const RECLAIM_WORK_MAX: u32 = 1024;
+/// Number of directory entries that one command counts for quotas.
+const COUNTED_ENTRIES_MAX: u32 = 4096;
+/// Limits for feature levels below [`level::BOUNDED_WORK`]: inodes reclaimed in one check, extents of an inode freed by one command,
+/// and concurrent commands.
+const RECLAIM_INODES_MAX: usize = 256;
+const RECLAIM_EXTENTS_MAX: u32 = 4096;
+const RECLAIM_CONCURRENCY: usize = 16;
+
+/// The last contact of a session with this leader.
+struct Contact {
+    at: Instant,
+    connection: Option<Connection>,
+    /// Whether the connection comes directly from the client, without a proxy.
+    is_direct: bool,
+    /// The time at which the connection ended.
+    ended_at: Option<Instant>,
+    /// The channel through which the leader requests a keep-alive from the session.
+    nudges: mpsc::WeakSender<()>,
+    /// The last unlinked inode that the session was queried about.
+    asked: InodeNumber,
+}
+
+impl Contact {
+    fn now(nudges: mpsc::WeakSender<()>) -> Contact {
+        Contact {
+            at: Instant::now(),
+            connection: None,
+            is_direct: false,
+            ended_at: None,
+            nudges,
+            asked: InodeNumber(0),
+        }
+    }
+
+    /// Returns the time since this leader first saw the connection closed by the client's machine.
+    fn closed_for(&mut self) -> Option<Duration> {
+        let is_closed = self.is_direct
+            && self
+                .connection
+                .as_ref()
+                .is_some_and(Connection::was_ended_by_peer);
+        is_closed.then(|| self.ended_at.get_or_insert_with(Instant::now).elapsed())
+    }
+
+    /// Excludes `duration` from the session's silence.
+    fn pass_over(&mut self, duration: Duration) {
+        // The session may already have called after the outage.
+        let now = Instant::now();
+        self.at = now.min(self.at + duration);
+        self.ended_at = self.ended_at.map(|at| now.min(at + duration));
+    }
+}
+
+/// A session's reply about unlinked inodes, and the channel on which its caller waits for the commit.
+type PendingReply = (UnlinkedReply, oneshot::Sender<Result<(), Refusal>>);
+
+/// The session tracker of a node.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub struct SessionTracker {
+    context: Arc<Context>,
+    /// The last contact of each session that has called this leader recently.
+    contacts: Mutex<HashMap<SessionId, Contact>>,
+    answers: mpsc::Sender<PendingReply>,
+    answers_due: tokio::sync::Mutex<mpsc::Receiver<PendingReply>>,
+    /// Notified when there may be something to free.
+    freeable: Notify,
+}
+
+impl SessionTracker {
+    /// Starts to check the sessions while this node leads.
+    pub fn start(context: &Arc<Context>) -> Arc<SessionTracker> {
+        let (answers, answers_due) = mpsc::channel(REPLIES_PER_COMMAND_MAX);
+        let tracker = Arc::new(SessionTracker {
+            context: context.clone(),
+            contacts: Mutex::new(HashMap::new()),
+            answers,
+            answers_due: tokio::sync::Mutex::new(answers_due),
+            freeable: Notify::new(),
+        });
+        context
+            .tasks
+            .worker("sessions-expiry", &tracker)
+            .every(CHECK_INTERVAL)
+            .start_with_state(Self::expire);
+        context
+            .tasks
+            .supervise("sessions-answers", tracker.clone(), Self::run_replies);
+        context
+            .tasks
+            .worker("sessions-reclaiming", &tracker)
+            .now_and_every(CHECK_INTERVAL)
+            .on_notify(|tracker| &tracker.freeable)
+            .while_leading(&context.consensus)
+            .start(Self::reclaim);
+        tracker
+    }
+
+    /// Returns the time by which mount tokens expire.
+    pub fn now(&self) -> Timestamp {
+        self.context.stamps.now()
+    }
+
+    /// Records a call of `session` on a stream that acts for it.
+    pub fn note_call(&self, session: SessionId, stream: &CallStream) {
+        self.note(session, stream, |_| {});
+    }
+
+    /// Records that one of this node's own sessions is in use. Such sessions have no stream.
+    pub fn in_use(&self, session: SessionId) {
+        let (nobody, _) = mpsc::channel(1);
+        let mut contacts = self.contacts.lock();
+        let contact = contacts
+            .entry(session)
+            .or_insert_with(|| Contact::now(nobody.downgrade()));
+        contact.at = Instant::now();
+    }
+
+    fn note(&self, session: SessionId, stream: &CallStream, update: impl FnOnce(&mut Contact)) {
+        let mut contacts = self.contacts.lock();
+        let contact = contacts
+            .entry(session)
+            .or_insert_with(|| Contact::now(stream.nudges()));
+        contact.at = Instant::now();
+        contact.ended_at = None;
+        let is_same = match (&contact.connection, stream.connection()) {
+            (Some(one), Some(other)) => one.is(other),
+            _ => false,
+        };
+        if !is_same {
+            contact.connection = stream.connection().cloned();
+        }
+        contact.is_direct = stream.is_direct();
+        update(contact);
+    }
+
+    /// Returns the time since this leader noticed that the host of `session` closed its latest connection, as happens when the
+    /// process exits. Always `None` for a connection through a proxy.
+    pub fn closed_for(&self, session: SessionId) -> Option<Duration> {
+        self.contacts.lock().get_mut(&session)?.closed_for()
+    }
+
+    /// Records a keep-alive, and clears any logged silence so that the next leader does not count it.
+    pub async fn note_keep_alive(
+        &self,
+        session: SessionId,
+        stream: &CallStream,
+        request: &wire::CallRequest,
+    ) -> Result<(), Refusal> {
+        self.note(session, stream, |contact| {
+            contact.nudges = stream.nudges();
+            stream.comes_from(&request.local_addresses);
+            contact.is_direct = stream.is_direct();
+        });
+        let view = self.context.metadata.view().map_err(Refusal::unavailable)?;
+        self.give_key(&view, session, stream)
+            .await
+            .map_err(Refusal::unavailable)?;
+        if view.silence_ms(session) > 0 {
+            let silences = vec![(session, 0)];
+            self.propose(LogBody::NoteSilences { silences })
+                .await
+                .map_err(Refusal::from)?;
+        }
+        Ok(())
+    }
+
+    /// Records the key of a session that was opened before all nodes supported keys. Does nothing unless `stream` opened the
+    /// session.
+    async fn give_key(&self, view: &View, session: SessionId, stream: &CallStream) -> Result<(), Failure> {
+        if view.feature_level() < level::BOUNDED_WORK || view.session_key(session)?.is_some() {
+            return Ok(());
+        }
+        let (Some(key), Some(record)) = (stream.key_of_opened(session), view.session(session)?) else {
+            return Ok(());
+        };
+        let description = record.description;
+        self.propose_some(LogBody::OpenSessionWithKey {
+            session,
+            description,
+            key,
+        })
+        .await;
+        Ok(())
+    }
+
+    /// Checks whether one more session may be opened.
+    ///
+    /// # Errors
+    /// [`Refusal`] if there are too many.
+    pub fn admit_new(&self, session: SessionId) -> Result<(), Refusal> {
+        let view = self.context.metadata.view().map_err(Refusal::unavailable)?;
+        let is_known = view.session(session).map_err(Refusal::unavailable)?.is_some();
+        if is_known || view.living_count() < SESSIONS_LIVING_MAX {
+            Ok(())
+        } else {
+            Err(Refusal::Invalid {
+                reason: format!(
+                    "the cluster has the maximum of {SESSIONS_LIVING_MAX} sessions of mounts and nodes: unmount some, or \
+                     wait a minute if some have ended"
+                ),
+            })
+        }
+    }
+
+    /// Returns the next batch of unlinked inodes that are kept for `session`, to ask whether it still has them open.
+    pub fn held_to_ask(&self, view: &View, session: SessionId) -> Result<Vec<InodeNumber>, Failure> {
+        let after = self
+            .contacts
+            .lock()
+            .get(&session)
+            .map_or(InodeNumber(0), |contact| contact.asked);
+        let mut inodes = view.unlinked_held_by(session, after, HELD_ASKED_MAX)?;
+        if inodes.len() < HELD_ASKED_MAX && after != InodeNumber(0) {
+            // Wrap around to the lowest inode number.
+            let others = view.unlinked_held_by(session, InodeNumber(0), HELD_ASKED_MAX - inodes.len())?;
+            inodes.extend(others.into_iter().take_while(|inode| *inode <= after));
+        }
+        if let Some(contact) = self.contacts.lock().get_mut(&session) {
+            contact.asked = if inodes.len() < HELD_ASKED_MAX {
+                InodeNumber(0)
+            } else {
+                inodes[inodes.len() - 1]
+            };
+        }
+        Ok(inodes)
+    }
+
+    /// Commits a session's reply about unlinked inodes. Replies that arrive together share one command.
+    ///
+    /// # Errors
+    /// [`Refusal`] if the command was not committed.
+    pub async fn answer_unlinked(&self, answer: UnlinkedReply) -> Result<(), Refusal> {
+        let (sender, decided) = oneshot::channel();
+        let stopped = || Refusal::unavailable("the node is stopping");
+        self.answers.send((answer, sender)).await.map_err(|_| stopped())?;
+        decided.await.map_err(|_| stopped())?
+    }
+
+    async fn expire(self: Arc<Self>, Checks { term, count, times }: &mut Checks) -> StepResult {
+        let (checked_at, asked_at) = times.get_or_insert((Instant::now(), Instant::now()));
+        *count += 1;
+        let leads_in = self
+            .context
+            .consensus
+            .claims_to_lead()
+            .then(|| self.context.consensus.term());
+        if leads_in.is_none() || term.as_ref().is_some_and(|term| Some(term.number) != leads_in) {
+            *term = None;
+            self.contacts.lock().clear();
+        }
+        if !self.context.consensus.is_leader() {
+            return Ok(Step::Idle);
+        }
+        // A check is late if this leader had no quorum or its process was stopped. Sessions could not reach it during that
+        // time, so at most two intervals count as their silence.
+        let gap = std::mem::replace(checked_at, Instant::now()).elapsed();
+        if let Some(outage) = gap.checked_sub(2 * CHECK_INTERVAL) {
+            term.iter_mut().for_each(|term| term.since += outage);
+            self.contacts
+                .lock()
+                .values_mut()
+                .for_each(|contact| contact.pass_over(outage));
+        }
+        let done = async {
+            let term = match term {
+                Some(term) => term,
+                none => {
+                    let number = self.context.consensus.term();
+                    info!(term = number, "this node leads");
+                    none.insert(Term {
+                        number,
+                        since: Instant::now(),
+                        silences: self.context.metadata.view()?.silences(),
+                    })
+                }
+            };
+            self.end_silent_sessions(term).await?;
+            if count.is_multiple_of(CHECKS_PER_FORGETTING) {
+                self.forget_ended_sessions().await?;
+            }
+            self.request_keep_alives(asked_at)
+        };
+        done.await.context("cannot check the sessions")?;
+        Ok(Step::Idle)
+    }
+
+    async fn end_silent_sessions(&self, term: &Term) -> Result<(), Failure> {
+        let view = self.context.metadata.view()?;
+        let mut silences = Vec::new();
+        // A clock that has not been compared with the others must not let tokens expire.
+        let now = if self.context.stamps.is_compared() {
+            self.now()
+        } else {
+            self.context.metadata.last_stamp()
+        };
+        let revoked = view.revoked_sessions(now).into_iter();
+        let mut over = Vec::from_iter(revoked.map(|session| (session, "its mount token is no longer valid")));
+        {
+            let mut contacts = self.contacts.lock();
+            // Prune by age rather than by the view, which may lack a session that was just opened.
+            let limit = Duration::from_millis(SESSION_TIMEOUT_MS);
+            contacts.retain(|_, contact| contact.at.elapsed() <= 2 * limit);
+            for session in view.living_sessions() {
+                let silence = RecordedSilence {
+                    now_ms: view.silence_ms(session),
+                    carried_ms: term.silences.get(&session).copied().unwrap_or(0),
+                };
+                let action = silence_action(contacts.get_mut(&session), silence, term.since.elapsed());
+                match action {
+                    SilenceAction::End(reason) => over.push((session, reason)),
+                    SilenceAction::Record(silent_ms) => silences.push((session, silent_ms)),
+                    SilenceAction::Ignore => {}
+                }
+            }
+        }
+        for (session, reason) in over {
+            let record = view.session(session)?;
+            let description = record.map(|record| record.description).unwrap_or_default();
+            let ending = if reason == SILENT && view.feature_level() >= level::ABSENCES {
+                LogBody::ExpireSession { session }
+            } else {
+                LogBody::EndSession { session }
+            };
+            if self.propose_some(ending).await {
+                info!(%session, description, reason, "session ended");
+                self.contacts.lock().remove(&session);
+                self.freeable.notify_one();
+            }
+        }
+        if !silences.is_empty() && view.feature_level() >= level::BOUNDED_WORK {
+            self.propose_some(LogBody::NoteSilences { silences }).await;
+        }
+        Ok(())
+    }
+
+    async fn forget_ended_sessions(&self) -> Result<(), Failure> {
+        let now = self.context.stamps.now();
+        for (session, record) in self.context.metadata.view()?.sessions()? {
+            if record
+                .ended
+                .is_some_and(|ended| now.seconds - ended.seconds > RESULTS_KEPT_S)
+            {
+                self.propose_some(LogBody::ForgetSession { session }).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Requests a keep-alive from the sessions that have not yet reported on all unlinked inodes.
+    fn request_keep_alives(&self, asked_at: &mut Instant) -> Result<(), Failure> {
+        let view = self.context.metadata.view()?;
+        let pause = Duration::from_millis(view.living_count() as u64 * 1_000 / ASKED_PER_S_MAX);
+        if view.feature_level() < level::BOUNDED_WORK || asked_at.elapsed() < pause {
+            return Ok(());
+        }
+        *asked_at = Instant::now();
+        for session in view.sessions_to_ask()? {
+            self.request_keep_alive(session);
+        }
+        Ok(())
+    }
+
+    async fn run_replies(self: Arc<Self>) {
+        let mut due = self.answers_due.lock().await;
+        while let Some(first) = due.recv().await {
+            let mut named = first.0.held.len();
+            let mut some = vec![first];
+            while some.len() < REPLIES_PER_COMMAND_MAX && named < HELD_PER_COMMAND_MAX {
+                let Ok(next) = due.try_recv() else { break };
+                named += next.0.held.len();
+                some.push(next);
+            }
+            let (answers, waiting): (Vec<_>, Vec<_>) = some.into_iter().unzip();
+            let decided = self.propose(LogBody::UnlinkedReplies { answers }).await;
+            let decided = decided.map_err(Refusal::from);
+            for sender in waiting {
+                // This fails if the client has disconnected, in which case it will resend its reply about the unlinked inodes.
+                let _ = sender.send(decided.clone());
+            }
+            self.freeable.notify_one();
+        }
+    }
+
+    /// Frees unreachable data and counts usage for new quotas. While there is work, it runs at most half of the time.
+    async fn reclaim(self: Arc<Self>) -> StepResult {
+        use futures::StreamExt as _;
+        let began = Instant::now();
+        let view = self.context.metadata.view()?;
+        if view.feature_level() >= level::BOUNDED_WORK {
+            let (work_max, entries_max) = (RECLAIM_WORK_MAX, COUNTED_ENTRIES_MAX);
+            let step = if view.has_reclaimable()? {
+                Some(LogBody::Reclaim { work_max })
+            } else {
+                view.counts_for_quotas()
+                    .then_some(LogBody::CountForQuotas { entries_max })
+            };
+            if let Some(step) = step {
+                return Ok(match self.propose(step).await {
+                    Ok(()) => Step::Rest(began.elapsed()),
+                    // The next check, on this node or the next leader, tries again.
+                    Err(_) => Step::Idle,
+                });
+            }
+            if !view.has_orphans()? {
+                return Ok(Step::Idle);
+            }
+        }
+        let commands = view.reclaimable(RECLAIM_INODES_MAX)?.into_iter().map(|inode| {
+            self.propose_some(LogBody::ReclaimUnlinked {
+                inode,
+                extents_max: RECLAIM_EXTENTS_MAX,
+            })
+        });
+        futures::stream::iter(commands)
+            .buffer_unordered(RECLAIM_CONCURRENCY)
+            .for_each(|_| std::future::ready(()))
+            .await;
+        Ok(Step::Idle)
+    }
+
+    /// Proposes a command that the next check, on this node or the next leader, repeats if necessary. Returns whether
+    /// it was committed.
+    async fn propose_some(&self, body: LogBody) -> bool {
+        let committed = self.propose(body).await;
+        if let Err(error) = &committed {
+            tracing::debug!(%error, "a maintenance command was not committed; it is proposed again later");
+        }
+        committed.is_ok()
+    }
+
+    async fn propose(&self, body: LogBody) -> Result<(), ProposeError> {
+        self.context.propose(body).await.map(drop)
+    }
+}
+
+/// The state of one term of leadership.
+struct Term {
+    number: u64,
+    since: Instant,
+    /// The silences in the log at the start of the term, in milliseconds.
+    silences: imbl::OrdMap<SessionId, u64>,
+}
+
+/// A session's silence as recorded in the log.
+#[derive(Clone, Copy)]
+struct RecordedSilence {
+    now_ms: u64,
+    /// The recorded silence when this node began to lead.
+    carried_ms: u64,
+}
+
+/// What the expiry keeps between its checks. It outlasts a loss of the quorum, which does not end the term.
+#[derive(Default)]
+struct Checks {
+    term: Option<Term>,
+    count: u64,
+    /// The times of the last check, and of the last request for keep-alives.
+    times: Option<(Instant, Instant)>,
+}
+
+/// The action for a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SilenceAction {
+    /// No action is needed.
+    Ignore,
+    /// Record this silence, in milliseconds, in the log.
+    Record(u64),
+    /// End the session, for this reason.
+    End(&'static str),
+}
+
+/// Returns the action for a live session; `contact` is `None` if it has not called this leader.
+fn silence_action(contact: Option<&mut Contact>, noted: RecordedSilence, leading: Duration) -> SilenceAction {
+    let leading_ms = leading.as_millis() as u64;
+    let silent_ms = match contact {
+        Some(contact) => {
+            if contact.closed_for() > Some(Duration::from_millis(RECONNECT_MS_MAX)) {
+                return SilenceAction::End("its process has ended");
+            }
+            contact.at.elapsed().as_millis() as u64
+        }
+        None => noted.carried_ms.saturating_add(leading_ms),
+    };
+    if silent_ms > SESSION_TIMEOUT_MS && leading_ms >= NEW_LEADER_GRACE_MS {
+        return SilenceAction::End(SILENT);
+    }
+    let has_grown = silent_ms >= noted.now_ms.saturating_add(SILENCE_RECORDED_MS);
+    match has_grown {
+        true => SilenceAction::Record(silent_ms),
+        false if silent_ms < noted.now_ms && silent_ms < SILENCE_RECORDED_MS => SilenceAction::Record(0),
+        false => SilenceAction::Ignore,
+    }
+}
+
+#[cfg(test)]
+mod tests;

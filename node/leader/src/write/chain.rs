@@ -1,0 +1,479 @@
+//! Replicates one chunk from this node, the *head*, to the nodes that should hold it.
+//!
+//! A bulk chunk travels along a chain: the head pushes it to one peer, which forwards it to the next, so each link carries each byte
+//! once. The peer with the smallest backlog comes first, which puts slow peers at the end. Small chunks go directly to every peer,
+//! which has the lowest latency. A bulk chunk is also sent directly if the head's link is fast, no other bulk transfer is in
+//! flight, and there are no more nodes than replicas.
+//!
+//! Invariants:
+//! - A node counts as a holder only after it has confirmed the chunk to the head itself.
+//! - If a relay fails, stalls, skips a forward or is much slower than a push over the head's idle link would be, the head pushes
+//!   directly, and does not use that relay for a while ([`Trouble`]).
+//! - If a holder fails or lags, a spare node, if there is one, stores the replica instead ([`Targets`]).
+//! - Transfers time out only when they stop making progress. Only queries and writes to the head's own disk have fixed deadlines.
+//!
+//! A relay is bypassed for 5 s if it is eight times slower than another peer or than the head's idle link. A stall is 0.5 s of
+//! silence, or up to 2 s if the head's own link is slow. Before its first transfer, the head estimates the speed of its link from the
+//! incoming chunks. A relay never waits to forward: if a replica is not needed for the quorum and does not fit into the queue,
+//! recovery creates it later.
+
+use std::collections::{BTreeSet, HashMap};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorumfs_content::ContentError;
+use quorumfs_flow::BULK_BYTES_MIN;
+use quorumfs_proto::measure::Ending;
+use quorumfs_proto::{Chunk, Member, NodeId};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+
+use super::targets::Targets;
+use crate::metrics::Metrics;
+use crate::metrics::replication::{ReplicaPlace, ReplicationSpan};
+use quorumfs_node_cluster::replication::Context;
+use quorumfs_node_cluster::replication::peers::STALL_TIME;
+use quorumfs_node_cluster::replication::recovery::Recovery;
+use quorumfs_node_cluster::replication::view::Trouble;
+use quorumfs_node_cluster::replication::{PushError, Receipt};
+
+/// Interval between checks of a slow transfer.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for a relay to say whether it is still forwarding a chunk.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which the head's own disk is considered hung.
+const DISK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a replica was not made.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReplicaError {
+    #[error("{0}")]
+    Own(ContentError),
+    #[error("its disk did not store the chunk in {DISK_TIMEOUT:?}")]
+    HungDisk,
+    #[error("{0}")]
+    Peer(#[from] PushError),
+}
+
+impl ReplicaError {
+    pub(super) fn is_full(&self) -> bool {
+        matches!(
+            self,
+            ReplicaError::Own(ContentError::NoSpace) | ReplicaError::Peer(PushError::NoSpace { .. })
+        )
+    }
+}
+
+/// The role in which this node replicates a chunk. A *stand-in* receives the chunk from the client in place of the leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Head {
+    Leader,
+    StandIn,
+}
+
+/// Replicates the chunks of which this node is the head.
+pub(super) struct Replicator {
+    context: Arc<Context>,
+    recovery: Arc<Recovery>,
+    metrics: Arc<Metrics>,
+    /// The number of unfinished bulk transfers to each peer that has any.
+    backlog: Mutex<HashMap<NodeId, usize>>,
+}
+
+/// A progress event of one replica.
+enum Event {
+    /// The transfer continues, but is too slow to wait for.
+    Lagging,
+    Ended(Result<(), ReplicaError>),
+    /// The node has confirmed its replica, but stopped responding while it was forwarding the chunk.
+    Silent,
+}
+
+/// Whether a node is forwarding the chunk to its successor in the chain.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Relaying {
+    Pending,
+    Forwarding,
+    Broken,
+}
+
+/// A replica's predecessor in the chain.
+struct Relay {
+    member: Member,
+    state: watch::Receiver<Relaying>,
+}
+
+/// The state that the replicas of one chunk share.
+struct Replication {
+    head: Arc<Replicator>,
+    chunk: Chunk,
+    span: Arc<ReplicationSpan>,
+    /// Unbounded, but each replica sends at most three events. The channel closes once the client's result is known.
+    events: mpsc::UnboundedSender<(NodeId, Event)>,
+}
+
+/// The replica of a chunk on one node.
+struct Replica {
+    of: Arc<Replication>,
+    member: Member,
+    relaying: watch::Sender<Relaying>,
+}
+
+impl Replicator {
+    pub(super) fn new(
+        context: &Arc<Context>,
+        recovery: &Arc<Recovery>,
+        metrics: &Arc<Metrics>,
+    ) -> Arc<Replicator> {
+        Arc::new(Replicator {
+            context: context.clone(),
+            recovery: recovery.clone(),
+            metrics: metrics.clone(),
+            backlog: Mutex::default(),
+        })
+    }
+
+    /// Returns the holders of `chunk` as soon as they are a quorum. The other transfers continue; recovery replaces those that fail.
+    ///
+    /// # Errors
+    /// The replicas that failed, if the others do not form a quorum. A stand-in also fails as soon as a quorum would need a lagging
+    /// replica, because the leader may have a better link to that node.
+    pub(super) async fn replicate(
+        self: &Arc<Self>,
+        chunk: Chunk,
+        head: Head,
+    ) -> Result<BTreeSet<NodeId>, Vec<(NodeId, ReplicaError)>> {
+        let (quorum, members) = (self.context.placement.quorum(), self.context.consensus.members());
+        let member = |node: &NodeId| members.iter().find(|member| member.id == *node).cloned();
+        let (snapshot, suspects) = (
+            self.context.placement.snapshot(),
+            self.context.placement.view.having(Trouble::Failed),
+        );
+        // Otherwise a write would wait for a machine without power each time that the suspicion expires.
+        for node in suspects
+            .iter()
+            .filter(|node| self.context.placement.view.silence_of(**node).is_some())
+        {
+            self.suspect(*node);
+        }
+        let layout = snapshot.newest().filter(|_| !snapshot.is_everywhere());
+        let mut targets = match layout {
+            Some(layout) => Targets::new(
+                &quorum,
+                layout,
+                chunk.id(),
+                snapshot.holders(chunk.id()),
+                |node| suspects.contains(node),
+            ),
+            None => Targets::all(&quorum),
+        };
+        let first = Vec::from_iter(targets.promising.iter().filter_map(member));
+        let is_spread = targets.has_spares() && layout.is_some_and(|layout| layout.is_spread());
+        let mut open = first.len();
+        let span = self.metrics.replication.begin(chunk.payload().len() as u64, open);
+        let (events, mut received) = mpsc::unbounded_channel();
+        let replication = Arc::new(Replication {
+            head: Arc::clone(self),
+            chunk,
+            span,
+            events,
+        });
+        for chain in self.chains(first, replication.is_bulk(), is_spread) {
+            replication.begin(chain);
+        }
+        let (mut holders, mut refusals) = (BTreeSet::new(), Vec::new());
+        while open > 0
+            && let Some((node, event)) = received.recv().await
+        {
+            open -= usize::from(matches!(event, Event::Ended(_)));
+            match event {
+                Event::Ended(Ok(())) => {
+                    holders.insert(node);
+                    targets.promising.insert(node);
+                    if quorum.is_enough(|node| holders.contains(node)) {
+                        replication.span.answered(Ending::Done);
+                        return Ok(holders);
+                    }
+                    continue;
+                }
+                Event::Ended(Err(refusal)) => refusals.push((node, refusal)),
+                Event::Lagging => {}
+                // The leader verifies a stand-in's holders. It would wait for this one in vain, and then need the chunk again.
+                Event::Silent if head == Head::StandIn => _ = holders.remove(&node),
+                Event::Silent => continue,
+            }
+            for member in targets.replace(node).iter().filter_map(member) {
+                self.suspect(node);
+                replication.span.add_substitute();
+                replication.begin(vec![member]);
+                open += 1;
+            }
+            if head == Head::StandIn && !targets.are_enough() {
+                break;
+            }
+        }
+        replication.span.answered(Ending::Failed);
+        Err(refusals)
+    }
+
+    /// Prefers other nodes to `node` for a while, because it did not respond.
+    pub(super) fn suspect(&self, node: NodeId) {
+        self.context.placement.view.note(node, Trouble::Failed);
+    }
+
+    /// Arranges `targets` into chains. A node that gets the chunk directly is a chain of its own. `is_spread` says that there are
+    /// more nodes than replicas.
+    fn chains(&self, mut targets: Vec<Member>, is_bulk: bool, is_spread: bool) -> Vec<Vec<Member>> {
+        let backlog = self.backlog.lock().clone();
+        let mut chained = Vec::new();
+        if is_bulk && (is_spread || !backlog.is_empty() || self.context.peers.is_own_link_slow()) {
+            let overloaded = self.context.placement.view.having(Trouble::Overloaded);
+            let (own, unchained) = (
+                self.context.consensus.id(),
+                self.context.placement.view.having(Trouble::BrokeChain),
+            );
+            chained
+                .extend(targets.extract_if(.., |member| member.id != own && !unchained.contains(&member.id)));
+            chained.sort_by_cached_key(|Member { id, .. }| {
+                (
+                    overloaded.contains(id),
+                    self.context.peers.is_lagging(*id),
+                    backlog.get(id).copied(),
+                )
+            });
+        }
+        targets
+            .into_iter()
+            .map(|member| vec![member])
+            .chain([chained])
+            .collect()
+    }
+}
+
+impl Replication {
+    fn is_bulk(&self) -> bool {
+        self.chunk.payload().len() >= BULK_BYTES_MIN
+    }
+
+    /// Starts the transfers to the nodes of `chain`.
+    fn begin(self: &Arc<Self>, chain: Vec<Member>) {
+        let mut rest = Vec::from_iter(chain.iter().skip(1).map(|member| member.id));
+        let mut previous = None;
+        for member in chain {
+            let copy = Replica {
+                of: Arc::clone(self),
+                member: member.clone(),
+                relaying: watch::Sender::new(Relaying::Pending),
+            };
+            if copy.counts_as_backlog() {
+                *self.head.backlog.lock().entry(member.id).or_default() += 1;
+            }
+            let state = copy.relaying.subscribe();
+            let relay = previous.replace(Relay { member, state });
+            quorumfs_runtime::spawn(copy.run(relay, std::mem::take(&mut rest)));
+        }
+    }
+}
+
+impl Drop for Replica {
+    fn drop(&mut self) {
+        let mut backlog = self.of.head.backlog.lock();
+        if self.counts_as_backlog()
+            && let Some(count) = backlog.get_mut(&self.member.id)
+        {
+            *count -= 1;
+            backlog.retain(|_, count| *count > 0);
+        }
+    }
+}
+
+impl Replica {
+    fn is_own(&self) -> bool {
+        self.member.id == self.of.head.context.consensus.id()
+    }
+
+    fn counts_as_backlog(&self) -> bool {
+        self.of.is_bulk() && !self.is_own()
+    }
+
+    /// Writes the replica, through `relay` if there is one. Otherwise the node is the first in its chain, followed by `rest`.
+    async fn run(self, relay: Option<Relay>, rest: Vec<NodeId>) {
+        let (place, result) = if self.is_own() {
+            (ReplicaPlace::Own, self.store().await)
+        } else {
+            let receipt = match relay {
+                Some(relay) => self.through(relay).await,
+                None => self.push(&rest).await,
+            };
+            self.relaying.send_replace(match receipt {
+                Ok(Receipt { is_forwarding: true }) => Relaying::Forwarding,
+                _ => Relaying::Broken,
+            });
+            match receipt {
+                Ok(_) => {}
+                Err(PushError::QueueFull { .. } | PushError::NoSpace { .. }) => self
+                    .of
+                    .head
+                    .context
+                    .placement
+                    .view
+                    .note(self.member.id, Trouble::Overloaded),
+                Err(_) => self
+                    .of
+                    .head
+                    .context
+                    .placement
+                    .view
+                    .note(self.member.id, Trouble::BrokeChain),
+            }
+            (ReplicaPlace::Peer, receipt.map(drop).map_err(ReplicaError::from))
+        };
+        self.of.span.copied(place, Ending::of(&result));
+        let (of, node) = (Arc::clone(&self.of), self.member.id);
+        // Remove this transfer from the backlog before the client gets its response, so that it does not affect how the client's
+        // next chunk is routed.
+        drop(self);
+        let _ = of.events.send((node, Event::Ended(result)));
+    }
+
+    /// Signals that neither the client nor the next node of the chain should wait for this replica.
+    fn report_lag(&self) {
+        if self.relaying.send_replace(Relaying::Broken) != Relaying::Broken {
+            // Sending fails if the client's result is already known.
+            let _ = self.of.events.send((self.member.id, Event::Lagging));
+        }
+    }
+
+    async fn store(&self) -> Result<(), ReplicaError> {
+        let storing = self.of.head.recovery.store_replica(self.of.chunk.clone());
+        let hung = async {
+            sleep(STALL_TIME).await;
+            self.report_lag();
+            sleep(DISK_TIMEOUT - STALL_TIME).await;
+            // If no client is waiting, there is no reason to give up on the write.
+            if self.of.events.is_closed() {
+                std::future::pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            stored = storing => stored.map_err(ReplicaError::Own),
+            () = hung => Err(ReplicaError::HungDisk),
+        }
+    }
+
+    /// Pushes the chunk directly. While the client waits, the push waits for space in the queue to the node.
+    async fn push(&self, rest: &[NodeId]) -> Result<Receipt, PushError> {
+        let peers = &self.of.head.context.peers;
+        let pushing = async {
+            let mut turn = None;
+            loop {
+                let begun = peers.push(&self.member, &self.of.chunk, rest);
+                drop(turn);
+                match begun {
+                    Err(full @ PushError::QueueFull { .. }) => tokio::select! {
+                        next = peers.wait_for_space(&self.member, &self.of.chunk) => turn = next,
+                        () = self.of.events.closed() => return Err(full),
+                    },
+                    begun => return begun?.await,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            pushed = pushing => pushed,
+            never = self.watch_push() => match never {},
+        }
+    }
+
+    /// Monitors a slow push: reports when it lags, and keeps the receiver's recovery from fetching the same chunk.
+    async fn watch_push(&self) -> Infallible {
+        sleep(STALL_TIME).await;
+        let notice_lag = async {
+            while !self.of.head.context.peers.is_lagging(self.member.id) {
+                sleep(CHECK_INTERVAL).await;
+            }
+            self.report_lag();
+        };
+        let _ = tokio::join!(Box::pin(self.await_receipt()), notice_lag);
+        std::future::pending().await
+    }
+
+    async fn await_receipt(&self) -> Result<Receipt, PushError> {
+        loop {
+            let answer = self
+                .of
+                .head
+                .context
+                .peers
+                .ask_for_receipt(&self.member, self.of.chunk.id(), true);
+            if let Some(receipt) = answer.await? {
+                return Ok(receipt);
+            }
+        }
+    }
+
+    /// Waits for the chunk to arrive from `relay`, and pushes it directly if the chain breaks.
+    async fn through(&self, mut relay: Relay) -> Result<Receipt, PushError> {
+        let (head, id) = (&self.of.head, self.of.chunk.id());
+        let at_fault = tokio::select! {
+            biased;
+            receipt = self.await_receipt() => match receipt {
+                Ok(_) | Err(PushError::NoSpace { .. }) => return receipt,
+                // The node is down, or runs an older version.
+                Err(_) => self.member.id,
+            },
+            () = self.chain_break(&mut relay) => {
+                // The relay may have stopped forwarding because it has finished, so check with the receiver.
+                let patience = head.context.peers.patience_with(relay.member.id, CHECK_INTERVAL);
+                match timeout(patience, head.context.peers.ask_for_receipt(&self.member, id, false)).await {
+                    Ok(Ok(Some(receipt))) => return Ok(receipt),
+                    Ok(Ok(None)) => relay.member.id,
+                    Ok(Err(_)) | Err(_) => {
+                        self.report_lag();
+                        self.member.id
+                    }
+                }
+            }
+        };
+        debug!(target: "chunks", chunk = %id, node = self.member.id.slot, avoided = at_fault.slot, "the replication chain is broken; pushing the chunk directly");
+        head.context.placement.view.note(at_fault, Trouble::BrokeChain);
+        self.push(&[]).await
+    }
+
+    /// Waits until `relay` has stopped forwarding the chunk, fails to respond, or is much slower than a direct push would be.
+    async fn chain_break(&self, relay: &mut Relay) {
+        let known = relay.state.wait_for(|state| *state != Relaying::Pending);
+        let mut is_forwarding = known.await.is_ok_and(|state| *state == Relaying::Forwarding);
+        let began = Instant::now();
+        while is_forwarding {
+            sleep(CHECK_INTERVAL).await;
+            // A relay whose own link is slow makes progress and cannot tell that others are faster.
+            let is_awaited = !self.of.events.is_closed();
+            if is_awaited && self.of.head.context.peers.would_outpace_relay(began.elapsed()) {
+                return;
+            }
+            let answer = self
+                .of
+                .head
+                .context
+                .peers
+                .ask_for_receipt(&relay.member, self.of.chunk.id(), false);
+            let patience = self
+                .of
+                .head
+                .context
+                .peers
+                .patience_with(relay.member.id, RELAY_TIMEOUT);
+            let Ok(Ok(receipt)) = timeout(patience, answer).await else {
+                // Sending fails if the client's result is already known.
+                let _ = self.of.events.send((relay.member.id, Event::Silent));
+                return;
+            };
+            is_forwarding = receipt.is_some_and(|receipt| receipt.is_forwarding);
+        }
+    }
+}

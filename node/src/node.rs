@@ -1,0 +1,452 @@
+//! The node as the API layer sees it: its identity and, once it knows its cluster, its components.
+//!
+//! This module depends neither on the API layer nor on the code that builds the components.
+
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use quorumfs_proto::durability::RECOVERY_DIRECTORY;
+use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
+
+use quorumfs_consensus::Consensus;
+use quorumfs_metadata::Failure;
+use quorumfs_node_cluster::config::Config;
+use quorumfs_node_cluster::health::HealthMonitor;
+use quorumfs_node_cluster::integrity::audit::Auditor;
+use quorumfs_node_cluster::integrity::repair::Repair;
+use quorumfs_node_cluster::integrity::sweep::Sweeper;
+use quorumfs_node_cluster::membership::bootstrap::{Invitation, WaitReason};
+use quorumfs_node_cluster::membership::changes::{CHANGES_TASK, MembershipChanges};
+use quorumfs_node_cluster::membership::first_layout::OwnProfile;
+use quorumfs_node_cluster::membership::identity::{DataDirectory, Membership};
+use quorumfs_node_cluster::membership::relocation::Relocations;
+use quorumfs_node_cluster::replication::Context;
+use quorumfs_node_cluster::replication::lost::LostChunks;
+use quorumfs_node_cluster::replication::recovery::Recovery;
+use quorumfs_node_cluster::replication::space::SpaceMonitor;
+use quorumfs_node_leader::calls::LeaderCalls;
+use quorumfs_node_leader::leadership::Leadership;
+use quorumfs_node_leader::leases::Leases;
+use quorumfs_node_leader::metrics::Metrics;
+use quorumfs_node_leader::omissions::OmissionWorker;
+use quorumfs_node_leader::read::ReadPath;
+use quorumfs_node_leader::rebalance::Rebalancer;
+use quorumfs_node_leader::sessions::SessionTracker;
+use quorumfs_node_leader::snapshots::SnapshotKeeper;
+use quorumfs_node_leader::space_advice::space_advice;
+use quorumfs_node_leader::write::WritePath;
+use quorumfs_node_status::cluster_health::{ClusterHealth, Facts, Hardware, Obstacle, assess};
+use quorumfs_node_status::history::History;
+use quorumfs_node_status::metrics::report::{ClusterIndicators, MetricsReport, Sources};
+use quorumfs_node_status::notifier::{Notifier, Observation};
+use quorumfs_node_storage::DiskManager;
+use quorumfs_runtime::tls::{Certificates, ending};
+use quorumfs_runtime::{TaskReport, Tasks};
+
+/// The warning for a cluster that [requires no tokens yet](Node::is_open_until_token).
+pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster predates tokens: anyone who can reach the port can read \
+ and modify every file; run `quorumfs token create` to require tokens";
+
+/// The state of a node that its gRPC and HTTP services share.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub struct Node {
+    own: Member,
+    profile: OwnProfile,
+    directory: DataDirectory,
+    waiting_for: WaitReason,
+    /// The problem with the node's state, while the node waits to be rebuilt.
+    trouble: Mutex<Option<String>>,
+    invitation: Invitation,
+    metrics: Arc<Metrics>,
+    history: History,
+    notifier: Option<Arc<Notifier>>,
+    tasks: Arc<Tasks>,
+    parts: OnceLock<Components>,
+    /// Set instead of the components if the metadata is lost but the log is intact. The node then only votes.
+    log_only: OnceLock<(ClusterId, Consensus)>,
+}
+
+/// A type-erased reference to the node, for the gRPC services. Without `dyn`, the compiler would check every component for `Send` and
+/// `Sync` in each service method, which doubles the time to type-check the services' crate.
+pub type NodeHandle = Arc<dyn Deref<Target = Node> + Send + Sync>;
+
+/// The components of a node that knows its cluster.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub struct Components {
+    /// The log, the stores and the other members.
+    pub context: Arc<Context>,
+    /// The cluster's ID.
+    pub cluster: ClusterId,
+    /// Adds and removes disks.
+    pub disk_manager: Arc<DiskManager>,
+    /// The write path.
+    pub write_path: Arc<WritePath>,
+    /// Takes scheduled snapshots and frees deleted ones.
+    pub snapshots: Arc<SnapshotKeeper>,
+    /// Completes exclusions and purges.
+    pub omissions: Arc<OmissionWorker>,
+    /// The read path.
+    pub read_path: Arc<ReadPath>,
+    /// Fetches missing chunks.
+    pub recovery: Arc<Recovery>,
+    /// Verifies held chunks and replaces corrupt replicas.
+    pub repair: Arc<Repair>,
+    /// Compares the metadata of all nodes.
+    pub auditor: Arc<Auditor>,
+    /// Frees dead chunks.
+    pub sweeper: Arc<Sweeper>,
+    /// Tracks which nodes have space.
+    pub space: Arc<SpaceMonitor>,
+    /// Tracks which sessions may serve data from their caches.
+    pub leases: Arc<Leases>,
+    /// Executes commands and queries under the lease protocol.
+    pub calls: LeaderCalls,
+    /// Adds and removes members.
+    pub membership_changes: Arc<MembershipChanges>,
+    /// Maintains the layout table.
+    pub rebalancer: Arc<Rebalancer>,
+    /// Decides which node should lead.
+    pub leadership: Arc<Leadership>,
+    /// Finds members with new addresses.
+    pub relocations: Arc<Relocations>,
+    /// Tracks which clients are alive.
+    pub sessions: Arc<SessionTracker>,
+    /// Tracks the members' reachability, status reports and clocks.
+    pub health: Arc<HealthMonitor>,
+    /// The node's certificates, if it uses TLS.
+    pub certificates: Option<Arc<Certificates>>,
+}
+
+impl Components {
+    /// Returns the chunks that this node or any other member has found to be lost.
+    pub fn lost_chunks(&self) -> LostChunks {
+        let reports = self
+            .health
+            .members()
+            .into_iter()
+            .filter_map(|member| Some(Arc::unwrap_or_clone(member.report?.lost)));
+        LostChunks::combine(
+            (self.context.consensus.id(), self.recovery.lost()),
+            reports,
+            &self.context.placement.snapshot(),
+        )
+    }
+
+    /// Returns the number of live sessions: mounts, and nodes that serve REST.
+    pub fn living_sessions(&self) -> Result<usize, Failure> {
+        let sessions = self.context.metadata.view()?.sessions()?;
+        Ok(sessions
+            .iter()
+            .filter(|(_, record)| record.ended.is_none())
+            .count())
+    }
+
+    /// Returns the number of entries in the recovery directory, according to this node's own metadata. A query through a session
+    /// would need a quorum, and could wait for the write leases of a silent mount.
+    fn recovered_incidents(&self) -> u64 {
+        // Unreadable metadata is reported elsewhere, by `Node::trouble`.
+        let (Ok(view), Ok(name)) = (self.context.metadata.view(), Name::new(RECOVERY_DIRECTORY)) else {
+            return 0;
+        };
+        match view.lookup(InodeNumber::ROOT, &name) {
+            Ok(found) if found.kind == FileKind::Directory => found.size,
+            _ => 0,
+        }
+    }
+}
+
+impl Node {
+    /// Creates a node that does not know its cluster yet.
+    pub fn new(own: Member, config: &Config, directory: DataDirectory, tasks: Arc<Tasks>) -> Node {
+        Node {
+            own,
+            profile: OwnProfile::new(&config.profile, &directory),
+            notifier: Notifier::of(config),
+            history: History::open(directory.path()),
+            directory,
+            waiting_for: WaitReason::default(),
+            trouble: Mutex::default(),
+            invitation: Invitation::default(),
+            metrics: Arc::default(),
+            tasks,
+            parts: OnceLock::new(),
+            log_only: OnceLock::new(),
+        }
+    }
+
+    /// Returns what the node's settings say about its place in the cluster.
+    pub fn profile(&self) -> &OwnProfile {
+        &self.profile
+    }
+
+    /// Describes how the node's settings differ from the cluster, and how to fix them; empty if they do not.
+    pub fn outdated_settings(&self, parts: &Components) -> String {
+        let table = parts.context.placement.enabled_table();
+        let ignored = self.profile.ignored_settings(self.own.id.slot, table.as_deref());
+        Vec::from_iter(parts.relocations.outdated_settings().into_iter().chain(ignored)).join("; ")
+    }
+
+    /// Installs the components, which lets the services handle requests. Only the first call has an effect.
+    pub fn begin(&self, parts: Components) -> &Components {
+        self.parts.get_or_init(|| parts)
+    }
+
+    /// Enters log-only mode, in which the node votes but serves nothing else.
+    pub fn begin_with_log_only(&self, cluster: ClusterId, consensus: Consensus) {
+        let _ = self.log_only.set((cluster, consensus));
+    }
+
+    /// Returns the cluster and the consensus in which the node takes part, with or without its state.
+    pub fn consensus(&self) -> Option<(ClusterId, &Consensus)> {
+        let of_parts = self
+            .parts()
+            .map(|parts| (parts.cluster, &parts.context.consensus));
+        let alone = || self.log_only.get();
+        of_parts.or_else(|| alone().map(|(cluster, consensus)| (*cluster, consensus)))
+    }
+
+    /// Returns cluster health from the latest known state, without contacting other nodes.
+    pub fn health(&self) -> ClusterHealth {
+        let obstacle = self.obstacle();
+        let Some(parts) = self.parts() else {
+            return assess(Facts {
+                obstacle,
+                ..Facts::default()
+            });
+        };
+        let health = parts.health.report();
+        let of_members = self.waiting_for.lock().clone();
+        let open = self.is_open_until_token().then(|| OPEN_WARNING.to_string());
+        assess(Facts {
+            obstacle,
+            members: parts.health.members(),
+            voters: parts.context.consensus.voter_sets(),
+            hardware: Some(Hardware {
+                quorum: parts.context.placement.quorum(),
+                spread: parts.space.spread(),
+                space: parts.space.figures(),
+                supports_table: parts.context.placement.feature_level() >= quorumfs_proto::level::LAYOUT,
+            }),
+            lost_chunks: parts.lost_chunks().ids.len() as u64,
+            recovered_incidents: parts.recovered_incidents(),
+            warnings: of_members.into_iter().chain(health.partitions).collect(),
+            clock_problems: health.clock_problems,
+            space_advice: self.space_advice(),
+            notices: open
+                .into_iter()
+                .chain(self.snapshot_recommendation())
+                .chain(parts.rebalancer.notices())
+                .chain(self.notifier().and_then(Notifier::notice))
+                .chain(parts.snapshots.why_paused())
+                .chain(parts.snapshots.why_over_cap())
+                .chain(parts.omissions.purge_obstacle())
+                .collect(),
+        })
+    }
+
+    /// Returns the notifier, if the node has a webhook.
+    pub fn notifier(&self) -> Option<&Notifier> {
+        self.notifier.as_deref()
+    }
+
+    /// Returns the input of the notifier.
+    pub fn observation(&self) -> Observation {
+        Observation {
+            cluster: self.membership().map(|known| known.cluster),
+            health: self.health(),
+            monitor: self.parts().map(|parts| parts.health.clone()),
+        }
+    }
+
+    /// Whether the node is starting or was removed, and so knows nothing about the cluster.
+    pub fn is_outside(&self) -> bool {
+        matches!(self.obstacle(), Some(Obstacle::Starting(_) | Obstacle::Removed))
+    }
+
+    /// Recommends protecting snapshots from mounts, once all nodes support that.
+    fn snapshot_recommendation(&self) -> Option<String> {
+        let view = self.parts()?.context.metadata.view().ok()?;
+        let is_due = view.feature_level() >= quorumfs_proto::level::SPACE
+            && view.snapshot_settings().mounts_may_delete;
+        is_due.then(|| {
+            "root on any mount can delete automatic snapshots; to protect them from ransomware, run \
+             `quorumfs snapshot settings --mounts-may-delete no`"
+                .to_string()
+        })
+    }
+
+    /// Returns how much space snapshots hold and how to free it, if space is low.
+    pub fn space_advice(&self) -> Option<String> {
+        let parts = self.parts().filter(|parts| parts.snapshots.is_short_of_space())?;
+        space_advice(&parts.snapshots, &parts.context.metadata)
+    }
+
+    fn obstacle(&self) -> Option<Obstacle> {
+        if let Some(trouble) = self.trouble() {
+            return Some(Obstacle::Corrupt(trouble));
+        }
+        let Some(parts) = self.parts() else {
+            return Some(Obstacle::Starting(self.not_ready()));
+        };
+        if parts.relocations.is_removed() {
+            return Some(Obstacle::Removed);
+        }
+        if let Some(reason) = parts.health.why_no_leader() {
+            return Some(Obstacle::NoLeader(reason));
+        }
+        if let Some(reason) = parts.space.why_full() {
+            return Some(Obstacle::Full(reason.to_string()));
+        }
+        // A follower with a full disk does not prevent writes.
+        parts
+            .context
+            .consensus
+            .why_no_space()
+            .filter(|_| parts.context.consensus.is_leader())
+            .map(Obstacle::Full)
+    }
+
+    /// Returns a warning for each certificate of this node or its mounts that needs renewal.
+    pub fn expiring_certificates(&self) -> Vec<String> {
+        let own = self.parts().and_then(|parts| parts.certificates.as_ref());
+        let own = own.map(|own| (format!("node {}", self.own.id.slot), own.ends_unix_s()));
+        let mounts = self.metrics.mounts.rows().into_iter();
+        let mounts = mounts.filter_map(|mount| {
+            Some((
+                format!("the {}", mount.description),
+                mount.certificate_expires_unix_s?,
+            ))
+        });
+        let all = own.into_iter().chain(mounts);
+        all.filter_map(|(holder, ends)| Some(format!("the certificate of {holder} {}", ending(ends)?)))
+            .collect()
+    }
+
+    /// Whether the cluster predates tokens and no token has been created since.
+    pub fn is_open_until_token(&self) -> bool {
+        let view = self.parts().map(|parts| parts.context.metadata.view());
+        matches!(view, Some(Ok(view)) if matches!(view.is_open_until_token(), Ok(true)))
+    }
+
+    /// Returns a warning for the administrator of a node that is running.
+    pub fn warning(&self) -> Option<String> {
+        self.trouble().or_else(|| self.waiting_for.lock().clone())
+    }
+
+    /// Returns why the node's state is unreliable, if it is.
+    pub fn trouble(&self) -> Option<String> {
+        self.trouble.lock().clone()
+    }
+
+    /// Records that the node's state is unreliable from now on.
+    pub fn set_trouble(&self, trouble: String) {
+        *self.trouble.lock() = Some(trouble);
+    }
+
+    /// Returns the node's data directory.
+    pub fn directory(&self) -> &DataDirectory {
+        &self.directory
+    }
+
+    /// Returns the reason for which the node waits.
+    pub fn waiting_for(&self) -> &WaitReason {
+        &self.waiting_for
+    }
+
+    /// Returns the cell that receives a leader's invitation to join its cluster.
+    pub fn invitation(&self) -> &Invitation {
+        &self.invitation
+    }
+
+    /// Returns this node as a member.
+    pub fn own(&self) -> &Member {
+        &self.own
+    }
+
+    /// Returns the node's metrics.
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.metrics
+    }
+
+    /// Reads all the node's counters; `None` while it is starting.
+    pub fn reading(&self) -> Option<MetricsReport> {
+        self.parts().map(|parts| self.reading_of(parts))
+    }
+
+    /// Like [`Node::reading`], for a caller that already has the components.
+    pub fn reading_of(&self, parts: &Components) -> MetricsReport {
+        let recovery = parts.recovery.status();
+        let (corrupt_replicas, repaired_replicas) = parts.repair.bad_and_repaired();
+        let offset_us = parts.health.clock().report().offset_us;
+        let locked_files = parts.context.metadata.view().ok().map(|view| view.locked_files());
+        let (leases, recalls) = parts.leases.counts();
+        let ClusterHealth { state, may_fail, .. } = self.health();
+        let indicators = ClusterIndicators {
+            state,
+            may_fail,
+            peers_unreachable: parts
+                .health
+                .members()
+                .iter()
+                .filter(|member| member.is_unreachable())
+                .count(),
+            missing_chunks: recovery.missing_chunks,
+            missing_bytes: recovery.missing_bytes,
+            recovery_seconds_to_go: recovery.seconds_to_go,
+            lost_chunks: recovery.lost_chunks,
+            recovered_incidents: parts.recovered_incidents(),
+            corrupt_replicas,
+            repaired_replicas,
+            clock_offset_s: offset_us.map(|offset_us| offset_us as f64 / 1e6),
+            sessions: parts.living_sessions().unwrap_or_default(),
+            locked_files: locked_files.and_then(Result::ok).unwrap_or_default(),
+            leases,
+            recalls,
+        };
+        let sources = Sources {
+            consensus: &parts.context.consensus,
+            content: &parts.context.content,
+            space: &parts.space,
+            placement: &parts.context.placement,
+            peers: &parts.context.peers,
+            tasks: &self.task_reports(),
+        };
+        MetricsReport::gather(&self.metrics, sources, indicators)
+    }
+
+    /// Returns the node's history of the last hour.
+    pub fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Returns the node's background tasks.
+    pub fn tasks(&self) -> &Arc<Tasks> {
+        &self.tasks
+    }
+
+    /// Reports on the background tasks. One is also listed under a released name that monitoring may rely on.
+    pub fn task_reports(&self) -> Vec<TaskReport> {
+        let mut reports = self.tasks.report();
+        let task = reports.iter().find(|task| task.name == CHANGES_TASK).cloned();
+        let name = "membership-removals";
+        reports.extend(task.map(|task| TaskReport { name, ..task }));
+        reports
+    }
+
+    /// Returns the cluster to which this node's directory belongs.
+    pub fn membership(&self) -> Option<Membership> {
+        self.directory.membership()
+    }
+
+    /// Returns the components, once the node knows its cluster and has opened its state.
+    pub fn parts(&self) -> Option<&Components> {
+        self.parts.get()
+    }
+
+    /// Returns why the node is not ready yet.
+    pub fn not_ready(&self) -> String {
+        self.warning()
+            .unwrap_or_else(|| "the node is starting".to_string())
+    }
+}

@@ -1,0 +1,378 @@
+//! Assesses cluster health: a state, a one-sentence summary, and the reasons.
+//!
+//! [`assess`] is the only function that determines the state. `/status`, `/health/status`, `/readyz`, the metrics, the history, the
+//! dashboard, the webhook and `quorumfs status` all show its result, so they cannot disagree.
+//!
+//! This module does no I/O: the caller collects the [`Facts`].
+
+mod hardware;
+mod problem;
+
+use bytesize::ByteSize;
+use quorumfs_proto::NodeId;
+use quorumfs_proto::durability::RECOVERY_DIRECTORY;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use quorumfs_consensus::VoterSets;
+use quorumfs_node_cluster::health::{DiskSummary, NodeSummary, NodeView};
+
+pub use self::hardware::{Hardware, Survival};
+pub use self::problem::Problem;
+
+const NO_MAJORITY_REMEDY: &str = "there is no majority: start the unreachable nodes or repair the network; \
+    if a majority is permanently lost, see `quorumfs-node recover --help`";
+
+/// The state of the cluster, as seen by one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[schema(as = ClusterHealthState)]
+pub enum ClusterState {
+    /// No action is needed.
+    Healthy,
+    /// Reads and writes work, but a problem needs attention, such as reduced redundancy.
+    Degraded,
+    /// Nothing can be written through this node.
+    Unavailable,
+}
+
+/// Cluster health, as seen by one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct ClusterHealth {
+    /// The overall state.
+    pub state: ClusterState,
+    /// A summary that begins with "Healthy", "Degraded" or "Unavailable".
+    pub sentence: String,
+    /// Why the cluster is not healthy, most serious reason first.
+    pub reasons: Vec<String>,
+    /// Informational messages that do not affect the state.
+    pub notices: Vec<String>,
+    /// Number of additional nodes that the cluster can lose, regardless of which ones fail.
+    pub may_fail: usize,
+    /// The failures of disks, nodes and zones that the cluster survives now.
+    pub survives: Survival,
+    /// Whether this node was removed, in which case its view of the cluster is out of date.
+    pub removed: bool,
+    /// The reasons, and the other conditions about which an administrator is notified.
+    #[serde(skip)]
+    pub problems: Vec<Problem>,
+    /// Whether this node follows a leader with a majority, so that its view is that of the cluster.
+    #[serde(skip)]
+    pub is_informed: bool,
+}
+
+/// Why nothing can be written through a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// The node has not found its cluster, or is opening its state.
+    Starting(String),
+    /// The node is no longer a member.
+    Removed,
+    /// The node's own state is unreliable.
+    Corrupt(String),
+    /// The node knows of no leader that has a majority.
+    NoLeader(String),
+    /// The leader's disk is full, or the disks of too many nodes are.
+    Full(String),
+}
+
+/// The inputs of the health assessment.
+#[derive(Clone, Debug, Default)]
+pub struct Facts {
+    /// The condition that prevents writes through this node, if any.
+    pub obstacle: Option<Obstacle>,
+    /// The members, with their latest status reports.
+    pub members: Vec<NodeView>,
+    /// The voters.
+    pub voters: VoterSets,
+    /// The layout and the space; `None` while the node is starting.
+    pub hardware: Option<Hardware>,
+    /// How to free space, if the cluster is short of it.
+    pub space_advice: Option<String>,
+    /// Chunks of which no node has an intact replica.
+    pub lost_chunks: u64,
+    /// Entries of the recovery directory: one for each incident in which a mount stored files there.
+    pub recovered_incidents: u64,
+    /// Other problems that an administrator must fix, such as a partition.
+    pub warnings: Vec<String>,
+    /// The clock problems of all nodes.
+    pub clock_problems: Vec<String>,
+    /// Other informational messages.
+    pub notices: Vec<String>,
+}
+
+impl ClusterHealth {
+    /// Whether writes can be acknowledged.
+    pub fn is_writable(&self) -> bool {
+        self.state != ClusterState::Unavailable
+    }
+
+    /// Returns the reasons on one line if the cluster is unavailable.
+    pub fn why_unavailable(&self) -> Option<String> {
+        (!self.is_writable()).then(|| self.reasons.join("; "))
+    }
+}
+
+/// Derives cluster health from `facts`.
+pub fn assess(mut facts: Facts) -> ClusterHealth {
+    let removed = facts.obstacle == Some(Obstacle::Removed);
+    if removed {
+        facts = Facts {
+            obstacle: facts.obstacle,
+            ..Facts::default()
+        };
+    }
+    facts.members.retain(|member| !member.replaced);
+    let is_informed = matches!(facts.obstacle, None | Some(Obstacle::Full(_)));
+    let working: &[NodeView] = if is_informed { &facts.members } else { &[] };
+    let survives = facts
+        .hardware
+        .as_ref()
+        .map(|hardware| hardware.survival(working))
+        .unwrap_or_default();
+    let may_fail = survives.nodes;
+    let reasons = facts.reasons();
+    let state = match (&facts.obstacle, reasons.is_empty()) {
+        (Some(_), _) => ClusterState::Unavailable,
+        (None, false) => ClusterState::Degraded,
+        (None, true) => ClusterState::Healthy,
+    };
+    let hardware = facts.hardware.as_ref().filter(|_| is_informed);
+    let low_space =
+        hardware.and_then(|hardware| hardware.low_space(&facts.members, facts.space_advice.as_deref()));
+    let recovered =
+        recovered_files(facts.recovered_incidents).map(|text| Problem::new("recovered files", text));
+    ClusterHealth {
+        state,
+        sentence: format!("{state:?}: {}.", facts.summary(may_fail)),
+        reasons: reasons.iter().map(|reason| reason.text.clone()).collect(),
+        problems: reasons.into_iter().chain(low_space).chain(recovered).collect(),
+        is_informed,
+        notices: facts.notices(),
+        may_fail,
+        survives,
+        removed,
+    }
+}
+
+impl Facts {
+    fn member(&self, id: &NodeId) -> Option<&NodeView> {
+        self.members.iter().find(|member| member.id == *id)
+    }
+
+    fn is_layout_enabled(&self) -> bool {
+        self.hardware.as_ref().is_some_and(Hardware::is_layout_enabled)
+    }
+
+    /// Whether the cluster has two members, of which a layout table lets only one vote.
+    fn is_pair(&self) -> bool {
+        self.is_layout_enabled() && self.members.len() == 2
+    }
+
+    /// Whether there is no leader because too few voters are reachable.
+    fn lacks_majority(&self) -> bool {
+        let is_reachable = |id: &NodeId| self.member(id).is_some_and(|member| member.report.is_some());
+        matches!(self.obstacle, Some(Obstacle::NoLeader(_))) && !self.voters.is_quorum(is_reachable)
+    }
+
+    /// Whether the node has nothing left that it could fetch. Nodes list their lost chunks only if not every node holds everything.
+    fn lacks_only_lost_chunks(&self, report: &NodeSummary) -> bool {
+        let mut reports = self.members.iter().flat_map(|member| &member.report);
+        let lost = if reports.any(|other| !other.lost.ids.is_empty()) {
+            report.lost.ids.len() as u64
+        } else {
+            self.lost_chunks
+        };
+        (1..=lost).contains(&report.chunks_missing)
+    }
+
+    fn summary(&self, may_fail: usize) -> String {
+        let reachable = self
+            .members
+            .iter()
+            .filter_map(|member| member.report.as_ref())
+            .count();
+        let verb = if reachable == 1 { "is" } else { "are" };
+        let nodes = format!("{reachable} of {} nodes {verb} reachable", self.members.len());
+        match &self.obstacle {
+            None if may_fail == 0 => format!("{nodes}; the cluster cannot lose a node"),
+            None if may_fail == 1 => format!("{nodes}; the cluster can lose 1 node"),
+            None => format!("{nodes}; the cluster can lose {may_fail} nodes"),
+            Some(Obstacle::Starting(_)) => "this node is still starting".into(),
+            Some(Obstacle::Removed) => "this node was removed from its cluster".into(),
+            Some(Obstacle::Corrupt(_)) => "this node is not participating until its state is rebuilt".into(),
+            Some(Obstacle::NoLeader(_)) if self.lacks_majority() => {
+                format!("{nodes}, which is not a majority. Applications wait until a majority is back")
+            }
+            Some(Obstacle::NoLeader(_)) => "this node cannot find a leader with a majority. \
+                 Applications wait unless the other nodes have one"
+                .into(),
+            Some(Obstacle::Full(_)) => {
+                format!("{nodes}, but the disks are full. Files can only be read, restored and deleted")
+            }
+        }
+    }
+
+    fn reasons(&self) -> Vec<Problem> {
+        let mut reasons = Vec::new();
+        reasons.extend(self.obstacle.as_ref().map(|obstacle| match obstacle {
+            Obstacle::Removed => Problem::new(
+                "removed",
+                "stop this node; its data directory is no longer needed",
+            ),
+            Obstacle::Starting(why) | Obstacle::Corrupt(why) | Obstacle::NoLeader(why) => {
+                Problem::new("unavailable", why)
+            }
+            Obstacle::Full(why) => Problem::new("full", why),
+        }));
+        let awaited = self
+            .hardware
+            .iter()
+            .flat_map(|hardware| hardware.quorum.awaited());
+        let awaited = Vec::from_iter(awaited.map(|slot| slot.to_string())).join(" ");
+        // A node that is still reading the log may have an old table.
+        if !awaited.is_empty() && matches!(self.obstacle, None | Some(Obstacle::Full(_))) {
+            let text = format!(
+                "the disaster recovery is unfinished, so no replica or snapshot is deleted: let the earlier members rejoin, or give \
+                 them up with `quorumfs members remove --accept-loss {awaited}`"
+            );
+            reasons.push(Problem::new("disaster recovery", text));
+        }
+        if self.lost_chunks > 0 {
+            let reports = self.members.iter().flat_map(|member| &member.report);
+            let first_remedy = if reports.flat_map(|report| &report.disks).any(DiskSummary::is_lost) {
+                "bring back the missing or failed disks, or "
+            } else if !awaited.is_empty() {
+                "let the earlier members rejoin, or "
+            } else {
+                ""
+            };
+            let text = format!(
+                "no node has an intact replica of {}: {first_remedy}restore the files from a backup",
+                chunks(self.lost_chunks)
+            );
+            reasons.push(Problem::new("lost data", text));
+        }
+        reasons.extend(self.warnings.iter().map(|text| Problem::warning(text)));
+        if self.voters.iter().count() == 1 && self.members.len() > 1 && !self.is_pair() {
+            reasons.push(Problem::new(
+                "one voter",
+                "only one node is a voter: three are needed to tolerate a failure",
+            ));
+        }
+        // Without a leader no node participates, and the first reason already says so.
+        let has_leader = !matches!(self.obstacle, Some(Obstacle::NoLeader(_)));
+        for NodeView {
+            slot,
+            voter,
+            report,
+            problem,
+            ..
+        } in &self.members
+        {
+            reasons.extend(problem.iter().map(|problem| {
+                Problem::of_node(*slot, "absent", format!("node {slot} is unreachable: {problem}"))
+            }));
+            let Some(report) = report else { continue };
+            let is_full_member = *voter || self.is_layout_enabled();
+            if let Some(why) = report
+                .not_participating
+                .as_ref()
+                .filter(|_| is_full_member && has_leader)
+            {
+                let text = format!("node {slot} is not participating: {why}");
+                reasons.push(Problem::of_node(*slot, "absent", text));
+            }
+            let lacks_chunks = report.is_healing() || (!is_full_member && report.chunks_missing > 0);
+            if lacks_chunks && !report.is_too_full_to_heal() && !self.lacks_only_lost_chunks(report) {
+                let text = format!("node {slot} {}", healing(report));
+                reasons.push(Problem::of_node(*slot, "healing", text));
+            }
+            if !voter && self.voters.iter().any(|earlier| earlier.slot == *slot) {
+                let text =
+                    format!("node {slot} is being rebuilt, and becomes a voter once it has fetched its data");
+                reasons.push(Problem::of_node(*slot, "healing", text));
+            }
+            let certificates = report.expiring_certificates.iter();
+            reasons.extend(certificates.map(|text| Problem::certificate(*slot, text)));
+            reasons.extend(hardware::disk_problems(*slot, report));
+        }
+        // A shortage only explains the full or unreachable nodes above.
+        if let (None, Some(hardware), false) = (&self.obstacle, &self.hardware, reasons.is_empty()) {
+            let shortage = hardware.shortage(&self.members);
+            reasons.extend(shortage.map(|text| Problem::new("shortage", text)));
+        }
+        reasons.extend(
+            self.lacks_majority()
+                .then(|| Problem::new("unavailable", NO_MAJORITY_REMEDY)),
+        );
+        reasons
+    }
+
+    fn notices(&self) -> Vec<String> {
+        // Recovered files must not degrade the state: the cluster works, and a rolling upgrade waits until it is healthy.
+        let mut notices = Vec::from_iter(recovered_files(self.recovered_incidents));
+        notices.extend(self.notices.iter().chain(&self.space_advice).cloned());
+        notices.extend(
+            self.hardware
+                .iter()
+                .filter_map(|hardware| hardware.recommendation(&self.members)),
+        );
+        if self.is_pair() {
+            notices.push("two nodes cannot tolerate a failure: add a third, which can be a small machine with `--witness`".to_string());
+        }
+        for NodeView { slot, report, .. } in &self.members {
+            let Some(report) = report else { continue };
+            if !self.is_layout_enabled() && self.voters.iter().all(|voter| voter.slot != *slot) {
+                notices.push(format!(
+                    "node {slot} is new; it becomes a voter once it has fetched its data, provided that the number of voters stays odd"
+                ));
+            }
+            notices.extend(report.slow_links.iter().cloned());
+            notices.extend(
+                report
+                    .outdated_settings
+                    .iter()
+                    .map(|outdated| format!("node {slot}: {outdated}")),
+            );
+        }
+        // One notice is enough: only file timestamps depend on clocks, and all nodes tend to have the same problem.
+        match &self.clock_problems[..] {
+            [] => {}
+            [only] => notices.push(only.clone()),
+            [first, more @ ..] => notices.push(format!("{first} (and {} more)", more.len())),
+        }
+        notices
+    }
+}
+
+fn recovered_files(incidents: u64) -> Option<String> {
+    let noun = if incidents == 1 { "incident" } else { "incidents" };
+    (incidents > 0).then(|| {
+        format!(
+            "recovered files need attention: /{RECOVERY_DIRECTORY} in the root of the cluster has files from {incidents} {noun} \
+             in which a mount could not commit its deferred changes; as root, move back what you want to keep, then remove the directory"
+        )
+    })
+}
+
+fn healing(report: &NodeSummary) -> String {
+    if report.chunks_missing == 0 {
+        return "is checking which chunks it lacks".to_string();
+    }
+    let left = report
+        .recovery_seconds_to_go
+        .map_or(String::new(), |seconds| format!(", {seconds} s to go"));
+    format!(
+        "is healing: {} with {} to fetch{left}",
+        chunks(report.chunks_missing),
+        ByteSize(report.bytes_missing).display().iec()
+    )
+}
+
+fn chunks(count: u64) -> String {
+    format!("{count} {}", if count == 1 { "chunk" } else { "chunks" })
+}
+
+#[cfg(test)]
+mod tests;
