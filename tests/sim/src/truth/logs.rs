@@ -8,6 +8,7 @@ use crate::content;
 
 /// The length of the files of a run whose data is inline.
 pub const INLINE_BYTES: usize = 1_000;
+const LENGTH_FIELD: [u8; 4] = (INLINE_BYTES as u32).to_le_bytes();
 const HEADER_BYTES: usize = 32;
 
 /// The part of a log file that has been read. Durable batches never change.
@@ -31,8 +32,10 @@ impl LogFile {
             }
             let mut body = vec![0; length as usize];
             file.read(start, &mut body);
+            // A value has its length at offset 4. Searching for that is much faster than trying every offset.
+            let starts = memchr::memmem::find_iter(&body, &LENGTH_FIELD).filter_map(|at| at.checked_sub(4));
             self.values
-                .extend(body.windows(INLINE_BYTES).filter_map(value_of));
+                .extend(starts.filter_map(|at| value_of(body.get(at..at + INLINE_BYTES)?)));
             self.end = end;
         }
     }
