@@ -371,11 +371,7 @@ impl Node {
 
     /// Reads all the node's counters; `None` while it is starting.
     pub fn reading(&self) -> Option<MetricsReport> {
-        self.parts().map(|parts| self.reading_of(parts))
-    }
-
-    /// Like [`Node::reading`], for a caller that already has the components.
-    pub fn reading_of(&self, parts: &Components) -> MetricsReport {
+        let parts = self.parts()?;
         let recovery = parts.recovery.status();
         let (corrupt_replicas, repaired_replicas) = parts.repair.bad_and_repaired();
         let offset_us = parts.health.clock().report().offset_us;
@@ -412,7 +408,7 @@ impl Node {
             peers: &parts.context.peers,
             tasks: &self.task_reports(),
         };
-        MetricsReport::gather(&self.metrics, sources, indicators)
+        Some(MetricsReport::gather(&self.metrics, sources, indicators))
     }
 
     /// Returns the node's history of the last hour.

@@ -28,7 +28,7 @@ impl Consensus {
 
     /// Returns the leader, as far as this node knows. A leader that has not recently heard from a quorum returns `None`.
     pub fn leader(&self) -> Option<Member> {
-        let metrics = self.metrics();
+        let metrics = self.0.watched.borrow_watched();
         let id = metrics.current_leader?;
         if id == self.0.id && !self.has_quorum(&metrics) {
             return None;

@@ -23,7 +23,9 @@ impl Spread {
                 *spread.shares.entry(*slot).or_default() += group.share(*slot) / groups.len() as f64;
             }
             spread.copies = spread.copies.max(group.copies.into());
-            spread.groups.insert(group.clone());
+            if !spread.groups.contains(group) {
+                spread.groups.insert(group.clone());
+            }
         }
         spread
     }

@@ -102,10 +102,11 @@ fn situation(node: &Node, parts: &Components, members: &[NodeView]) -> Situation
             .filter(|report| report.is_healing() && report.chunks_missing > 0)?;
         Some((member.slot, report.chunks_missing))
     });
-    let reading = node.reading_of(parts);
+    let consensus = &parts.context.consensus;
+    let (corrupt_replicas, repaired_replicas) = parts.repair.bad_and_repaired();
     Situation {
-        leader: reading.leader_slot,
-        term: reading.raft.term,
+        leader: consensus.leader().map(|leader| leader.id.slot),
+        term: consensus.term(),
         voters,
         away: members
             .iter()
@@ -113,9 +114,9 @@ fn situation(node: &Node, parts: &Components, members: &[NodeView]) -> Situation
             .map(|member| member.slot)
             .collect(),
         missing_chunks: healing.collect(),
-        lost_chunks: reading.indicators.lost_chunks,
-        corrupt_replicas: reading.indicators.corrupt_replicas,
-        repaired_replicas: reading.indicators.repaired_replicas,
+        lost_chunks: parts.recovery.status().lost_chunks,
+        corrupt_replicas,
+        repaired_replicas,
         writable: node.health().is_writable(),
     }
 }

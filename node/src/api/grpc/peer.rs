@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorumfs_node_cluster::health::encode_disk;
+use quorumfs_node_status::metrics::report::Throughput;
 use quorumfs_proto::{ClientResponse, ClusterId, FsError, Member, Refusal, codec};
 use quorumfs_wire as wire;
 use quorumfs_wire::calls::ReplyStream;
@@ -27,7 +28,7 @@ use quorumfs_node_cluster::membership::changes::{ChangeError, Gone, IfSilent, Th
 use quorumfs_node_cluster::membership::identity::Membership;
 use quorumfs_node_cluster::replication::lost::LostChunks;
 use quorumfs_node_leader::leadership::Transfer;
-use quorumfs_node_status::metrics::links::slow_links;
+use quorumfs_node_status::metrics::links::{self, slow_links};
 
 /// The error that peers get while this node starts. It omits the reason, which might quote an error from those same peers.
 const NOT_READY: &str = "the node is still starting; its /status shows the reason";
@@ -518,27 +519,28 @@ impl Peer for PeerService {
             .trouble()
             .or_else(|| parts.context.consensus.why_not_participating());
         let is_counting_missing = !parts.recovery.knows_what_is_missing();
-        let reading = self.node.reading_of(parts);
-        let (now, indicators) = (reading.throughput, reading.indicators);
+        let (recovery, metrics) = (parts.recovery.status(), self.node.metrics());
+        let (now, mounts) = (Throughput::gather(metrics), metrics.mounts.rows());
+        let (chunks_held, chunk_bytes_held) = parts.context.content.counts();
         Ok(Response::new(wire::NodeStatusResponse {
-            slow_links: slow_links(reading.slot, &reading.links, &reading.mounts),
+            slow_links: slow_links(
+                self.node.own().id.slot,
+                &links::rows(&parts.context.peers),
+                &mounts,
+            ),
             usable_bytes: parts.space.own_usable_bytes(),
             disks: disks(),
-            chunks_held: reading.content.chunks,
-            chunk_bytes_held: reading.content.bytes,
-            chunks_missing: indicators.missing_chunks,
+            chunks_held,
+            chunk_bytes_held,
+            chunks_missing: recovery.missing_chunks,
             operations_per_s: now.operations_per_s,
             read_bytes_per_s: now.read_bytes_per_s,
             written_bytes_per_s: now.written_bytes_per_s,
             commit_p50_us: now.commit_latency.p50_us,
             commit_p99_us: now.commit_latency.p99_us,
-            mounts: reading
-                .mounts
-                .into_iter()
-                .map(|mount| mount.description)
-                .collect(),
-            bytes_missing: indicators.missing_bytes,
-            recovery_seconds_to_go: indicators.recovery_seconds_to_go,
+            mounts: mounts.into_iter().map(|mount| mount.description).collect(),
+            bytes_missing: recovery.missing_bytes,
+            recovery_seconds_to_go: recovery.seconds_to_go,
             version: env!("CARGO_PKG_VERSION").to_string(),
             outdated_settings: self.node.outdated_settings(parts),
             profile: Some(self.node.profile().get().into()),

@@ -23,7 +23,7 @@ pub struct LinkRow {
 }
 
 /// Returns a row for each node that this one has contacted.
-pub(super) fn rows(peers: &PeerChunks) -> Vec<LinkRow> {
+pub fn rows(peers: &PeerChunks) -> Vec<LinkRow> {
     let links = peers.links().into_iter();
     links
         .map(|(node, pushes)| LinkRow {

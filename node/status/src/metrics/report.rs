@@ -92,7 +92,7 @@ pub struct Throughput {
 
 impl Throughput {
     /// Returns the current throughput of this node.
-    fn gather(metrics: &Metrics) -> Throughput {
+    pub fn gather(metrics: &Metrics) -> Throughput {
         let (window, rates) = metrics.rates();
         let (operation_rates, http_rates) = rates.split_at(Origin::ALL.len() * OperationKind::ALL.len());
         Throughput {
