@@ -130,6 +130,8 @@ impl Immovable {
 /// What the leader remembers within one term.
 #[derive(Default)]
 struct Schedule {
+    /// The schedule lasts for a term, so that a brief loss of the quorum does not repeat the surveys.
+    term: u64,
     files: BTreeMap<InodeNumber, Progress>,
     last_file: Option<InodeNumber>,
     all: Progress,
@@ -147,12 +149,23 @@ impl Compactor {
             .tasks
             .worker("rewriting", self)
             .every(CHECK_INTERVAL)
-            .while_leading(&context.consensus)
-            .expecting_errors()
+            .logging(|line| debug!("{line}"))
             .start_with_state(Self::step);
     }
 
     async fn step(self: Arc<Self>, schedule: &mut Schedule) -> StepResult {
+        let consensus = &self.read_path.context.consensus;
+        if schedule.term != consensus.term() {
+            *schedule = Schedule {
+                term: consensus.term(),
+                ..Schedule::default()
+            };
+        }
+        if !consensus.is_leader() {
+            let mut report = self.metrics.compaction.lock();
+            (report.active, report.dead_bytes) = (false, 0);
+            return Ok(Step::Idle);
+        }
         let mut result = Ok(());
         if self.read_path.context.placement.feature_level() >= level::SPACE && self.may_write() {
             result = self.round(schedule).await;

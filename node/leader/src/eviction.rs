@@ -54,6 +54,7 @@ impl Evictor {
             .worker("write-leases", self)
             .now_and_every(CHECK_INTERVAL)
             .while_leading(&context.consensus)
+            .logging(|line| warn!("{line}"))
             .start_with_state(Self::step);
     }
 

@@ -17,8 +17,8 @@ use super::snapshots::{CLOSING_TIME_MAX, SnapshotKeeper};
 use super::write::WritePath;
 use quorumfs_node_cluster::replication::Context;
 
-/// Minimum time between two checks of the metadata while it keeps changing.
-const GATHER_TIME: Duration = Duration::from_secs(1);
+/// Minimum time between two checks for work.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failed attempt to finish a purge, because each attempt scans the whole history.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// While only immovable chunks are left, the pause doubles up to this limit. A new purge ends it.
@@ -88,18 +88,18 @@ impl OmissionWorker {
         context
             .tasks
             .worker("snapshots-omissions", &omissions)
-            .on(|own| own.context.consensus.next_applied())
-            .gathering(GATHER_TIME)
+            .every(CHECK_INTERVAL)
             .while_leading(&context.consensus)
-            .expecting_errors()
+            .logging(|line| tracing::debug!("{line}"))
             .start(Self::walk);
         // A separate job, so that a chunk that cannot be compacted yet does not delay an exclusion.
         context
             .tasks
             .worker("snapshots-purges", &omissions)
             .on(|own| own.context.consensus.next_applied())
-            .gathering(GATHER_TIME)
+            .gathering(CHECK_INTERVAL)
             .while_leading(&context.consensus)
+            .logging(|line| warn!("{line}"))
             .start_with_state(Self::purge);
         omissions
     }
@@ -157,7 +157,7 @@ impl OmissionWorker {
         } else {
             *state = Purge::default();
         }
-        Ok(Step::Rest(GATHER_TIME))
+        Ok(Step::Rest(CHECK_INTERVAL))
     }
 
     fn is_due(&self, index: u64) -> anyhow::Result<bool> {

@@ -143,7 +143,7 @@ impl Rebalancer {
             .now_and_every(POLL_INTERVAL)
             .on_notify(|rebalancer| &rebalancer.wakeup)
             .while_leading(&context.consensus)
-            .expecting_errors()
+            .logging(|line| debug!("{line}"))
             .start_with_state(Self::lead);
         context
             .tasks

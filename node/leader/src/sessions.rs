@@ -137,6 +137,7 @@ impl SessionTracker {
             .tasks
             .worker("sessions-expiry", &tracker)
             .every(CHECK_INTERVAL)
+            .logging(|line| tracing::warn!("{line}"))
             .start_with_state(Self::expire);
         context
             .tasks
@@ -147,6 +148,7 @@ impl SessionTracker {
             .now_and_every(CHECK_INTERVAL)
             .on_notify(|tracker| &tracker.freeable)
             .while_leading(&context.consensus)
+            .logging(|line| tracing::warn!("{line}"))
             .start(Self::reclaim);
         tracker
     }

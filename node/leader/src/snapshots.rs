@@ -135,7 +135,7 @@ impl SnapshotKeeper {
             .tasks
             .worker("snapshots-schedule", &keeper)
             .every(POLL_INTERVAL)
-            .expecting_errors()
+            .logging(|line| tracing::debug!("{line}"))
             .start_with_state(Self::follow_schedule);
         context
             .tasks

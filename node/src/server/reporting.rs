@@ -18,7 +18,7 @@ const POLL_INTERVAL_S: u64 = 2;
 /// Interval at which the history is saved if nothing happens, in seconds.
 const SAVE_INTERVAL_S: u64 = 60;
 
-/// Starts the jobs. They do not keep `node` alive.
+/// Starts the jobs. They do not keep `node` alive between their steps.
 pub(super) fn start(node: &Arc<Node>, summary_interval: Duration) {
     let (tasks, weak) = (node.tasks(), Arc::downgrade(node));
     node.metrics().start(tasks);

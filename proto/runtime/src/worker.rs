@@ -14,7 +14,7 @@ use futures::future::{BoxFuture, select_all};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tracing::{debug, warn};
+use tracing::warn;
 
 use crate::tasks::{Backoff, Tasks};
 
@@ -95,7 +95,7 @@ struct Runner {
     events: Vec<Box<dyn Fn() -> Event + Send + Sync>>,
     gathering: Duration,
     leader: Option<Box<dyn Leader>>,
-    expects_errors: bool,
+    log: Option<fn(&str)>,
 }
 
 impl Tasks {
@@ -155,9 +155,9 @@ impl<Part: Clone + Send + Sync + 'static> Worker<Part> {
         self
     }
 
-    /// Logs errors at the debug level instead of as warnings, because ordinary events such as elections cause them.
-    pub fn expecting_errors(mut self) -> Self {
-        self.runner.expects_errors = true;
+    /// Logs errors through `log`, which gives them a level and the module that log filters select. By default they are warnings.
+    pub fn logging(mut self, log: fn(&str)) -> Self {
+        self.runner.log = Some(log);
         self
     }
 
@@ -266,11 +266,9 @@ impl Runner {
                 report.retry_reason.clone_from(&error);
             }
         });
-        match error {
-            Some(error) if self.expects_errors => debug!(task, "{error}; will retry"),
-            Some(error) => warn!(task, "{error}; will retry"),
-            None => {}
-        }
+        let Some(error) = error else { return };
+        let line = format!("{task}: {error}; will retry");
+        self.log.unwrap_or(|line| warn!("{line}"))(&line);
     }
 }
 

@@ -121,7 +121,7 @@ impl Auditor {
             .tasks
             .worker("audit-schedule", &auditor)
             .every(POLL_INTERVAL)
-            .expecting_errors()
+            .logging(|line| debug!("{line}"))
             .start_with_state(Self::follow_schedule);
         auditor
     }

@@ -148,6 +148,7 @@ impl Sweeper {
             .worker("sweep-rewriting", &sweeper)
             .now_and_every(REWRITE_INTERVAL)
             .on_notify(|sweeper| &sweeper.rewrite_wanted)
+            .logging(|line| warn!("{line}"))
             .start_with_state(Self::rewrite_segments);
         context
             .tasks
@@ -323,7 +324,8 @@ impl Sweeper {
         }
 
         Ok(match moved.moved_bytes {
-            0 => Step::Idle,
+            // A shared deadline may come early, before the store counts as quiet.
+            0 => Step::IdleFor(REWRITE_INTERVAL),
             bytes => Step::IdleFor(Duration::from_millis(bytes * 1000 / REWRITE_BYTES_PER_S)),
         })
     }

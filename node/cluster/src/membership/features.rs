@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::replication::Context;
 use crate::replication::space::SpaceMonitor;
@@ -28,6 +28,7 @@ pub fn start(context: &Arc<Context>, space: &Arc<SpaceMonitor>) {
         .worker("feature-level", &(context.clone(), space.clone()))
         .now_and_every(POLL_INTERVAL)
         .while_leading(&context.consensus)
+        .logging(|line| warn!("{line}"))
         .start(step);
 }
 
@@ -36,26 +37,28 @@ async fn step((context, space): (Arc<Context>, Arc<SpaceMonitor>)) -> StepResult
     if context.consensus.why_not_participating().is_some() {
         return Ok(Step::Rest(FIRST_POLL_INTERVAL));
     }
-    let view = context.metadata.view()?;
-    let now = view.feature_level();
-    if now >= level::OBJECTS && view.cluster_key().is_none() {
+    let read = context
+        .metadata
+        .view()
+        .map(|view| (view.feature_level(), view.cluster_key().is_some()));
+    let (now, has_key) = read.context("cannot read the feature level")?;
+    if now >= level::OBJECTS && !has_key {
         // S3 secrets and share links are derived from this key.
         let body = LogBody::SetClusterKey(ClusterKey(rand::random()));
-        context
-            .propose(body)
-            .await
-            .context("cannot create the cluster key")?;
+        if let Err(error) = context.propose(body).await {
+            warn!(%error, "cannot create the cluster key; will retry");
+        }
     }
     if now < level::NEWEST
         && let Some(level) = space.common_feature_level().await.filter(|level| *level > now)
     {
-        let body = LogBody::RaiseFeatureLevel { level };
-        context
-            .propose(body)
-            .await
-            .context("cannot raise the feature level")?;
-        info!(level, "the feature level was raised: all members support it");
-        return Ok(Step::Busy);
+        match context.propose(LogBody::RaiseFeatureLevel { level }).await {
+            Ok(_) => {
+                info!(level, "the feature level was raised: all members support it");
+                return Ok(Step::Busy);
+            }
+            Err(error) => warn!(%error, level, "cannot raise the feature level; will retry"),
+        }
     }
     Ok(if now > level::FIRST {
         Step::Idle

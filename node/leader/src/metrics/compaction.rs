@@ -1,6 +1,5 @@
 //! The progress of compaction. Only the leader compacts, so the gauges of other nodes are zero.
 
-use quorumfs_consensus::Consensus;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -19,14 +18,4 @@ pub struct CompactionReport {
     pub surveys: u64,
     /// Steps that failed and will be planned again.
     pub failures: u64,
-}
-
-impl CompactionReport {
-    /// Leaves out what a former leader last knew.
-    pub fn shown_by(mut self, consensus: &Consensus) -> CompactionReport {
-        if !consensus.is_leader() {
-            (self.active, self.dead_bytes) = (false, 0);
-        }
-        self
-    }
 }

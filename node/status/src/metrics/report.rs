@@ -377,7 +377,7 @@ impl MetricsReport {
             http,
             s3: s3::rows(metrics),
             links: links::rows(sources.peers),
-            compaction: metrics.compaction.lock().shown_by(sources.consensus),
+            compaction: *metrics.compaction.lock(),
             replication: replication(metrics, sources.consensus, sources.placement.copies()),
             raft: raft(metrics, sources.consensus),
             content: content(sources.content),

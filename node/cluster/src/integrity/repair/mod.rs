@@ -146,7 +146,7 @@ enum LocalCheck {
 }
 
 impl Repair {
-    /// Creates the component. It does not scrub until [`Repair::start`] is called.
+    /// Starts to scrub, to check the metadata and to count replaced replicas.
     pub fn start(context: &Arc<Context>, recovery: &Arc<Recovery>, options: RepairOptions) -> Arc<Repair> {
         let mut pass = ScrubPass::load(&options.cursor_file);
         pass.add_downtime(unix_ms());
@@ -171,6 +171,7 @@ impl Repair {
             .tasks
             .worker("repair-settling", &repair)
             .on_notify(|repair| &repair.settle_soon)
+            .logging(|line| warn!("{line}"))
             .start(Self::count_repairs);
         context
             .tasks

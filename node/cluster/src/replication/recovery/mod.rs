@@ -132,6 +132,7 @@ impl Recovery {
             .worker("recovery-passes", &recovery)
             .now_and_every(PASS_INTERVAL)
             .on_notify(|recovery| &recovery.pass_wakeup)
+            .logging(|line| warn!("{line}"))
             .start(Self::run_pass);
         context
             .tasks
