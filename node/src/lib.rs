@@ -46,7 +46,7 @@
 //! - `feature-level`: raises the feature level.
 //! - `first-election`†: starts one early election if a test has set long election timeouts.
 //! - `health-clocks`†: makes the first clock comparison with the peers.
-//! - `health-probes`: probes the peers and collects their status. Also listed as `survey`.
+//! - `health-probes`, `health-bulk`, `survey`: probe the peers with small and with large messages, and collect their status.
 //! - `history`†: records rates and events.
 //! - `leadership`: estimates the round trip to a majority, and transfers leadership to a better node.
 //! - `members`: detects a foreign cluster, changed addresses, and this node's removal.
@@ -58,7 +58,7 @@
 //! - `disks`, `recovery-disks`: watch the node's further disks, and start recovery when one leaves or enters service.
 //! - `disks-mover`: drains disks, relieves the home store and removes duplicate chunks.
 //! - `placement`, `recovery-placement`: update chunk placement and recovery when the members or the layout table change.
-//! - `rebalancer`: counts the silence of members and, on the leader, moves groups.
+//! - `rebalancer-absences`, `rebalancer`: count the silence of members and, on the leader, move groups.
 //! - `recovery-passes`, `recovery-fetches`: find and fetch missing chunks.
 //! - `recovery-log`: on a full disk, releases inline data from the log once enough other members store it.
 //! - `recovery-surplus`: deletes excess replicas.
@@ -70,7 +70,7 @@
 //! - `snapshots-schedule`: records the observed time, and creates, locks and expires snapshots.
 //! - `snapshots-freeing`: prunes the history, and deletes snapshots when space is short or they exceed their cap.
 //! - `snapshots-counting`: computes the space used by snapshots.
-//! - `snapshots-omissions`: applies exclusions and purges to whole trees, and frees purged data.
+//! - `snapshots-omissions`, `snapshots-purges`: apply exclusions and purges to whole trees, and free purged data.
 //! - `space`: polls the peers for free space.
 //! - `sweep-hurried`: frees the chunks of failed writes early while space is short.
 //! - `sweep-passes`, `sweep-discards`, `sweep-rewriting`: find dead chunks, discard them, and compact sparse segments.
@@ -79,8 +79,9 @@
 //!
 //! # Layers
 //!
-//! [`server`] builds and connects the node's components, and [`api`] exposes them to mounts, peers and administrators. `server`
-//! imports `api`, never the reverse. The components, and all decisions about data and metadata, belong in [`quorumfs_node_cluster`].
+//! [`server`] builds and connects the node's components, and [`api`] exposes them to mounts, peers and administrators. It reaches
+//! them through [`node`]. The components, and all decisions about data and metadata, belong in [`quorumfs_node_cluster`] and
+//! [`quorumfs_node_leader`].
 //!
 //! [`WritePath::put_chunk`]: quorumfs_node_leader::write::WritePath::put_chunk
 //! [`PeerChunks::push`]: quorumfs_node_cluster::replication::PeerChunks::push
