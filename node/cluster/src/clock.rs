@@ -76,7 +76,7 @@ pub struct ClockReport {
 }
 
 impl ClockMonitor {
-    /// Creates a monitor that queries `servers` (each `HOST:PORT`) every `interval` once it [runs](ClockMonitor::run).
+    /// Creates a monitor that queries `servers` (each `HOST:PORT`) every `interval` once it [starts](ClockMonitor::start).
     pub fn new(servers: Vec<String>, interval: Duration) -> Arc<ClockMonitor> {
         let filter = Mutex::new(ClockFilter::new(servers.is_empty()));
         Arc::new(ClockMonitor {

@@ -5,7 +5,7 @@
 //! - A *probe* tests the Raft connection, because a node whose Raft connection is stuck cannot follow the log, even if it responds
 //!   elsewhere. A probe queues like a heartbeat, so it measures heartbeat latency. It also fails if the peer is still starting or a
 //!   different incarnation responds. [`peer_health`] turns the results into a state. Probes carry each node's view of its peers in
-//!   both directions ([`merged`]), and the responses carry the peer's time for [`CommandClock`].
+//!   both directions ([`merged`]), and the responses carry the peer's time for [`crate::command_clock`].
 //! - A *status request* fetches a member's report on its space, load and recovery ([`NodeSummary`]). It uses the control connection,
 //!   so it does not delay heartbeats or wait behind log entries.
 //! - A *large probe* tests whether file data can pass between a voter and the leader ([`bulk`]).

@@ -4,7 +4,7 @@
 //! takes these reports from the [`HealthMonitor`] and applies the rule in [`policy`].
 //!
 //! A leader that must give up leadership (slow or full disk, shutdown, corruption, removal) does not wait for this module, but it
-//! tries successors in the order that this module has given to [`Consensus::rank_successors`]. The automatic rule never picks a node
+//! tries successors in the order that this module has given to `Consensus::rank_successors`. The automatic rule never picks a node
 //! that would have to give up leadership for one of these reasons.
 //!
 //! Nothing here is stored or replicated, and safety does not depend on it: a transfer is an ordinary Raft election.

@@ -1,6 +1,6 @@
 //! The write path: data goes to f + 1 members first, and then the command goes to the log.
 //!
-//! 1. [`WritePath::put_chunk`] replicates a chunk (`chain`). It returns once a quorum ([`Placement::quorum`]) has the chunk
+//! 1. [`WritePath::put_chunk`] replicates a chunk (`chain`). It returns once a quorum (`Placement::quorum`) has the chunk
 //!    on disk, and remembers the holders. With more nodes than replicas, a client may instead send the chunk to one of its holders
 //!    ([`WritePath::stand_in`]) and report that to the leader, which checks with the holders ([`WritePath::verify_put`]).
 //! 2. [`WritePath::mutate`] proposes a command only if a quorum has confirmed each of its chunks to this node in the current term

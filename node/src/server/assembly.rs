@@ -3,9 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::{Components, Node};
-use anyhow::Context as _;
-use futures::FutureExt as _;
 use quorumfs_consensus::AppliedEffects;
 use quorumfs_node_cluster::clock::ClockMonitor;
 use quorumfs_node_cluster::config::Config;
@@ -39,6 +36,7 @@ use tokio::sync::{Mutex, mpsc};
 use tracing::{debug, warn};
 
 use super::stores::start_mover;
+use crate::node::{Components, Node};
 
 /// What exists once the stores are open and Raft runs.
 pub(super) struct OpenState {

@@ -3,7 +3,7 @@
 //! Invariants: each file is replaced atomically and durably. A file of a newer version is rejected. All functions block.
 
 use std::collections::BTreeSet;
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};

@@ -9,7 +9,6 @@
 //! other files but no identity is rejected; `lock`, `lost+found` and `identity.toml.new` do not count as other files.
 
 use std::fs::{File, OpenOptions};
-use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
