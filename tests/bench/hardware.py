@@ -203,7 +203,8 @@ def grow_under_faults(site: Site, machine: Machine, while_dead: Callable[[int], 
         site.write_a_little()
         (while_dead or site.start)(leader)
         site.wait("all nodes respond", lambda: all(site.reports().values()))
-        site.ask("disk", "forget", site.disk(pulled, 1), slot=pulled)
+        # After a restart of its node, the pulled disk counts as read-only instead of failed.
+        site.ask("disk", "forget", "--force", site.disk(pulled, 1), slot=pulled)
         site.settle()
     print(run(*site.command("layout")), flush=True)
 

@@ -102,6 +102,8 @@ class Launcher:
         for _ in range(count):
             self.add_node("--members", self.members(count))
         self.wait("a writable cluster", lambda: all(self.request(slot, "/status").get("writable") for slot in self.running))
+        # A new cluster is writable a moment before it raises its feature level, and refuses this request until then.
+        self.wait("the current feature level", lambda: all(self.request(slot, "/snapshots") for slot in self.running))
 
     def start(self, *slots: int) -> None:
         for slot in slots:
