@@ -6,12 +6,14 @@
 pub mod atomic_file;
 pub mod mount_string;
 pub mod mount_table;
+pub mod retry;
 mod tasks;
 pub mod tls;
 mod to_end;
 pub mod wall_clock;
 mod worker;
 
+pub use self::retry::Retry;
 pub use self::tasks::*;
 pub use self::to_end::ToEnd;
 pub use self::worker::{Leader, Step, StepFn, StepResult, Worker};
