@@ -70,13 +70,11 @@ fn unescape(field: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((&byte, after)) = rest.split_first() {
-        let octal = |digit: u8| (b'0'..=b'7').contains(&digit).then(|| u32::from(digit - b'0'));
-        if let (b'\\', [a, b, c, after_digits @ ..]) = (byte, after)
-            && let (Some(a), Some(b), Some(c)) = (octal(*a), octal(*b), octal(*c))
-            && let Ok(value) = u8::try_from(a * 64 + b * 8 + c)
+        if byte == b'\\'
+            && let [a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', ..] = after
         {
-            plain.push(value);
-            rest = after_digits;
+            plain.push((a - b'0') * 64 + (b - b'0') * 8 + (c - b'0'));
+            rest = &after[3..];
         } else {
             plain.push(byte);
             rest = after;

@@ -8,7 +8,7 @@ use anyhow::{Context as _, anyhow};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use rustls::server::{ClientCertVerifierBuilder, ResolvesServerCertUsingSni, WebPkiClientVerifier};
+use rustls::server::{ResolvesServerCertUsingSni, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use webpki::EndEntityCert;
@@ -151,10 +151,11 @@ impl Material {
             None => client.with_no_client_auth(),
         };
         client.alpn_protocols = vec![b"h2".to_vec()];
-        let server = |clients: ClientCertVerifierBuilder, protocols: &[&str]| {
+        let clients = clients.allow_unauthenticated().build()?;
+        let server = |protocols: &[&str]| {
             let server = ServerConfig::builder_with_provider(provider.clone())
                 .with_safe_default_protocol_versions()?
-                .with_client_cert_verifier(clients.build()?);
+                .with_client_cert_verifier(clients.clone());
             let mut server = match own.clone() {
                 Some(own) => server.with_cert_resolver(own),
                 // This resolver has no certificates, so every handshake fails.
@@ -165,8 +166,8 @@ impl Material {
         };
         Ok(Material {
             client: Arc::new(client),
-            grpc: server(clients.clone().allow_unauthenticated(), &["h2"])?,
-            http: server(clients.allow_unauthenticated(), &["h2", "http/1.1"])?,
+            grpc: server(&["h2"])?,
+            http: server(&["h2", "http/1.1"])?,
             texts,
             uris,
             refusal,
