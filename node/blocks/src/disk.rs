@@ -20,7 +20,7 @@ use nix::sys::statfs::fstatfs;
 use nix::sys::statvfs::fstatvfs;
 
 pub use self::quota::QUOTA_RESERVE_BYTES;
-use self::quota::{Quota, is_exceeded};
+use self::quota::{Quota, attempt, is_exceeded};
 
 /// Size of the extents that are preallocated on btrfs, which frees an extent only when no part of it is referenced.
 const EXTENT_BYTES: u64 = 1 << 20;
@@ -218,8 +218,8 @@ impl Disk {
 ///
 /// # Errors
 /// That of `change`, with [`ErrorKind::StorageFull`] for EDQUOT.
-pub fn within_quota<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    attempt(&mut change).map_err(as_full_disk)
+pub fn within_quota<T>(change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    attempt(change).map_err(as_full_disk)
 }
 
 /// Like [`within_quota`], but waits for as long as the quota is exceeded, because redb does not survive a failed write.
@@ -235,15 +235,6 @@ pub(crate) fn waiting_for_quota(mut change: impl FnMut() -> io::Result<()>) -> i
         result = attempt(&mut change);
     }
     result
-}
-
-fn attempt<T>(change: &mut impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    let result = change();
-    if is_exceeded(&result) {
-        quota::learn_and_retry(change)
-    } else {
-        result
-    }
 }
 
 fn as_full_disk(error: io::Error) -> io::Error {

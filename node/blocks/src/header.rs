@@ -24,17 +24,6 @@ const CONTENT_BYTES: usize = 1024;
 /// The size of a slot: magic, version, header number, the stored bytes of block 0, and checksum.
 const SLOT_BYTES: usize = 8 + 4 + 4 + CONTENT_BYTES + 4;
 
-/// The result of reading both slots.
-#[derive(Debug)]
-pub enum Found {
-    /// The newest intact header.
-    Header(Box<Header>),
-    /// A header written by a newer version.
-    UnknownVersion(u32),
-    /// Neither slot is intact.
-    Corrupt,
-}
-
 /// The header in memory.
 #[derive(Debug)]
 pub struct Header {
@@ -58,16 +47,15 @@ impl Header {
     }
 
     /// Reads both slots. The newest header is assumed to be synced: callers sync the file before they write.
-    pub fn read(file: &File) -> io::Result<Found> {
+    pub fn read(file: &File) -> io::Result<Header> {
         let mut newest: Option<Header> = None;
         let mut unknown = None;
         for slot in 0..2 {
             let mut bytes = [0; SLOT_BYTES];
             match file.read_exact_at(&mut bytes, slot * BLOCK_BYTES) {
-                Ok(()) => {}
                 // An unreadable slot is treated as corrupt. The other slot may still be intact.
                 Err(error) if super::is_unreadable(&error) => continue,
-                Err(error) => return Err(error),
+                read => read?,
             }
             match decode(&bytes) {
                 Some((VERSION, number, content))
@@ -80,16 +68,17 @@ impl Header {
                         is_unsynced: false,
                     });
                 }
-                Some((VERSION, ..)) => {}
+                Some((VERSION, ..)) | None => {}
                 Some((version, ..)) => unknown = Some(version),
-                None => {}
             }
         }
-        Ok(match (newest, unknown) {
-            (_, Some(version)) => Found::UnknownVersion(version),
-            (Some(header), None) => Found::Header(Box::new(header)),
-            (None, None) => Found::Corrupt,
-        })
+        if let Some(version) = unknown {
+            return Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                format!("layout {version} of the database file is not supported; upgrade QuorumFS"),
+            ));
+        }
+        newest.ok_or_else(|| super::corrupt("both copies of the header are corrupt"))
     }
 
     /// Returns the slot that the next header goes to.
@@ -113,8 +102,10 @@ impl Header {
     pub fn write(&mut self, file: &File, offset: usize, data: &[u8]) -> io::Result<()> {
         let place = self.content.get_mut(offset..offset + data.len());
         let place = place.ok_or_else(|| {
-            let reason = format!("{} bytes at {offset} of a database's header", data.len());
-            io::Error::new(io::ErrorKind::InvalidInput, reason)
+            super::invalid(&format!(
+                "{} bytes at {offset} of a database's header",
+                data.len()
+            ))
         })?;
         place.copy_from_slice(data);
         self.number += 1;

@@ -30,7 +30,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use parking_lot::Mutex;
 
 use self::disk::waiting_for_quota;
-use self::header::{Found, Header};
+use self::header::Header;
 use self::layout::{BLOCK_BYTES, Run, SUM_BYTES};
 pub use self::unchanged::UnchangedFile;
 
@@ -128,15 +128,10 @@ impl Sum {
     }
 
     fn from_bytes(bytes: &[u8]) -> Sum {
-        let number = |bytes: &[u8]| {
-            bytes
-                .iter()
-                .rev()
-                .fold(0, |sum, byte| sum << 8 | u32::from(*byte))
-        };
+        let word = u64::from_le_bytes(bytes.try_into().expect("8 bytes"));
         Sum {
-            header: number(&bytes[..4]),
-            crc: number(&bytes[4..8]),
+            header: word as u32,
+            crc: (word >> 32) as u32,
         }
     }
 
@@ -182,23 +177,15 @@ impl BlockFile {
         if layout::logical_bytes(bytes).is_none_or(|logical| logical == 0) {
             return Err(corrupt(&format!("the file size of {bytes} bytes is invalid")));
         }
-        match Header::read(&file)? {
-            Found::Header(header) => {
-                // A killed process may have written the newest header without syncing it. Sync it now, because the next header
-                // overwrites the other slot, which may hold the only durable header.
-                match sync(&file) {
-                    // A file on a read-only filesystem is never written.
-                    Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {}
-                    synced => synced?,
-                }
-                Ok(BlockFile::with(file, *header, on_corruption))
-            }
-            Found::UnknownVersion(version) => Err(io::Error::new(
-                ErrorKind::Unsupported,
-                format!("layout {version} of the database file is not supported; upgrade QuorumFS"),
-            )),
-            Found::Corrupt => Err(corrupt("both copies of the header are corrupt")),
+        let header = Header::read(&file)?;
+        // A killed process may have written the newest header without syncing it. Sync it now, because the next header
+        // overwrites the other slot, which may hold the only durable header.
+        match sync(&file) {
+            // A file on a read-only filesystem is never written.
+            Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {}
+            synced => synced?,
         }
+        Ok(BlockFile::with(file, header, on_corruption))
     }
 
     fn read_run(&self, run: Run, out: &mut [u8]) -> io::Result<()> {
@@ -255,8 +242,8 @@ impl redb::StorageBackend for BlockFile {
         if bytes == 0 {
             return Ok(0);
         }
-        let reported = |()| self.reported(corrupt(&format!("the file size of {bytes} bytes is invalid")));
-        Ok(layout::logical_bytes(bytes).ok_or(()).map_err(reported)?)
+        let reported = || self.reported(corrupt(&format!("the file size of {bytes} bytes is invalid")));
+        Ok(layout::logical_bytes(bytes).ok_or_else(reported)?)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), redb::BackendError> {

@@ -74,8 +74,12 @@ pub fn is_exceeded<T>(result: &io::Result<T>) -> bool {
     matches!(result, Err(error) if error.kind() == ErrorKind::QuotaExceeded)
 }
 
-/// Repeats a `change` that failed with EDQUOT, after releasing the reserve.
-pub fn learn_and_retry<T>(change: impl FnOnce() -> T) -> T {
+/// Calls `change`. If it fails with EDQUOT, releases the reserve and calls it once more.
+pub fn attempt<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    let result = change();
+    if !is_exceeded(&result) {
+        return result;
+    }
     let quotas = Vec::from_iter(QUOTAS.lock().iter().filter_map(Weak::upgrade));
     let _alone = MEASURING.write();
     for quota in quotas {
