@@ -65,7 +65,7 @@ impl DirectFile {
             from = to;
         }
         pages.push(&self.buffer[from..]);
-        write_parts(&self.file, at, &mut pages)
+        write_parts(&self.file, at, &pages)
     }
 }
 

@@ -107,14 +107,6 @@ impl Stopped {
             files_gone: false,
         }
     }
-
-    /// Creates the state for the unexpected removal of `path`.
-    pub(super) fn gone(path: &Path) -> Stopped {
-        Stopped {
-            reason: format!("{} was removed while it was in use", path.display()).into(),
-            files_gone: true,
-        }
-    }
 }
 
 impl From<Stopped> for ContentError {
@@ -145,4 +137,9 @@ impl ContentError {
             },
         }
     }
+}
+
+/// Returns [`ContentError::io`] as a function for `map_err`.
+pub(super) fn cannot(action: &'static str, path: &Path) -> impl Fn(io::Error) -> ContentError + Copy {
+    move |error| ContentError::io(action, path, error)
 }

@@ -29,8 +29,6 @@ pub struct Fault {
     /// Keeps the marker's inode and path in the kernel's memory, so that opening it never wakes a sleeping disk.
     _pinned_marker: Option<File>,
     is_read_only: AtomicBool,
-    /// Whether the I/O thread has work.
-    pub is_writing: AtomicBool,
     steps: AtomicU64,
     /// Set by tests to make flushes fail.
     #[cfg(test)]
@@ -45,7 +43,6 @@ impl Fault {
             is_read_only: AtomicBool::new(false),
             first: OnceLock::new(),
             failed: Latch::new(1),
-            is_writing: AtomicBool::new(false),
             steps: AtomicU64::new(0),
             #[cfg(test)]
             fail_flushes: AtomicBool::new(false),
@@ -118,7 +115,10 @@ impl Fault {
 
     /// Records that a file in use does not exist any more.
     pub fn files_gone(&self, path: &Path) -> Stopped {
-        self.stop(|| Stopped::gone(path))
+        self.stop(|| Stopped {
+            reason: format!("{} was removed while it was in use", path.display()).into(),
+            files_gone: true,
+        })
     }
 
     /// Flushes a directory whose entries have changed.

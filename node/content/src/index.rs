@@ -17,7 +17,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use quorumfs_proto::ChunkId;
 
-use super::record::{Entry, Layout};
+use super::record::{Entry, Layout, UNIT_BYTES};
 use super::segment::Segment;
 
 /// Approximate memory use of one chunk's index entry.
@@ -45,13 +45,11 @@ impl RecordLocation {
     }
 
     /// Returns the record's layout.
-    pub fn layout(&self, id: ChunkId) -> Layout {
-        Entry {
-            id,
-            position_units: self.position_units,
+    pub fn layout(&self) -> Layout {
+        Layout {
+            position: u64::from(self.position_units) * UNIT_BYTES,
             length: self.length,
         }
-        .layout()
     }
 }
 
@@ -82,58 +80,27 @@ pub struct Index {
 }
 
 impl Index {
-    /// Builds the index from `entries`, the live records of `segments` in the order in which they were written. If a
+    /// Fills the empty index with `entries`, the live records of its segments in the order in which they were written. If a
     /// chunk has several records, the last counts; the others are returned.
-    pub fn rebuild(
-        segments: Vec<Arc<Segment>>,
-        mut entries: Vec<(ChunkId, RecordLocation)>,
-    ) -> (Index, Vec<Removed>) {
-        let segments: BTreeMap<u32, Arc<Segment>> = segments
-            .into_iter()
-            .map(|segment| (segment.sequence, segment))
-            .collect();
+    pub fn rebuild(&self, mut entries: Vec<(ChunkId, RecordLocation)>) -> Vec<Removed> {
+        let mut inner = self.inner.write();
         // The sort is stable: records of one chunk stay in the order in which they were written.
         entries.sort_by_key(|(id, _)| *id);
-        let mut superseded: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+        let mut superseded = Vec::new();
         let mut kept = Vec::with_capacity(entries.len());
         let mut entries = entries.into_iter().peekable();
         while let Some((id, place)) = entries.next() {
+            inner.segments[&place.segment].add_live(place.layout());
             if entries.peek().is_some_and(|(next, _)| *next == id) {
-                superseded
-                    .entry(place.segment)
-                    .or_default()
-                    .push(place.position_units);
+                superseded.push(place);
             } else {
+                inner.payload_bytes += u64::from(place.length);
                 kept.push((id, place));
             }
         }
-        let mut payload_bytes = 0;
-        for (id, place) in &kept {
-            payload_bytes += u64::from(place.length);
-            segments[&place.segment].add_live(place.layout(*id));
-        }
-        let superseded = superseded
-            .into_iter()
-            .map(|(sequence, mut positions)| {
-                positions.sort_unstable();
-                Removed {
-                    segment: Arc::clone(&segments[&sequence]),
-                    positions,
-                }
-            })
-            .collect();
-        let inner = Inner {
-            // A tree built from sorted input has full nodes.
-            places: kept.into_iter().collect(),
-            aside: BTreeMap::new(),
-            payload_bytes,
-            turnover_bytes: 0,
-            segments,
-        };
-        let index = Index {
-            inner: RwLock::new(inner),
-        };
-        (index, superseded)
+        // A tree built from sorted input has full nodes.
+        inner.places = kept.into_iter().collect();
+        inner.no_longer_live(&superseded)
     }
 
     /// Returns the location of `id` and its segment.
@@ -152,13 +119,7 @@ impl Index {
     /// Whether the record of `id` is known to be on disk.
     pub fn holds_durably(&self, id: ChunkId) -> bool {
         let inner = self.inner.read();
-        let Some(place) = inner.places.get(&id) else {
-            return false;
-        };
-        inner
-            .segments
-            .get(&place.segment)
-            .is_some_and(|segment| place.layout(id).end() <= segment.flushed())
+        inner.places.get(&id).is_some_and(|place| inner.is_flushed(place))
     }
 
     /// Returns up to `max` ids above `after`, ascending.
@@ -245,9 +206,9 @@ impl Index {
                 tracing::debug!(target: "chunks", chunk = %id, "the copy is removed");
                 inner.payload_bytes -= u64::from(place.length);
                 inner.turnover_bytes += u64::from(place.length);
-                gone.push((*id, place));
+                gone.push(place);
             }
-            gone.extend(inner.aside.remove(id).map(|place| (*id, place)));
+            gone.extend(inner.aside.remove(id));
         }
         inner.no_longer_live(&gone)
     }
@@ -255,10 +216,7 @@ impl Index {
     /// Removes the chunks that are not known to be on disk.
     pub fn remove_unflushed(&self) {
         let inner = self.inner.read();
-        let unflushed = inner
-            .places
-            .iter()
-            .filter(|(id, place)| place.layout(**id).end() > inner.segments[&place.segment].flushed());
+        let unflushed = inner.places.iter().filter(|(_, place)| !inner.is_flushed(place));
         let ids = Vec::from_iter(unflushed.map(|(id, _)| *id));
         drop(inner);
         self.remove(&ids);
@@ -279,17 +237,13 @@ impl Index {
         } else {
             inner.aside.insert(id, place)
         };
-        let gone: Vec<(ChunkId, RecordLocation)> = gone.into_iter().map(|place| (id, place)).collect();
-        inner.no_longer_live(&gone)
+        inner.no_longer_live(gone.as_slice())
     }
 
     /// Removes the replicas of these chunks that were quarantined.
     pub fn take_quarantined(&self, ids: &[ChunkId]) -> Vec<Removed> {
         let mut inner = self.inner.write();
-        let mut gone = Vec::new();
-        for id in ids {
-            gone.extend(inner.aside.remove(id).map(|place| (*id, place)));
-        }
+        let gone = Vec::from_iter(ids.iter().filter_map(|id| inner.aside.remove(id)));
         inner.no_longer_live(&gone)
     }
 
@@ -319,11 +273,17 @@ impl Index {
 }
 
 impl Inner {
+    fn is_flushed(&self, place: &RecordLocation) -> bool {
+        self.segments
+            .get(&place.segment)
+            .is_some_and(|segment| place.layout().end() <= segment.flushed())
+    }
+
     /// Lowers the counts of the segments by the records at these locations.
-    fn no_longer_live(&self, gone: &[(ChunkId, RecordLocation)]) -> Vec<Removed> {
+    fn no_longer_live(&self, gone: &[RecordLocation]) -> Vec<Removed> {
         let mut removed: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-        for (id, place) in gone {
-            self.segments[&place.segment].remove_live(place.layout(*id));
+        for place in gone {
+            self.segments[&place.segment].remove_live(place.layout());
             removed
                 .entry(place.segment)
                 .or_default()

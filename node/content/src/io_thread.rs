@@ -3,7 +3,7 @@
 //! Puts are admitted by bytes ([`PUT_QUEUE_BYTES_MAX`]) before they enter the queue, so it is bounded.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 
@@ -40,22 +40,18 @@ pub struct IoThread {
     queue: Option<mpsc::Sender<Job>>,
     admission: Arc<Semaphore>,
     thread: Option<JoinHandle<()>>,
-    puts: Arc<AtomicU64>,
 }
 
 impl IoThread {
     pub fn start(writer: Arc<SegmentWriter>) -> std::io::Result<IoThread> {
         let (queue, jobs) = mpsc::channel();
-        let puts = Arc::new(AtomicU64::new(0));
-        let counter = Arc::clone(&puts);
         let thread = std::thread::Builder::new()
             .name("content-io".to_string())
-            .spawn(move || run(&writer, &jobs, &counter))?;
+            .spawn(move || run(&writer, &jobs))?;
         Ok(IoThread {
             queue: Some(queue),
             admission: Arc::new(Semaphore::new(PUT_QUEUE_BYTES_MAX)),
             thread: Some(thread),
-            puts,
         })
     }
 
@@ -85,11 +81,6 @@ impl IoThread {
         self.send(Job::Flush { done: None })
     }
 
-    /// Returns the number of acknowledged puts.
-    pub fn puts(&self) -> u64 {
-        self.puts.load(Ordering::Relaxed)
-    }
-
     fn send(&self, job: Job) -> Result<(), ContentError> {
         self.queue
             .as_ref()
@@ -114,9 +105,9 @@ fn stopped() -> ContentError {
     }
 }
 
-fn run(writer: &SegmentWriter, jobs: &mpsc::Receiver<Job>, puts: &AtomicU64) {
+fn run(writer: &SegmentWriter, jobs: &mpsc::Receiver<Job>) {
     while let Ok(first) = jobs.recv() {
-        writer.fault.is_writing.store(true, Ordering::Relaxed);
+        writer.statistics.is_writing.store(true, Ordering::Relaxed);
         let mut put_waiters = Vec::new();
         let mut flush_waiters = Vec::new();
         let mut written_bytes = 0;
@@ -151,14 +142,17 @@ fn run(writer: &SegmentWriter, jobs: &mpsc::Receiver<Job>, puts: &AtomicU64) {
                 }
             }
         }
-        let flushed = if writer.is_flushed(writer.changes()) {
+        let flushed = if writer.is_flushed() {
             writer.fault.check()
         } else {
             writer.flush()
         };
-        writer.fault.is_writing.store(false, Ordering::Relaxed);
+        writer.statistics.is_writing.store(false, Ordering::Relaxed);
         if flushed.is_ok() {
-            puts.fetch_add(put_waiters.len() as u64, Ordering::Relaxed);
+            writer
+                .statistics
+                .puts
+                .fetch_add(put_waiters.len() as u64, Ordering::Relaxed);
         } else if writer.fault.is_read_only() {
             // The store stays in use, and these chunks will never be durable in it.
             writer.index.remove_unflushed();

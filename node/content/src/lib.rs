@@ -8,7 +8,7 @@
 //!
 //! `record` defines the format, and `segment` manages one file. At startup, `scan` opens each segment, `salvage` handles
 //! unreadable ones, and `index` is rebuilt. `writer`, `direct` and `io_thread` append and flush, and `fault` remembers a failed
-//! flush. `store`, `place`, `reclaim` and `rewrite` implement the public interface. `read_only` keeps a store readable when its
+//! flush. `store`, `reclaim` and `rewrite` implement the public interface. `read_only` keeps a store readable when its
 //! filesystem refuses writes.
 //!
 //! This crate does not read metadata: its callers decide which chunks are still needed.
@@ -24,7 +24,6 @@ mod fault;
 mod index;
 mod io_thread;
 mod options;
-mod place;
 mod quarantine;
 mod read_only;
 mod reclaim;
@@ -33,7 +32,6 @@ mod rewrite;
 mod salvage;
 mod scan;
 mod segment;
-mod space;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -41,9 +39,7 @@ mod writer;
 
 pub use error::{ContentError, Stopped};
 pub use options::{ContentOptions, Unlisted};
-pub use place::ChunkPlace;
 pub use reclaim::Quarantined;
 pub use rewrite::{Activity, Rewritten};
-pub use space::Space;
-pub use store::{ContentStore, FlushCounts, OpenReport};
-pub use writer::COMPACTION_COUNTER_MIN;
+pub use store::{ChunkPlace, ContentStore, FlushCounts, OpenReport};
+pub use writer::{COMPACTION_COUNTER_MIN, Space};

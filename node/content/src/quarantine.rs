@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::error::ContentError;
+use super::error::{ContentError, cannot};
 
 /// Prefix of the names of files that were quarantined.
 const QUARANTINE_PREFIX: &str = "unreadable-";
@@ -15,20 +15,11 @@ pub(super) struct Unreadable {
     pub(super) error: ContentError,
 }
 
-/// The result of salvaging.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Quarantine {
-    /// Files that were quarantined.
-    pub(super) files: u64,
-    /// Files among them that were not read to the end.
-    pub(super) partly_read: u64,
-}
-
 /// Renames `path` so that no store uses it, and returns the new path.
 pub(super) fn set_aside(path: &Path) -> Result<PathBuf, ContentError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let aside = path.with_file_name(format!("{QUARANTINE_PREFIX}{name}"));
-    std::fs::rename(path, &aside).map_err(|source| ContentError::io("quarantine", path, source))?;
+    std::fs::rename(path, &aside).map_err(cannot("quarantine", path))?;
     Ok(aside)
 }
 
@@ -47,13 +38,10 @@ pub(super) fn quarantined_files(directory: &Path) -> Vec<PathBuf> {
 /// Quarantines a directory that cannot be listed, so that the store starts with an empty one. Returns the new path.
 pub(super) fn quarantine_directory(directory: &Path) -> Result<PathBuf, ContentError> {
     let name = directory.file_name().unwrap_or_default().to_string_lossy();
-    let number = (1..).find(|number| {
-        let aside = directory.with_file_name(format!("{QUARANTINE_PREFIX}{name}-{number}"));
-        !aside.exists()
-    });
-    let number: u32 = number.unwrap_or(u32::MAX);
-    let aside = directory.with_file_name(format!("{QUARANTINE_PREFIX}{name}-{number}"));
-    std::fs::rename(directory, &aside)
-        .map_err(|source| ContentError::io("quarantine the directory", directory, source))?;
+    let aside = (1..=u32::MAX)
+        .map(|number| directory.with_file_name(format!("{QUARANTINE_PREFIX}{name}-{number}")))
+        .find(|aside| !aside.exists())
+        .expect("a directory has fewer entries");
+    std::fs::rename(directory, &aside).map_err(cannot("quarantine the directory", directory))?;
     Ok(aside)
 }

@@ -9,10 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::error::ContentError;
-use super::record::{Entry, Mark, Table};
 use super::scan::{
-    Condition, Found, Tolerance, UNREADABLE_PAGES_MAX, has_intact_header, intact_record, read_footer,
-    readable_records,
+    Condition, Found, UNREADABLE_PAGES_MAX, has_intact_header, intact_record, read_footer, readable_records,
 };
 use super::segment::{Segment, SegmentState, drop_cached};
 
@@ -42,7 +40,16 @@ pub fn inspect_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option
     let (state, table) = if let Ok(Some((footer, table))) = read_footer(&file, salt, end) {
         (SegmentState::Sealed(footer), table)
     } else {
-        let table = scan(&file, salt, end, &mut condition).map_err(failed)?;
+        condition.scanned = true;
+        // A failed flush leaves pages in the cache that the disk does not have.
+        drop_cached(&file, 0, end);
+        let readable = readable_records(&file, salt, end, UNREADABLE_PAGES_MAX).map_err(failed)?;
+        let verify = |layout| {
+            let is_intact = matches!(intact_record(&file, layout, salt), Ok(Some(_)));
+            condition.torn_records += u64::from(!is_intact);
+            Ok(is_intact)
+        };
+        let table = readable.table(verify).map_err(failed)?;
         (SegmentState::Open(table.clone()), table)
     };
     // A truncated file ends before its last record, which then fails its check when it is read.
@@ -54,26 +61,4 @@ pub fn inspect_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option
         end,
         condition,
     }))
-}
-
-fn scan(file: &File, salt: u64, file_bytes: u64, condition: &mut Condition) -> io::Result<Table> {
-    condition.scanned = true;
-    // A failed flush leaves pages in the cache that the disk does not have.
-    drop_cached(file, 0, file_bytes);
-    let records = readable_records(
-        file,
-        salt,
-        file_bytes,
-        &mut Tolerance::pages(UNREADABLE_PAGES_MAX),
-    )?;
-    let watermark = records.iter().map(|header| header.flushed).max().unwrap_or(0);
-    let mut table = Table::default();
-    for header in records.iter().filter(|header| header.mark == Mark::Live) {
-        if header.layout.end() <= watermark || intact_record(file, header, salt).is_some() {
-            table.push(Entry::new(header.id, header.layout), Mark::Live);
-        } else {
-            condition.torn_records += 1;
-        }
-    }
-    Ok(table)
 }

@@ -23,8 +23,7 @@ use parking_lot::Mutex;
 use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::{ChunkId, Sha256};
 
-use super::error::ContentError;
-use super::fault::Fault;
+use super::error::{ContentError, cannot};
 use super::index::Removed;
 use super::record::{PAGE_ALIGNED_FROM_BYTES, Table};
 use super::segment::{Sealing, Segment, holes, punch};
@@ -56,16 +55,11 @@ struct Marked {
 impl Marked {
     /// Splits the positions into two lists: records whose space is freed now, and records that wait until the segment is sealed.
     fn split(&self, short_of_space: bool) -> (Vec<u32>, Vec<u32>) {
-        let is_large = |position: &u32| {
-            let entry = self.table.find(*position).map(|index| self.table.entries[index]);
-            entry.is_some_and(|entry| entry.length >= PAGE_ALIGNED_FROM_BYTES)
-        };
-        match self.sealing {
-            Sealing::Open if !short_of_space => {
-                self.positions.iter().partition(|position| is_large(position))
-            }
-            _ => (self.positions.clone(), Vec::new()),
-        }
+        let frees_all = self.sealing == Sealing::Sealed || short_of_space;
+        let is_large = |index: usize| self.table.entries[index].length >= PAGE_ALIGNED_FROM_BYTES;
+        self.positions
+            .iter()
+            .partition(|position| frees_all || self.table.find(**position).is_some_and(is_large))
     }
 }
 
@@ -76,8 +70,7 @@ impl ContentStore {
     pub fn discard(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
         self.writer.fault.check_readable()?;
         let _one_at_a_time = self.reclaim.lock();
-        let removed = self.index.remove(ids);
-        self.release(removed)
+        self.release(self.index.remove(ids))
     }
 
     /// Like [`ContentStore::discard`], but takes the chunks out of `pending` at the moment when they stop being held. A caller that
@@ -136,13 +129,7 @@ impl ContentStore {
     pub(super) fn punch_waiting(&self, segment: &Segment) -> Result<u64, ContentError> {
         let file = self.file(segment)?;
         let table = segment.table(&file)?;
-        punch_all(
-            &self.writer.fault,
-            segment,
-            &file,
-            &table,
-            &segment.take_unpunched(),
-        )
+        self.punch_all(segment, &file, &table, &segment.take_unpunched())
     }
 
     /// Completes opening, after the index has been rebuilt: frees records that a later one supersedes, and removes
@@ -179,14 +166,8 @@ impl ContentStore {
             if segment.live_records() == 0 && segment.is_sealed() {
                 continue;
             }
-            match self.mark(&segment, &positions) {
-                Ok((file, table, sealing)) => marked.push(Marked {
-                    segment,
-                    file,
-                    table,
-                    sealing,
-                    positions,
-                }),
+            match self.mark(segment, positions) {
+                Ok(records) => marked.push(records),
                 Err(error @ ContentError::Fatal { .. }) => return Err(error),
                 Err(error) => failure = Some(error),
             }
@@ -197,13 +178,7 @@ impl ContentStore {
         for marked in marked {
             let (now, later) = marked.split(short_of_space);
             marked.segment.punch_later(&later);
-            match punch_all(
-                &self.writer.fault,
-                &marked.segment,
-                &marked.file,
-                &marked.table,
-                &now,
-            ) {
+            match self.punch_all(&marked.segment, &marked.file, &marked.table, &now) {
                 Ok(bytes) => freed_bytes += bytes,
                 Err(error) => failure = Some(error),
             }
@@ -217,18 +192,40 @@ impl ContentStore {
 
     /// Marks records dead. If the segment is sealed, the marks are on disk when this returns; else after the next group
     /// flush.
-    fn mark(
-        &self,
-        segment: &Segment,
-        positions: &[u32],
-    ) -> Result<(Arc<File>, Table, Sealing), ContentError> {
-        let file = self.file(segment)?;
-        let (table, sealing) = segment.mark_dead(&file, positions)?;
+    fn mark(&self, segment: Arc<Segment>, positions: Vec<u32>) -> Result<Marked, ContentError> {
+        let file = self.file(&segment)?;
+        let (table, sealing) = segment.mark_dead(&file, &positions)?;
         match sealing {
             Sealing::Sealed => self.writer.fault.flush(&file, &segment.path)?,
             Sealing::Open => self.writer.count_change(),
         }
-        Ok((file, table, sealing))
+        Ok(Marked {
+            segment,
+            file,
+            table,
+            sealing,
+            positions,
+        })
+    }
+
+    /// Frees the space of the dead records at `positions` (ascending, in units); returns the number of bytes.
+    fn punch_all(
+        &self,
+        segment: &Segment,
+        file: &File,
+        table: &Table,
+        positions: &[u32],
+    ) -> Result<u64, ContentError> {
+        let mut freed_bytes = 0;
+        let mut result = Ok(());
+        for (from, to) in holes(table, positions) {
+            self.writer.fault.count_step();
+            match within_quota(|| punch(file, from, to)) {
+                Ok(bytes) => freed_bytes += bytes,
+                Err(source) => result = Err(ContentError::io("punch a hole into", &segment.path, source)),
+            }
+        }
+        result.map(|()| freed_bytes)
     }
 
     /// Unlinks the sealed segments without a live record.
@@ -255,32 +252,10 @@ impl ContentStore {
             removal.freed_bytes += bytes;
         }
         if removal.segments > 0 {
-            self.writer
-                .fault
-                .flush_directory(&self.writer.folder, &self.writer.directory)?;
+            self.writer.flush_directory()?;
         }
         Ok(removal)
     }
-}
-
-/// Frees the space of the dead records at `positions` (ascending, in units); returns the number of bytes.
-fn punch_all(
-    fault: &Fault,
-    segment: &Segment,
-    file: &File,
-    table: &Table,
-    positions: &[u32],
-) -> Result<u64, ContentError> {
-    let mut freed_bytes = 0;
-    let mut result = Ok(());
-    for (from, to) in holes(table, positions) {
-        fault.count_step();
-        match within_quota(|| punch(file, from, to)) {
-            Ok(bytes) => freed_bytes += bytes,
-            Err(source) => result = Err(ContentError::io("punch a hole into", &segment.path, source)),
-        }
-    }
-    result.map(|()| freed_bytes)
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -294,5 +269,5 @@ pub(super) fn allocated_bytes(segment: &Segment) -> Result<u64, ContentError> {
     // st_blocks counts units of 512 bytes, whatever the filesystem's block size is.
     std::fs::metadata(&segment.path)
         .map(|metadata| metadata.blocks() * 512)
-        .map_err(|source| ContentError::io("inspect", &segment.path, source))
+        .map_err(cannot("inspect", &segment.path))
 }

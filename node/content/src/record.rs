@@ -24,6 +24,7 @@
 //!
 //! This module does no I/O.
 
+use bytes::BufMut as _;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_proto::{ChunkId, SessionId, Sha256};
 
@@ -46,7 +47,7 @@ const ENTRY_BYTES: usize = 24;
 
 const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"QFSsegmt");
 const TRAILER_MAGIC: u64 = u64::from_le_bytes(*b"QFSfoot1");
-const LIVE_MARK: u64 = u64::from_le_bytes(*b"QFSlive1");
+const LIVE_MARK: [u8; 8] = *b"QFSlive1";
 /// The first 8 bytes of a discarded record.
 pub const DEAD_MARK: [u8; 8] = *b"QFSdead1";
 /// The state of a discarded record in the footer.
@@ -55,16 +56,6 @@ pub const DEAD_STATE: u8 = 0xDD;
 /// Length of the mark; the CRC covers what follows.
 const MARK_BYTES: usize = 8;
 const CRC_AT: usize = 44;
-
-/// Rounds up to a multiple of `step`, a power of two.
-pub const fn align_up(value: u64, step: u64) -> u64 {
-    (value + step - 1) & !(step - 1)
-}
-
-/// Returns the number of blocks, and so of CRCs, of a payload.
-pub const fn blocks(length: u32) -> usize {
-    length.div_ceil(BLOCK_BYTES) as usize
-}
 
 /// The positions of the parts of a record in its segment. They follow from its position and its payload's length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,14 +69,14 @@ pub struct Layout {
 impl Layout {
     /// Returns the size of header and block CRCs.
     pub const fn head_bytes(&self) -> usize {
-        RECORD_HEADER_BYTES + 4 * blocks(self.length)
+        RECORD_HEADER_BYTES + 4 * self.length.div_ceil(BLOCK_BYTES) as usize
     }
 
     /// Returns the position of the payload.
     pub const fn payload_at(&self) -> u64 {
         let head_end = self.position + self.head_bytes() as u64;
         if self.length >= PAGE_ALIGNED_FROM_BYTES {
-            align_up(head_end, PAGE_BYTES)
+            head_end.next_multiple_of(PAGE_BYTES)
         } else {
             head_end
         }
@@ -93,7 +84,7 @@ impl Layout {
 
     /// Returns the first position at which the next record may begin.
     pub const fn end(&self) -> u64 {
-        align_up(self.payload_at() + self.length as u64, UNIT_BYTES)
+        (self.payload_at() + self.length as u64).next_multiple_of(UNIT_BYTES)
     }
 
     /// Returns the bytes that the record occupies.
@@ -150,20 +141,21 @@ impl RecordHeader {
         let layout = self.layout;
         let before_payload = (layout.payload_at() - layout.position) as usize;
         let mut out = Vec::with_capacity(before_payload);
-        match self.mark {
-            Mark::Live => out.extend_from_slice(&LIVE_MARK.to_le_bytes()),
-            Mark::Dead => out.extend_from_slice(&DEAD_MARK),
-        }
-        out.extend_from_slice(&salt.to_le_bytes());
-        out.extend_from_slice(&self.id.session.0.to_le_bytes());
-        out.extend_from_slice(&self.id.counter.to_le_bytes());
-        out.extend_from_slice(&layout.length.to_le_bytes());
-        out.extend_from_slice(&units(layout.position).to_le_bytes());
-        out.extend_from_slice(&units(self.flushed).to_le_bytes());
-        out.extend_from_slice(&[0; 4]);
-        out.extend_from_slice(&self.sha256.0);
+        out.put_slice(match self.mark {
+            Mark::Live => &LIVE_MARK,
+            Mark::Dead => &DEAD_MARK,
+        });
+        out.put_u64_le(salt);
+        out.put_u64_le(self.id.session.0);
+        out.put_u64_le(self.id.counter);
+        out.put_u32_le(layout.length);
+        out.put_u32_le(units(layout.position));
+        out.put_u32_le(units(self.flushed));
+        // The CRC is filled in below.
+        out.put_u32_le(0);
+        out.put_slice(&self.sha256.0);
         for crc in block_crcs {
-            out.extend_from_slice(&crc.to_le_bytes());
+            out.put_u32_le(*crc);
         }
         let crc = record_crc(&out);
         out[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
@@ -177,9 +169,9 @@ impl RecordHeader {
         if bytes.len() < RECORD_HEADER_BYTES || u64_at(bytes, 8) != salt {
             return None;
         }
-        let mark = match u64_at(bytes, 0) {
+        let mark = match *bytes.first_chunk()? {
             LIVE_MARK => Mark::Live,
-            mark if mark.to_le_bytes() == DEAD_MARK => Mark::Dead,
+            DEAD_MARK => Mark::Dead,
             _ => return None,
         };
         let length = u32_at(bytes, 32);
@@ -217,10 +209,11 @@ impl RecordHeader {
 /// Encodes a segment's header. It only identifies the file; everything else is in its name and its records.
 pub fn encode_segment_header(sequence: u32, salt: u64) -> [u8; SEGMENT_HEADER_BYTES as usize] {
     let mut out = [0; SEGMENT_HEADER_BYTES as usize];
-    out[..8].copy_from_slice(&SEGMENT_MAGIC.to_le_bytes());
-    out[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
-    out[12..16].copy_from_slice(&sequence.to_le_bytes());
-    out[16..24].copy_from_slice(&salt.to_le_bytes());
+    let mut fields = &mut out[..];
+    fields.put_u64_le(SEGMENT_MAGIC);
+    fields.put_u32_le(FORMAT_VERSION);
+    fields.put_u32_le(sequence);
+    fields.put_u64_le(salt);
     let crc = crc32c::crc32c(&out[..24]);
     out[24..28].copy_from_slice(&crc.to_le_bytes());
     out
@@ -312,7 +305,7 @@ pub struct Footer {
 impl Footer {
     /// Returns the size of a footer of `count` entries.
     pub const fn bytes(count: usize) -> u64 {
-        align_up((count * (ENTRY_BYTES + 1)) as u64, UNIT_BYTES) + TRAILER_BYTES as u64
+        ((count * (ENTRY_BYTES + 1)) as u64).next_multiple_of(UNIT_BYTES) + TRAILER_BYTES as u64
     }
 
     /// Returns the position of the state of entry `index`.
@@ -329,25 +322,26 @@ impl Footer {
     pub fn encode(position: u64, salt: u64, table: &Table) -> (Footer, Vec<u8>) {
         let count = u32::try_from(table.entries.len()).expect("records of a segment are bounded");
         let footer = Footer { position, count };
-        let mut out = Vec::with_capacity((footer.end() - position) as usize);
+        let footer_bytes = (footer.end() - position) as usize;
+        let mut out = Vec::with_capacity(footer_bytes);
         for entry in &table.entries {
-            out.extend_from_slice(&entry.id.session.0.to_le_bytes());
-            out.extend_from_slice(&entry.id.counter.to_le_bytes());
-            out.extend_from_slice(&entry.position_units.to_le_bytes());
-            out.extend_from_slice(&entry.length.to_le_bytes());
+            out.put_u64_le(entry.id.session.0);
+            out.put_u64_le(entry.id.counter);
+            out.put_u32_le(entry.position_units);
+            out.put_u32_le(entry.length);
         }
         let entries_crc = crc32c::crc32c(&out);
         out.extend(table.dead.iter().map(|dead| if *dead { DEAD_STATE } else { 0 }));
-        out.resize(align_up(out.len() as u64, UNIT_BYTES) as usize, 0);
-        let mut trailer = [0; TRAILER_BYTES];
-        trailer[..8].copy_from_slice(&TRAILER_MAGIC.to_le_bytes());
-        trailer[8..16].copy_from_slice(&salt.to_le_bytes());
-        trailer[16..24].copy_from_slice(&position.to_le_bytes());
-        trailer[24..28].copy_from_slice(&count.to_le_bytes());
-        trailer[28..32].copy_from_slice(&entries_crc.to_le_bytes());
-        let crc = crc32c::crc32c(&trailer[..32]);
-        trailer[32..36].copy_from_slice(&crc.to_le_bytes());
-        out.extend_from_slice(&trailer);
+
+        let trailer_at = footer_bytes - TRAILER_BYTES;
+        out.resize(trailer_at, 0);
+        out.put_u64_le(TRAILER_MAGIC);
+        out.put_u64_le(salt);
+        out.put_u64_le(position);
+        out.put_u32_le(count);
+        out.put_u32_le(entries_crc);
+        out.put_u32_le(crc32c::crc32c(&out[trailer_at..]));
+        out.resize(footer_bytes, 0);
         (footer, out)
     }
 
@@ -370,9 +364,9 @@ impl Footer {
     /// Decodes the table from `bytes`, the whole footer.
     pub fn decode(&self, bytes: &[u8]) -> Option<Table> {
         let count = self.count as usize;
-        let trailer = &bytes.get(bytes.len().checked_sub(TRAILER_BYTES)?..)?;
-        let entries = bytes.get(..count * ENTRY_BYTES)?;
-        let states = bytes.get(count * ENTRY_BYTES..count * (ENTRY_BYTES + 1))?;
+        let trailer = bytes.last_chunk::<TRAILER_BYTES>()?;
+        let (entries, rest) = bytes.split_at_checked(count * ENTRY_BYTES)?;
+        let states = rest.get(..count)?;
         if crc32c::crc32c(entries) != u32_at(trailer, 28) {
             return None;
         }

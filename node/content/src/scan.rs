@@ -20,9 +20,8 @@ use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 use quorumfs_blocks::is_medium_error;
 use quorumfs_proto::Chunk;
-use quorumfs_proto::chunk::blocks_match;
 
-use super::error::{ContentError, Stopped};
+use super::error::{ContentError, Stopped, cannot};
 use super::record::{
     Entry, FORMAT_VERSION, Footer, Layout, Mark, PAGE_BYTES, RECORD_HEADER_BYTES, RecordHeader,
     SEGMENT_HEADER_BYTES, TRAILER_BYTES, Table, UNIT_BYTES, segment_version,
@@ -66,7 +65,7 @@ pub fn has_intact_header(file: &File, path: &Path) -> Result<bool, ContentError>
     let mut header = [0; SEGMENT_HEADER_BYTES as usize];
     match read_exact_at(file, &mut header, 0) {
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(false),
-        read => read.map_err(|source| ContentError::io("read", path, source))?,
+        read => read.map_err(cannot("read", path))?,
     }
     match segment_version(&header) {
         Some(found) if found != FORMAT_VERSION => Err(ContentError::UnknownVersion {
@@ -79,67 +78,57 @@ pub fn has_intact_header(file: &File, path: &Path) -> Result<bool, ContentError>
 
 /// Opens the segment at `path`. Returns `Ok(None)` if it is unsealed and has no intact record, so that it can be removed.
 pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Found>, ContentError> {
-    let failed = |action| {
-        let path = path.clone();
-        move |source| ContentError::io(action, &path, source)
-    };
     let file = OpenOptions::new()
         .read(true)
         .write(true)
         .open(&path)
-        .map_err(failed("open"))?;
-    let file_bytes = file.metadata().map_err(failed("inspect"))?.len();
+        .map_err(cannot("open", &path))?;
+    let file_bytes = file.metadata().map_err(cannot("inspect", &path))?.len();
     let mut condition = Condition {
         header_corrupt: !has_intact_header(&file, &path)?,
         ..Condition::default()
     };
 
-    if let Some((footer, table)) = read_footer(&file, salt, file_bytes).map_err(failed("read"))? {
-        free_leftovers(&file, &table, &path);
-        let segment = Segment::new(path, sequence, salt, SegmentState::Sealed(footer), 0);
-        return Ok(Some(Found {
-            segment,
-            file,
-            table,
-            end: footer.position,
-            condition,
-        }));
-    }
-
-    condition.scanned = true;
-    let scanned = scan(&file, salt, file_bytes).map_err(failed("scan"))?;
-    condition.rewritten_records = scanned.rewritten;
-    condition.torn_records = scanned.torn;
-    if scanned.table.entries.is_empty() {
-        return Ok(None);
-    }
-    let end = scanned
-        .table
-        .entries
-        .last()
-        .map_or(SEGMENT_HEADER_BYTES, |entry| entry.layout().end());
-    let segment = Segment::new(path, sequence, salt, SegmentState::Open(scanned.table.clone()), 0);
-    // If there is no space for a footer (space is reserved, except on a filesystem that cannot preallocate), the
-    // segment stays open and is sealed later.
+    let footer = read_footer(&file, salt, file_bytes).map_err(cannot("read", &path))?;
+    let (state, end, table) = if let Some((footer, table)) = footer {
+        (SegmentState::Sealed(footer), footer.position, table)
+    } else {
+        condition.scanned = true;
+        let failed = cannot("scan", &path);
+        let readable = readable_records(&file, salt, file_bytes, 0).map_err(failed)?;
+        let rewrite_if_intact = |layout| {
+            let Some((head, chunk)) = intact_record(&file, layout, salt)? else {
+                condition.torn_records += 1;
+                return Ok(false);
+            };
+            write_record(&file, layout, &head, chunk.payload())?;
+            condition.rewritten_records += 1;
+            Ok(true)
+        };
+        let table = readable.table(rewrite_if_intact).map_err(failed)?;
+        let Some(last) = table.entries.last() else {
+            return Ok(None);
+        };
+        (SegmentState::Open(table.clone()), last.layout().end(), table)
+    };
+    let segment = Segment::new(path, sequence, salt, state, 0);
+    // This does nothing to a sealed segment. If there is no space for a footer (space is reserved, except on a filesystem that
+    // cannot preallocate), the segment stays open and is sealed later.
     segment.seal(&file, end, || {
         file.sync_data()
             .map_err(|source| Stopped::because("flush", &segment.path, &source))
     })?;
-    free_leftovers(&file, &scanned.table, &segment.path);
+    // Space that is not freed now is freed with the segment.
+    if let Err(error) = punch_leftovers(&file, &table) {
+        tracing::warn!(%error, path = %segment.path.display(), "cannot punch holes for discarded chunks");
+    }
     Ok(Some(Found {
         segment,
         file,
-        table: scanned.table,
+        table,
         end,
         condition,
     }))
-}
-
-fn free_leftovers(file: &File, table: &Table, path: &Path) {
-    // Space that is not freed now is freed with the segment.
-    if let Err(error) = punch_leftovers(file, table) {
-        tracing::warn!(%error, path = %path.display(), "cannot punch holes for discarded chunks");
-    }
 }
 
 /// Returns the footer and its table, if the segment has an intact one.
@@ -159,43 +148,104 @@ pub fn read_footer(file: &File, salt: u64, file_bytes: u64) -> io::Result<Option
     }
 }
 
-struct Scanned {
-    table: Table,
-    rewritten: u64,
-    torn: u64,
+/// The records that a scan of a segment found.
+#[derive(Default)]
+pub struct Readable {
+    /// The records, by position.
+    pub records: Vec<RecordHeader>,
+    /// Pages that could not be read; they were treated as empty.
+    pub unreadable_pages: u64,
+    /// The offset from which the file was not read, because too many pages before it are unreadable.
+    pub gave_up_at: Option<u64>,
 }
 
-/// How many pages of a file may be unreadable; they are treated as empty.
-#[derive(Debug)]
-pub struct Tolerance {
-    unreadable_pages: u64,
+impl Readable {
+    /// Returns the table of the records. A live record that is not known to be on disk is included only if it passes `verify`.
+    pub fn table(&self, mut verify: impl FnMut(Layout) -> io::Result<bool>) -> io::Result<Table> {
+        let watermark = self
+            .records
+            .iter()
+            .map(|header| header.flushed)
+            .max()
+            .unwrap_or(0);
+        let mut table = Table::default();
+        for header in &self.records {
+            // The payload of a dead record is not verified: it may be gone.
+            if header.mark == Mark::Dead || header.layout.end() <= watermark || verify(header.layout)? {
+                table.push(Entry::new(header.id, header.layout), header.mark);
+            }
+        }
+        Ok(table)
+    }
+}
+
+/// Scans a segment, and gives up after `unreadable_pages_max` unreadable pages. If that is 0, an unreadable page is an error.
+pub fn readable_records(
+    file: &File,
+    salt: u64,
+    file_bytes: u64,
     unreadable_pages_max: u64,
-    /// The offset at which the limit was exceeded. The rest of the file was not read.
-    gave_up_at: Option<u64>,
-}
-
-impl Tolerance {
-    /// Tolerates up to this number of pages.
-    pub fn pages(unreadable_pages_max: u64) -> Tolerance {
-        Tolerance {
-            unreadable_pages: 0,
-            unreadable_pages_max,
-            gave_up_at: None,
+) -> io::Result<Readable> {
+    let mut window = Window {
+        file,
+        unreadable_pages: 0,
+        unreadable_pages_max,
+        file_bytes,
+        data: data_ranges(file, file_bytes),
+        position: 0,
+        bytes: Vec::new(),
+    };
+    let mut records = Vec::new();
+    let mut gave_up_at = None;
+    let mut at = SEGMENT_HEADER_BYTES;
+    while at + RECORD_HEADER_BYTES as u64 <= file_bytes {
+        let next = window.record(at, salt).and_then(|record| match record {
+            Some(header) => {
+                let end = header.layout.end();
+                records.push(header);
+                Ok(Some(end))
+            }
+            None => window.next_candidate(at),
+        });
+        match next {
+            Ok(Some(next)) => at = next,
+            Ok(None) => break,
+            // The records found so far are returned.
+            Err(error) if unreadable_pages_max > 0 && is_medium_error(&error) => {
+                gave_up_at = Some(at);
+                break;
+            }
+            Err(error) => return Err(error),
         }
     }
+    Ok(Readable {
+        records,
+        unreadable_pages: window.unreadable_pages,
+        gave_up_at,
+    })
+}
 
-    /// Returns the offset from which the file was not read, because too many pages before it are unreadable.
-    pub fn gave_up_at(&self) -> Option<u64> {
-        self.gave_up_at
-    }
+/// A read-ahead window: large while records are close together, small where payloads are skipped.
+struct Window<'file> {
+    file: &'file File,
+    unreadable_pages: u64,
+    unreadable_pages_max: u64,
+    file_bytes: u64,
+    /// See [`data_ranges`].
+    data: Vec<Range<u64>>,
+    position: u64,
+    bytes: Vec<u8>,
+}
 
-    /// Returns the number of unreadable pages.
-    pub fn unreadable_pages(&self) -> u64 {
-        self.unreadable_pages
-    }
+impl Window<'_> {
+    /// Enough for the header and block CRCs of a page-aligned record.
+    const LEAST_BYTES: u64 = 8 << 10;
+    /// Size of the next window after one that was used up.
+    const WINDOW_BYTES_MAX: u64 = 256 << 10;
 
-    /// Fills `bytes` from offset `at`. Unreadable pages become zeros; beyond the tolerated number of them, the read fails.
-    fn read(&mut self, file: &File, bytes: &mut [u8], at: u64) -> io::Result<()> {
+    /// Fills the window. Unreadable pages become zeros; beyond the tolerated number of them, the read fails.
+    fn fill(&mut self) -> io::Result<()> {
+        let (file, bytes, at) = (self.file, &mut self.bytes, self.position);
         let failed = match read_exact_at(file, bytes, at) {
             Err(error) if is_medium_error(&error) && self.unreadable_pages_max > 0 => error,
             result => return result,
@@ -220,112 +270,6 @@ impl Tolerance {
         }
         Ok(())
     }
-}
-
-/// Returns the records of a segment by position, as far as `tolerance` allows.
-pub fn readable_records(
-    file: &File,
-    salt: u64,
-    file_bytes: u64,
-    tolerance: &mut Tolerance,
-) -> io::Result<Vec<RecordHeader>> {
-    let gives_up = tolerance.unreadable_pages_max > 0;
-    let mut window = Window::new(file, file_bytes, tolerance);
-    let mut records: Vec<RecordHeader> = Vec::new();
-    let mut at = SEGMENT_HEADER_BYTES;
-    while at + RECORD_HEADER_BYTES as u64 <= file_bytes {
-        let next = window.record(at, salt).and_then(|record| match record {
-            Some(header) => {
-                let end = header.layout.end();
-                records.push(header);
-                Ok(Some(end))
-            }
-            None => window.next_candidate(at),
-        });
-        match next {
-            Ok(Some(next)) => at = next,
-            Ok(None) => break,
-            // The records found so far are returned.
-            Err(error) if gives_up && is_medium_error(&error) => {
-                window.tolerance.gave_up_at = Some(at);
-                break;
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(records)
-}
-
-fn scan(file: &File, salt: u64, file_bytes: u64) -> io::Result<Scanned> {
-    let records = readable_records(file, salt, file_bytes, &mut Tolerance::pages(0))?;
-    let watermark = records.iter().map(|header| header.flushed).max().unwrap_or(0);
-
-    let mut scanned = Scanned {
-        table: Table::default(),
-        rewritten: 0,
-        torn: 0,
-    };
-    for header in records {
-        let entry = Entry::new(header.id, header.layout);
-        // The payload of a dead record is not verified: it may be gone.
-        if header.mark == Mark::Live && header.layout.end() > watermark {
-            if !rewrite_verified(file, header.layout, salt)? {
-                scanned.torn += 1;
-                continue;
-            }
-            scanned.rewritten += 1;
-        }
-        scanned.table.push(entry, header.mark);
-    }
-    Ok(scanned)
-}
-
-/// Writes a record again, in place, if its payload matches its checksums. Returns whether it does.
-fn rewrite_verified(file: &File, layout: Layout, salt: u64) -> io::Result<bool> {
-    let mut head = vec![0; (layout.payload_at() - layout.position) as usize];
-    let mut payload = vec![0; layout.length as usize];
-    let read = read_exact_at(file, &mut head, layout.position)
-        .and_then(|()| read_exact_at(file, &mut payload, layout.payload_at()));
-    match read {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
-        Err(error) => return Err(error),
-    }
-    let matches = RecordHeader::decode(&head, salt, layout.position)
-        .is_some_and(|(_, block_crcs)| blocks_match(&payload, &block_crcs));
-    if matches {
-        write_record(file, layout, &head, &payload)?;
-    }
-    Ok(matches)
-}
-
-/// A read-ahead window: large while records are close together, small where payloads are skipped.
-struct Window<'file> {
-    file: &'file File,
-    tolerance: &'file mut Tolerance,
-    file_bytes: u64,
-    /// See [`data_ranges`].
-    data: Vec<Range<u64>>,
-    position: u64,
-    bytes: Vec<u8>,
-}
-
-impl<'file> Window<'file> {
-    /// Enough for the header and block CRCs of a page-aligned record.
-    const LEAST_BYTES: u64 = 8 << 10;
-    /// Size of the next window after one that was used up.
-    const WINDOW_BYTES_MAX: u64 = 256 << 10;
-
-    fn new(file: &'file File, file_bytes: u64, tolerance: &'file mut Tolerance) -> Window<'file> {
-        Window {
-            file,
-            tolerance,
-            file_bytes,
-            data: data_ranges(file, file_bytes),
-            position: 0,
-            bytes: Vec::new(),
-        }
-    }
 
     /// Returns `length` bytes at `at`, fewer at the end of the file.
     fn at(&mut self, at: u64, length: u64) -> io::Result<&[u8]> {
@@ -341,7 +285,7 @@ impl<'file> Window<'file> {
             let take = wanted.max(length).min(self.file_bytes.saturating_sub(at));
             self.bytes.resize(take as usize, 0);
             self.position = at;
-            if let Err(error) = self.tolerance.read(self.file, &mut self.bytes, at) {
+            if let Err(error) = self.fill() {
                 // The buffer is undefined after a failed read.
                 self.bytes.clear();
                 return Err(error);
@@ -401,13 +345,19 @@ fn data_ranges(file: &File, file_bytes: u64) -> Vec<Range<u64>> {
     }
 }
 
-/// Returns the chunk of a record; `None` if it cannot be read completely or does not match its checksums.
-pub(super) fn intact_record(file: &File, header: &RecordHeader, salt: u64) -> Option<Chunk> {
-    let layout = header.layout;
-    let mut head = vec![0; layout.head_bytes()];
-    read_exact_at(file, &mut head, layout.position).ok()?;
-    let (header, block_crcs) = RecordHeader::decode(&head, salt, layout.position)?;
+/// Returns the bytes of a record before its payload, and its chunk; `None` if it is truncated or does not match its checksums.
+pub(super) fn intact_record(file: &File, layout: Layout, salt: u64) -> io::Result<Option<(Vec<u8>, Chunk)>> {
+    let mut head = vec![0; (layout.payload_at() - layout.position) as usize];
     let mut payload = vec![0; layout.length as usize];
-    read_exact_at(file, &mut payload, layout.payload_at()).ok()?;
-    Chunk::checked(header.id, header.sha256, payload.into(), block_crcs).ok()
+    let read = read_exact_at(file, &mut head, layout.position)
+        .and_then(|()| read_exact_at(file, &mut payload, layout.payload_at()));
+    match read {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        read => read?,
+    }
+    let Some((header, block_crcs)) = RecordHeader::decode(&head, salt, layout.position) else {
+        return Ok(None);
+    };
+    let chunk = Chunk::checked(header.id, header.sha256, payload.into(), block_crcs);
+    Ok(chunk.ok().map(|chunk| (head, chunk)))
 }

@@ -20,15 +20,15 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, fallocate};
+use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 use nix::sys::uio::pwritev;
 use parking_lot::Mutex;
 use quorumfs_blocks::disk::{Disk, within_quota};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
-use super::error::ContentError;
+use super::error::{ContentError, cannot};
 use super::record::{
-    DEAD_MARK, DEAD_STATE, Footer, Layout, PAGE_BYTES, SEGMENT_HEADER_BYTES, TRAILER_BYTES, Table, align_up,
+    DEAD_MARK, DEAD_STATE, Footer, Layout, PAGE_BYTES, SEGMENT_HEADER_BYTES, TRAILER_BYTES, Table,
     encode_segment_header,
 };
 
@@ -114,31 +114,24 @@ impl Segment {
         disk: &Disk,
         directory: &Path,
         sequence: u32,
-        salt: u64,
         wanted: u64,
         least: u64,
     ) -> Result<(Segment, File, u64), ContentError> {
+        let salt = rand::random();
         let path = directory.join(file_name(sequence, salt));
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(0o600);
-        let file = within_quota(|| options.open(&path))
-            .map_err(|source| ContentError::io("create", &path, source))?;
-        let prepared = preallocate(disk, &file, wanted, least).and_then(|capacity| {
-            within_quota(|| file.write_all_at(&encode_segment_header(sequence, salt), 0))?;
-            Ok(capacity)
-        });
-        match prepared {
-            Ok(capacity) => {
-                let state = SegmentState::Open(Table::default());
-                Ok((Segment::new(path, sequence, salt, state, 0), file, capacity))
-            }
-            Err(source) => {
-                // Nothing references the file yet. If it cannot be removed, the next opening of the store finds it empty and
-                // removes it.
-                let _ = std::fs::remove_file(&path);
-                Err(ContentError::io("preallocate", &path, source))
-            }
-        }
+        let file = within_quota(|| options.open(&path)).map_err(cannot("create", &path))?;
+        let failed = |source| {
+            // Nothing references the file yet. If it cannot be removed, the next opening of the store finds it empty and
+            // removes it.
+            let _ = std::fs::remove_file(&path);
+            ContentError::io("preallocate", &path, source)
+        };
+        let capacity = preallocate(disk, &file, wanted, least).map_err(failed)?;
+        within_quota(|| file.write_all_at(&encode_segment_header(sequence, salt), 0)).map_err(failed)?;
+        let state = SegmentState::Open(Table::default());
+        Ok((Segment::new(path, sequence, salt, state, 0), file, capacity))
     }
 
     pub fn add_live(&self, layout: Layout) {
@@ -251,7 +244,7 @@ impl Segment {
     /// Marks the records at `positions` (in units) dead in place. Returns the new table and whether the segment is
     /// sealed. The marks are not durable yet.
     pub fn mark_dead(&self, file: &File, positions: &[u32]) -> Result<(Table, Sealing), ContentError> {
-        let failed = |source| ContentError::io("mark discarded chunks in", &self.path, source);
+        let failed = cannot("mark discarded chunks in", &self.path);
         let mut state = self.state.lock();
         let (mut table, footer) = match &mut *state {
             SegmentState::Open(table) => (table.clone(), None),
@@ -279,8 +272,9 @@ impl Segment {
     pub fn table(&self, file: &File) -> Result<Table, ContentError> {
         match &*self.state.lock() {
             SegmentState::Open(table) => Ok(table.clone()),
-            SegmentState::Sealed(footer) => read_table(file, footer)
-                .map_err(|source| ContentError::io("read the footer of", &self.path, source)),
+            SegmentState::Sealed(footer) => {
+                read_table(file, footer).map_err(cannot("read the footer of", &self.path))
+            }
         }
     }
 }
@@ -314,33 +308,29 @@ pub fn read_table(file: &File, footer: &Footer) -> io::Result<Table> {
 pub fn write_record(file: &File, layout: Layout, head: &[u8], payload: &[u8]) -> io::Result<()> {
     const ZEROS: [u8; 8] = [0; 8];
     let padding = (layout.record_bytes() as usize) - head.len() - payload.len();
-    within_quota(|| write_parts(file, layout.position, &mut [head, payload, &ZEROS[..padding]]))
+    within_quota(|| write_parts(file, layout.position, &[head, payload, &ZEROS[..padding]]))
 }
 
 /// Writes `parts`, one after the other, at `at`; with one system call, unless that writes only some of the bytes.
-pub fn write_parts(file: &File, mut at: u64, parts: &mut [&[u8]]) -> io::Result<()> {
-    loop {
-        let slices: Vec<IoSlice> = parts
-            .iter()
-            .filter(|part| !part.is_empty())
-            .map(|part| IoSlice::new(part))
-            .collect();
-        if slices.is_empty() {
-            return Ok(());
-        }
-        let mut written = match pwritev(file, &slices, at as i64) {
+pub fn write_parts(file: &File, mut at: u64, parts: &[&[u8]]) -> io::Result<()> {
+    let mut slices: Vec<IoSlice> = parts
+        .iter()
+        .filter(|part| !part.is_empty())
+        .map(|part| IoSlice::new(part))
+        .collect();
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        match pwritev(file, rest, at as i64) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(written) => written,
-            Err(Errno::EINTR) => continue,
+            Ok(written) => {
+                at += written as u64;
+                IoSlice::advance_slices(&mut rest, written);
+            }
+            Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
-        };
-        at += written as u64;
-        for part in &mut *parts {
-            let taken = written.min(part.len());
-            *part = &part[taken..];
-            written -= taken;
         }
     }
+    Ok(())
 }
 
 /// Starts write-out of the bytes just written, so that the disk works while the next records are copied and the flush
@@ -360,26 +350,23 @@ pub fn begin_writing_out(file: &File, from: u64, bytes: u64) {
 /// Drops the cached pages of this range, so that the next read goes to the disk. Pages not yet written stay. This is a
 /// hint.
 pub fn drop_cached(file: &File, from: u64, bytes: u64) {
-    // SAFETY: the descriptor is open for as long as `file` is borrowed, and no memory is handed over.
-    unsafe {
-        libc::posix_fadvise(
-            file.as_raw_fd(),
-            from as i64,
-            bytes as i64,
-            libc::POSIX_FADV_DONTNEED,
-        );
-    }
+    let _ = posix_fadvise(
+        file,
+        from as i64,
+        bytes as i64,
+        PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+    );
 }
 
 /// Preallocates `file` as near to `wanted` bytes as the disk allows, at least `least`. Returns the size.
 fn preallocate(disk: &Disk, file: &File, wanted: u64, least: u64) -> io::Result<u64> {
-    let least = align_up(least, SEGMENT_STEP_BYTES);
-    let mut size = align_up(wanted, SEGMENT_STEP_BYTES).max(least);
+    let least = least.next_multiple_of(SEGMENT_STEP_BYTES);
+    let mut size = wanted.next_multiple_of(SEGMENT_STEP_BYTES).max(least);
     loop {
         match disk.allocate_with_tail(file, size, UNUSED_TAIL_BYTES) {
             // After EDQUOT the caller chooses the size again, because only now does it know what it must leave free.
             Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && size > least => {
-                size = align_up(size / 2, SEGMENT_STEP_BYTES).max(least);
+                size = (size / 2).next_multiple_of(SEGMENT_STEP_BYTES).max(least);
             }
             result => return result.map(|()| size),
         }
@@ -389,7 +376,7 @@ fn preallocate(disk: &Disk, file: &File, wanted: u64, least: u64) -> io::Result<
 /// Frees the whole pages between `from` and `to`; returns the number of bytes freed. If the filesystem cannot punch
 /// holes, that is 0, and the space is freed when the segment is removed.
 pub fn punch(file: &File, from: u64, to: u64) -> io::Result<u64> {
-    let from = align_up(from.max(SEGMENT_HEADER_BYTES), PAGE_BYTES);
+    let from = from.max(SEGMENT_HEADER_BYTES).next_multiple_of(PAGE_BYTES);
     let to = to & !(PAGE_BYTES - 1);
     if to <= from {
         return Ok(0);
@@ -434,34 +421,32 @@ pub fn punch_leftovers(file: &File, table: &Table) -> io::Result<()> {
 /// Returns the ranges that become free when the records at `newly_dead` (ascending positions, in units) are discarded.
 /// They are whole pages: a page that dead records share with a live one stays.
 pub fn holes(table: &Table, newly_dead: &[u32]) -> Vec<(u64, u64)> {
-    let page_of = |at: u64| at & !(PAGE_BYTES - 1);
     let mut holes: Vec<(u64, u64)> = Vec::new();
     for index in newly_dead.iter().filter_map(|position| table.find(*position)) {
         let layout = table.entries[index].layout();
         // The range is extended to the page boundaries if the neighbours there are dead too.
-        let mut from = layout.position;
-        for before in (0..index).rev() {
-            if from <= page_of(layout.position) {
-                break;
-            }
-            if !table.dead[before] {
-                from = table.entries[before].layout().end();
-                break;
-            }
-            from = table.entries[before].layout().position;
-            if before == 0 {
-                from = SEGMENT_HEADER_BYTES;
-            }
-        }
-        let mut to = layout.end();
-        for after in index + 1..table.entries.len() {
-            if to >= align_up(layout.end(), PAGE_BYTES) || !table.dead[after] {
-                break;
-            }
-            to = table.entries[after].layout().end();
-        }
-        let from = align_up(from.max(page_of(layout.position)), PAGE_BYTES);
-        let to = page_of(to.min(align_up(layout.end(), PAGE_BYTES)));
+        let first_page = layout.position & !(PAGE_BYTES - 1);
+        // The first page of the file has the segment's header.
+        let frees_first_page = index > 0
+            && first_page > 0
+            && (0..index)
+                .rev()
+                .take_while(|before| table.entries[*before].layout().end() > first_page)
+                .all(|before| table.dead[before]);
+        let last_page_end = layout.end().next_multiple_of(PAGE_BYTES);
+        let frees_last_page = (index + 1..table.entries.len())
+            .take_while(|after| table.dead[*after])
+            .any(|after| table.entries[after].layout().end() >= last_page_end);
+        let from = if frees_first_page {
+            first_page
+        } else {
+            layout.position.next_multiple_of(PAGE_BYTES)
+        };
+        let to = if frees_last_page {
+            last_page_end
+        } else {
+            layout.end() & !(PAGE_BYTES - 1)
+        };
         match holes.last_mut() {
             Some((_, end)) if from <= *end => *end = to.max(*end),
             _ if from < to => holes.push((from, to)),

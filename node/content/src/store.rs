@@ -21,7 +21,7 @@ use quorumfs_proto::limits::BLOCK_BYTES;
 use quorumfs_proto::measure::HistogramSnapshot;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
 
-use super::error::{ContentError, Stopped};
+use super::error::{ContentError, Stopped, cannot};
 use super::fault::Fault;
 use super::index::{Index, RecordLocation};
 use super::io_thread::IoThread;
@@ -31,8 +31,7 @@ use super::read_only::{inspect_segment, open_for_marks};
 use super::record::{Mark, RecordHeader, SEGMENT_HEADER_BYTES};
 use super::scan::{Condition, has_intact_header, open_segment};
 use super::segment::{Segment, drop_cached, parse_file_name};
-use super::space::Space;
-use super::writer::{Appended, OpenSegment, SegmentWriter};
+use super::writer::{Appended, OpenSegment, SegmentWriter, Space};
 
 /// Only the daemon's user may access the directory: it has the data of all files.
 const DIRECTORY_MODE: u32 = 0o700;
@@ -78,6 +77,21 @@ impl OpenReport {
         self.rewritten_records += condition.rewritten_records;
         self.torn_records += condition.torn_records;
     }
+}
+
+/// Where the payload of a chunk is, and its checksums, for clients on the same machine that read it directly.
+///
+/// The chunk may be discarded or moved at any time, so the reader must verify the data against the CRCs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChunkPlace {
+    /// Absolute path of the file.
+    pub path: PathBuf,
+    /// Position of the payload in the file, in bytes.
+    pub position: u64,
+    /// Length of the payload in bytes.
+    pub length: u32,
+    /// CRC-32C of each block of the payload.
+    pub block_crcs: Vec<u32>,
 }
 
 /// Counts of flushes and puts.
@@ -140,11 +154,14 @@ impl ContentStore {
 
     fn open_with(
         directory: &Path,
-        options: ContentOptions,
+        mut options: ContentOptions,
         marker: Option<&Path>,
         steps: &AtomicU64,
     ) -> Result<(ContentStore, OpenReport), ContentError> {
         let began = Instant::now();
+        options.segment_bytes = options
+            .segment_bytes
+            .clamp(SEGMENT_HEADER_BYTES, SEGMENT_BYTES_MAX);
         let (folder, listed) = open_and_list(directory, options.unlisted)?;
         let fault = Fault::new(marker);
         let is_read_only = fault.detect_read_only();
@@ -154,10 +171,10 @@ impl ContentStore {
             open_segment
         };
         let disk = marker.map_or_else(|| Disk::of(directory), |_| Disk::without_quota(directory));
-        let disk = disk.map_err(|source| ContentError::io("inspect", directory, source))?;
+        let disk = disk.map_err(cannot("inspect", directory))?;
         let mut report = OpenReport::default();
         let mut next_sequence = 0;
-        let mut segments = Vec::new();
+        let index = Arc::new(Index::default());
         let mut full = Vec::new();
         let mut entries = Vec::new();
         let mut unreadable = Vec::new();
@@ -172,7 +189,7 @@ impl ContentStore {
                 found => found?,
             };
             let Some(found) = found else {
-                std::fs::remove_file(&path).map_err(|source| ContentError::io("remove", &path, source))?;
+                std::fs::remove_file(&path).map_err(cannot("remove", &path))?;
                 report.removed_segments += 1;
                 continue;
             };
@@ -180,7 +197,7 @@ impl ContentStore {
             let live = found.table.live();
             entries.extend(live.map(|entry| (entry.id, RecordLocation::new(sequence, entry))));
             let segment = Arc::new(found.segment);
-            segments.push(Arc::clone(&segment));
+            index.add_segment(Arc::clone(&segment));
             if !segment.is_sealed() {
                 full.push(OpenSegment {
                     segment,
@@ -192,19 +209,18 @@ impl ContentStore {
                 });
             }
         }
-        let (index, superseded) = Index::rebuild(segments, entries);
-        let index = Arc::new(index);
+        let superseded = index.rebuild(entries);
         let writer = Arc::new(SegmentWriter::new(
             directory.to_path_buf(),
             (folder, disk),
             fault,
-            options.within_bounds(),
+            options,
             Arc::clone(&index),
             next_sequence,
             full,
         ));
-        let io_thread = IoThread::start(Arc::clone(&writer))
-            .map_err(|source| ContentError::io("start the I/O thread of", directory, source))?;
+        let io_thread =
+            IoThread::start(Arc::clone(&writer)).map_err(cannot("start the I/O thread of", directory))?;
         let store = ContentStore {
             index,
             writer,
@@ -214,9 +230,7 @@ impl ContentStore {
         };
         if !is_read_only {
             report.removed_segments += store.tidy_after_open(superseded)?;
-            let set_aside = store.salvage_all(unreadable)?;
-            (report.unreadable_segments, report.partly_read_segments) =
-                (set_aside.files, set_aside.partly_read);
+            store.salvage_all(unreadable, &mut report)?;
         }
         report.segments = store.index.segments().len() as u64;
         (report.chunks, report.payload_bytes) = store.index.counts();
@@ -244,7 +258,7 @@ impl ContentStore {
     /// Blocks until everything that was appended before the call is on disk.
     pub fn sync(&self) -> Result<(), ContentError> {
         self.writer.fault.check()?;
-        if self.writer.is_flushed(self.writer.changes()) {
+        if self.writer.is_flushed() {
             return Ok(());
         }
         self.io_thread.flush()
@@ -254,16 +268,16 @@ impl ContentStore {
     /// Blocks.
     pub fn read(&self, id: ChunkId, offset: u32, length: u32) -> Result<ChunkRange, ContentError> {
         self.with_place(id, |segment, place| {
-            let record = self.read_record(id, segment, place, offset, length)?;
-            Ok(record.range)
+            let (_, range) = self.read_record(id, segment, place, offset, length)?;
+            Ok(range)
         })
     }
 
     /// Returns all of `id`, verified block by block. Blocks.
     pub fn read_whole(&self, id: ChunkId) -> Result<Chunk, ContentError> {
         self.with_place(id, |segment, place| {
-            let record = self.read_record(id, segment, place, 0, place.length)?;
-            let whole = record.range.into_chunk(id, record.sha256);
+            let (sha256, range) = self.read_record(id, segment, place, 0, place.length)?;
+            let whole = range.into_chunk(id, sha256);
             whole.map_err(|_| ContentError::Corrupt {
                 id,
                 what: "its length is not that of its record",
@@ -274,13 +288,12 @@ impl ContentStore {
     /// Reads all of `id` from the disk, not from memory, and compares it with its CRCs and with the SHA-256 that its
     /// writer computed. Returns digest and length. Blocks.
     pub fn verify(&self, id: ChunkId) -> Result<(Sha256, u32), ContentError> {
-        let chunk = self.with_place(id, |segment, place| {
-            let layout = place.layout(id);
+        let (sha256, payload) = self.with_place(id, |segment, place| {
+            let layout = place.layout();
             drop_cached(&*self.file(segment)?, layout.position, layout.record_bytes());
-            let record = self.read_record(id, segment, place, 0, place.length)?;
-            Ok((record.sha256, record.range.into_parts().1))
-        });
-        let (sha256, payload) = chunk?;
+            let (sha256, range) = self.read_record(id, segment, place, 0, place.length)?;
+            Ok((sha256, range.into_parts().1))
+        })?;
         if Sha256::of(&payload) != sha256 {
             return Err(ContentError::Corrupt {
                 id,
@@ -288,6 +301,20 @@ impl ContentStore {
             });
         }
         Ok((sha256, payload.len() as u32))
+    }
+
+    /// Returns the location of `id`. Verifies the record's header, but not its payload. Blocks on disk I/O.
+    pub fn place(&self, id: ChunkId) -> Result<ChunkPlace, ContentError> {
+        self.with_place(id, |segment, place| {
+            let (header, block_crcs) = read_header(id, segment, &*self.file(segment)?, place)?;
+            let path = std::path::absolute(&segment.path).map_err(cannot("find", &segment.path))?;
+            Ok(ChunkPlace {
+                path,
+                position: header.layout.payload_at(),
+                length: header.layout.length,
+                block_crcs,
+            })
+        })
     }
 
     /// Whether the store has `id` and has flushed it.
@@ -305,6 +332,17 @@ impl ContentStore {
         self.index.contains(id) || self.index.is_quarantined(id)
     }
 
+    /// Whether the filesystem was found to be read-only. Only a store on its own disk can be in this state.
+    pub fn is_read_only(&self) -> bool {
+        self.writer.fault.is_read_only()
+    }
+
+    /// Like [`ContentStore::is_read_only`], but first tries to open the marker for writing. If the filesystem is read-only, the marker
+    /// is dropped from the page cache, so that reading it tests the device. Blocks.
+    pub fn detect_read_only(&self) -> bool {
+        self.writer.fault.detect_read_only()
+    }
+
     /// Returns the store's directory.
     pub fn directory(&self) -> &Path {
         &self.writer.directory
@@ -312,7 +350,7 @@ impl ContentStore {
 
     /// Whether a put or a flush is in progress, even one whose caller has stopped waiting.
     pub fn is_writing(&self) -> bool {
-        self.writer.fault.is_writing.load(Ordering::Relaxed)
+        self.writer.statistics.is_writing.load(Ordering::Relaxed)
     }
 
     /// Returns a number that increases while puts, discards or rewrites make progress.
@@ -343,14 +381,14 @@ impl ContentStore {
     /// Returns the counts of flushes and puts.
     pub fn flush_counts(&self) -> FlushCounts {
         FlushCounts {
-            flushes: self.writer.flushes(),
-            puts: self.io_thread.puts(),
+            flushes: self.writer.statistics.flushes.load(Ordering::Relaxed),
+            puts: self.writer.statistics.puts.load(Ordering::Relaxed),
         }
     }
 
     /// Returns the durations of flushes, in nanoseconds.
     pub fn flush_times(&self) -> HistogramSnapshot {
-        self.writer.flush_times()
+        self.writer.statistics.flush_times.snapshot()
     }
 
     /// Returns the space on the disk. Blocks.
@@ -363,20 +401,19 @@ impl ContentStore {
     pub fn check_files(&self) -> Result<(), ContentError> {
         self.writer.fault.check_readable()?;
         for segment in self.index.segments() {
-            match std::fs::symlink_metadata(&segment.path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => self.is_gone(&segment)?,
-                _ => {}
-            }
+            self.check_present(&segment, &std::fs::symlink_metadata(&segment.path))?;
         }
         Ok(())
     }
 
-    /// Handles a missing file of `segment`. Stops the store and returns an error, unless the store itself removed the file.
-    fn is_gone(&self, segment: &Segment) -> Result<(), ContentError> {
-        if segment.is_removed() || !self.index.has_segment(segment) {
-            return Ok(());
+    /// Stops the store and returns an error if `access` found the file of `segment` missing, unless the store itself removed it.
+    fn check_present<T>(&self, segment: &Segment, access: &io::Result<T>) -> Result<(), Stopped> {
+        match access {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.index.has_segment(segment) => {
+                Err(self.writer.fault.files_gone(&segment.path))
+            }
+            _ => Ok(()),
         }
-        Err(self.writer.fault.files_gone(&segment.path).into())
     }
 
     /// Returns the files that the disk could not read completely and that were quarantined, now or by an earlier process. Blocks.
@@ -391,7 +428,7 @@ impl ContentStore {
     }
 
     /// Calls `with` with the location of `id`, and retries if the chunk has moved meanwhile.
-    pub(super) fn with_place<T>(
+    fn with_place<T>(
         &self,
         id: ChunkId,
         with: impl Fn(&Segment, RecordLocation) -> Result<T, ContentError>,
@@ -409,15 +446,15 @@ impl ContentStore {
         }
     }
 
-    pub(super) fn read_record(
+    /// Returns the digest that the writer of the chunk computed, and the requested blocks.
+    fn read_record(
         &self,
         id: ChunkId,
         segment: &Segment,
         place: RecordLocation,
         offset: u32,
         length: u32,
-    ) -> Result<Record, ContentError> {
-        let corrupt = |what| ContentError::Corrupt { id, what };
+    ) -> Result<(Sha256, ChunkRange), ContentError> {
         if offset >= place.length {
             return Err(ContentError::OutOfRange {
                 id,
@@ -437,26 +474,20 @@ impl ContentStore {
         read_exact(id, segment, &file, &mut payload, at)?;
         block_crcs.truncate(end_block as usize);
         block_crcs.drain(..first_block.min(end_block) as usize);
-        let range = ChunkRange::checked(begin, payload.into(), block_crcs)
-            .map_err(|_| corrupt("a block does not match its checksum"))?;
-        Ok(Record {
-            sha256: header.sha256,
-            range,
-        })
+        let range =
+            ChunkRange::checked(begin, payload.into(), block_crcs).map_err(|_| ContentError::Corrupt {
+                id,
+                what: "a block does not match its checksum",
+            })?;
+        Ok((header.sha256, range))
     }
 
     /// Returns the file of `segment`, for reading and for marks.
     pub(super) fn file(&self, segment: &Segment) -> Result<Arc<File>, ContentError> {
         let file = self.files.get_or_insert_with(&segment.sequence, || {
-            open_for_marks(&segment.path)
-                .map(Arc::new)
-                .map_err(|source| match source.kind() {
-                    io::ErrorKind::NotFound => self
-                        .is_gone(segment)
-                        .err()
-                        .unwrap_or_else(|| ContentError::io("open", &segment.path, source)),
-                    _ => ContentError::io("open", &segment.path, source),
-                })
+            let opened = open_for_marks(&segment.path);
+            self.check_present(segment, &opened)?;
+            opened.map(Arc::new).map_err(cannot("open", &segment.path))
         })?;
         // The segment may have been removed while its file was opened: an open file would keep its space.
         if segment.is_removed() {
@@ -469,21 +500,6 @@ impl ContentStore {
     pub(super) fn forget_file(&self, segment: &Segment) {
         segment.set_removed();
         self.files.remove(&segment.sequence);
-    }
-}
-
-/// A record as read.
-pub(super) struct Record {
-    /// The digest that its writer computed.
-    pub sha256: Sha256,
-    /// The requested blocks.
-    pub range: ChunkRange,
-}
-
-impl ContentOptions {
-    fn within_bounds(mut self) -> ContentOptions {
-        self.segment_bytes = self.segment_bytes.clamp(SEGMENT_HEADER_BYTES, SEGMENT_BYTES_MAX);
-        self
     }
 }
 
@@ -523,14 +539,14 @@ fn open_directory(directory: &Path) -> Result<File, ContentError> {
             .recursive(true)
             .mode(DIRECTORY_MODE)
             .create(directory)
-            .map_err(|source| ContentError::io("create", directory, source))?;
+            .map_err(cannot("create", directory))?;
         if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)
                 .and_then(|parent| parent.sync_all())
-                .map_err(|source| ContentError::io("flush", parent, source))?;
+                .map_err(cannot("flush", parent))?;
         }
     }
-    let folder = File::open(directory).map_err(|source| ContentError::io("open", directory, source))?;
+    let folder = File::open(directory).map_err(cannot("open", directory))?;
     match folder.try_lock() {
         Ok(()) => Ok(folder),
         Err(std::fs::TryLockError::WouldBlock) => Err(ContentError::InUse {
@@ -542,7 +558,7 @@ fn open_directory(directory: &Path) -> Result<File, ContentError> {
 
 /// Lists the segments in `directory`: sequence, salt and path, oldest first.
 fn list_segments(directory: &Path) -> Result<Vec<Listed>, ContentError> {
-    let failed = |source| ContentError::io("list", directory, source);
+    let failed = cannot("list", directory);
     #[cfg(test)]
     super::tests::bad_sectors::check_directory(directory).map_err(failed)?;
     let mut segments = Vec::new();
@@ -557,13 +573,13 @@ fn list_segments(directory: &Path) -> Result<Vec<Listed>, ContentError> {
 }
 
 /// Returns the header of the live record at `place` in `file`, and the CRCs of all its blocks.
-pub fn read_header(
+fn read_header(
     id: ChunkId,
     segment: &Segment,
     file: &File,
     place: RecordLocation,
 ) -> Result<(RecordHeader, Vec<u32>), ContentError> {
-    let layout = place.layout(id);
+    let layout = place.layout();
     let mut head = vec![0; layout.head_bytes()];
     read_exact(id, segment, file, &mut head, layout.position)?;
     RecordHeader::decode(&head, segment.salt, layout.position)

@@ -15,17 +15,17 @@ mod stream;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
 use quorumfs_blocks::disk::reserve::Reserve;
 use quorumfs_blocks::disk::{Disk, DiskSpace};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
-use quorumfs_proto::measure::{Distribution, HistogramSnapshot};
+use quorumfs_proto::measure::Distribution;
 
 use self::stream::Stream;
-use super::error::{ContentError, Stopped};
+use super::error::{ContentError, Stopped, cannot};
 use super::fault::Fault;
 use super::index::Index;
 use super::options::ContentOptions;
@@ -33,7 +33,6 @@ use super::record::{Entry, Footer, Layout, Mark, RecordHeader, SEGMENT_HEADER_BY
 use super::segment::{
     SEGMENT_RECORDS_MAX, SEGMENT_STEP_BYTES, Sealing, Segment, SegmentState, begin_writing_out, write_record,
 };
-use super::space::Space;
 use quorumfs_proto::Chunk;
 
 /// Maximum number of segments that are full and wait for their footer. It bounds dirty data and tables in memory. The I/O thread
@@ -57,6 +56,17 @@ const QUIET_PREALLOCATION_BYTES_MIN: u64 = 8 << 20;
 /// Chunks with at least this counter are written by compaction. They replace larger ones, and so may use the reserve of a full disk.
 pub const COMPACTION_COUNTER_MIN: u64 = 1 << 63;
 
+/// Space for data, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Space {
+    /// Size of the filesystem; under a quota, the space that the store occupies plus the free space.
+    pub capacity_bytes: u64,
+    /// Free space of the filesystem, or of its quota.
+    pub available_bytes: u64,
+    /// Space that the store would use for data: the free space less the reserve, plus unused preallocations.
+    pub space_bytes: u64,
+}
+
 /// Where a record comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
@@ -65,17 +75,6 @@ enum Origin {
     Compacted,
     /// From a sparse segment. It may use the most, because moving it frees space.
     Moved,
-}
-
-impl Origin {
-    /// Returns the part of the reserve that such a record must leave free.
-    fn kept_bytes(self, reserve: Reserve) -> u64 {
-        match self {
-            Origin::New => reserve.after_writes,
-            Origin::Compacted => reserve.after_compaction,
-            Origin::Moved => reserve.after_moves,
-        }
-    }
 }
 
 /// A segment that takes, or has taken, records.
@@ -160,12 +159,25 @@ pub enum Appended {
     SegmentFull,
 }
 
+/// What the store reports about its writing.
+#[derive(Debug, Default)]
+pub struct Statistics {
+    /// Whether the I/O thread has work.
+    pub is_writing: AtomicBool,
+    /// Acknowledged puts.
+    pub puts: AtomicU64,
+    /// Flushes of segments.
+    pub flushes: AtomicU64,
+    /// Durations of the flushes of open segments, in nanoseconds.
+    pub flush_times: Distribution,
+}
+
 /// Appends and flushes.
 #[derive(Debug)]
 pub struct SegmentWriter {
     pub directory: PathBuf,
     /// The directory's file. Flushed when an entry of the directory has changed; locked as long as the store is open.
-    pub folder: File,
+    folder: File,
     pub disk: Disk,
     /// The first failed flush.
     pub fault: Arc<Fault>,
@@ -176,8 +188,7 @@ pub struct SegmentWriter {
     stream: Mutex<Stream>,
     changes: AtomicU64,
     flushed_changes: AtomicU64,
-    flushes: AtomicU64,
-    flush_times: Distribution,
+    pub statistics: Statistics,
 }
 
 impl SegmentWriter {
@@ -206,8 +217,7 @@ impl SegmentWriter {
             stream: Mutex::default(),
             changes: AtomicU64::new(0),
             flushed_changes: AtomicU64::new(0),
-            flushes: AtomicU64::new(0),
-            flush_times: Distribution::new(),
+            statistics: Statistics::default(),
         }
     }
 
@@ -245,7 +255,9 @@ impl SegmentWriter {
         self.fault.check()?;
         let written = write(&mut self.tail.lock());
         match written {
-            Err(ContentError::NoSpace) if self.end_stream() => write(&mut self.tail.lock()),
+            Err(ContentError::NoSpace) if self.end_stream(&mut self.stream.lock()) => {
+                write(&mut self.tail.lock())
+            }
             written => written,
         }
     }
@@ -257,24 +269,10 @@ impl SegmentWriter {
         self.changes.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Returns the number of changes so far, for [`SegmentWriter::is_flushed`].
-    pub fn changes(&self) -> u64 {
-        self.changes.load(Ordering::Acquire)
-    }
-
-    /// Whether everything written when [`SegmentWriter::changes`] returned `changes` is on disk.
-    pub fn is_flushed(&self, changes: u64) -> bool {
+    /// Whether everything that was written before the call is on disk.
+    pub fn is_flushed(&self) -> bool {
+        let changes = self.changes.load(Ordering::Acquire);
         self.flushed_changes.load(Ordering::Acquire) >= changes
-    }
-
-    /// Returns the number of flushes of segments.
-    pub fn flushes(&self) -> u64 {
-        self.flushes.load(Ordering::Relaxed)
-    }
-
-    /// Returns the durations of flushes of open segments, in nanoseconds.
-    pub fn flush_times(&self) -> HistogramSnapshot {
-        self.flush_times.snapshot()
     }
 
     /// Flushes everything that was appended before the call, and seals full segments. Called by one thread.
@@ -285,26 +283,21 @@ impl SegmentWriter {
             let take_changed =
                 |open: &mut OpenSegment| std::mem::take(&mut open.is_changed).then(|| open.clone());
             (
-                self.changes(),
+                self.changes.load(Ordering::Acquire),
                 std::mem::take(&mut tail.full),
                 Vec::from_iter(tail.open().filter_map(take_changed)),
                 std::mem::take(&mut tail.directory_changed),
             )
         };
         if directory_changed {
-            self.fault.flush_directory(&self.folder, &self.directory)?;
+            self.flush_directory()?;
         }
-        let mut unsealed = Vec::new();
-        for segment in full {
-            if self.seal(&segment)? == Sealing::Open {
-                unsealed.push(segment);
-            }
-        }
+        let mut unsealed = self.seal(full)?;
         for open in changed {
             let began = Instant::now();
             self.fault.flush(&open.file, &open.segment.path)?;
-            self.flush_times.record_duration(began.elapsed());
-            self.flushes.fetch_add(1, Ordering::Relaxed);
+            self.statistics.flush_times.record_duration(began.elapsed());
+            self.statistics.flushes.fetch_add(1, Ordering::Relaxed);
             open.segment.set_flushed(open.end);
         }
         self.tail.lock().full.append(&mut unsealed);
@@ -312,12 +305,17 @@ impl SegmentWriter {
         Ok(())
     }
 
+    /// Makes the creation, renaming and removal of segments durable.
+    pub fn flush_directory(&self) -> Result<(), Stopped> {
+        self.fault.flush_directory(&self.folder, &self.directory)
+    }
+
     /// Stops appending to `segment`, so that the next flush seals it.
     pub fn end_segment(&self, segment: &Segment) {
         let is_it = |open: &OpenSegment| open.segment.sequence == segment.sequence;
         let stream = &mut *self.stream.lock();
         if self.tail.lock().stream.as_ref().is_some_and(is_it) {
-            self.end_stream_locked(stream);
+            self.end_stream(stream);
         }
         let tail = &mut *self.tail.lock();
         tail.full.extend(tail.active.take_if(|open| is_it(open)));
@@ -387,20 +385,23 @@ impl SegmentWriter {
 
     fn space_for_segments(&self, origin: Origin) -> Result<u64, ContentError> {
         let (disk, reserve) = self.disk_and_reserve()?;
-        Ok(disk.available_bytes.saturating_sub(origin.kept_bytes(reserve)))
+        let kept_bytes = match origin {
+            Origin::New => reserve.after_writes,
+            Origin::Compacted => reserve.after_compaction,
+            Origin::Moved => reserve.after_moves,
+        };
+        Ok(disk.available_bytes.saturating_sub(kept_bytes))
     }
 
     /// Whether the active segment lies in the part of the reserve that only moved records may use.
     fn is_active_for_moves(&self, tail: &Tail) -> Result<bool, ContentError> {
-        let Some(active) = tail
-            .active
-            .as_ref()
-            .filter(|active| active.capacity <= RESERVE_SEGMENT_BYTES)
-        else {
-            return Ok(false);
-        };
-        let (disk, reserve) = self.disk_and_reserve()?;
-        Ok(disk.available_bytes + (active.capacity - active.end) < Origin::Compacted.kept_bytes(reserve))
+        match &tail.active {
+            Some(active) if active.capacity <= RESERVE_SEGMENT_BYTES => {
+                let (disk, reserve) = self.disk_and_reserve()?;
+                Ok(disk.available_bytes + (active.capacity - active.end) < reserve.after_compaction)
+            }
+            _ => Ok(false),
+        }
     }
 
     /// Returns the space on the disk, and the bytes of it that the store leaves free.
@@ -408,7 +409,7 @@ impl SegmentWriter {
         let disk = self
             .disk
             .space()
-            .map_err(|source| ContentError::io("get the free space of", &self.directory, source))?;
+            .map_err(cannot("get the free space of", &self.directory))?;
         let reserve = Reserve::of(&disk, self.options.reserve_bytes);
         Ok((disk, reserve))
     }
@@ -426,15 +427,17 @@ impl SegmentWriter {
         let is_late_enough = |active: &OpenSegment| {
             active.segment.sequence + 1 == tail.next_sequence || !self.index.is_quarantined(chunk.id())
         };
-        let fits = |active: &OpenSegment| active.fits(length) && is_late_enough(active);
-        if !tail.active.as_ref().is_some_and(fits) {
-            tail.full.extend(tail.active.take());
-            tail.active = Some(self.next_segment(tail, length, origin)?);
-        }
-        let active = tail.active.as_mut().expect("made above where there was none");
+        let active = match tail.active.take() {
+            Some(active) if active.fits(length) && is_late_enough(&active) => active,
+            ended => {
+                tail.full.extend(ended);
+                self.next_segment(tail, length, origin)?
+            }
+        };
+        let active = tail.active.insert(active);
         let (layout, head) = active.next_record(chunk);
         write_record(&active.file, layout, &head, chunk.payload())
-            .map_err(|source| ContentError::io("append to", &active.segment.path, source))?;
+            .map_err(cannot("append to", &active.segment.path))?;
         if layout.record_bytes() >= WRITE_OUT_FROM_BYTES {
             begin_writing_out(&active.file, layout.position, layout.record_bytes());
         }
@@ -489,14 +492,7 @@ impl SegmentWriter {
             .min(self.options.segment_bytes)
             .max(least);
         let sequence = tail.next_sequence;
-        let created = Segment::create(
-            &self.disk,
-            &self.directory,
-            sequence,
-            rand::random(),
-            wanted,
-            least,
-        );
+        let created = Segment::create(&self.disk, &self.directory, sequence, wanted, least);
         let (segment, file, capacity) = created.map_err(|error| match error {
             ContentError::Io { error, .. } if error.kind() == std::io::ErrorKind::NotFound => {
                 self.fault.files_gone(&self.directory).into()
@@ -521,24 +517,22 @@ impl SegmentWriter {
     fn seal_full(&self, tail: &mut Tail) -> Result<(), Stopped> {
         // The names of the files must be on disk before their records count as flushed.
         if std::mem::take(&mut tail.directory_changed) {
-            self.fault.flush_directory(&self.folder, &self.directory)?;
+            self.flush_directory()?;
         }
-        let mut unsealed = Vec::new();
-        for segment in std::mem::take(&mut tail.full) {
-            if self.seal(&segment)? == Sealing::Open {
-                unsealed.push(segment);
-            }
-        }
-        tail.full = unsealed;
+        tail.full = self.seal(std::mem::take(&mut tail.full))?;
         Ok(())
     }
 
-    /// Flushes a full segment, with its footer if that can be written now.
-    fn seal(&self, open: &OpenSegment) -> Result<Sealing, Stopped> {
-        let sealing = open.segment.seal(&open.file, open.end, || {
-            self.fault.flush(&open.file, &open.segment.path)
-        })?;
-        self.flushes.fetch_add(1, Ordering::Relaxed);
-        Ok(sealing)
+    /// Flushes full segments, each with its footer if that can be written now. Returns those that still have no footer.
+    fn seal(&self, full: Vec<OpenSegment>) -> Result<Vec<OpenSegment>, Stopped> {
+        let mut unsealed = Vec::new();
+        for open in full {
+            let flush = || self.fault.flush(&open.file, &open.segment.path);
+            if open.segment.seal(&open.file, open.end, flush)? == Sealing::Open {
+                unsealed.push(open);
+            }
+            self.statistics.flushes.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(unsealed)
     }
 }

@@ -15,7 +15,7 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
 use super::{OpenSegment, Origin, SegmentWriter};
 use crate::direct::{DirectFile, RECORDS_TOGETHER_MAX};
-use crate::error::ContentError;
+use crate::error::{ContentError, cannot};
 use crate::record::{PAGE_BYTES, encode_segment_header};
 
 /// The lock around this value must be held to write to `Tail::stream` or to end it.
@@ -46,7 +46,7 @@ impl SegmentWriter {
                 Err(error) => {
                     tracing::info!(%error, "large files are written through the page cache: direct writes are not possible");
                     stream.is_given_up = true;
-                    self.end_stream_locked(stream);
+                    self.end_stream(stream);
                 }
             }
         }
@@ -54,11 +54,7 @@ impl SegmentWriter {
 
     /// Marks the segment for full-size chunks for sealing, which frees its unused space. Returns whether there was such a
     /// segment.
-    pub(super) fn end_stream(&self) -> bool {
-        self.end_stream_locked(&mut self.stream.lock())
-    }
-
-    pub(super) fn end_stream_locked(&self, stream: &mut Stream) -> bool {
+    pub(super) fn end_stream(&self, stream: &mut Stream) -> bool {
         stream.file = None;
         let tail = &mut *self.tail.lock();
         tail.stream.take().map(|ended| tail.full.push(ended)).is_some()
@@ -87,7 +83,7 @@ impl SegmentWriter {
             // invalidate.
             let _no_marks = open.segment.state.lock();
             file.write(from - before.len() as u64, std::iter::once(before).chain(parts))
-                .map_err(|source| ContentError::io("append to", &open.segment.path, source))?;
+                .map_err(cannot("append to", &open.segment.path))?;
         }
         let mut tail = self.tail.lock();
         let open = tail
@@ -117,7 +113,7 @@ impl SegmentWriter {
         let open = match present.filter(|open| open.fits(CHUNK_BYTES_MAX)) {
             Some(open) => open,
             None => {
-                self.end_stream_locked(stream);
+                self.end_stream(stream);
                 if self.is_short_of_space()? {
                     return Err(ContentError::NoSpace);
                 }
@@ -129,7 +125,7 @@ impl SegmentWriter {
         let path = &open.segment.path;
         let file = match stream.file.take() {
             Some(file) => file,
-            None => DirectFile::open(path).map_err(|source| ContentError::io("open", path, source))?,
+            None => DirectFile::open(path).map_err(cannot("open", path))?,
         };
         Ok((open, stream.file.insert(file)))
     }
