@@ -19,7 +19,7 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError};
 use parking_lot::Mutex;
 use quorumfs_proto::Addresses;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::network::{AppendChannel, NetworkFactory, PeerNetwork};
@@ -29,8 +29,6 @@ use super::{BarrierError, Consensus};
 
 /// Timeout for the state machine to reach the commit index of a round.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which a new leader checks whether its first entry is committed.
-const FIRST_COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before a request to an unreachable voter is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Idle time after which the stream to a voter is closed.
@@ -256,7 +254,7 @@ impl Consensus {
             nodes.retain(|id, _| *id != self.0.id && voter_sets.contains(&id.0));
             let mut reply = confirmers.ask(vote, nodes, timeout).await;
             while !are_quorum(&confirmed) {
-                match tokio::time::timeout_at(deadline, reply.recv()).await {
+                match timeout_at(deadline, reply.recv()).await {
                     Ok(Some((peer, VoterReply::StillLeads))) => confirmed.insert(peer),
                     Ok(Some((_, VoterReply::Superseded))) => {
                         return Err(unavailable("another node is campaigning or has become leader"));
@@ -281,6 +279,7 @@ impl Consensus {
     /// leaders acknowledged. Fails at `deadline`, or immediately if this node is not the leader.
     async fn role_as_leader(&self, deadline: Instant) -> Result<RoundRole, BarrierError> {
         loop {
+            let applied = self.next_applied();
             let role = self.0.raft.with_raft_state(|state| {
                 let committed = state.local_committed();
                 let membership = state.membership_state.effective().membership();
@@ -302,12 +301,11 @@ impl Consensus {
             if role.committed_term == Some(role.vote.leader_id().term) {
                 return Ok(role);
             }
-            if Instant::now() >= deadline {
+            if timeout_at(deadline, applied).await.is_err() {
                 return Err(unavailable(
                     "the new leader has not committed its first entry yet",
                 ));
             }
-            tokio::time::sleep(FIRST_COMMIT_INTERVAL).await;
         }
     }
 }

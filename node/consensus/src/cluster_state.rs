@@ -7,7 +7,7 @@ use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use quorumfs_proto::{ClusterId, Member, NodeId};
 
 use super::Consensus;
-use super::types::{TypeConfig, VoterId, member};
+use super::types::{LogId, TypeConfig, VoterId, member};
 use super::voters::VoterSets;
 
 impl Consensus {
@@ -79,10 +79,19 @@ impl Consensus {
     /// Returns the number of committed entries that `member` lacks, or `None` if this node is not the leader or does not
     /// replicate to it.
     pub fn lag_of(&self, member: NodeId) -> Option<u64> {
+        let committed = self
+            .0
+            .watched
+            .borrow_watched()
+            .cluster_committed
+            .map_or(0, |id| id.index);
+        Some(committed.saturating_sub(self.matched_by(member)?.map_or(0, |id| id.index)))
+    }
+
+    /// Returns the last entry that `member` has flushed, if this node replicates to it.
+    pub(super) fn matched_by(&self, member: NodeId) -> Option<Option<LogId>> {
         let metrics = self.0.watched.borrow_watched();
-        let matched = *metrics.replication.as_ref()?.get(&VoterId(member))?;
-        let committed = metrics.cluster_committed.map_or(0, |id| id.index);
-        Some(committed.saturating_sub(matched.map_or(0, |id| id.index)))
+        metrics.replication.as_ref()?.get(&VoterId(member)).copied()
     }
 
     /// Returns the voters and the IDs of all members, both of the same membership.

@@ -34,8 +34,8 @@ use quorumfs_blocks::disk::within_quota;
 use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{MetadataStore, Position, StorageFault};
 
-/// Interval at which the thread checks for work.
-const TICK_MS: u64 = 250;
+/// Interval at which the thread checks whether a flush is due, while there is anything to flush.
+const TICK: Duration = Duration::from_millis(250);
 /// While the disk is full, the overlay may grow to this many times its bound: the deletes that free space must be
 /// applied.
 const FULL_DISK_OVERLAYS: u64 = 4;
@@ -73,6 +73,8 @@ struct Work {
     wanted: bool,
     stop: bool,
     full: bool,
+    /// Whether entries were applied since the thread last looked.
+    has_applied: bool,
     unstored: Unstored,
     /// Whether recorded chunks were stored since the last call of `take_stored_late`.
     has_stored_late: bool,
@@ -177,30 +179,45 @@ impl Flusher {
         self.metadata.overlay_page_bytes() >= self.page_bytes_max()
     }
 
+    fn is_flushed(&self) -> bool {
+        self.metadata.position() == self.metadata.durable_position()
+    }
+
+    /// Reports that a batch of entries has been published.
+    pub fn note_applied(&self) {
+        if !std::mem::replace(&mut self.work.lock().has_applied, true) {
+            self.wake.notify_all();
+        }
+    }
+
+    /// Waits until a flush is wanted or may be due. Returns false if the thread must end.
+    fn wait_for_work(&self) -> bool {
+        let is_flushed = self.is_flushed();
+        let can_wait = |work: &mut Work| !work.wanted && !work.stop;
+        let mut work = self.work.lock();
+        self.wake.wait_while(&mut work, |work| {
+            can_wait(work) && is_flushed && !work.has_applied && work.unstored.count() == 0
+        });
+        self.wake.wait_while_for(&mut work, can_wait, TICK);
+        work.has_applied = false;
+        !work.stop
+    }
+
     fn run(&self) {
         let mut oldest: Option<Instant> = None;
         loop {
-            {
-                let mut work = self.work.lock();
-                if !work.wanted && !work.stop {
-                    self.wake.wait_for(&mut work, Duration::from_millis(TICK_MS));
-                }
-                if work.stop {
-                    return;
-                }
-            }
             // The fatal signal was raised where the error occurred.
-            if self.store_unstored().is_err() {
+            if !self.wait_for_work() || self.store_unstored().is_err() {
                 return;
             }
-            if self.metadata.position() == self.metadata.durable_position() {
+            if self.is_flushed() {
                 oldest = None;
             } else if oldest.is_none() {
                 oldest = Some(Instant::now());
             }
             // If the log waits for a purge, the purge waits for this flush.
             let age_max = if self.log.is_out_of_reserve() {
-                Duration::from_millis(TICK_MS).min(self.age_max)
+                TICK.min(self.age_max)
             } else {
                 self.age_max
             };
@@ -210,16 +227,14 @@ impl Flusher {
                 continue;
             }
             let result = self.flush();
-            let mut work = self.work.lock();
-            work.wanted = false;
-            drop(work);
+            self.work.lock().wanted = false;
             self.done.notify_all();
             match result {
                 Ok(_) => oldest = None,
                 // The fatal signal was raised where the error occurred; the code that runs the node logs it and exits.
                 Err(FlushError::Fatal(_)) => return,
                 // `flush` has logged the error. Wait before the next attempt.
-                Err(FlushError::NoSpace(_)) => std::thread::sleep(Duration::from_millis(TICK_MS)),
+                Err(FlushError::NoSpace(_)) => std::thread::sleep(TICK),
             }
         }
     }
@@ -408,7 +423,7 @@ impl Flusher {
             work.wanted = true;
             self.wake.notify_all();
             // The timeout only bounds the delay until a fatal error raised elsewhere is noticed.
-            self.done.wait_for(&mut work, Duration::from_millis(TICK_MS));
+            self.done.wait_for(&mut work, TICK);
         }
     }
 

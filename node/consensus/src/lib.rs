@@ -334,7 +334,7 @@ impl Consensus {
             tasks.supervise_until_done("consensus-recovery", self.clone(), Self::note_recovery),
             tasks
                 .worker("consensus-stop", self)
-                .now_and_every(maintenance::TICK)
+                .now_and_every(maintenance::IDLE_TICK)
                 .start(Self::note_stop),
             tasks.supervise(
                 "consensus-barrier",
@@ -343,7 +343,8 @@ impl Consensus {
             ),
             tasks
                 .worker("consensus-maintenance", self)
-                .now_and_every(maintenance::TICK)
+                .now_and_every(maintenance::IDLE_TICK)
+                .on_notify(|consensus| consensus.0.log.changes())
                 .start_with_state(Self::maintain),
         ];
         self.0.tasks.lock().extend(tasks);

@@ -68,6 +68,7 @@ struct Handle {
     queue: mpsc::UnboundedSender<Queued>,
     writer: Mutex<Option<Running>>,
     unflushed_bytes_max: u64,
+    changed: Notify,
     directory: WalDirectory,
 }
 
@@ -181,6 +182,7 @@ impl LogStore {
             queue,
             writer: Mutex::new(Some(running)),
             unflushed_bytes_max: options.unflushed_bytes_max,
+            changed: Notify::new(),
             directory,
         })))
     }
@@ -193,6 +195,11 @@ impl LogStore {
     /// Whether the log has never had an entry or a vote.
     pub fn is_empty(&self) -> bool {
         self.with_index(LogMemory::is_empty)
+    }
+
+    /// Returns the signal for each queued entry, vote and purge. It serves one waiter.
+    pub fn changes(&self) -> &Notify {
+        &self.0.changed
     }
 
     /// Runs `question` with the log's index locked; it must be quick.
@@ -326,6 +333,7 @@ impl LogStore {
         change(&mut memory, ticket).map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
         memory.ticket_last = ticket;
         memory.unflushed_bytes += bytes;
+        self.0.changed.notify_one();
         let queued = Queued {
             ticket,
             bytes,

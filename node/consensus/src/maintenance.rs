@@ -24,8 +24,11 @@ use quorumfs_runtime::{Step, StepResult};
 
 use super::{Consensus, Ordering};
 
-/// Interval of the maintenance. It also bounds the delay until a hanging flush is noticed.
-pub(super) const TICK: Duration = Duration::from_millis(200);
+/// Interval of the maintenance while the log is in use. It also bounds the delay until a hanging flush is noticed.
+const TICK: Duration = Duration::from_millis(200);
+
+/// Interval while it is not. Other programs may still fill the disk.
+pub(super) const IDLE_TICK: Duration = Duration::from_secs(1);
 /// Minimum time between two requests for a snapshot or a purge.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 /// Replaces [`REQUEST_INTERVAL`] while the log's reserve is used up and a snapshot would free space.
@@ -75,31 +78,33 @@ pub(super) struct Maintenance {
     requests: LogRequests,
     last_transfer: Last,
     disk: Option<Arc<Disk>>,
+    /// The last operation of the log that was complete at the previous step.
+    ticket: u64,
 }
 
 impl Consensus {
     pub(super) async fn maintain(self, state: &mut Maintenance) -> StepResult {
-        let Maintenance {
-            requests,
-            last_transfer,
-            disk,
-        } = state;
-
+        let (queued, flushed) = self.0.log.with_index(|log| (log.ticket_last, log.ticket_flushed));
+        let is_active =
+            std::mem::replace(&mut state.ticket, flushed) != queued || self.0.elections.is_awaited();
         self.update_election_switch();
-        *disk = disk
-            .take()
-            .or_else(|| Disk::of(&self.0.options.directory).ok().map(Arc::new));
-        self.check_free_space(disk.clone()).await;
+        if state.disk.is_none() {
+            state.disk = Disk::of(&self.0.options.directory).ok().map(Arc::new);
+        }
+        self.check_free_space(state.disk.clone()).await;
         // A node with unreliable metadata does not purge its log, which may be all that it has left (see
         // `StateMachine::stall_or_fail`). Only the disk's capacity bounds the log then.
-        if self.trouble().is_some() {
-            return Ok(Step::Idle);
+        if self.trouble().is_none() {
+            self.check_quiet(&mut state.requests).await;
+            self.bound_log(&mut state.requests).await;
+            self.end_streams_that_block_purge(&mut state.requests);
+            self.transfer_if_slow(&mut state.last_transfer).await;
         }
-        self.check_quiet(requests).await;
-        self.bound_log(requests).await;
-        self.end_streams_that_block_purge(requests);
-        self.transfer_if_slow(last_transfer).await;
-        Ok(Step::Idle)
+        Ok(if is_active || !self.has_room() {
+            Step::Rest(TICK)
+        } else {
+            Step::Idle
+        })
     }
 
     /// Returns the space that even an empty log occupies: the current file and the reserve.

@@ -217,6 +217,7 @@ impl StateMachine {
                 *self.outlets.audited.lock() = Some(view);
             }
             self.follow_up(last.index, consequences);
+            self.flusher.note_applied();
             self.meters.applies.record_duration(began.elapsed());
             self.meters
                 .entries_applied

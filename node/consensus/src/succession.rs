@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use quorumfs_proto::NodeId;
 
 use super::Consensus;
-use super::types::VoterId;
 
 /// Maximum time to wait for a voter to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,18 +57,14 @@ impl Consensus {
     /// Waits briefly until `voter` is current enough to take over from this leader, and returns whether it is.
     pub async fn wait_until_current(&self, voter: NodeId) -> bool {
         let began = Instant::now();
-        let mut required = self.metrics().cluster_committed;
         while self.is_leader() && began.elapsed() < CATCH_UP_TIMEOUT {
-            let metrics = self.metrics();
-            let matched = metrics
-                .replication
-                .as_ref()
-                .and_then(|all| all.get(&VoterId(voter)));
-            if matched.is_some_and(|matched| *matched >= required) {
+            let required = self.metrics().cluster_committed;
+            if self
+                .within(LAG_MAX, || self.matched_by(voter) >= Some(required))
+                .await
+            {
                 return true;
             }
-            required = metrics.cluster_committed;
-            tokio::time::sleep(LAG_MAX).await;
         }
         false
     }

@@ -10,11 +10,11 @@ use openraft::async_runtime::Instant as _;
 use quorumfs_proto::NodeId;
 
 use super::succession::LAG_MAX;
-use super::types::{VoterId, member};
+use super::types::{LogId, VoterId, member};
 use super::{Consensus, ConsensusError, Ordering};
 
-/// Polling interval while waiting for a new leader or for heartbeat responses.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time after which a node that steps down tries the transfer again.
+const TRANSFER_RETRY: Duration = Duration::from_millis(200);
 /// Maximum time that a leader waits for its successor during shutdown.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for leadership to move to another node.
@@ -144,7 +144,7 @@ impl Consensus {
                 tracing::warn!(%to, "transferring leadership, because this node must rebuild its metadata");
                 stepped = SteppedDown::InVain;
             }
-            tokio::time::sleep(4 * POLL_INTERVAL).await;
+            self.within(TRANSFER_RETRY, || !self.claims_to_lead()).await;
         }
         // Callers that wait for entries that will not be applied here must retry on the new leader.
         self.0.barrier.close();
@@ -171,45 +171,47 @@ impl Consensus {
         self.0.network.liveness_epoch.raise();
         let asked = Instant::now();
         let _ = self.0.raft.trigger().heartbeat().await;
-        let mut must_hold = None;
-        loop {
-            if !self.is_leader() {
-                return Err("the contacted node is no longer the leader".to_string());
-            }
-            let metrics = self.metrics();
-            // Everything that earlier leaders acknowledged is committed together with the first entry of this leader.
-            let committed = metrics.cluster_committed;
-            if must_hold.is_none()
-                && committed.is_some_and(|id| id.committed_leader_id().term == metrics.current_term)
-            {
-                must_hold = committed;
-            }
-            let acknowledged = metrics.heartbeat.unwrap_or_default();
-            let replicated = metrics.replication.unwrap_or_default();
-            let answers = |id: &NodeId| {
-                let at = acknowledged.get(&VoterId(*id)).and_then(|at| at.as_ref());
-                *id == self.id() || at.is_some_and(|at| at.elapsed() < asked.elapsed())
-            };
-            let holds = |id: &NodeId| {
-                let matched = replicated.get(&VoterId(*id)).copied().flatten();
-                must_hold.is_some() && matched >= must_hold
-            };
-            let lives = |id: &NodeId| *id != node && answers(id);
-            let is_whole = |id: &NodeId| lives(id) && holds(id);
-            let voter_sets = self.voter_sets();
-            let Some(voters) = voter_sets.lacking(is_whole) else {
-                return Ok(());
-            };
-            if asked.elapsed() > REPLY_TIMEOUT {
-                let living = voters.iter().filter(|id| lives(id)).count();
-                let whole = voters.iter().filter(|id| is_whole(id)).count();
-                let of = voters.len();
-                return Err(format!(
-                    "without this node, {living} of {of} voters are reachable and {whole} have all committed entries, but \
-                     a majority is required"
-                ));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+        let (mut must_hold, mut verdict) = (None, Ok(()));
+        self.within(REPLY_TIMEOUT, || {
+            verdict = self.count_without(node, asked, &mut must_hold);
+            verdict.is_ok() || !self.is_leader()
+        })
+        .await;
+        if !self.is_leader() {
+            return Err("the contacted node is no longer the leader".to_string());
         }
+        verdict
+    }
+
+    /// Checks whether a quorum without `node` has responded since `asked`, and has the entry `must_hold`, which this sets once.
+    fn count_without(
+        &self,
+        node: NodeId,
+        asked: Instant,
+        must_hold: &mut Option<LogId>,
+    ) -> Result<(), String> {
+        let metrics = self.metrics();
+        // Everything that earlier leaders acknowledged is committed together with the first entry of this leader.
+        let committed = metrics.cluster_committed;
+        *must_hold =
+            must_hold.or(committed.filter(|id| id.committed_leader_id().term == metrics.current_term));
+        let acknowledged = metrics.heartbeat.unwrap_or_default();
+        let lives = |id: &NodeId| {
+            let at = acknowledged.get(&VoterId(*id)).and_then(|at| at.as_ref());
+            *id != node && (*id == self.id() || at.is_some_and(|at| at.elapsed() < asked.elapsed()))
+        };
+        let is_whole =
+            |id: &NodeId| lives(id) && must_hold.is_some() && self.matched_by(*id) >= Some(*must_hold);
+        let voter_sets = self.voter_sets();
+        let Some(voters) = voter_sets.lacking(is_whole) else {
+            return Ok(());
+        };
+        let living = voters.iter().filter(|id| lives(id)).count();
+        let whole = voters.iter().filter(|id| is_whole(id)).count();
+        let of = voters.len();
+        Err(format!(
+            "without this node, {living} of {of} voters are reachable and {whole} have all committed entries, but \
+             a majority is required"
+        ))
     }
 }
