@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::ServerState;
-use openraft::network::RaftNetworkFactory as _;
+
 use openraft::raft::{AppendEntriesRequest, StreamAppendError};
 use parking_lot::Mutex;
 use quorumfs_proto::Addresses;
@@ -113,24 +113,17 @@ struct Confirmation {
 }
 
 /// One task per peer. Whenever a task is idle, it sends the newest confirmation request.
+#[derive(Default)]
 struct Confirmers {
-    network: NetworkFactory,
     question: watch::Sender<Option<Confirmation>>,
     tasks: BTreeMap<VoterId, (Addresses, AbortOnDropHandle<()>)>,
 }
 
 impl Confirmers {
-    fn new(network: NetworkFactory) -> Confirmers {
-        Confirmers {
-            network,
-            question: watch::Sender::new(None),
-            tasks: BTreeMap::new(),
-        }
-    }
-
     /// Requests confirmation of the leadership of `vote` from `peers`.
-    async fn ask(
+    fn ask(
         &mut self,
+        network: &NetworkFactory,
         vote: Vote,
         peers: BTreeMap<VoterId, Addresses>,
         timeout: Duration,
@@ -139,7 +132,7 @@ impl Confirmers {
             .retain(|peer, (address, _)| peers.get(peer) == Some(address));
         for (peer, addresses) in peers {
             if !self.tasks.contains_key(&peer) {
-                let network = self.network.new_client(peer, &addresses).await;
+                let network = network.client(peer, &addresses);
                 let task = quorumfs_runtime::spawn(confirm_with(peer, network, self.question.subscribe()));
                 self.tasks.insert(peer, (addresses, AbortOnDropHandle::new(task)));
             }
@@ -213,9 +206,9 @@ async fn ask(network: &PeerNetwork, channel: &mut Option<AppendChannel>, vote: V
 }
 
 impl Consensus {
-    pub(super) async fn run_barrier(self, network: NetworkFactory) {
+    pub(super) async fn run_barrier(self) {
         let barrier = &self.0.barrier;
-        let mut confirmers = Confirmers::new(network);
+        let mut confirmers = Confirmers::default();
         loop {
             barrier.wake.notified().await;
             let waiting = barrier.waiting.lock().as_mut().map(std::mem::take);
@@ -237,7 +230,7 @@ impl Consensus {
         self.recovered()
             .map_err(|reason| BarrierError::Unavailable { reason })?;
         let usual = Duration::from_millis(self.0.options.timings.election_ms_max);
-        let timeout = confirmers.network.slow_links.timeout(usual);
+        let timeout = self.0.network.slow_links.timeout(usual);
         let deadline = Instant::now() + timeout;
         let RoundRole {
             vote,
@@ -252,7 +245,7 @@ impl Consensus {
             |nodes: &BTreeSet<VoterId>| voter_sets.is_quorum(|voter| nodes.contains(&VoterId(*voter)));
         if !are_quorum(&confirmed) {
             nodes.retain(|id, _| *id != self.0.id && voter_sets.contains(&id.0));
-            let mut reply = confirmers.ask(vote, nodes, timeout).await;
+            let mut reply = confirmers.ask(&self.0.network, vote, nodes, timeout);
             while !are_quorum(&confirmed) {
                 match timeout_at(deadline, reply.recv()).await {
                     Ok(Some((peer, VoterReply::StillLeads))) => confirmed.insert(peer),

@@ -23,7 +23,7 @@ impl Consensus {
 
     /// Returns the cluster's ID.
     pub fn cluster(&self) -> ClusterId {
-        self.0.cluster
+        self.0.options.cluster
     }
 
     /// Returns the leader, as far as this node knows. A leader that has not recently heard from a quorum returns `None`.

@@ -6,8 +6,8 @@
 //! [`maintenance`](super::maintenance) decides when to do this ([`Cutoff::raise`]), and each stream checks whether it is affected
 //! ([`Position`]). This module tracks entry indexes only.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
@@ -20,14 +20,8 @@ use super::types::TypeConfig;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The log index that a follower must have reached to keep its replication stream. Clones share the value.
-#[derive(Clone, Debug)]
-pub struct Cutoff(Arc<watch::Sender<u64>>);
-
-impl Default for Cutoff {
-    fn default() -> Cutoff {
-        Cutoff(Arc::new(watch::Sender::new(0)))
-    }
-}
+#[derive(Clone, Debug, Default)]
+pub struct Cutoff(watch::Sender<u64>);
 
 impl Cutoff {
     /// Ends current and future streams to followers that have not acknowledged entry `upto`.

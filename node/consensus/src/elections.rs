@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorumfs_runtime::{Step, StepResult};
 
+use super::Consensus;
 use super::log::VoteStep;
 use super::types::Vote;
-use super::{Consensus, Ordering};
 
 /// The pause, as a multiple of the flush time: one flush for the candidate, one for the voters, and one as a margin.
 const FLUSHES: u32 = 3;
@@ -115,9 +115,7 @@ impl Consensus {
     }
 
     fn may_campaign(&self) -> bool {
-        !self.0.stood_down.load(Ordering::Acquire)
-            && !self.0.log.waits_for_space()
-            && !self.0.elections.is_awaited()
+        !self.has_stood_down() && !self.0.log.waits_for_space() && !self.0.elections.is_awaited()
     }
 }
 

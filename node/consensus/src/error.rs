@@ -73,7 +73,7 @@ macro_rules! from_cause {
     ($($variant:ident($error:ty)),+) => {$(
         impl From<$error> for ConsensusError {
             fn from(error: $error) -> ConsensusError {
-                ConsensusError::$variant(error)
+                ConsensusError::$variant(error.into())
             }
         }
     )+};
@@ -82,7 +82,9 @@ macro_rules! from_cause {
 from_cause!(
     Position(codec::DecodeError),
     Timings(openraft::ConfigError),
-    Thread(std::io::Error)
+    Raft(Fatal<TypeConfig>),
+    Thread(std::io::Error),
+    Thread(tokio::task::JoinError)
 );
 
 impl ConsensusError {

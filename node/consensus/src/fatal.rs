@@ -65,14 +65,8 @@ impl Error for FatalError {}
 
 /// Holds the first fatal error. If that error affects only the metadata, a later, more severe one replaces it. Clones share the
 /// signal.
-#[derive(Clone, Debug)]
-pub struct FatalSignal(Arc<watch::Sender<Option<FatalError>>>);
-
-impl Default for FatalSignal {
-    fn default() -> FatalSignal {
-        FatalSignal(Arc::new(watch::Sender::new(None)))
-    }
-}
+#[derive(Clone, Debug, Default)]
+pub struct FatalSignal(watch::Sender<Option<FatalError>>);
 
 impl FatalSignal {
     /// Raises the signal for this reason, and returns the error.
@@ -82,6 +76,19 @@ impl FatalSignal {
             source: Arc::from(source.into()),
             entry: None,
         })
+    }
+
+    /// Like [`FatalSignal::raise`], for `map_err`.
+    pub fn raising<E: Error + Send + Sync + 'static>(
+        &self,
+        doing: &'static str,
+    ) -> impl FnOnce(E) -> FatalError {
+        move |source| self.raise(doing, source)
+    }
+
+    /// Fails if the signal was raised.
+    pub fn check(&self) -> Result<(), FatalError> {
+        self.raised().map_or(Ok(()), Err)
     }
 
     /// Raises the signal because entry `entry` cannot be applied.

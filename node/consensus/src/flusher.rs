@@ -23,12 +23,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
-use quorumfs_proto::{Chunk, ChunkBody, ChunkId};
+use quorumfs_proto::{Chunk, ChunkId};
 
 use super::blocking::blocking;
 use super::fatal::{FatalError, FatalSignal};
 use super::log::LogStore;
-use super::types::{Entry, chunks_of};
+use super::types::inline_chunks;
 use super::unstored::Unstored;
 use quorumfs_blocks::disk::within_quota;
 use quorumfs_content::{ContentError, ContentStore};
@@ -59,15 +59,6 @@ pub enum FlushError {
     Fatal(#[from] FatalError),
 }
 
-impl From<FlushError> for std::io::Error {
-    fn from(error: FlushError) -> std::io::Error {
-        match error {
-            FlushError::NoSpace(_) => std::io::Error::new(std::io::ErrorKind::StorageFull, error),
-            FlushError::Fatal(fatal) => fatal.into(),
-        }
-    }
-}
-
 #[derive(Default)]
 struct Work {
     wanted: bool,
@@ -81,10 +72,10 @@ struct Work {
 }
 
 pub struct Flusher {
-    metadata: Arc<MetadataStore>,
-    content: Arc<ContentStore>,
-    log: LogStore,
-    fatal: FatalSignal,
+    pub metadata: Arc<MetadataStore>,
+    pub content: Arc<ContentStore>,
+    pub log: LogStore,
+    pub fatal: FatalSignal,
     age_max: Duration,
     overlay_bytes_max: u64,
     /// The limit that the free space sets for [`MetadataStore::overlay_page_bytes`].
@@ -254,9 +245,7 @@ impl Flusher {
     }
 
     fn flush_alone(&self) -> Result<Position, FlushError> {
-        if let Some(fatal) = self.fatal.raised() {
-            return Err(fatal.into());
-        }
+        self.fatal.check()?;
         let Some(frozen) = self.metadata.freeze() else {
             return Ok(self.metadata.durable_position());
         };
@@ -264,11 +253,9 @@ impl Flusher {
         // Later entries may have to wait for space, which this flush may help to free.
         self.log
             .wait_flushed(frozen.index)
-            .map_err(|error| self.fatal.raise("wait for the log", error))?;
-        match self.content.sync() {
-            Ok(()) => {}
-            Err(ContentError::NoSpace) => return Err(FlushError::NoSpace("content".to_string())),
-            Err(error) => return Err(self.fatal.raise("flush the chunk store", error).into()),
+            .map_err(self.fatal.raising("wait for the log"))?;
+        if !self.fitted("flush the chunk store", self.content.sync())? {
+            return Err(FlushError::NoSpace("content".to_string()));
         }
         self.mark_unstored()?;
         match self.metadata.flush() {
@@ -280,13 +267,18 @@ impl Flusher {
 
     /// Stores an inline chunk of the applied entry `index`. If there is no space, records that only the log has it.
     pub fn store(&self, index: u64, chunk: &Chunk) -> Result<(), FatalError> {
-        match self.content.append(chunk) {
-            Ok(()) => Ok(()),
-            Err(ContentError::NoSpace) => {
-                self.work.lock().unstored.add(index, chunk.id());
-                Ok(())
-            }
-            Err(error) => Err(self.fatal.raise("store an inline chunk", error)),
+        if !self.fitted("store an inline chunk", self.content.append(chunk))? {
+            self.work.lock().unstored.add(index, chunk.id());
+        }
+        Ok(())
+    }
+
+    /// Returns whether a change of the chunk store found space. Any other failure is fatal.
+    fn fitted(&self, doing: &'static str, result: Result<(), ContentError>) -> Result<bool, FatalError> {
+        match result {
+            Ok(()) => Ok(true),
+            Err(ContentError::NoSpace) => Ok(false),
+            Err(error) => Err(self.fatal.raise(doing, error)),
         }
     }
 
@@ -318,43 +310,41 @@ impl Flusher {
             let waiting = self.work.lock().unstored.after(None, UNSTORED_BATCH);
             let mut stored = Vec::new();
             for (index, id) in &waiting {
-                match self.store_from_log(*index, *id)? {
-                    Stored::Here | Stored::Gone => stored.push(*id),
-                    Stored::OutOfSpace => break,
+                if !self.store_from_log(*index, *id)? {
+                    break;
                 }
+                stored.push(*id);
             }
             if stored.is_empty() {
                 return Ok(());
             }
             // Only chunks that are on disk may be removed from the record.
-            match self.content.sync() {
-                Ok(()) => {
-                    self.settle_unstored(&stored);
-                    self.work.lock().has_stored_late = true;
-                }
-                Err(ContentError::NoSpace) => return Ok(()),
-                Err(error) => return Err(self.fatal.raise("flush the chunk store", error)),
+            if !self.fitted("flush the chunk store", self.content.sync())? {
+                return Ok(());
             }
+            self.settle_unstored(&stored);
+            self.work.lock().has_stored_late = true;
             if stored.len() < waiting.len() {
                 return Ok(());
             }
         }
     }
 
-    fn store_from_log(&self, index: u64, id: ChunkId) -> Result<Stored, FatalError> {
+    /// Copies a chunk to the chunk store, without a flush. Returns false if there is no space.
+    fn store_from_log(&self, index: u64, id: ChunkId) -> Result<bool, FatalError> {
         const DOING: &str = "store a chunk from the log";
         if self.content.contains(id) {
-            return Ok(Stored::Here);
+            return Ok(true);
         }
-        let entry = self.log.read_entry(index);
-        let entry = entry.map_err(|error| self.fatal.raise(DOING, error))?;
-        let Some(chunk) = entry.as_ref().and_then(|entry| inline_chunk(entry, id)) else {
-            return Ok(Stored::Gone);
-        };
-        match self.content.append(&chunk) {
-            Ok(()) => Ok(Stored::Here),
-            Err(ContentError::NoSpace) => Ok(Stored::OutOfSpace),
-            Err(error) => Err(self.fatal.raise(DOING, error)),
+        let entry = self.log.read_entry(index).map_err(self.fatal.raising(DOING))?;
+        let found = entry
+            .iter()
+            .flat_map(inline_chunks)
+            .find(|(chunk, _)| chunk.id == id);
+        match found.map(|(chunk, payload)| Chunk::with_sha256(id, chunk.sha256, payload.clone())) {
+            Some(Ok(chunk)) => self.fitted(DOING, self.content.append(&chunk)),
+            // The chunk was saved in preparation for installing a snapshot.
+            _ => Ok(true),
         }
     }
 
@@ -402,12 +392,10 @@ impl Flusher {
     fn wait_until_there_is_space(&self, last: u64) -> Result<(), FatalError> {
         if self.log.is_out_of_reserve() {
             let flushed = self.log.wait_flushed(last);
-            flushed.map_err(|error| self.fatal.raise("wait for the log", error))?;
+            flushed.map_err(self.fatal.raising("wait for the log"))?;
         }
         loop {
-            if let Some(fatal) = self.fatal.raised() {
-                return Err(fatal);
-            }
+            self.fatal.check()?;
             let overlay_bytes = self.metadata.overlay_bytes();
             let must_flush = self.outgrows_free_space() && !self.log.is_out_of_reserve();
             let mut work = self.work.lock();
@@ -427,10 +415,6 @@ impl Flusher {
         }
     }
 
-    pub fn content(&self) -> &ContentStore {
-        &self.content
-    }
-
     /// Calls `install` while nothing is being flushed, and clears [`Unstored`], which describes the old state.
     pub fn instead_of_flushing<T>(&self, install: impl FnOnce() -> T) -> T {
         let _serial = self.serial.lock();
@@ -438,16 +422,6 @@ impl Flusher {
         self.work.lock().unstored.clear();
         result
     }
-}
-
-/// The result of storing a chunk from the log.
-enum Stored {
-    /// The chunk store has it, not yet flushed.
-    Here,
-    /// The log no longer has the chunk, which was saved in preparation for installing a snapshot.
-    Gone,
-    /// There is no space.
-    OutOfSpace,
 }
 
 /// Finds the inline chunks that redb references and the chunk store lacks. Blocking.
@@ -466,26 +440,11 @@ fn unstored_in_log(
         let Some(entry) = log.read_entry(index)? else {
             continue;
         };
-        for id in inline_ids(&entry) {
-            if !content.contains(id) && view.chunk(id)?.is_some() {
-                unstored.add(index, id);
+        for (chunk, _) in inline_chunks(&entry) {
+            if !content.contains(chunk.id) && view.chunk(chunk.id)?.is_some() {
+                unstored.add(index, chunk.id);
             }
         }
     }
     Ok(unstored)
-}
-
-fn inline_ids(entry: &Entry) -> impl Iterator<Item = ChunkId> {
-    let inline = chunks_of(entry)
-        .iter()
-        .filter(|chunk| matches!(chunk.body, ChunkBody::Inline(_)));
-    inline.map(|chunk| chunk.id)
-}
-
-fn inline_chunk(entry: &Entry, id: ChunkId) -> Option<Chunk> {
-    let chunk = chunks_of(entry).iter().find(|chunk| chunk.id == id)?;
-    match &chunk.body {
-        ChunkBody::Inline(payload) => Chunk::with_sha256(id, chunk.sha256, payload.clone()).ok(),
-        ChunkBody::Stored => None,
-    }
 }

@@ -80,7 +80,7 @@ impl Intake {
 
     /// Returns the bytes of entries on their way to the disk. Entries between their append and their response count twice.
     fn waiting_bytes(&self) -> u64 {
-        self.taken_bytes.load(Ordering::Relaxed) + self.log.unflushed_bytes()
+        self.taken_bytes.load(Ordering::Relaxed) + self.log.index().unflushed_bytes
     }
 
     /// Waits until a vote for a candidate can be saved without waiting for disk space, or until the log has failed.
@@ -122,7 +122,8 @@ impl Stream {
                 self.intake.waiting_bytes_max
             };
             let has_space = self.intake.waiting_bytes() <= waiting_max;
-            let is_written = bytes > 0 || is_out_of_reserve && self.intake.log.is_new_vote(&request.vote);
+            let is_written =
+                bytes > 0 || is_out_of_reserve && self.intake.log.index().vote != Some(request.vote);
             // A failed log reports its failure to the append.
             if !is_written || has_space || !self.intake.log.is_healthy() {
                 answers.unanswered.lock().push_back(bytes);

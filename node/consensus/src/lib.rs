@@ -59,7 +59,6 @@ mod wal;
 #[doc(hidden)]
 pub use self::wal::frame as wal_frame;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -68,25 +67,23 @@ use openraft::alias::WatchReceiverOf;
 use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, RaftError};
 use openraft::{Raft, RaftMetrics};
 use parking_lot::Mutex;
-use quorumfs_proto::{ChunkId, ClusterId, Member, codec};
+use quorumfs_proto::{ChunkId, Member, codec};
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
 use self::barrier::Barrier;
-use self::cutoff::Cutoff;
 use self::elections::Elections;
 use self::fatal::FatalSignal;
 use self::flusher::Flusher;
 use self::intake::Intake;
 use self::log::LogStore;
-use self::meters::Meters;
+use self::meters::Applied;
 use self::network::NetworkFactory;
 use self::rescue::SpaceRefusals;
-use self::snapshot::SnapshotTraffic;
 use self::state_machine::{Outlets, StateMachine};
 use self::succession::Succession;
-use self::types::{TypeConfig, VoterId, member};
+use self::types::{TypeConfig, VoterId, member, nodes_of};
 use crate::transport::Transport;
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{ApplyResult, LogCommand, MetadataStore, StorageFault, View};
@@ -117,7 +114,7 @@ pub struct Consensus(Arc<Inner>);
 
 struct Inner {
     id: VoterId,
-    cluster: ClusterId,
+
     raft: Raft<TypeConfig, StateMachine>,
     /// openraft's metrics. Holding a borrow blocks openraft.
     watched: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
@@ -130,8 +127,6 @@ struct Inner {
     intake: Intake,
     metadata: Arc<MetadataStore>,
     flusher: Arc<Flusher>,
-    /// Ends the replication streams that have blocked a log purge for too long.
-    cutoff: Cutoff,
     fatal: FatalSignal,
     admission: Arc<Semaphore>,
     admission_units: u32,
@@ -139,19 +134,15 @@ struct Inner {
     /// Whether the state is at least as new as when the node was stopped.
     recovered: AtomicBool,
     elections: Elections,
-    /// Whether this node has stopped serving because it is about to discard its metadata.
-    stood_down: Arc<AtomicBool>,
     /// When this node last accepted an append or a heartbeat from its leader.
     last_leader_contact: Arc<Mutex<Option<Instant>>>,
     /// Whether commands that take space are admitted.
     has_room: AtomicBool,
     /// Whether the commands of restores are admitted.
     has_metadata_reserve: AtomicBool,
-    meters: Arc<Meters>,
+    applied: Arc<Applied>,
     /// Whether a read has found inconsistent metadata rows, so that an audit is needed.
     suspects: AtomicBool,
-    /// The state at the last audit entry, until the audit takes it.
-    audited: Arc<Mutex<Option<View>>>,
     /// Held while a snapshot is being received. Records when snapshots were rejected for lack of space.
     receiving: tokio::sync::Mutex<SpaceRefusals>,
     options: ConsensusOptions,
@@ -190,11 +181,7 @@ impl Consensus {
         effects: mpsc::Sender<AppliedEffects>,
         fatal: FatalSignal,
     ) -> Result<Consensus, ConsensusError> {
-        let log = {
-            let (directory, wal, fatal) = (options.directory.clone(), options.wal.clone(), fatal.clone());
-            let open = quorumfs_runtime::blocking(move || LogStore::open(&directory, &wal, fatal));
-            open.await.map_err(std::io::Error::other)??
-        };
+        let log = options.open_log(fatal.clone()).await?;
         let durable = metadata.durable_position();
         if durable.log_id.is_some() && log.is_empty() {
             return Err(ConsensusError::LogLost { index: durable.index });
@@ -207,32 +194,13 @@ impl Consensus {
         }
         startup_check::reconcile_log(&log, &metadata.durable_position()).await?;
         let age_max = Duration::from_millis(options.flush_age_ms);
-        let flusher = {
-            let (metadata, log, fatal) = (metadata.clone(), log.clone(), fatal.clone());
-            let directory = options.directory.clone();
-            let start = move || Flusher::start(metadata, content, log, fatal, age_max, &directory);
-            let started = quorumfs_runtime::blocking(start).await;
-            started.map_err(std::io::Error::other)??
-        };
-        let started = Consensus::start_raft(
-            options,
-            metadata,
-            log.clone(),
-            flusher.clone(),
-            transport,
-            effects,
-            fatal,
-        );
-        let started = started.await;
+        let directory = options.directory.clone();
+        let start = move || Flusher::start(metadata, content, log, fatal, age_max, &directory);
+        let flusher = quorumfs_runtime::blocking(start).await??;
+        let started = Consensus::start_raft(options, flusher.clone(), transport, effects).await;
         if started.is_err() {
             // The caller may retry in another mode, which reopens the log.
-            let stop = move || {
-                flusher.stop();
-                log.close();
-            };
-            quorumfs_runtime::blocking(stop)
-                .await
-                .map_err(std::io::Error::other)?;
+            close(flusher).await?;
         }
         started
     }
@@ -240,80 +208,55 @@ impl Consensus {
     /// Applies the entries that the log records as committed, and starts Raft.
     async fn start_raft(
         options: ConsensusOptions,
-        metadata: Arc<MetadataStore>,
-        log: LogStore,
         flusher: Arc<Flusher>,
         transport: Arc<Transport>,
         effects: mpsc::Sender<AppliedEffects>,
-        fatal: FatalSignal,
     ) -> Result<Consensus, ConsensusError> {
         let config = Arc::new(options.raft_config().validate()?);
-        let traffic = SnapshotTraffic::new(options.hold_log_bytes_max);
-        let meters = Arc::new(Meters::default());
-        let (audited, takes_part) = (Arc::default(), Arc::new(AtomicBool::new(false)));
+        let (log, applied) = (flusher.log.clone(), Arc::<Applied>::default());
+        let network = NetworkFactory::new(&options, transport, flusher.fatal.clone());
         let outlets = Outlets {
             effects,
-            audited: Arc::clone(&audited),
-            takes_part: Arc::clone(&takes_part),
+            applied: applied.clone(),
+            traffic: network.traffic.clone(),
             log_only: options.log_only.is_some(),
             observer: options.observer.clone(),
         };
-        let machine = StateMachine::new(
-            metadata.clone(),
-            flusher.clone(),
-            log.clone(),
-            traffic.clone(),
-            outlets,
-            meters.clone(),
-            fatal.clone(),
-        )?;
+        let machine = StateMachine::new(flusher.clone(), outlets)?;
         let id = VoterId(options.id);
-        let cutoff = Cutoff::default();
-        let stood_down = Arc::new(AtomicBool::new(options.log_only.is_some()));
-        let network = NetworkFactory::new(
-            id,
-            transport,
-            traffic,
-            cutoff.clone(),
-            fatal.clone(),
-            stood_down.clone(),
-        );
         let raft = Raft::new(id, config, network.clone(), log.clone(), machine)
             .await
             .map_err(|error| match error {
-                RaftError::Fatal(fatal) => ConsensusError::Raft(Box::new(fatal)),
-                RaftError::APIError(invalid) => invalid.into(),
+                RaftError::Fatal(fatal) => fatal.into(),
+                RaftError::APIError(invalid) => ConsensusError::Timings(invalid),
             })?;
-        takes_part.store(true, Ordering::Release);
+        applied.takes_part.store(true, Ordering::Release);
         let admission_units = u32::try_from(options.admission_bytes_max / ADMISSION_UNIT_BYTES)
             .unwrap_or(u32::MAX)
             .clamp(1, Semaphore::MAX_PERMITS as u32);
         let consensus = Consensus(Arc::new(Inner {
             id,
-            cluster: options.cluster,
+
             watched: raft.metrics(),
             raft,
             intake: Intake::new(log.clone(), options.wal.file_bytes),
             log,
-            network: network.clone(),
+            network,
             transfer_term: Mutex::default(),
             succession: Succession::default(),
-            metadata,
+            metadata: flusher.metadata.clone(),
+            fatal: flusher.fatal.clone(),
             flusher,
-            cutoff,
-            fatal,
             admission: Arc::new(Semaphore::new(admission_units as usize)),
             admission_units,
             barrier: Barrier::default(),
             recovered: AtomicBool::new(false),
             elections: Elections::default(),
-            stood_down,
             last_leader_contact: Arc::default(),
             has_room: AtomicBool::new(true),
             has_metadata_reserve: AtomicBool::new(true),
-            meters,
+            applied,
             suspects: AtomicBool::new(false),
-            audited,
             receiving: tokio::sync::Mutex::default(),
             options,
             tasks: Mutex::new(Vec::new()),
@@ -324,11 +267,11 @@ impl Consensus {
                 Consensus(voter).note_vote(step);
             }
         });
-        consensus.spawn_tasks(network);
+        consensus.spawn_tasks();
         Ok(consensus)
     }
 
-    fn spawn_tasks(&self, network: NetworkFactory) {
+    fn spawn_tasks(&self) {
         let tasks = &self.0.options.tasks;
         let tasks = [
             tasks.supervise_until_done("consensus-recovery", self.clone(), Self::note_recovery),
@@ -336,11 +279,7 @@ impl Consensus {
                 .worker("consensus-stop", self)
                 .now_and_every(maintenance::IDLE_TICK)
                 .start(Self::note_stop),
-            tasks.supervise(
-                "consensus-barrier",
-                (self.clone(), network),
-                |(consensus, network)| consensus.run_barrier(network),
-            ),
+            tasks.supervise("consensus-barrier", self.clone(), Self::run_barrier),
             tasks
                 .worker("consensus-maintenance", self)
                 .now_and_every(maintenance::IDLE_TICK)
@@ -372,14 +311,14 @@ impl Consensus {
     /// # Errors
     /// [`ConsensusError::Initialize`] if this node's log is not empty.
     pub async fn initialize(&self, members: Vec<Member>) -> Result<(), ConsensusError> {
-        let nodes: BTreeMap<VoterId, _> = members
-            .into_iter()
-            .map(|member| (VoterId(member.id), member.addresses))
-            .collect();
-        self.0.raft.initialize(nodes).await.map_err(|error| match error {
-            RaftError::APIError(refused) => ConsensusError::Initialize(Box::new(refused)),
-            RaftError::Fatal(fatal) => ConsensusError::Raft(Box::new(fatal)),
-        })
+        self.0
+            .raft
+            .initialize(nodes_of(members))
+            .await
+            .map_err(|error| match error {
+                RaftError::APIError(refused) => ConsensusError::Initialize(Box::new(refused)),
+                RaftError::Fatal(fatal) => fatal.into(),
+            })
     }
 
     /// Whether this node has never had an entry or a vote.
@@ -469,26 +408,26 @@ impl Consensus {
 
     /// Returns the numbers of [`AppliedEffects`] that were sent, and that were dropped because their receiver was slow.
     pub fn effects_sent_and_dropped(&self) -> (u64, u64) {
-        let counts = &self.0.meters.effects;
+        let counts = &self.0.applied;
         (
-            counts.told.load(Ordering::Acquire),
-            counts.dropped.load(Ordering::Acquire),
+            counts.effects_sent.load(Ordering::Acquire),
+            counts.effects_dropped.load(Ordering::Acquire),
         )
     }
 
     /// Returns the entry up to which [`AppliedEffects`] were sent or counted as dropped.
     pub fn effects_through(&self) -> u64 {
-        self.0.meters.effects.through_index.load(Ordering::Acquire)
+        self.0.applied.effects_through.load(Ordering::Acquire)
     }
 
     /// Takes the state at the last [`quorumfs_metadata::LogBody::Audit`]. The caller should drop it soon, since it keeps old pages in use.
     pub fn take_audited(&self) -> Option<View> {
-        self.0.audited.lock().take()
+        self.0.applied.audited.lock().take()
     }
 
     /// Whether there is an audited state to take.
     pub fn has_audited(&self) -> bool {
-        self.0.audited.lock().is_some()
+        self.0.applied.audited.lock().is_some()
     }
 
     /// Returns up to `max` inline chunks after `after` that did not fit into the chunk store, each with the index of its log entry.
@@ -542,18 +481,17 @@ impl Consensus {
             task.abort();
         }
         self.0.barrier.close();
-        let (flusher, log) = (self.0.flusher.clone(), self.0.log.clone());
-        let stopped = quorumfs_runtime::blocking(move || {
-            flusher.stop();
-            log.close();
-        });
-        if let Err(error) = stopped.await {
+        if let Err(error) = close(self.0.flusher.clone()).await {
             tracing::warn!(%error, "the log did not shut down cleanly");
         }
     }
 
+    fn has_stood_down(&self) -> bool {
+        self.0.network.stood_down.load(Ordering::Acquire)
+    }
+
     fn recovered(&self) -> Result<(), String> {
-        if self.0.stood_down.load(Ordering::Acquire) {
+        if self.has_stood_down() {
             return Err(status::STOOD_DOWN.to_string());
         }
         if self.0.recovered.load(Ordering::Acquire) {
@@ -566,4 +504,12 @@ impl Consensus {
 
 fn named_leader(forward: &ForwardToLeader<TypeConfig>) -> Option<Member> {
     Some(member(forward.leader_id?, forward.leader_node.as_ref()?))
+}
+
+/// Ends the flusher, and then the log.
+fn close(flusher: Arc<Flusher>) -> quorumfs_runtime::Blocking<()> {
+    quorumfs_runtime::blocking(move || {
+        flusher.stop();
+        flusher.log.close();
+    })
 }

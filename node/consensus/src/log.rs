@@ -14,26 +14,24 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use futures::{FutureExt as _, Stream, StreamExt};
+use futures::{FutureExt as _, Stream};
+use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use openraft::{OptionalSend, OptionalSync};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Mutex, MutexGuard};
 use quorumfs_proto::codec;
+use serde::Serialize;
 use tokio::runtime::{Handle as Runtime, RuntimeFlavor};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-pub use self::status::LogStatus;
 use super::blocking::blocking;
 use super::fatal::FatalSignal;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wal::counters::Counters;
-use super::wal::files::WalDirectory;
+use super::wal::files::{WalDirectory, io_error};
 use super::wal::frame::{self, Kind};
 use super::wal::memory::{Appended, EntryLocation, LogMemory, StoredEntry};
 use super::wal::writer::{Operation, Queued, Shared, WalWriter};
 use super::wal::{WalError, WalOptions, WriterContext};
-
-mod status;
 
 /// Maximum size of the entries in one message to a follower. It takes a second at 2 Mbit/s, far less than the timeout of an
 /// append; several messages are in flight concurrently.
@@ -44,6 +42,21 @@ const READ_BYTES_MAX: u64 = 4 << 20;
 /// The log. Clones share it.
 #[derive(Clone, Debug)]
 pub struct LogStore(Arc<Handle>);
+
+/// The log's part of the status.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct LogStatus {
+    /// Bytes used in all log files, excluding preallocated space.
+    pub bytes: u64,
+    /// Number of flushes since the start.
+    pub flushes: u64,
+    /// Number of entries in these flushes.
+    pub entries_flushed: u64,
+    /// Whether the reserve for a full disk exists.
+    pub reserve_held: bool,
+    /// Whether writing waits for space on the disk.
+    pub disk_full: bool,
+}
 
 /// Progress of saving a vote, as reported to [`LogStore::on_vote`].
 pub enum VoteStep<'a> {
@@ -163,19 +176,13 @@ impl LogStore {
         let open = directory.recover(&mut memory)?;
         let shared = Arc::new(Shared {
             memory: Mutex::new(memory),
-            flushed: Condvar::new(),
-            room: Notify::new(),
-            reserve: Mutex::new(()),
             fatal: fatal.clone(),
-            counters: Counters::default(),
+            ..Shared::default()
         });
         let (queue, receiver) = mpsc::unbounded_channel();
         let writer = WalWriter::new(shared.clone(), directory.clone(), open, receiver, options);
-        let running = start(writer, options.place, fatal).map_err(|error| WalError::Io {
-            doing: "start the writer of the log in",
-            path: directory.path().to_path_buf(),
-            error,
-        })?;
+        let running = start(writer, options.place, fatal)
+            .map_err(io_error("start the writer of the log in", directory.path()))?;
         Ok(LogStore(Arc::new(Handle {
             shared,
             vote_observer: OnceLock::new(),
@@ -194,7 +201,7 @@ impl LogStore {
 
     /// Whether the log has never had an entry or a vote.
     pub fn is_empty(&self) -> bool {
-        self.with_index(LogMemory::is_empty)
+        self.index().is_empty()
     }
 
     /// Returns the signal for each queued entry, vote and purge. It serves one waiter.
@@ -202,34 +209,45 @@ impl LogStore {
         &self.0.changed
     }
 
-    /// Runs `question` with the log's index locked; it must be quick.
-    pub fn with_index<T>(&self, question: impl FnOnce(&LogMemory) -> T) -> T {
-        question(&self.0.shared.memory.lock())
+    /// Locks the log's index, which must be released quickly.
+    pub fn index(&self) -> MutexGuard<'_, LogMemory> {
+        self.0.shared.memory.lock()
     }
 
-    /// Returns the entry up to which whole files can be purged; see [`LogMemory::purgeable`].
-    pub fn purgeable(&self, snapshot: u64, keep_bytes: u64) -> Option<u64> {
-        self.0.shared.memory.lock().purgeable(snapshot, keep_bytes)
+    /// Returns the log's part of the status.
+    pub fn status(&self) -> LogStatus {
+        let counters = &self.0.shared.counters;
+        LogStatus {
+            bytes: self.index().wal_bytes(),
+            flushes: counters.flushes.load(Ordering::Relaxed),
+            entries_flushed: counters.flush_entries.sum(),
+            reserve_held: counters.reserve_held.load(Ordering::Relaxed),
+            disk_full: counters.disk_full.load(Ordering::Relaxed),
+        }
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.0.shared.counters
     }
 
     /// Returns the range of the indexes in the log.
     pub fn range(&self) -> Range<u64> {
-        self.0.shared.memory.lock().range()
+        self.index().range()
     }
 
     /// Returns the id of entry `index`, if the log has it.
     pub fn log_id(&self, index: u64) -> Option<LogId> {
-        self.0.shared.memory.lock().log_id(index)
+        self.index().log_id(index)
     }
 
     /// Returns the id of the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
-        self.0.shared.memory.lock().purged
+        self.index().purged
     }
 
     /// Returns entry `index`, if the log has it. Blocking.
     pub fn read_entry(&self, index: u64) -> io::Result<Option<Entry>> {
-        let found = self.0.shared.memory.lock().read(index..index + 1, u64::MAX);
+        let found = self.index().read(index..index + 1, u64::MAX);
         found.first().map(read_held).transpose()
     }
 
@@ -249,19 +267,9 @@ impl LogStore {
         }
     }
 
-    /// Whether `vote` differs from the saved vote, and so would have to be written.
-    pub fn is_new_vote(&self, vote: &Vote) -> bool {
-        self.0.shared.memory.lock().vote.as_ref() != Some(vote)
-    }
-
     /// Whether a write waits for space on a full disk.
     pub fn waits_for_space(&self) -> bool {
         self.0.shared.counters.disk_full.load(Ordering::Relaxed)
-    }
-
-    /// Returns the number of bytes appended and not yet on stable storage.
-    pub fn unflushed_bytes(&self) -> u64 {
-        self.0.shared.memory.lock().unflushed_bytes
     }
 
     /// Whether appended entries will be written as soon as there is space.
@@ -281,11 +289,6 @@ impl LogStore {
         self.0.shared.try_ensure_reserve(&self.0.directory);
     }
 
-    /// Whether entry `index`, which has been appended, is on stable storage (or purged).
-    pub fn is_flushed(&self, index: u64) -> bool {
-        self.0.shared.memory.lock().is_placed(index)
-    }
-
     /// Waits until entry `index`, which has been appended, and all entries before it are on stable storage. Blocking.
     pub fn wait_flushed(&self, index: u64) -> io::Result<()> {
         let shared = &self.0.shared;
@@ -301,7 +304,7 @@ impl LogStore {
     /// Waits until everything appended so far, votes and marks included, is on stable storage. Blocking.
     #[cfg(test)]
     pub fn wait_all_flushed(&self) {
-        let mut memory = self.0.shared.memory.lock();
+        let mut memory = self.index();
         let ticket = memory.ticket_last;
         while memory.ticket_flushed < ticket {
             self.0
@@ -328,7 +331,7 @@ impl LogStore {
         change: impl FnOnce(&mut LogMemory, u64) -> Result<(), String>,
     ) -> io::Result<()> {
         self.healthy()?;
-        let mut memory = self.0.shared.memory.lock();
+        let mut memory = self.index();
         let ticket = memory.ticket_last + 1;
         change(&mut memory, ticket).map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
         memory.ticket_last = ticket;
@@ -349,7 +352,7 @@ impl LogStore {
     async fn wait_for_queue_space(&self) -> io::Result<()> {
         loop {
             let room = self.0.shared.room.notified();
-            if self.0.shared.memory.lock().unflushed_bytes < self.0.unflushed_bytes_max {
+            if self.index().unflushed_bytes < self.0.unflushed_bytes_max {
                 return Ok(());
             }
             self.healthy()?;
@@ -374,15 +377,11 @@ impl LogStore {
     }
 
     async fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
-        let found = self.0.shared.memory.lock().read(range, bytes_max);
+        let found = self.index().read(range, bytes_max);
         if found.iter().all(|held| matches!(held, StoredEntry::InMemory(_))) {
             return found.iter().map(read_held).collect();
         }
-        let read = quorumfs_runtime::blocking(move || found.iter().map(read_held).collect());
-        match read.await {
-            Ok(result) => result,
-            Err(panicked) => Err(io::Error::other(panicked)),
-        }
+        quorumfs_runtime::blocking(move || found.iter().map(read_held).collect()).await?
     }
 }
 
@@ -441,7 +440,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.0.shared.memory.lock().vote)
+        Ok(self.index().vote)
     }
 
     /// Returns no entries if entry `start` was purged, because entries after a gap must never be sent. openraft retries after an
@@ -458,36 +457,24 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let log = self.clone();
-        let pieces = futures::stream::unfold(bounds(range), move |left| {
-            let log = log.clone();
-            async move {
-                if left.is_empty() {
-                    return None;
-                }
-                match log.read_from_first(left.clone(), READ_BYTES_MAX).await {
-                    Ok(entries) => {
-                        let next = entries.last()?.log_id.index + 1;
-                        Some((entries.into_iter().map(Ok).collect(), next..left.end))
-                    }
-                    Err(error) => Some((vec![Err(error)], left.end..left.end)),
+        let (log, mut left) = (self.clone(), bounds(range));
+        async_stream::try_stream! {
+            while !left.is_empty() {
+                let entries = log.read_from_first(left.clone(), READ_BYTES_MAX).await?;
+                left.start = entries.last().map_or(left.end, |last| last.log_id.index + 1);
+                for entry in entries {
+                    yield entry;
                 }
             }
-        });
-        pieces
-            .map(|piece: Vec<io::Result<Entry>>| futures::stream::iter(piece))
-            .flatten()
+        }
     }
 }
 
-impl RaftLogStorage<TypeConfig> for LogStore
-where
-    LogStore: OptionalSend + OptionalSync,
-{
+impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = LogStore;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let memory = self.0.shared.memory.lock();
+        let memory = self.index();
         Ok(LogState {
             last_purged_log_id: memory.purged,
             last_log_id: memory.last_log_id(),
@@ -518,12 +505,12 @@ where
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // Written together with the next operation.
-        self.0.shared.memory.lock().committed = committed;
+        self.index().committed = committed;
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        let memory = self.0.shared.memory.lock();
+        let memory = self.index();
         // Ignore a commit mark whose entry is not in the log. The mark may have been written before a snapshot delivered that
         // entry.
         Ok(memory

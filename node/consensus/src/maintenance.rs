@@ -84,7 +84,8 @@ pub(super) struct Maintenance {
 
 impl Consensus {
     pub(super) async fn maintain(self, state: &mut Maintenance) -> StepResult {
-        let (queued, flushed) = self.0.log.with_index(|log| (log.ticket_last, log.ticket_flushed));
+        let flushed = self.0.log.index().ticket_flushed;
+        let queued = self.0.log.index().ticket_last;
         let is_active =
             std::mem::replace(&mut state.ticket, flushed) != queued || self.0.elections.is_awaited();
         self.update_election_switch();
@@ -198,7 +199,7 @@ impl Consensus {
         let raft = &self.0.raft;
         let taken = self.0.watched.borrow_watched().snapshot;
         let is_out_of_reserve = self.0.log.is_out_of_reserve() || !self.has_metadata_reserve();
-        let grown = self.0.log.bytes_after(taken.map(|id| id.index));
+        let grown = self.0.log.index().bytes_after(taken.map(|id| id.index));
         // A new burst ends the quiet state immediately.
         let quiet_keep_bytes = requests
             .quiet_keep_bytes
@@ -236,9 +237,9 @@ impl Consensus {
             return;
         }
         let waits_since = *requests.waits_since.get_or_insert_with(Instant::now);
-        let is_long = self.0.log.weight_bytes() >= self.0.options.hold_log_bytes_max;
+        let is_long = self.0.log.index().weight_bytes() >= self.0.options.hold_log_bytes_max;
         if waits_since.elapsed() >= PURGE_WAIT_MAX && (is_long || self.0.log.is_out_of_reserve()) {
-            self.0.cutoff.raise(requests.purge_upto);
+            self.0.network.cutoff.raise(requests.purge_upto);
         }
     }
 
@@ -246,13 +247,13 @@ impl Consensus {
     /// `keep_bytes` of log, and all entries whose chunks did not fit into the chunk store.
     fn purgeable_behind(&self, index: u64, keep_bytes: u64) -> u64 {
         let limit = self.0.flusher.purge_limit(index);
-        let upto = limit.and_then(|limit| self.0.log.purgeable(limit, keep_bytes));
+        let upto = limit.and_then(|limit| self.0.log.index().purgeable(limit, keep_bytes));
         upto.unwrap_or(0)
     }
 
     /// Transfers leadership if this leader's disk is slow, since every call waits for it, and another voter has all entries.
     async fn transfer_if_slow(&self, last_transfer: &mut Last) {
-        let slowest_ms = self.0.log.take_slowest_flush_ms();
+        let slowest_ms = self.0.log.counters().take_slowest_flush_ms();
         if slowest_ms < self.0.options.slow_flush_ms {
             return;
         }

@@ -1,4 +1,4 @@
-//! Raft membership changes. The `membership` module of the core crate decides when a change is safe.
+//! Raft membership changes. The `membership` module of `node/cluster` decides when a change is safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use openraft::{ChangeMembers, EntryPayload, Membership, Precondition};
 use quorumfs_proto::{Addresses, Member, NodeId};
 
 use super::error::MembershipError;
-use super::types::{LogId, TypeConfig, VoterId};
+use super::types::{LogId, TypeConfig, VoterId, nodes_of};
 use super::{Consensus, named_leader};
 
 /// What becomes of the members that lose their votes.
@@ -26,7 +26,7 @@ impl Consensus {
             .0
             .raft
             .add_learner(VoterId(member.id), member.addresses, false);
-        added.await.map(|_| ()).map_err(membership_error)
+        added.await.map(drop).map_err(membership_error)
     }
 
     /// Makes exactly these nodes the voters, by a joint change. Each must be a learner or voter.
@@ -48,8 +48,7 @@ impl Consensus {
             last = Some(self.append_membership(joint, nodes.clone(), last).await?);
         }
         if former == FormerVoters::Leave {
-            let changed = self.0.raft.change_membership(voters, false);
-            return changed.await.map(|_| ()).map_err(membership_error);
+            return self.change_members(voters.into(), false).await;
         }
         // An old incarnation must go in the same entry. As a learner, it could not be told from a new one.
         for old in current.voter_ids().filter(|old| !voters.contains(old)) {
@@ -101,23 +100,30 @@ impl Consensus {
 
     /// Records new addresses for these members.
     pub async fn set_addresses(&self, members: Vec<Member>) -> Result<(), MembershipError> {
-        let nodes: BTreeMap<VoterId, _> = members
-            .into_iter()
-            .map(|member| (VoterId(member.id), member.addresses))
-            .collect();
         // openraft warns against `SetNodes` because a different node may be at the new address. It is safe here: each message
         // names its receiver, and other nodes reject it.
-        let change = ChangeMembers::SetNodes(nodes);
-        let changed = self.0.raft.change_membership(change, true);
-        changed.await.map(|_| ()).map_err(membership_error)
+        self.change_members(ChangeMembers::SetNodes(nodes_of(members)), true)
+            .await
     }
 
     /// Removes these learners.
     pub async fn remove_learners(&self, learners: BTreeSet<NodeId>) -> Result<(), MembershipError> {
-        let learners: BTreeSet<VoterId> = learners.into_iter().map(VoterId).collect();
-        let change = ChangeMembers::RemoveNodes(learners);
-        let changed = self.0.raft.change_membership(change, true);
-        changed.await.map(|_| ()).map_err(membership_error)
+        let learners = learners.into_iter().map(VoterId).collect();
+        self.change_members(ChangeMembers::RemoveNodes(learners), true)
+            .await
+    }
+
+    async fn change_members(
+        &self,
+        change: ChangeMembers<VoterId, Addresses>,
+        retains: bool,
+    ) -> Result<(), MembershipError> {
+        self.0
+            .raft
+            .change_membership(change, retains)
+            .await
+            .map(drop)
+            .map_err(membership_error)
     }
 }
 

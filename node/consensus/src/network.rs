@@ -7,14 +7,14 @@
 //! Appends use one long bidirectional stream with many requests in flight, on a connection of their own, so that no heartbeat waits
 //! behind them. Snapshots use the bulk connection.
 
-use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, TryFutureExt as _};
-use openraft::alias::SnapshotOf;
+
+use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -22,7 +22,6 @@ use openraft::raft::{
     AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{OptionalSend, RaftTypeConfig};
 use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, Member, codec};
 use quorumfs_wire as wire;
@@ -35,8 +34,9 @@ use super::commit_only;
 use super::cutoff::{Cutoff, Overtaken};
 use super::fatal::FatalSignal;
 use super::heartbeats::{Heartbeats, LivenessEpoch, SlowLinks};
+use super::options::ConsensusOptions;
 use super::repeats::{Previous, REPEATS_KEY};
-use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, SnapshotData, SnapshotTraffic, parts};
+use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, Snapshot, SnapshotData, SnapshotTraffic, parts};
 use super::types::{SnapshotMeta, TypeConfig, Vote, VoterId};
 use super::vote_request::WireVoteRequest;
 use crate::transport::{Peer, Purpose, Transport};
@@ -87,34 +87,37 @@ pub fn from_wire<T: DeserializeOwned>(message: &wire::RaftMessage) -> Result<T, 
 pub struct NetworkFactory {
     id: VoterId,
     transport: Arc<Transport>,
-    traffic: SnapshotTraffic,
-    cutoff: Cutoff,
+    pub(super) traffic: SnapshotTraffic,
+    /// Ends the replication streams that have blocked a log purge for too long.
+    pub(super) cutoff: Cutoff,
     fatal: FatalSignal,
     /// Whether this node's metadata is unreliable. If so, the node still sends log entries, but no snapshots.
-    stood_down: Arc<AtomicBool>,
+    pub(super) stood_down: Arc<AtomicBool>,
     pub(super) liveness_epoch: LivenessEpoch,
     pub(super) slow_links: SlowLinks,
 }
 
 impl NetworkFactory {
-    /// Creates the factory for the node `id`.
-    pub fn new(
-        id: VoterId,
-        transport: Arc<Transport>,
-        traffic: SnapshotTraffic,
-        cutoff: Cutoff,
-        fatal: FatalSignal,
-        stood_down: Arc<AtomicBool>,
-    ) -> NetworkFactory {
+    /// Creates the factory for this node.
+    pub fn new(options: &ConsensusOptions, transport: Arc<Transport>, fatal: FatalSignal) -> NetworkFactory {
         NetworkFactory {
-            id,
+            id: VoterId(options.id),
             transport,
-            traffic,
-            cutoff,
+            traffic: SnapshotTraffic::new(options.hold_log_bytes_max),
+            cutoff: Cutoff::default(),
             fatal,
-            stood_down,
+            stood_down: Arc::new(options.log_only.is_some().into()),
             liveness_epoch: LivenessEpoch::default(),
             slow_links: SlowLinks::default(),
+        }
+    }
+
+    pub fn client(&self, target: VoterId, node: &Addresses) -> PeerNetwork {
+        PeerNetwork {
+            shared: self.clone(),
+            target,
+            addresses: node.clone(),
+            heartbeats: None,
         }
     }
 
@@ -145,12 +148,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = PeerNetwork;
 
     async fn new_client(&mut self, target: VoterId, node: &Addresses) -> PeerNetwork {
-        PeerNetwork {
-            shared: self.clone(),
-            target,
-            addresses: node.clone(),
-            heartbeats: None,
-        }
+        self.client(target, node)
     }
 
     async fn new_heartbeat_client(&mut self, target: VoterId, node: &Addresses) -> PeerNetwork {
@@ -159,7 +157,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
                 Heartbeats::new(self.liveness_epoch.clone(), self.slow_links.clone()),
                 Arc::default(),
             )),
-            ..self.new_client(target, node).await
+            ..self.client(target, node)
         }
     }
 }
@@ -184,11 +182,11 @@ impl PeerNetwork {
         peer.map_err(|error| Unreachable::new(&error))
     }
 
-    fn address<T>(&self, body: T) -> Addressed<T> {
-        Addressed {
+    fn message(&self, body: impl Serialize) -> wire::RaftMessage {
+        to_wire(&Addressed {
             to: self.target,
             body,
-        }
+        })
     }
 
     fn timeout(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
@@ -230,11 +228,12 @@ impl PeerNetwork {
         Call: Future<Output = Result<tonic::Response<wire::RaftMessage>, tonic::Status>>,
     {
         let peer = self.peer(Purpose::Raft)?;
-        match tokio::time::timeout(time_max, call(peer)).await {
-            Err(_) => Err(self.timeout(action, time_max).into()),
-            Ok(Err(status)) => Err(rpc_error(&status)),
-            Ok(Ok(answer)) => from_wire(answer.get_ref()).map_err(|error| NetworkError::new(&error).into()),
-        }
+        let outcome = tokio::time::timeout(time_max, call(peer)).await;
+        decode(
+            outcome
+                .map_err(|_| self.timeout(action, time_max))?
+                .map(tonic::Response::into_inner),
+        )
     }
 
     /// Sends `request` on `channel`, or on a new one. Returns the response and the channel, or `None` on failure. The channel is
@@ -246,7 +245,7 @@ impl PeerNetwork {
         channel: Option<AppendChannel>,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Option<(StreamAppendResult<TypeConfig>, AppendChannel)> {
-        let message = to_wire(&self.address(request));
+        let message = self.message(request);
         let mut channel = match channel {
             Some(mut channel) => {
                 let message = match &mut channel.previous_request {
@@ -287,6 +286,11 @@ pub struct AppendChannel {
     previous_reply: Previous,
 }
 
+fn decode<Reply: DeserializeOwned>(response: Result<wire::RaftMessage, tonic::Status>) -> RpcResult<Reply> {
+    let message = response.map_err(|status| rpc_error(&status))?;
+    from_wire(&message).map_err(|error| NetworkError::new(&error).into())
+}
+
 /// Converts a gRPC error. openraft backs off from an unreachable peer, and retries after other errors.
 fn rpc_error(status: &tonic::Status) -> RPCError<TypeConfig> {
     match status.code() {
@@ -308,10 +312,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         let mut answers = self
             .stream_append(Box::pin(futures::stream::iter([rpc])), option)
             .await?;
-        match answers.next().await {
-            Some(answer) => answer,
-            None => Err(NetworkError::from_string("the stream ended without a response").into()),
-        }
+        answers.next().await.unwrap_or_else(unanswered)
     }
 
     fn stream_append<'s, S>(
@@ -389,7 +390,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let message = to_wire(&self.address(WireVoteRequest::from(rpc)));
+        let message = self.message(WireVoteRequest::from(rpc));
         self.ask(RPCTypes::Vote, VOTE_TIMEOUT, |mut peer| async move {
             peer.vote(message).await
         })
@@ -401,7 +402,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let message = to_wire(&self.address(WireVoteRequest::from(rpc)));
+        let message = self.message(WireVoteRequest::from(rpc));
         self.ask(RPCTypes::Vote, VOTE_TIMEOUT, |mut peer| async move {
             peer.pre_vote(message).await
         })
@@ -413,7 +414,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         rpc: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        let message = to_wire(&self.address(rpc));
+        let message = self.message(rpc);
         self.ask(
             RPCTypes::TransferLeader,
             option.soft_ttl(),
@@ -424,8 +425,8 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
 
     async fn full_snapshot(
         &mut self,
-        vote: <TypeConfig as RaftTypeConfig>::Vote,
-        snapshot: SnapshotOf<TypeConfig, SnapshotData>,
+        vote: Vote,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -446,7 +447,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
             );
         };
         let meta = snapshot.meta;
-        let header = to_wire(&self.address(SnapshotHeader { vote, meta }));
+        let header = self.message(SnapshotHeader { vote, meta });
         let (mut sending, stream) = parts(header, held);
         let mut peer = self.peer(Purpose::Bulk)?;
         let answer = pin!(peer.install_snapshot(stream));
@@ -458,10 +459,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                 return Err(self.timeout(RPCTypes::InstallSnapshot, waited).into());
             }
         };
-        match outcome {
-            Ok(answer) => from_wire(answer.get_ref()).map_err(|error| NetworkError::new(&error).into()),
-            Err(status) => Err(rpc_error(&status).into()),
-        }
+        Ok(decode(outcome.map(tonic::Response::into_inner))?)
     }
 }
 
@@ -535,14 +533,11 @@ async fn next_reply(
         () = silence.lasts_too_long(in_flight) => return Some(Err(silence.limit.clone().into())),
     };
     silence.is_suspected = false;
-    match message {
-        Ok(None) => None,
-        Err(status) => Some(Err(rpc_error(&status))),
-        Ok(Some(message)) => {
-            in_flight.fetch_sub(1, Ordering::Relaxed);
-            Some(from_wire(&message).map_err(|error| NetworkError::new(&error).into()))
-        }
+    let message = message.transpose()?;
+    if message.is_ok() {
+        in_flight.fetch_sub(1, Ordering::Relaxed);
     }
+    Some(decode(message))
 }
 
 /// Resolves when sending a snapshot stalls for `PROGRESS_TIMEOUT`, or `INSTALL_TIMEOUT` after reading it has ended. Returns the

@@ -6,6 +6,7 @@ use quorumfs_metadata::Position;
 use quorumfs_proto::{NodeId, codec};
 
 use super::types::{LogId, StoredMembership};
+use super::voters::VoterSets;
 
 /// Decodes what the consensus layer wrote into a position.
 pub fn decode_position(position: &Position) -> Result<(Option<LogId>, StoredMembership), codec::DecodeError> {
@@ -18,9 +19,7 @@ pub fn decode_position(position: &Position) -> Result<(Option<LogId>, StoredMemb
 pub fn voters_at(position: &Position) -> Result<(u64, Vec<BTreeSet<NodeId>>), codec::DecodeError> {
     let (_, stored) = decode_position(position)?;
     let since = stored.log_id().as_ref().map_or(0, |log_id| log_id.index);
-    let sets = stored.membership().get_joint_config().iter();
-    let sets = sets.map(|set| set.iter().map(|id| id.0).collect());
-    Ok((since, sets.collect()))
+    Ok((since, VoterSets::of(stored.membership()).into_sets()))
 }
 
 /// Returns the voters and learners of the membership in `position`.

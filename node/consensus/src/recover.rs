@@ -10,11 +10,12 @@ use quorumfs_proto::{Member, NodeId};
 
 use super::error::ConsensusError;
 use super::fatal::FatalSignal;
-use super::log::{LogStore, read_held};
+use super::log::read_held;
 use super::options::ConsensusOptions;
 use super::position::decode_position;
 use super::startup_check::{missed_truncation, reconcile_log};
-use super::types::{Entry, LogId, TypeConfig, Vote, VoterId, member};
+use super::types::{Entry, LogId, TypeConfig, Vote, VoterId, member, nodes_of};
+use super::voters::VoterSets;
 use super::wal::WalError;
 use super::wal::files::WalDirectory;
 use quorumfs_metadata::Position;
@@ -70,12 +71,12 @@ impl Remains {
                 }
             }
         }
-        let sets = membership.get_joint_config().iter();
+
         Ok(Remains {
             last: log.last_log_id().map(|id| (id.leader_id.term, id.index)),
             applied: state.index,
             members: membership.nodes().map(|(id, node)| member(*id, node)).collect(),
-            voters: sets.map(|set| set.iter().map(|id| id.0).collect()).collect(),
+            voters: VoterSets::of(&membership).into_sets(),
             options,
             state,
         })
@@ -84,20 +85,14 @@ impl Remains {
     /// Makes `own` the only member by appending a membership entry and marking it as committed. The change is durable on return.
     pub async fn make_only_voter(self, own: &Member) -> Result<(), ConsensusError> {
         type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
-        let ConsensusOptions { directory, wal, .. } = self.options;
-        let opened =
-            quorumfs_runtime::blocking(move || LogStore::open(&directory, &wal, FatalSignal::default()));
-        let mut log = opened.await.map_err(std::io::Error::other)??;
+        let mut log = self.options.open_log(FatalSignal::default()).await?;
         reconcile_log(&log, &self.state).await?;
         let id = VoterId(own.id);
         let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         let (last_term, next) = self.last.map_or((0, 0), |(term, index)| (term, index + 1));
         let term = voted.max(last_term) + 1;
         let log_id = LogId::new(LeaderId::new_committed(term, id), next);
-        let alone = Membership::new(
-            vec![BTreeSet::from([id])],
-            std::collections::BTreeMap::from([(id, own.addresses.clone())]),
-        );
+        let alone = Membership::new(vec![BTreeSet::from([id])], nodes_of(vec![own.clone()]));
         let alone = alone.map_err(|error| ConsensusError::Fit(std::io::Error::other(error)))?;
         let entry = Entry {
             log_id,
@@ -108,7 +103,6 @@ impl Remains {
         log.save_committed(Some(log_id)).await?;
         // Saving the vote also flushes the commit index set above.
         log.save_vote(&Vote::new_committed(term, id)).await?;
-        let closed = quorumfs_runtime::blocking(move || log.close()).await;
-        Ok(closed.map_err(std::io::Error::other)?)
+        Ok(quorumfs_runtime::blocking(move || log.close()).await?)
     }
 }

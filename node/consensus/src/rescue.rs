@@ -9,10 +9,10 @@
 
 use std::time::{Duration, Instant};
 
-use quorumfs_proto::{Chunk, ChunkBody};
+use quorumfs_proto::Chunk;
 
 use super::log::LogStore;
-use super::types::chunks_of;
+use super::types::inline_chunks;
 use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{Failure, View};
 
@@ -23,15 +23,6 @@ const NEXT_ATTEMPT: Duration = Duration::from_secs(15);
 /// time to create new replicas. It is limited because the node needs the snapshot to learn of the deletes that would free its
 /// space.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(300);
-
-/// The result of saving data from the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rescued {
-    /// All data that the state references is on disk.
-    All,
-    /// The number of chunks that could not be saved because the disk is full.
-    AllBut(u64),
-}
 
 /// Why the data could not be saved.
 #[derive(Debug, thiserror::Error)]
@@ -45,13 +36,13 @@ pub enum RescueError {
 }
 
 /// Copies the inline chunks that `state` references from `log` to the chunk store, starting at entry `first`, and flushes the
-/// store. Blocking.
+/// store. Returns the number of chunks that did not fit on the disk. Blocking.
 pub fn rescue_content(
     content: &ContentStore,
     log: &LogStore,
     state: &View,
     first: u64,
-) -> Result<Rescued, RescueError> {
+) -> Result<u64, RescueError> {
     let mut without_space = 0;
     let held = log.range();
     for index in first.max(held.start)..held.end {
@@ -64,10 +55,7 @@ pub fn rescue_content(
                 continue;
             }
         };
-        for chunk in chunks_of(&entry) {
-            let ChunkBody::Inline(payload) = &chunk.body else {
-                continue;
-            };
+        for (chunk, payload) in inline_chunks(&entry) {
             if content.contains(chunk.id) {
                 continue;
             }
@@ -87,10 +75,7 @@ pub fn rescue_content(
         }
     }
     content.sync()?;
-    Ok(match without_space {
-        0 => Rescued::All,
-        some => Rescued::AllBut(some),
-    })
+    Ok(without_space)
 }
 
 /// The times at which snapshots were refused for lack of space.

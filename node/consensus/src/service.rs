@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt as _};
-use openraft::alias::SnapshotOf;
+
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
 use quorumfs_wire as wire;
 use serde::de::DeserializeOwned;
@@ -18,8 +18,8 @@ use tonic::{Response, Status};
 use super::Consensus;
 use super::network::{Addressed, SnapshotHeader, from_wire, to_wire};
 use super::repeats::{Previous, REPEATS_KEY};
-use super::rescue::{Rescued, rescue_content};
-use super::snapshot::{ReceiveError, SnapshotData, receive_header, receive_rows};
+use super::rescue::rescue_content;
+use super::snapshot::{ReceiveError, Snapshot, SnapshotData, receive_header, receive_rows};
 use super::types::TypeConfig;
 use super::types::VoterId;
 use super::vote_request::WireVoteRequest;
@@ -117,21 +117,23 @@ impl Consensus {
 
     /// Handles `Vote`.
     pub async fn vote(&self, message: wire::RaftMessage) -> Result<wire::RaftMessage, Status> {
-        let request: WireVoteRequest = body(self.0.id, &message)?;
-        self.0.intake.admit_vote().await;
-        let request = request.for_voter(self.0.watched.borrow_watched().vote);
+        let request = self.admit_vote(&message).await?;
         let answer = self.0.raft.vote(request).await.map_err(stopped)?;
         Ok(to_wire(&answer))
     }
 
     /// Handles `PreVote`.
     pub async fn pre_vote(&self, message: wire::RaftMessage) -> Result<wire::RaftMessage, Status> {
-        let request: WireVoteRequest = body(self.0.id, &message)?;
-        // A node that could not save a vote must not grant a pre-vote either.
-        self.0.intake.admit_vote().await;
-        let request = request.for_voter(self.0.watched.borrow_watched().vote);
+        let request = self.admit_vote(&message).await?;
         let answer = self.0.raft.pre_vote(request).await.map_err(stopped)?;
         Ok(to_wire(&answer))
+    }
+
+    /// A node that could not save a vote must not grant a pre-vote either.
+    async fn admit_vote(&self, message: &wire::RaftMessage) -> Result<VoteRequest<TypeConfig>, Status> {
+        let request: WireVoteRequest = body(self.0.id, message)?;
+        self.0.intake.admit_vote().await;
+        Ok(request.for_voter(self.0.watched.borrow_watched().vote))
     }
 
     /// Handles `TransferLeader`. A node whose state is unreliable refuses: openraft would campaign immediately, even if elections
@@ -152,14 +154,14 @@ impl Consensus {
 
     /// Handles `InstallSnapshot`: receives the snapshot into a separate file, saves the inline chunks that it references, and
     /// installs it.
-    pub async fn install_snapshot<S>(&self, incoming: S) -> Result<wire::RaftMessage, Status>
+    pub async fn install_snapshot<S>(&self, mut incoming: S) -> Result<wire::RaftMessage, Status>
     where
         S: Stream<Item = Result<wire::SnapshotPart, Status>> + Send + Unpin,
     {
         if let Some(trouble) = self.trouble() {
             return Err(Status::failed_precondition(trouble));
         }
-        let mut incoming = incoming;
+
         let Ok(mut refusals) = self.0.receiving.try_lock() else {
             return Err(Status::aborted("another snapshot is being received"));
         };
@@ -170,17 +172,12 @@ impl Consensus {
         }
         let header = receive_header(&mut incoming).await.map_err(not_received)?;
         let SnapshotHeader { vote, meta } = body(self.0.id, &header)?;
-        let received = receive_rows(&mut incoming, self.0.metadata.clone());
-        let received = match received.await {
-            Ok(received) => received,
-            Err(error) => {
-                if matches!(error, ReceiveError::Storage(StorageFault::NoSpace { .. })) {
-                    refusals.note();
-                }
-                return Err(not_received(error));
-            }
-        };
-        if let Rescued::AllBut(chunks) = self.rescue(received.view()).await? {
+        let received = receive_rows(&mut incoming, self.0.metadata.clone()).await;
+        if let Err(ReceiveError::Storage(StorageFault::NoSpace { .. })) = received {
+            refusals.note();
+        }
+        let received = received.map_err(not_received)?;
+        if let chunks @ 1.. = self.rescue(received.view()).await? {
             if !refusals.note() {
                 return Err(Status::resource_exhausted(format!(
                     "the disk has no space for {chunks} chunks that only the log has on this node"
@@ -192,7 +189,7 @@ impl Consensus {
             );
         }
         refusals.clear();
-        let snapshot = SnapshotOf::<TypeConfig, SnapshotData> {
+        let snapshot = Snapshot {
             meta,
             snapshot: SnapshotData::Received(Box::new(received)),
         };
@@ -201,9 +198,10 @@ impl Consensus {
     }
 
     /// Copies the inline chunks that `state` references from the log to the chunk store.
-    async fn rescue(&self, state: View) -> Result<Rescued, Status> {
-        let (flusher, log) = (self.0.flusher.clone(), self.0.log.clone());
-        let rescued = quorumfs_runtime::blocking(move || rescue_content(flusher.content(), &log, &state, 0));
+    async fn rescue(&self, state: View) -> Result<u64, Status> {
+        let flusher = self.0.flusher.clone();
+        let rescued =
+            quorumfs_runtime::blocking(move || rescue_content(&flusher.content, &flusher.log, &state, 0));
         let rescued = rescued
             .await
             .map_err(|panicked| Status::internal(panicked.to_string()))?;

@@ -14,10 +14,11 @@ use futures::{Stream, StreamExt};
 use openraft::alias::SnapshotOf;
 use openraft::storage::RaftSnapshotBuilder;
 use quorumfs_wire as wire;
+use quorumfs_wire::snapshot_part::Part;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::flusher::Flusher;
+use super::flusher::{FlushError, Flusher};
 use super::position::decode_position;
 use super::types::{SnapshotMeta, TypeConfig};
 use quorumfs_metadata::{MetadataStore, RaftSnapshot, Received, Row, StorageFault};
@@ -42,13 +43,17 @@ pub enum SnapshotData {
     Received(Box<Received>),
 }
 
+/// A snapshot with the entries that it covers.
+pub type Snapshot = SnapshotOf<TypeConfig, SnapshotData>;
+
+/// The parts of a snapshot that is being received.
+pub type Incoming<'a> = dyn Stream<Item = Result<wire::SnapshotPart, tonic::Status>> + Send + Unpin + 'a;
+
 /// Returns the snapshot that this node could send now.
-pub fn held_snapshot(
-    metadata: &MetadataStore,
-) -> Result<SnapshotOf<TypeConfig, SnapshotData>, Box<dyn std::error::Error + Send + Sync>> {
+pub fn held_snapshot(metadata: &MetadataStore) -> Result<Snapshot, Box<dyn std::error::Error + Send + Sync>> {
     let snapshot = metadata.snapshot()?;
     let (last_log_id, last_membership) = decode_position(snapshot.position())?;
-    Ok(SnapshotOf::<TypeConfig, SnapshotData> {
+    Ok(Snapshot {
         meta: SnapshotMeta {
             last_log_id,
             last_membership,
@@ -58,23 +63,19 @@ pub fn held_snapshot(
 }
 
 /// Builds a snapshot: flushes, and takes the durable state.
-pub struct Builder {
-    pub metadata: Arc<MetadataStore>,
-    pub flusher: Arc<Flusher>,
-}
+pub struct Builder(pub Arc<Flusher>);
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotData;
 
-    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
-        let (metadata, flusher) = (self.metadata.clone(), self.flusher.clone());
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let flusher = self.0.clone();
         let built = quorumfs_runtime::blocking(move || {
-            match flusher.flush() {
-                // On a full disk, the snapshot uses the last durable state.
-                Ok(_) | Err(super::flusher::FlushError::NoSpace(_)) => {}
-                Err(fatal) => return Err(fatal.into()),
+            // On a full disk, the snapshot uses the last durable state.
+            if let Err(FlushError::Fatal(fatal)) = flusher.flush() {
+                return Err(fatal.into());
             }
-            held_snapshot(&metadata).map_err(io::Error::other)
+            held_snapshot(&flusher.metadata).map_err(io::Error::other)
         });
         built.await.map_err(io::Error::other)?
     }
@@ -120,12 +121,9 @@ fn put_row(out: &mut BytesMut, row: &Row) {
 fn take_rows(mut part: Bytes) -> Option<Vec<Row>> {
     let mut rows = Vec::new();
     while !part.is_empty() {
-        if part.len() < ROW_HEADER_BYTES {
-            return None;
-        }
-        let table = part.get_u8();
-        let key_bytes = part.get_u32_le() as usize;
-        let value_bytes = part.get_u32_le() as usize;
+        let table = part.try_get_u8().ok()?;
+        let key_bytes = part.try_get_u32_le().ok()? as usize;
+        let value_bytes = part.try_get_u32_le().ok()? as usize;
         if part.len() < key_bytes.checked_add(value_bytes)? {
             return None;
         }
@@ -134,10 +132,6 @@ fn take_rows(mut part: Bytes) -> Option<Vec<Row>> {
         rows.push(Row { table, key, value });
     }
     Some(rows)
-}
-
-fn part(part: wire::snapshot_part::Part) -> wire::SnapshotPart {
-    wire::SnapshotPart { part: Some(part) }
 }
 
 /// A snapshot that is being sent.
@@ -153,14 +147,18 @@ pub fn parts(
     header: wire::RaftMessage,
     snapshot: Arc<RaftSnapshot>,
 ) -> (Sending, impl Stream<Item = wire::SnapshotPart> + Send + 'static) {
-    use wire::snapshot_part::Part;
     let (sender, receiver) = mpsc::channel(PIECES_AHEAD);
     let reading = quorumfs_runtime::blocking(move || {
         let mut rows = 0;
         let mut crc = 0;
         let mut buffer = BytesMut::with_capacity(PIECE_BYTES);
         // A send fails when the receiver is gone: then the rest is not needed.
-        if sender.blocking_send(part(Part::Header(header))).is_err() {
+        let send = |part| {
+            sender
+                .blocking_send(wire::SnapshotPart { part: Some(part) })
+                .is_ok()
+        };
+        if !send(Part::Header(header)) {
             return Ok(());
         }
         for row in snapshot.rows() {
@@ -169,14 +167,14 @@ pub fn parts(
             if buffer.len() >= PIECE_BYTES {
                 crc = crc32c::crc32c_append(crc, &buffer);
                 let full = std::mem::replace(&mut buffer, BytesMut::with_capacity(PIECE_BYTES));
-                if sender.blocking_send(part(Part::Rows(full.freeze()))).is_err() {
+                if !send(Part::Rows(full.freeze())) {
                     return Ok(());
                 }
             }
         }
         crc = crc32c::crc32c_append(crc, &buffer);
-        if sender.blocking_send(part(Part::Rows(buffer.freeze()))).is_ok() {
-            let _ = sender.blocking_send(part(Part::End(wire::SnapshotEnd { rows, crc })));
+        if send(Part::Rows(buffer.freeze())) {
+            send(Part::End(wire::SnapshotEnd { rows, crc }));
         }
         Ok(())
     });
@@ -205,10 +203,7 @@ pub enum ReceiveError {
     Panicked(#[from] tokio::task::JoinError),
 }
 
-async fn next_part<S>(incoming: &mut S) -> Result<wire::snapshot_part::Part, ReceiveError>
-where
-    S: Stream<Item = Result<wire::SnapshotPart, tonic::Status>> + Unpin,
-{
+async fn next_part(incoming: &mut Incoming<'_>) -> Result<Part, ReceiveError> {
     let cut = |reason: &str| ReceiveError::CutShort(reason.to_string());
     match tokio::time::timeout(PROGRESS_TIMEOUT, incoming.next()).await {
         Err(_) => Err(cut("the sender fell silent")),
@@ -219,22 +214,18 @@ where
 }
 
 /// Receives the header of a snapshot.
-pub async fn receive_header<S>(incoming: &mut S) -> Result<wire::RaftMessage, ReceiveError>
-where
-    S: Stream<Item = Result<wire::SnapshotPart, tonic::Status>> + Unpin,
-{
+pub async fn receive_header(incoming: &mut Incoming<'_>) -> Result<wire::RaftMessage, ReceiveError> {
     match next_part(incoming).await? {
-        wire::snapshot_part::Part::Header(header) => Ok(header),
+        Part::Header(header) => Ok(header),
         _ => Err(ReceiveError::Malformed("no header")),
     }
 }
 
 /// Receives the parts after the header. The snapshot is on disk when this returns.
-pub async fn receive_rows<S>(incoming: &mut S, metadata: Arc<MetadataStore>) -> Result<Received, ReceiveError>
-where
-    S: Stream<Item = Result<wire::SnapshotPart, tonic::Status>> + Unpin,
-{
-    use wire::snapshot_part::Part;
+pub async fn receive_rows(
+    incoming: &mut Incoming<'_>,
+    metadata: Arc<MetadataStore>,
+) -> Result<Received, ReceiveError> {
     let mut installation = quorumfs_runtime::blocking(move || metadata.begin_install()).await??;
     let mut row_count = 0;
     let mut crc = 0;

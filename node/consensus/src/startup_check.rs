@@ -12,6 +12,7 @@ use quorumfs_proto::codec;
 use super::error::ConsensusError;
 use super::fatal::FatalSignal;
 use super::log::LogStore;
+use super::options::ConsensusOptions;
 use super::position::decode_position;
 use super::types::LogId;
 use super::wal::memory::LogMemory;
@@ -19,7 +20,7 @@ use quorumfs_metadata::{MetadataStore, Position};
 
 /// Reconciles `log` with the metadata at position `state`, if possible.
 pub async fn reconcile_log(log: &LogStore, state: &Position) -> Result<(), ConsensusError> {
-    let Some(applied) = log.with_index(|index| missed_truncation(index, state))? else {
+    let Some(applied) = missed_truncation(&log.index(), state)? else {
         return Ok(());
     };
     tracing::warn!(%applied, "truncating the log to match the last installed snapshot");
@@ -88,4 +89,12 @@ pub fn stand_in(metadata: &MetadataStore, log: &LogStore, known: &Position) -> R
         })?;
     }
     Ok(())
+}
+
+impl ConsensusOptions {
+    /// Opens the log, or creates it.
+    pub(super) async fn open_log(&self, fatal: FatalSignal) -> Result<LogStore, ConsensusError> {
+        let (directory, wal) = (self.directory.clone(), self.wal.clone());
+        Ok(quorumfs_runtime::blocking(move || LogStore::open(&directory, &wal, fatal)).await??)
+    }
 }

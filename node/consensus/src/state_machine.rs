@@ -10,27 +10,27 @@ use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-use parking_lot::Mutex;
-use quorumfs_proto::{Chunk, ChunkId, InodeNumber, SessionId, codec};
+
+use quorumfs_proto::{Chunk, ChunkId, Command, InodeNumber, SessionId, codec};
 use tokio::sync::mpsc;
 
 use super::blocking::blocking;
 use super::fatal::{FatalError, FatalSignal, Rebuild};
 use super::flusher::Flusher;
 use super::log::LogStore;
-use super::meters::Meters;
+use super::meters::Applied;
 use super::options::Observer;
 use super::position::decode_position;
-use super::rescue::{RescueError, Rescued, rescue_content};
-use super::snapshot::{Builder, SnapshotData, SnapshotTraffic, held_snapshot};
-use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore, Position, RaftSnapshot, View};
+use super::rescue::{RescueError, rescue_content};
+use super::snapshot::{Builder, Snapshot, SnapshotData, SnapshotTraffic, held_snapshot};
+use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, body_of, command_of};
+use quorumfs_metadata::{ApplyResult, LogBody, MetadataStore, Position, RaftSnapshot};
 
 /// Maximum number of entries in a batch. It bounds latency, because no result is sent until the last entry is applied.
 const BATCH_ENTRIES_MAX: usize = 1024;
@@ -65,10 +65,8 @@ pub enum AppliedEffects {
 pub struct Outlets {
     /// Work for recovery and sweep.
     pub effects: mpsc::Sender<AppliedEffects>,
-    /// The state at the last audit entry, until the audit takes it.
-    pub audited: Arc<Mutex<Option<View>>>,
-    /// Whether Raft has started; see [`StateMachine::stall_or_fail`].
-    pub takes_part: Arc<AtomicBool>,
+    pub applied: Arc<Applied>,
+    pub traffic: SnapshotTraffic,
     /// Whether nothing is applied, because there is no state to apply it to.
     pub log_only: bool,
     /// Notified of inode changes before they are visible, and of lock changes afterwards.
@@ -79,20 +77,9 @@ pub struct StateMachine {
     metadata: Arc<MetadataStore>,
     flusher: Arc<Flusher>,
     log: LogStore,
-    traffic: SnapshotTraffic,
     outlets: Outlets,
-    meters: Arc<Meters>,
     fatal: FatalSignal,
     membership: StoredMembership,
-}
-
-/// How long work may take.
-#[derive(Clone, Copy)]
-enum Wait {
-    /// The work is short, and reads mostly cached pages.
-    InPlace,
-    /// Long enough that other tasks must continue meanwhile.
-    Blocking,
 }
 
 /// The work left after applying a batch.
@@ -106,29 +93,16 @@ struct Consequences {
 
 impl StateMachine {
     /// Creates a state machine that resumes at the position stored in `metadata`.
-    pub fn new(
-        metadata: Arc<MetadataStore>,
-        flusher: Arc<Flusher>,
-        log: LogStore,
-        traffic: SnapshotTraffic,
-        outlets: Outlets,
-        meters: Arc<Meters>,
-        fatal: FatalSignal,
-    ) -> Result<StateMachine, codec::DecodeError> {
-        let position = metadata.position();
+    pub fn new(flusher: Arc<Flusher>, outlets: Outlets) -> Result<StateMachine, codec::DecodeError> {
+        let position = flusher.metadata.position();
         let (_, membership) = decode_position(&position)?;
-        meters
-            .effects
-            .through_index
-            .store(position.index, Ordering::Release);
+        outlets.applied.set_effects_through(position.index);
         Ok(StateMachine {
-            metadata,
+            metadata: flusher.metadata.clone(),
+            log: flusher.log.clone(),
+            fatal: flusher.fatal.clone(),
             flusher,
-            log,
-            traffic,
             outlets,
-            meters,
-            fatal,
             membership,
         })
     }
@@ -137,7 +111,8 @@ impl StateMachine {
     /// rest may be waiting for the space that purging the flushed entries frees.
     fn apply_some(&mut self, mut entries: Vec<EntryResponder<TypeConfig>>) -> Result<(), FatalError> {
         if self.log.is_out_of_reserve() {
-            let flushed = entries.partition_point(|(entry, _)| self.log.is_flushed(entry.log_id.index));
+            let flushed =
+                entries.partition_point(|(entry, _)| self.log.index().is_placed(entry.log_id.index));
             if flushed > 0 && flushed < entries.len() {
                 let rest = entries.split_off(flushed);
                 self.apply_batches(entries)?;
@@ -182,7 +157,7 @@ impl StateMachine {
                     for chunk in applied.effects.inline {
                         consequences.named.push(chunk.id);
                         let chunk = Chunk::with_sha256(chunk.id, chunk.sha256, chunk.payload)
-                            .map_err(|bad| self.fatal.raise("read an inline chunk", bad))?;
+                            .map_err(self.fatal.raising("read an inline chunk"))?;
                         self.flusher.store(log_id.index, &chunk)?;
                     }
                     crate::types::trace_requests([&entry], "applied");
@@ -213,13 +188,14 @@ impl StateMachine {
                 let view = self
                     .metadata
                     .view()
-                    .map_err(|fault| self.fatal.raise("read the state", fault))?;
-                *self.outlets.audited.lock() = Some(view);
+                    .map_err(self.fatal.raising("read the state"))?;
+                *self.outlets.applied.audited.lock() = Some(view);
             }
             self.follow_up(last.index, consequences);
             self.flusher.note_applied();
-            self.meters.applies.record_duration(began.elapsed());
-            self.meters
+            self.outlets.applied.applies.record_duration(began.elapsed());
+            self.outlets
+                .applied
                 .entries_applied
                 .fetch_add(entries_count - entries.len() as u64, Ordering::Relaxed);
         }
@@ -245,29 +221,23 @@ impl StateMachine {
         if !(named.is_empty() && dead.is_empty()) {
             self.tell(AppliedEffects::Entries { index, named, dead });
         }
-        self.set_effects_through(index);
+        self.outlets.applied.set_effects_through(index);
     }
 
-    fn set_effects_through(&self, index: u64) {
-        let through = &self.meters.effects.through_index;
-        through.store(index, Ordering::Release);
-    }
-
-    /// Runs `work` in a way suited to `wait`. A panic in it would only end openraft's task for the state machine; it is made fatal,
-    /// because a node that no longer applies entries must stop.
-    fn or_stop(
+    /// Runs `work`, and lets other tasks continue meanwhile if it `is_slow`. A panic in it would only end openraft's task for the state
+    /// machine; it is made fatal, because a node that no longer applies entries must stop.
+    async fn or_stop(
         &mut self,
-        wait: Wait,
+        is_slow: bool,
         doing: &'static str,
         work: impl FnOnce(&mut StateMachine) -> Result<(), FatalError>,
-    ) -> Result<(), FatalError> {
-        let fatal = self.fatal.clone();
+    ) -> io::Result<()> {
         let work = || catch_unwind(AssertUnwindSafe(|| work(self)));
-        let worked = match wait {
-            Wait::InPlace => work(),
-            Wait::Blocking => blocking(work),
-        };
-        worked.unwrap_or_else(|_| Err(fatal.raise(doing, "a panic")))
+        let worked = if is_slow { blocking(work) } else { work() };
+        match worked.unwrap_or_else(|_| Err(self.fatal.raise(doing, "a panic"))) {
+            Ok(()) => Ok(()),
+            Err(error) => self.stall_or_fail(error).await,
+        }
     }
 
     /// Handles a failed step. If only the metadata is lost, applying stalls and openraft sees no error. The node thus keeps
@@ -276,24 +246,26 @@ impl StateMachine {
     async fn stall_or_fail<T>(&self, error: FatalError) -> io::Result<T> {
         // The first failure shows what is lost; later ones may be its consequences.
         let error = self.fatal.raised().unwrap_or(error);
-        if error.costs_state() && self.outlets.takes_part.load(Ordering::Acquire) {
+        if error.costs_state() && self.outlets.applied.takes_part.load(Ordering::Acquire) {
             return std::future::pending().await;
         }
         Err(error.into())
     }
 
     fn tell(&self, effects: AppliedEffects) {
-        match self.outlets.effects.try_send(effects) {
-            Ok(()) => self.meters.effects.told.fetch_add(1, Ordering::Release),
-            Err(_) => self.meters.effects.dropped.fetch_add(1, Ordering::Release),
+        let count = match self.outlets.effects.try_send(effects) {
+            Ok(()) => &self.outlets.applied.effects_sent,
+            Err(_) => &self.outlets.applied.effects_dropped,
         };
+        count.fetch_add(1, Ordering::Release);
     }
 
     fn install(&mut self, meta: &SnapshotMeta, data: SnapshotData) -> Result<(), FatalError> {
         let received = match data {
             SnapshotData::Received(received) => *received,
-            SnapshotData::Held(snapshot) => copy_of(&self.metadata, &snapshot)
-                .map_err(|fault| self.fatal.raise("install a snapshot", fault))?,
+            SnapshotData::Held(snapshot) => {
+                copy_of(&self.metadata, &snapshot).map_err(self.fatal.raising("install a snapshot"))?
+            }
         };
         let installed = self.flusher.instead_of_flushing(|| {
             // The chunks of entries that redb has flushed are durable, unless they did not fit on the disk. Later chunks may not
@@ -301,7 +273,7 @@ impl StateMachine {
             let beyond = self.metadata.durable_position().index + 1;
             let unstored = self.flusher.unstored_after(None, 1);
             let first = unstored.first().map_or(beyond, |(oldest, _)| beyond.min(*oldest));
-            let rescued = rescue_content(self.flusher.content(), &self.log, &received.view(), first);
+            let rescued = rescue_content(&self.flusher.content, &self.log, &received.view(), first);
             // A corrupt snapshot file does not affect the state that it was meant to replace.
             let rescued = rescued.map_err(|error| match error {
                 RescueError::State(failure) => {
@@ -310,18 +282,15 @@ impl StateMachine {
                 }
                 error => self.fatal.raise("save the chunks in the log", error),
             });
-            match rescued? {
-                Rescued::All => {}
-                Rescued::AllBut(chunks) => {
+            if let chunks @ 1.. = rescued? {
                     tracing::warn!(chunks, "dropping chunks that were only in the log, because the disk is full; other nodes have replicas");
-                }
             }
             let installed = self.metadata.install(received);
-            installed.map_err(|fault| self.fatal.raise("install a snapshot", fault))
+            installed.map_err(self.fatal.raising("install a snapshot"))
         });
         let position = installed?;
         let (log_id, membership) =
-            decode_position(&position).map_err(|error| self.fatal.raise("install a snapshot", error))?;
+            decode_position(&position).map_err(self.fatal.raising("install a snapshot"))?;
         if log_id != meta.last_log_id {
             let found = format!(
                 "its position is {log_id:?}, but its header says {:?}",
@@ -333,7 +302,7 @@ impl StateMachine {
         self.tell(AppliedEffects::Installed {
             index: position.index,
         });
-        self.set_effects_through(position.index);
+        self.outlets.applied.set_effects_through(position.index);
         Ok(())
     }
 }
@@ -351,20 +320,7 @@ fn copy_of(
 }
 
 fn asks_for_audit(entry: &Entry) -> bool {
-    let EntryPayload::Normal(command) = &entry.payload else {
-        return false;
-    };
-    matches!(command.body, LogBody::Audit)
-}
-
-fn content_bytes(entry: &Entry) -> usize {
-    match &entry.payload {
-        EntryPayload::Normal(LogCommand {
-            body: LogBody::Call(mutation),
-            ..
-        }) => mutation.command.inline_bytes(),
-        _ => 0,
-    }
+    matches!(body_of(entry), Some(LogBody::Audit))
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -381,8 +337,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         if self.outlets.log_only {
             while let Some(entry) = entries.next().await {
-                let (entry, _) =
-                    entry.map_err(|error| self.fatal.raise("read the log to apply it", error))?;
+                let (entry, _) = entry.map_err(self.fatal.raising("read the log to apply it"))?;
                 if let EntryPayload::Membership(membership) = entry.payload {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);
                 }
@@ -398,8 +353,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     ended = true;
                     break;
                 };
-                let entry = entry.map_err(|error| self.fatal.raise("read the log to apply it", error))?;
-                bytes += content_bytes(&entry.0);
+                let entry = entry.map_err(self.fatal.raising("read the log to apply it"))?;
+                bytes += command_of(&entry.0).map_or(0, Command::inline_bytes);
                 let ends_batch = asks_for_audit(&entry.0);
                 batch.push(entry);
                 if ends_batch {
@@ -410,15 +365,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 continue;
             }
             // Moving the runtime's other tasks to another thread costs more than applying a few commands.
-            let slow = batch.len() > QUICK_ENTRIES_MAX || bytes > QUICK_CONTENT_BYTES_MAX;
-            let wait = if slow || !self.flusher.has_room() {
-                Wait::Blocking
-            } else {
-                Wait::InPlace
-            };
-            if let Err(error) = self.or_stop(wait, "apply commands", |this| this.apply_some(batch)) {
-                return self.stall_or_fail(error).await;
-            }
+            let is_slow = batch.len() > QUICK_ENTRIES_MAX
+                || bytes > QUICK_CONTENT_BYTES_MAX
+                || !self.flusher.has_room();
+            self.or_stop(is_slow, "apply commands", |this| this.apply_some(batch))
+                .await?;
         }
         Ok(())
     }
@@ -426,32 +377,23 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         // A new snapshot leads to a purge, after which a follower that is receiving the old snapshot would need another one. So
         // postpone it, unless the log has grown too long.
-        if self.outlets.log_only || !force && self.traffic.must_wait(self.log.weight_bytes()) {
+        if self.outlets.log_only || !force && self.outlets.traffic.must_wait(self.log.index().weight_bytes())
+        {
             return None;
         }
         Some(self.get_snapshot_builder().await)
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
-            metadata: self.metadata.clone(),
-            flusher: self.flusher.clone(),
-        }
+        Builder(self.flusher.clone())
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        let installed = self.or_stop(Wait::Blocking, "install a snapshot", |this| {
-            this.install(meta, snapshot)
-        });
-        match installed {
-            Ok(()) => Ok(()),
-            Err(error) => self.stall_or_fail(error).await,
-        }
+        self.or_stop(true, "install a snapshot", |this| this.install(meta, snapshot))
+            .await
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> io::Result<Option<openraft::alias::SnapshotOf<TypeConfig, SnapshotData>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let snapshot = match held_snapshot(&self.metadata) {
             Ok(snapshot) => snapshot,
             Err(error) => {

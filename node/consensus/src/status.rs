@@ -78,8 +78,9 @@ pub struct ConsensusMemory {
 impl Consensus {
     /// Returns what this node keeps in memory.
     pub fn memory(&self) -> ConsensusMemory {
+        let log_bytes = self.0.log.index().resident_bytes();
         ConsensusMemory {
-            log_bytes: self.0.log.resident_bytes(),
+            log_bytes,
             overlay_bytes: self.0.metadata.overlay_bytes(),
             cache_bytes: self.0.metadata.cached_bytes(),
         }
@@ -135,8 +136,7 @@ impl Consensus {
         if let Some(fatal) = self.0.fatal.raised() {
             return Some(format!("this node must stop: {fatal}"));
         }
-        let stood_down = self.0.stood_down.load(super::Ordering::Acquire);
-        stood_down.then(|| STOOD_DOWN.to_string())
+        self.has_stood_down().then(|| STOOD_DOWN.to_string())
     }
 
     /// Returns why this node is not participating, or `None` if it is a working leader or follower.

@@ -62,11 +62,8 @@ impl Consensus {
             match asked {
                 Ok(()) => {
                     *self.0.transfer_term.lock() = Some(self.term());
-                    let transferred = self.0.raft.trigger().transfer_leader(id).await;
-                    return match transferred {
-                        Ok(()) => Ok(candidate),
-                        Err(fatal) => Err(ConsensusError::Raft(Box::new(fatal))),
-                    };
+                    self.0.raft.trigger().transfer_leader(id).await?;
+                    return Ok(candidate);
                 }
                 Err(refusal) => refusals.push(format!("node {candidate}: {refusal}")),
             }
@@ -122,7 +119,7 @@ impl Consensus {
 
     /// From now on this node serves nothing and does not campaign.
     pub fn stand_down(&self) {
-        self.0.stood_down.store(true, Ordering::Release);
+        self.0.network.stood_down.store(true, Ordering::Release);
         self.update_election_switch();
     }
 

@@ -22,7 +22,7 @@ use tokio_util::either::Either;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Uri;
+use tonic::transport::{Error, Uri};
 
 /// The gRPC metadata key that carries the cluster ID in every request between nodes.
 pub const CLUSTER_KEY: &str = "quorumfs-cluster";
@@ -83,7 +83,7 @@ pub struct MemberAddress {
 }
 
 /// The connections of this node to other nodes.
-#[derive(Debug, quorumfs_macros::ThreadSafe)]
+#[derive(Debug, Default, quorumfs_macros::ThreadSafe)]
 pub struct Transport {
     tls: Option<Arc<Certificates>>,
     cluster: Mutex<Option<ClusterId>>,
@@ -96,9 +96,7 @@ impl Transport {
     pub fn new(tls: Option<Arc<Certificates>>) -> Transport {
         Transport {
             tls,
-            cluster: Mutex::new(None),
-            places: Mutex::default(),
-            channels: Mutex::new(HashMap::new()),
+            ..Transport::default()
         }
     }
 
@@ -131,7 +129,7 @@ impl Transport {
     ///
     /// # Errors
     /// If the address is not valid.
-    pub fn member(&self, member: &Member, purpose: Purpose) -> Result<Peer, tonic::transport::Error> {
+    pub fn member(&self, member: &Member, purpose: Purpose) -> Result<Peer, Error> {
         self.client(&self.place_of(member), Some(member.id), purpose)
     }
 
@@ -139,7 +137,7 @@ impl Transport {
     ///
     /// # Errors
     /// If the address is not valid.
-    pub fn arrivals(&self, member: &Member, purpose: Purpose) -> Result<Activity, tonic::transport::Error> {
+    pub fn arrivals(&self, member: &Member, purpose: Purpose) -> Result<Activity, Error> {
         Ok(self.channel(&self.place_of(member), purpose)?.1)
     }
 
@@ -147,7 +145,7 @@ impl Transport {
     ///
     /// # Errors
     /// If the address is not valid.
-    pub fn peer(&self, member: &Member, purpose: Purpose) -> Result<Peer, tonic::transport::Error> {
+    pub fn peer(&self, member: &Member, purpose: Purpose) -> Result<Peer, Error> {
         self.peer_at(&self.place_of(member), purpose)
     }
 
@@ -155,27 +153,17 @@ impl Transport {
     ///
     /// # Errors
     /// If the address is not valid.
-    pub fn peer_once_at(
-        &self,
-        node: NodeId,
-        addresses: &Addresses,
-        purpose: Purpose,
-    ) -> Result<Peer, tonic::transport::Error> {
+    pub fn peer_once_at(&self, node: NodeId, addresses: &Addresses, purpose: Purpose) -> Result<Peer, Error> {
         let found = self.places.lock().get(&node).map(|place| place.found.clone());
         self.peer_at(found.as_ref().unwrap_or(&addresses.grpc), purpose)
     }
 
     /// Returns a client for whichever node is at `address` (`host:port`).
-    pub fn peer_at(&self, address: &str, purpose: Purpose) -> Result<Peer, tonic::transport::Error> {
+    pub fn peer_at(&self, address: &str, purpose: Purpose) -> Result<Peer, Error> {
         self.client(address, None, purpose)
     }
 
-    fn client(
-        &self,
-        address: &str,
-        node: Option<NodeId>,
-        purpose: Purpose,
-    ) -> Result<Peer, tonic::transport::Error> {
+    fn client(&self, address: &str, node: Option<NodeId>, purpose: Purpose) -> Result<Peer, Error> {
         let (channel, _) = self.channel(address, purpose)?;
         let header = |text: String| {
             text.parse()
@@ -190,11 +178,7 @@ impl Transport {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    fn channel(
-        &self,
-        address: &str,
-        purpose: Purpose,
-    ) -> Result<(Channel, Activity), tonic::transport::Error> {
+    fn channel(&self, address: &str, purpose: Purpose) -> Result<(Channel, Activity), Error> {
         let mut channels = self.channels.lock();
         let key = (address.to_string(), purpose);
         if let Some(channel) = channels.get(&key) {

@@ -2,24 +2,22 @@
 //!
 //! Leader IDs follow standard Raft, so each term has at most one leader, as [`super::Consensus::term`] guarantees.
 
-use std::fmt;
+use std::collections::BTreeMap;
 
+use bytes::Bytes;
+use derive_more::Display;
 use quorumfs_proto::call::Mutation;
-use quorumfs_proto::{Addresses, Member, NewChunk, NodeId};
+use quorumfs_proto::{Addresses, ChunkBody, Command, Member, NewChunk, NodeId};
 use serde::{Deserialize, Serialize};
 
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, level};
 
 /// [`NodeId`] for openraft. It is a separate type because openraft's storage suite makes ids from numbers, which only
 /// tests may do.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct VoterId(pub NodeId);
-
-impl fmt::Display for VoterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 #[cfg(test)]
 impl From<u64> for VoterId {
@@ -68,8 +66,8 @@ pub fn trace_requests<'a>(entries: impl IntoIterator<Item = &'a Entry>, step: &s
         return;
     }
     for entry in entries {
-        if let openraft::EntryPayload::Normal(LogCommand { body, .. }) = &entry.payload
-            && let LogBody::Call(Mutation { request, .. }) | LogBody::Refuse { request, .. } = body
+        if let Some(LogBody::Call(Mutation { request, .. }) | LogBody::Refuse { request, .. }) =
+            body_of(entry)
         {
             let _request =
                 tracing::debug_span!(target: "requests", parent: None, "request", id = %request).entered();
@@ -80,22 +78,41 @@ pub fn trace_requests<'a>(entries: impl IntoIterator<Item = &'a Entry>, step: &s
 
 /// Returns the feature level that begins with `entry`, if this version does not know it.
 pub fn unknown_feature_level(entry: &Entry) -> Option<u32> {
-    match &entry.payload {
-        openraft::EntryPayload::Normal(LogCommand {
-            body: LogBody::RaiseFeatureLevel { level },
-            ..
-        }) if *level > level::NEWEST => Some(*level),
+    match body_of(entry)? {
+        LogBody::RaiseFeatureLevel { level } if *level > level::NEWEST => Some(*level),
         _ => None,
     }
 }
 
-/// Returns the chunks that `entry` introduces if it is a client's command. The chunks of `Rewrite` and `Relocate` are not returned.
-pub fn chunks_of(entry: &Entry) -> &[NewChunk] {
+/// Returns the inline chunks of a client's command with their data. Those of `Rewrite` and `Relocate` are not returned.
+pub fn inline_chunks(entry: &Entry) -> impl Iterator<Item = (&NewChunk, &Bytes)> {
+    let chunks = command_of(entry).into_iter().flat_map(|command| &command.chunks);
+    chunks.filter_map(|chunk| match &chunk.body {
+        ChunkBody::Inline(payload) => Some((chunk, payload)),
+        ChunkBody::Stored => None,
+    })
+}
+
+/// Returns what `entry` asks of the state machine, unless it is one of Raft's own entries.
+pub fn body_of(entry: &Entry) -> Option<&LogBody> {
     match &entry.payload {
-        openraft::EntryPayload::Normal(LogCommand {
-            body: LogBody::Call(mutation),
-            ..
-        }) => &mutation.command.chunks,
-        _ => &[],
+        openraft::EntryPayload::Normal(command) => Some(&command.body),
+        _ => None,
     }
+}
+
+/// Returns the client's command in `entry`.
+pub fn command_of(entry: &Entry) -> Option<&Command> {
+    match body_of(entry)? {
+        LogBody::Call(mutation) => Some(&mutation.command),
+        _ => None,
+    }
+}
+
+/// Returns `members` as openraft stores them.
+pub fn nodes_of(members: Vec<Member>) -> BTreeMap<VoterId, Addresses> {
+    members
+        .into_iter()
+        .map(|member| (VoterId(member.id), member.addresses))
+        .collect()
 }

@@ -115,7 +115,7 @@ async fn opening_leaves_the_entries_on_the_disk() {
     let written = Vec::from_iter((0..50).map(|index| entry(1, index, "y".repeat(1000))));
     append(&open(folder.path(), &small()).unwrap(), written.clone()).await;
     let log = open(folder.path(), &small()).unwrap();
-    assert!(log.with_index(|memory| memory.resident_bytes()) < 5000);
+    assert!(log.index().resident_bytes() < 5000);
     assert_eq!(entries(&log).await, written);
 }
 
@@ -132,12 +132,12 @@ async fn purging_removes_whole_files_and_reading_goes_to_disk() {
     }
     let all = files(folder.path()).len();
     assert_eq!(indexes(&entries(&log).await), (0..200).collect::<Vec<_>>());
-    let upto = log.purgeable(150, 8 << 10).unwrap();
+    let upto = log.index().purgeable(150, 8 << 10).unwrap();
     assert!(
         (50..150).contains(&upto),
         "some are kept before 150, some go: {upto}"
     );
-    assert_eq!(log.purgeable(150, u64::MAX), None);
+    assert_eq!(log.index().purgeable(150, u64::MAX), None);
     log.purge(log_id(1, upto)).await.unwrap();
     append(&log, vec![entry(1, 200, "")]).await;
     log.close();
@@ -496,7 +496,7 @@ async fn on_a_full_disk_a_purge_makes_room_for_what_waits_before_it() {
         }
     };
     assert!(log.status().disk_full && log.is_out_of_reserve());
-    assert!(log.is_flushed(last - 1) && !log.is_flushed(last));
+    assert!(log.index().is_placed(last - 1) && !log.index().is_placed(last));
     log.wait_flushed(last - 1).unwrap();
     // The node accepts no more entries and applies none of the waiting ones, but still responds to leadership checks.
     let (stream, answers) = Intake::new(log.clone(), options.file_bytes).stream();
@@ -526,7 +526,7 @@ async fn on_a_full_disk_a_purge_makes_room_for_what_waits_before_it() {
         stream.admit(&next_leader, 100),
     );
     assert!(taken.await.is_err());
-    let upto = log.purgeable(last - 1, 0).unwrap();
+    let upto = log.index().purgeable(last - 1, 0).unwrap();
     // Purges beyond the waiting entries, as a node that continues would.
     log.purge(log_id(1, upto)).await.unwrap();
     append(&log, vec![large(index)]).await;

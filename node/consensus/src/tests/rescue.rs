@@ -6,7 +6,7 @@ use super::cluster::create_inline;
 use super::{append, log_id, open_session};
 use crate::fatal::FatalSignal;
 use crate::log::LogStore;
-use crate::rescue::{Rescued, rescue_content};
+use crate::rescue::rescue_content;
 use crate::types::Entry;
 use crate::wal::WalOptions;
 use quorumfs_content::{ContentOptions, ContentStore};
@@ -55,10 +55,10 @@ async fn only_what_the_state_names_is_saved_and_only_with_its_digest() {
     let none = rescue_content(&content, &log, &state, 3).unwrap();
     assert_eq!(
         (none, content.counts().0),
-        (Rescued::All, 0),
+        (0, 0),
         "the entry before that was not looked at"
     );
-    assert_eq!(rescue_content(&content, &log, &state, 0).unwrap(), Rescued::All);
+    assert_eq!(rescue_content(&content, &log, &state, 0).unwrap(), 0);
     assert!(content.holds(named_id));
     assert_eq!(*content.read_whole(named_id).unwrap().payload(), payload(1));
     assert!(!content.contains(other_id) && !content.contains(unknown_id));

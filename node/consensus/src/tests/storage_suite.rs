@@ -65,20 +65,12 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for OnDisk {
         let (effects, _) = tokio::sync::mpsc::channel(1);
         let outlets = Outlets {
             effects,
-            audited: Arc::default(),
-            takes_part: Arc::default(),
+            applied: Arc::default(),
+            traffic: SnapshotTraffic::new(1 << 30),
             log_only: false,
             observer: Arc::new(NoObserver),
         };
-        let machine = StateMachine::new(
-            metadata,
-            flusher.clone(),
-            log.clone(),
-            SnapshotTraffic::new(1 << 30),
-            outlets,
-            Arc::default(),
-            fatal,
-        );
+        let machine = StateMachine::new(flusher.clone(), outlets);
         let guard = Guard {
             flusher,
             _folder: folder,

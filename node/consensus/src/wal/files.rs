@@ -49,6 +49,17 @@ pub struct Start {
     pub committed: Option<LogId>,
 }
 
+impl Start {
+    pub fn of(memory: &LogMemory, previous_bytes: u64) -> Start {
+        Start {
+            previous_bytes,
+            vote: memory.vote,
+            purged: memory.purged,
+            committed: memory.committed,
+        }
+    }
+}
+
 /// The `Start` record is within this many bytes from the beginning of a file.
 const START_BYTES_MAX: u64 = 4096;
 /// Maximum size of an entry that raises the feature level.
@@ -156,7 +167,7 @@ impl WalDirectory {
     ) -> Result<OpenFile, WalError> {
         let path = self.file_path(sequence);
         let mut batch = BatchWriter::new(sequence, 0, Vec::new());
-        batch.record(Kind::Start, |out| out.extend_from_slice(&codec::encode(start)));
+        batch.encode(Kind::Start, start);
         let batch = batch.finish();
         let needed_bytes = batch.len() as u64 + bytes_min;
         let (file, capacity_bytes) = self
@@ -315,12 +326,7 @@ impl WalDirectory {
         if let Some(tail) = &tail {
             tail.rewrite(&self.file_path(tail.sequence))?;
         }
-        let start = Start {
-            previous_bytes: tail.as_ref().map_or(0, |tail| tail.end),
-            vote: memory.vote,
-            purged: memory.purged,
-            committed: memory.committed,
-        };
+        let start = Start::of(memory, tail.as_ref().map_or(0, |tail| tail.end));
         let sequence = tail.map_or(1, |tail| tail.sequence + 1);
         let open = self.create(sequence, &start, 0, Purpose::Opening)?;
         memory.files.insert(sequence, open.begun());
@@ -522,7 +528,7 @@ fn allocate(disk: &Disk, path: &Path, bytes: u64) -> io::Result<File> {
     Ok(file)
 }
 
-fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> WalError {
+pub fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> WalError {
     let path = path.to_path_buf();
     move |error| WalError::Io { doing, path, error }
 }

@@ -1,12 +1,8 @@
 //! Estimates the memory of a log entry, which for a small entry is much more than its size on disk.
 
-use std::mem::size_of;
-
-use openraft::EntryPayload;
 use quorumfs_proto::{Extent, NewChunk, Operation};
 
-use crate::types::Entry;
-use quorumfs_metadata::{LogBody, LogCommand};
+use crate::types::{Entry, command_of};
 
 /// Average overhead of the allocator for each allocation: its header and the rounding.
 const ALLOCATION_BYTES: usize = 16;
@@ -17,12 +13,8 @@ const COUNTS_BYTES: usize = 2 * size_of::<usize>();
 /// size, and the structures around them.
 pub fn resident_bytes(entry: &Entry, encoded_bytes: u32) -> u64 {
     let own = size_of::<Entry>() + COUNTS_BYTES + ALLOCATION_BYTES;
-    let parts = match &entry.payload {
-        EntryPayload::Normal(LogCommand {
-            body: LogBody::Call(mutation),
-            ..
-        }) => {
-            let command = &mutation.command;
+    let parts = match command_of(entry) {
+        Some(command) => {
             let extents: usize = command
                 .operations
                 .iter()
@@ -34,7 +26,7 @@ pub fn resident_bytes(entry: &Entry, encoded_bytes: u32) -> u64 {
                 + extents * size_of::<Extent>()
                 + 2 * ALLOCATION_BYTES
         }
-        _ => ALLOCATION_BYTES,
+        None => ALLOCATION_BYTES,
     };
     u64::from(encoded_bytes) + (own + parts) as u64
 }

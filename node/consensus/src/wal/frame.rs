@@ -27,31 +27,20 @@ pub const RECORD_HEADER_BYTES: usize = 9;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// The first record of each file. It carries over the state of the earlier files, which may be purged.
-    Start,
+    Start = 1,
     /// A log entry.
-    Entry,
+    Entry = 2,
     /// The vote of the node.
-    Vote,
+    Vote = 3,
     /// Entries after this one are removed.
-    Truncate,
+    Truncate = 4,
     /// Entries up to this one are purged.
-    Purge,
+    Purge = 5,
     /// Entries up to this one are committed. This is a hint and is never waited for.
-    Committed,
+    Committed = 6,
 }
 
 impl Kind {
-    fn to_byte(self) -> u8 {
-        match self {
-            Kind::Start => 1,
-            Kind::Entry => 2,
-            Kind::Vote => 3,
-            Kind::Truncate => 4,
-            Kind::Purge => 5,
-            Kind::Committed => 6,
-        }
-    }
-
     fn from_byte(byte: u8) -> Option<Kind> {
         Some(match byte {
             1 => Kind::Start,
@@ -92,11 +81,16 @@ impl BatchWriter {
         write(&mut self.bytes);
         let length = (self.bytes.len() - start - RECORD_HEADER_BYTES) as u32;
         let at = self.offset + start as u64;
-        self.bytes[start + 8] = kind.to_byte();
+        self.bytes[start + 8] = kind as u8;
         self.bytes[start..start + 4].copy_from_slice(&length.to_le_bytes());
         let crc = record_crc(self.file_sequence, at, length, &self.bytes[start + 8..]);
         self.bytes[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
         at..self.offset + self.bytes.len() as u64
+    }
+
+    /// Adds a record with the encoding of `value`, and returns its range in the file.
+    pub fn encode(&mut self, kind: Kind, value: &impl serde::Serialize) -> Range<u64> {
+        self.record(kind, |out| quorumfs_proto::codec::encode_into(value, out))
     }
 
     /// Returns the bytes of the batch.
@@ -181,7 +175,7 @@ impl FoundRecord {
 }
 
 /// The contents of a file.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Scan {
     /// The records of its intact batches.
     pub records: Vec<FoundRecord>,
@@ -197,13 +191,7 @@ pub struct Scan {
 
 /// Scans a whole file.
 pub fn scan(bytes: &[u8], file_sequence: u64) -> Scan {
-    let mut scan = Scan {
-        records: Vec::new(),
-        last_batch: 0,
-        end: 0,
-        corrupt_below_watermark: None,
-        unknown_kind: None,
-    };
+    let mut scan = Scan::default();
     loop {
         match scan_batch(bytes, file_sequence, scan.end) {
             Ok((mut records, end)) => {
@@ -250,14 +238,9 @@ fn scan_batch(bytes: &[u8], file_sequence: u64, at: usize) -> Result<(Vec<FoundR
 
 /// Whether an intact batch header exists at or after `from`.
 fn header_after(bytes: &[u8], file_sequence: u64, from: usize) -> bool {
-    let mut at = from;
-    while let Some(found) = bytes.get(at..).and_then(|rest| memchr::memchr(MAGIC[0], rest)) {
-        if batch_body_at(bytes, file_sequence, at + found).is_some() {
-            return true;
-        }
-        at += found + 1;
-    }
-    false
+    let rest = bytes.get(from..).unwrap_or_default();
+    memchr::memchr_iter(MAGIC[0], rest)
+        .any(|found| batch_body_at(bytes, file_sequence, from + found).is_some())
 }
 
 #[cfg(test)]

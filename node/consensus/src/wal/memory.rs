@@ -119,7 +119,7 @@ pub enum StoredEntry {
 }
 
 /// The index and cache of the log.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct LogMemory {
     /// The last vote of the node.
     pub vote: Option<Vote>,
@@ -147,18 +147,8 @@ impl LogMemory {
     /// Returns an empty log.
     pub fn new(cache_bytes_max: u64) -> LogMemory {
         LogMemory {
-            vote: None,
-            committed: None,
-            purged: None,
-            ticket_last: 0,
-            ticket_flushed: 0,
-            unflushed_bytes: 0,
-            files: BTreeMap::new(),
-            first: 0,
-            slots: VecDeque::new(),
-            cached_from: 0,
-            cached_bytes: 0,
             cache_bytes_max,
+            ..LogMemory::default()
         }
     }
 

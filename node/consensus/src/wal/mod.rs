@@ -28,7 +28,7 @@ use std::path::PathBuf;
 pub enum WalError {
     /// Flushed bytes are corrupt. The node may have lost votes or acknowledged entries, so it must not vote under this
     /// incarnation again.
-    #[error("log file {file} is corrupt at byte {offset}, within data that had been flushed", file = file.display())]
+    #[error("log file {file} is corrupt at byte {offset}, within data that had been flushed")]
     CorruptBelowWatermark {
         /// Path of the log file.
         file: PathBuf,
@@ -36,13 +36,13 @@ pub enum WalError {
         offset: u64,
     },
     /// A required file is missing.
-    #[error("log file {file} is missing", file = file.display())]
+    #[error("log file {file} is missing")]
     Missing {
         /// Path of the log file.
         file: PathBuf,
     },
     /// Intact records contradict each other, which indicates a bug in the version that wrote them.
-    #[error("log file {file}: {reason}", file = file.display())]
+    #[error("log file {file}: {reason}")]
     Inconsistent {
         /// Path of the log file.
         file: PathBuf,
@@ -50,10 +50,7 @@ pub enum WalError {
         reason: String,
     },
     /// A newer version wrote the file. Nothing is changed.
-    #[error(
-        "log file {file} was written by a newer version ({reason})",
-        file = file.display()
-    )]
+    #[error("log file {file} was written by a newer version ({reason})")]
     UnknownVersion {
         /// Path of the log file.
         file: PathBuf,
@@ -61,7 +58,7 @@ pub enum WalError {
         reason: String,
     },
     /// A system call failed.
-    #[error("cannot {doing} {path}: {error}", path = path.display())]
+    #[error("cannot {doing} {path}: {error}")]
     Io {
         /// The action that failed.
         doing: &'static str,

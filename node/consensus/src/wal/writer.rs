@@ -13,7 +13,7 @@
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+
 use std::sync::Arc;
 #[cfg(test)]
 use std::sync::atomic::AtomicU64;
@@ -23,18 +23,18 @@ use std::time::Duration;
 use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex};
 use quorumfs_blocks::disk::within_quota;
-use quorumfs_proto::codec;
+
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{Notify, oneshot};
 
 use super::counters::Counters;
 use super::direct::DirectWriter;
-use super::files::{OpenFile, Purpose, Start, WalDirectory};
+use super::files::{OpenFile, Purpose, Start, WalDirectory, io_error};
 use super::frame::{BatchWriter, Kind};
 use super::memory::{EntryLocation, LogMemory};
 use super::{WalError, WalOptions};
 use crate::blocking::blocking;
-use crate::fatal::{FatalError, FatalSignal};
+use crate::fatal::FatalSignal;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 /// A batch takes no more operations once it reaches this size, which bounds the latency of one flush.
@@ -68,6 +68,17 @@ pub enum Operation {
     Stop,
 }
 
+impl Operation {
+    fn report(self, result: io::Result<()>) {
+        match self {
+            Operation::Append { flushed, .. } => flushed.io_completed(result),
+            // The receiver may be gone, which does not change what is stored.
+            Operation::Vote { flushed, .. } => drop(flushed.send(result)),
+            Operation::Truncate(_) | Operation::Purge(_) | Operation::Stop => {}
+        }
+    }
+}
+
 /// An operation in the queue.
 pub struct Queued {
     /// Number of the operation; counts up by one.
@@ -78,7 +89,7 @@ pub struct Queued {
 }
 
 /// The state that the writer and appending tasks share.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Shared {
     /// The log as readers see it. Locked for short sections only, never across a write or an await.
     pub memory: Mutex<LogMemory>,
@@ -145,15 +156,7 @@ impl WalWriter {
     ) -> WalWriter {
         // Create the reserve first, because a log without one is reported as full.
         shared.ensure_reserve(&directory);
-        let written = {
-            let memory = shared.memory.lock();
-            Start {
-                previous_bytes: 0,
-                vote: memory.vote,
-                purged: memory.purged,
-                committed: memory.committed,
-            }
-        };
+        let written = Start::of(&shared.memory.lock(), 0);
         WalWriter {
             shared,
             directory,
@@ -280,7 +283,7 @@ impl WalWriter {
         if !direct.continues_at(offset) {
             // The last batch was written through the page cache.
             let followed = direct.follow(&path(), offset);
-            followed.map_err(io_error("open log file", path()))?;
+            followed.map_err(io_error("open log file", &path()))?;
         }
         let _measured = self.shared.counters.measure_flush();
         #[cfg(test)]
@@ -296,7 +299,7 @@ impl WalWriter {
             {
                 Ok(false)
             }
-            Err(error) => Err(io_error("write and flush log file", path())(error)),
+            Err(error) => Err(io_error("write and flush log file", &path())(error)),
         }
     }
 
@@ -304,19 +307,18 @@ impl WalWriter {
     fn flush(&self, batch: &[u8]) -> Result<(), WalError> {
         let path = || self.directory.file_path(self.open.sequence);
         self.retry_while_full(|| self.open.file.write_all_at(batch, self.open.offset))
-            .map_err(io_error("write log file", path()))?;
+            .map_err(io_error("write log file", &path()))?;
         let _measured = self.shared.counters.measure_flush();
         #[cfg(test)]
         std::thread::sleep(Duration::from_millis(self.flush_delay_ms.load(Ordering::Relaxed)));
         let flushed = self.open.file.sync_data();
-        flushed.map_err(io_error("flush log file", path()))
+        flushed.map_err(io_error("flush log file", &path()))
     }
 
     fn encode(&mut self, operations: &[Queued], committed: Option<LogId>) -> (Vec<u8>, Places) {
         let buffer = std::mem::take(&mut self.buffer);
         let mut batch = BatchWriter::new(self.open.sequence, self.open.offset, buffer);
         let mut places = Places::new();
-        let plain = |encoded: bytes::Bytes| move |out: &mut Vec<u8>| out.extend_from_slice(&encoded);
         for Queued {
             ticket, operation, ..
         } in operations
@@ -324,7 +326,7 @@ impl WalWriter {
             match operation {
                 Operation::Append { entries, .. } => {
                     for entry in entries {
-                        let at = batch.record(Kind::Entry, |out| codec::encode_into(entry, out));
+                        let at = batch.encode(Kind::Entry, entry);
                         let place = EntryLocation {
                             file: self.open.sequence,
                             at: at.start,
@@ -334,13 +336,13 @@ impl WalWriter {
                     }
                 }
                 Operation::Vote { vote, .. } => {
-                    batch.record(Kind::Vote, plain(codec::encode(vote)));
+                    batch.encode(Kind::Vote, vote);
                 }
                 Operation::Truncate(last) => {
-                    batch.record(Kind::Truncate, plain(codec::encode(last)));
+                    batch.encode(Kind::Truncate, last);
                 }
                 Operation::Purge(upto) => {
-                    batch.record(Kind::Purge, plain(codec::encode(upto)));
+                    batch.encode(Kind::Purge, upto);
                 }
                 Operation::Stop => {}
             }
@@ -348,7 +350,7 @@ impl WalWriter {
         if let Some(committed) = committed
             && Some(committed) != self.written.committed
         {
-            batch.record(Kind::Committed, plain(codec::encode(&committed)));
+            batch.encode(Kind::Committed, &committed);
         }
         (batch.finish(), places)
     }
@@ -384,7 +386,7 @@ impl WalWriter {
         if let Some(direct) = &mut self.direct {
             let path = self.directory.file_path(sequence);
             let followed = direct.follow(&path, next.offset);
-            followed.map_err(io_error("open log file", path))?;
+            followed.map_err(io_error("open log file", &path))?;
         }
         self.open = next;
         self.entries = 0;
@@ -401,7 +403,7 @@ impl WalWriter {
             return Ok(());
         };
         let mut batch = BatchWriter::new(self.open.sequence, self.open.offset, Vec::new());
-        batch.record(Kind::Purge, |out| out.extend_from_slice(&codec::encode(&upto)));
+        batch.encode(Kind::Purge, &upto);
         let batch = batch.finish();
         if self.open.offset + batch.len() as u64 > self.open.capacity_bytes {
             return Ok(());
@@ -410,11 +412,7 @@ impl WalWriter {
         let written = self.retry_while_full(|| self.open.file.write_all_at(&batch, self.open.offset));
         written
             .and_then(|()| self.open.file.sync_data())
-            .map_err(|error| WalError::Io {
-                doing: "write a purge to log file",
-                path,
-                error,
-            })?;
+            .map_err(io_error("write a purge to log file", &path))?;
         self.open.offset += batch.len() as u64;
         self.written.purged = purged;
         self.sealed = false;
@@ -464,24 +462,15 @@ impl WalWriter {
         self.shared.room.notify_waiters();
         let counters = &self.shared.counters;
         counters.flushes.fetch_add(1, Ordering::Relaxed);
-        counters
-            .entries_flushed
-            .fetch_add(places.len() as u64, Ordering::Relaxed);
+
         if !places.is_empty() {
             counters.flush_entries.record(places.len() as u64);
         }
         for queued in operations {
-            match queued.operation {
-                Operation::Append { flushed, entries } => {
-                    crate::types::trace_requests(entries.iter().map(|entry| &**entry), "on the disk");
-                    flushed.io_completed(Ok(()));
-                }
-                Operation::Vote { flushed, .. } => {
-                    // The receiver may be gone; the vote is stored in any case.
-                    let _ = flushed.send(Ok(()));
-                }
-                Operation::Truncate(_) | Operation::Purge(_) | Operation::Stop => {}
+            if let Operation::Append { entries, .. } = &queued.operation {
+                crate::types::trace_requests(entries.iter().map(|entry| &**entry), "on the disk");
             }
+            queued.operation.report(Ok(()));
         }
         if !purged_files.is_empty() {
             blocking(|| self.remove(purged_files));
@@ -513,21 +502,15 @@ impl WalWriter {
         let fatal = self.shared.fatal.raise("write the log", error);
         self.shared.flushed.notify_all();
         self.shared.room.notify_waiters();
-        let refuse = |operation: Operation, fatal: FatalError| match operation {
-            Operation::Append { flushed, .. } => flushed.io_completed(Err(fatal.into())),
-            Operation::Vote { flushed, .. } => {
-                let _ = flushed.send(Err(fatal.into()));
-            }
-            Operation::Truncate(_) | Operation::Purge(_) | Operation::Stop => {}
-        };
+
         for queued in operations {
-            refuse(queued.operation, fatal.clone());
+            queued.operation.report(Err(fatal.clone().into()));
         }
         while !stop && let Some(queued) = self.queue.recv().await {
             if matches!(queued.operation, Operation::Stop) {
                 return;
             }
-            refuse(queued.operation, fatal.clone());
+            queued.operation.report(Err(fatal.clone().into()));
         }
     }
 
@@ -554,10 +537,6 @@ impl WalWriter {
             _ => {}
         }
     }
-}
-
-fn io_error(doing: &'static str, path: PathBuf) -> impl FnOnce(io::Error) -> WalError {
-    move |error| WalError::Io { doing, path, error }
 }
 
 /// Returns the index of the first entry that `operations` append.
