@@ -515,10 +515,9 @@ impl SegmentWriter {
 
     /// Seals full segments on the appending thread. Used only when an append cannot proceed otherwise.
     fn seal_full(&self, tail: &mut Tail) -> Result<(), Stopped> {
-        // The names of the files must be on disk before their records count as flushed.
-        if std::mem::take(&mut tail.directory_changed) {
-            self.flush_directory()?;
-        }
+        // The names of the files must be on disk before their records count as flushed. `directory_changed` does not tell,
+        // because a flush in progress has already cleared it.
+        self.flush_directory()?;
         tail.full = self.seal(std::mem::take(&mut tail.full))?;
         Ok(())
     }
