@@ -22,26 +22,20 @@ struct State {
     ended_at: Option<Instant>,
 }
 
-/// Counts as an unfinished put until it is dropped.
-pub(crate) struct Upload(Arc<Mutex<State>>);
-
 impl Uploads {
-    pub(crate) fn begin(&self) -> Upload {
+    /// Counts an unfinished put until the returned guard is dropped.
+    pub(crate) fn begin(&self) -> impl Drop + Send + use<> {
         self.0.lock().unfinished += 1;
-        Upload(Arc::clone(&self.0))
+        scopeguard::guard(self.clone(), |uploads| {
+            let mut state = uploads.0.lock();
+            state.unfinished -= 1;
+            state.ended_at = Some(Instant::now());
+        })
     }
 
     pub(crate) fn last_active(&self) -> Option<Instant> {
         let state = self.0.lock();
         (state.unfinished > 0).then(Instant::now).or(state.ended_at)
-    }
-}
-
-impl Drop for Upload {
-    fn drop(&mut self) {
-        let mut state = self.0.lock();
-        state.unfinished -= 1;
-        state.ended_at = Some(Instant::now());
     }
 }
 

@@ -5,31 +5,47 @@
 //!
 //! Data either joins the write-back queue or is committed *directly*. If the data of a direct commit cannot be stored, it is
 //! discarded and each handle reports the error, as after a failed write-back in the kernel ([`crate::failures`]).
-
-mod append;
+//!
+//! # Appends
+//!
+//! The cluster determines their offset at the commit. A sole writer may defer short appends instead ([`crate::write_back`]).
+//!
+//! An append is one command, so its bytes are contiguous. But a kernel request carries at most 1 MiB and 256 pages, so a write of up
+//! to 1 MiB may arrive in two parts if its buffer is unaligned or it has several buffers. The kernel holds the inode lock meanwhile,
+//! so the second part is this mount's next append to the file. The total length is known for write(2), but not for other calls.
+//!
+//! - An append that may be a first part ([`may_continue`]) is acknowledged and held. If the next append fits, both share a command,
+//!   which is harmless if they were separate writes. Held bytes are dirty data: they are committed before all later writes, by the
+//!   next commit or read of the file or by age, and a failure is recorded for the file's handles.
+//! - A second part is joined to the first before it waits for anything. A commit can therefore wait for it while holding the commit
+//!   lock, and a queued close that the second part waits for commits both parts together.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::{Shared, join_all};
 use quorumfs_client::without_time_limit;
 use quorumfs_proto::command::Privileges;
-use quorumfs_proto::limits::LANES_MAX;
+use quorumfs_proto::limits::{CHUNK_BYTES_MAX, LANES_MAX};
 use quorumfs_proto::{FsError, Operation, Outcome};
 use tokio::sync::{Semaphore, oneshot};
 
-pub use self::append::may_be_first_part;
 use crate::caches::page_tail::PageWrite;
 use crate::call_time::{Awaited, spawn_commit};
-use crate::commit_lock::{lock_after_append, lock_in_background};
-use crate::dirty::DirtyData;
-use crate::handles::{InodeState, OpenFiles, Queued, Scope};
-use crate::interrupt::{check_interrupted, interruptible};
-use crate::send::Sender;
+use crate::handles::{HeldAppend, InodeState, Queued};
+use crate::interrupt::{check_interrupted, interruptible, uninterruptible};
+use crate::mount::Mount;
 use crate::write_back::{Waiting, WriteBack};
-use crate::write_buffer::{Due, Pack};
-use crate::{Cluster, Durability, FsOptions, OpenInode, Put};
+use crate::write_buffer::{Pack, Scope};
+use crate::{Cluster, Durability, OpenInode, Put};
+
+/// Maximum length of the second part of a 1 MiB write: less than two 4 KiB pages for each of up to eight buffers. With 64 KiB pages,
+/// this covers only a single buffer.
+const SECOND_PART_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum number of bytes per command.
+const APPEND_BYTES_MAX: usize = CHUNK_BYTES_MAX as usize;
 
 /// Maximum number of unfinished puts that one command waits for. A command that waited for all of them would free buffer space only
 /// after the last put, and the network would be idle until the application has written more.
@@ -41,30 +57,18 @@ const BACKGROUND_COMMITS_MAX: usize = LANES_MAX as usize / 2;
 
 /// Decides when the data of a file is committed, and whether through the write-back queue.
 pub(crate) struct Committer<C: Cluster> {
-    options: Arc<FsOptions>,
-    open: Arc<OpenFiles<Put<C>>>,
-    dirty: Arc<DirtyData<C>>,
-    sender: Arc<Sender<C>>,
+    mount: Arc<Mount<C>>,
     write_back: Arc<WriteBack<C>>,
     background: Semaphore,
 }
 
 impl<C: Cluster> Committer<C> {
-    pub(crate) fn new(
-        options: &Arc<FsOptions>,
-        open: &Arc<OpenFiles<Put<C>>>,
-        dirty: &Arc<DirtyData<C>>,
-        sender: &Arc<Sender<C>>,
-        write_back: &Arc<WriteBack<C>>,
-    ) -> Arc<Self> {
-        Arc::new(Committer {
-            options: Arc::clone(options),
-            open: Arc::clone(open),
-            dirty: Arc::clone(dirty),
-            sender: Arc::clone(sender),
-            write_back: Arc::clone(write_back),
+    pub(crate) fn new(mount: Arc<Mount<C>>, write_back: Arc<WriteBack<C>>) -> Self {
+        Committer {
+            write_back,
             background: Semaphore::new(BACKGROUND_COMMITS_MAX),
-        })
+            mount,
+        }
     }
 
     /// Commits the bytes written before the call that are within `scope`.
@@ -75,7 +79,7 @@ impl<C: Cluster> Committer<C> {
                 return Ok(());
             }
         }
-        if !self.keeps_bytes() || self.options.call_timeout.is_none() {
+        if !self.keeps_bytes() || self.mount.options.call_timeout.is_none() {
             return Box::pin(self.commit_directly(node, scope, None)).await;
         }
         let committer = Arc::clone(self);
@@ -105,7 +109,7 @@ impl<C: Cluster> Committer<C> {
 
     /// Whether commits continue after a call has timed out, because the application might never learn of a failure.
     fn keeps_bytes(&self) -> bool {
-        self.options.durability == Durability::Fsync
+        self.mount.options.durability == Durability::Fsync
     }
 
     /// Tries to commit the data of `node` as part of the write-back queue. Returns false if it needs a direct commit.
@@ -114,16 +118,15 @@ impl<C: Cluster> Committer<C> {
             return Ok(false);
         }
         // Finish the puts first, so that entries of other applications do not wait for them. The commit checks their results.
-        self.dirty.seal(node, scope);
-        let puts = Vec::from_iter(node.state.lock().puts.values().cloned());
+        self.mount.dirty.seal(node, scope);
         self.write_back
-            .within_call_time(|| node.awaited(), interruptible(join_all(puts).map(Ok)))
+            .within_call_time(|| node.awaited(), interruptible(node.puts().map(Ok)))
             .await?;
         if !self.write_back.append_content(node, Waiting::Caller) {
             return Ok(false);
         }
         self.write_back.commit_queue().await?;
-        if self.options.durability == Durability::Close {
+        if self.mount.options.durability == Durability::Close {
             // This close must also commit the attributes that were set meanwhile.
             self.write_back.commit_before(node.inode).await?;
         }
@@ -142,13 +145,13 @@ impl<C: Cluster> Committer<C> {
             drop(behind_queue);
             let lock = self
                 .write_back
-                .within_call_time(|| node.awaited(), lock_after_append(node))
+                .within_call_time(|| node.awaited(), node.lock_after_append())
                 .await;
             let _lock = lock.inspect_err(|_| node.state.lock().commit_later())?;
-            self.commit_up_to(node, self.write_back.last_in_order(node, &direct))
+            self.commit_up_to(node, self.write_back.last_in_order(&direct))
                 .await
         };
-        self.open.remove_if_idle(node);
+        self.mount.open.remove_if_idle(node);
         result
     }
 
@@ -179,9 +182,9 @@ impl<C: Cluster> Committer<C> {
                 return;
             };
             let is_behind = {
-                let _lock = lock_in_background(&node).await;
+                let _lock = node.lock_in_background().await;
                 direct.scope = node.state.lock().queued_commit.take().unwrap_or(scope);
-                let last = committer.write_back.last_in_order(&node, &direct);
+                let last = committer.write_back.last_in_order(&direct);
                 let is_behind = last < node.state.lock().buffer.last_sequence();
                 // A failure is recorded for the handles.
                 let _recorded = committer.commit_up_to(&node, last).await;
@@ -192,7 +195,7 @@ impl<C: Cluster> Committer<C> {
                 // Writers may be waiting for the buffer space of these packs.
                 committer.commit_in_background(&node, Scope::Sealed);
             }
-            committer.open.remove_if_idle(&node);
+            committer.mount.open.remove_if_idle(&node);
         };
         if self.keeps_bytes() {
             quorumfs_runtime::spawn(without_time_limit(committing))
@@ -205,13 +208,11 @@ impl<C: Cluster> Committer<C> {
     async fn commit_up_to(&self, node: &OpenInode<C>, last: u64) -> Result<(), FsError> {
         let mut result = self.commit_held_append(node).await;
         loop {
-            let packs = next_ready_batch(&node.state.lock(), last);
+            let packs = next_ready_batch::<C>(&node.state.lock(), last);
             if packs.is_empty() {
                 return result;
             }
-            if let Err(error) = self.sender.send_or_discard(node, &packs).await {
-                result = result.and(Err(error));
-            }
+            result = result.and(self.mount.send_or_discard(node, &packs).await);
         }
     }
 
@@ -229,14 +230,14 @@ impl<C: Cluster> Committer<C> {
                     .commit_before_operations(std::slice::from_ref(&operation))
                     .await?;
                 self.write_back
-                    .within_call_time(|| node.awaited(), lock_after_append(node))
+                    .within_call_time(|| node.awaited(), node.lock_after_append())
                     .await
             };
             let _lock = locking.await.inspect_err(|_| node.state.lock().commit_later())?;
-            self.commit_with_locked(node, self.write_back.last_in_order(node, &direct), operation)
+            self.commit_with_locked(node, self.write_back.last_in_order(&direct), operation)
                 .await
         };
-        self.open.remove_if_idle(node);
+        self.mount.open.remove_if_idle(node);
         outcome.map_err(|error| node.state.lock().explain(error))
     }
 
@@ -254,14 +255,14 @@ impl<C: Cluster> Committer<C> {
             let is_last = packs.last().is_none_or(|youngest| youngest.sequence == last);
             if !is_last {
                 // A failure is recorded for the handles; it does not concern the operation.
-                let _recorded = self.sender.send_or_discard(node, &packs).await;
+                let _recorded = self.mount.send_or_discard(node, &packs).await;
                 continue;
             }
-            if let Err(gone) = check_interrupted().await {
-                let _recorded = self.sender.send_or_discard(node, &packs).await;
+            if let Err(gone) = check_interrupted() {
+                let _recorded = self.mount.send_or_discard(node, &packs).await;
                 return Err(gone);
             }
-            let sending = self.sender.send(node, &packs, &add);
+            let sending = self.mount.send(node, &packs, &add);
             // Written bytes are not dropped when the caller of the operation is interrupted.
             let sent = if packs.is_empty() {
                 interruptible(sending).await
@@ -271,14 +272,10 @@ impl<C: Cluster> Committer<C> {
             match sent {
                 Err(error) if !packs.is_empty() && is_rejection(error) => {
                     // Sent separately, to find out which of the two was rejected.
-                    let _recorded = self.sender.send_or_discard(node, &packs).await;
-                    return self.sender.send(node, &[], &add).await;
+                    let _recorded = self.mount.send_or_discard(node, &packs).await;
+                    return self.mount.send(node, &[], &add).await;
                 }
-                Err(error) => {
-                    self.sender.discard_failed(node, &packs, error);
-                    return Err(error);
-                }
-                Ok(outcome) => return Ok(outcome),
+                sent => return sent.inspect_err(|error| self.mount.discard_failed(node, &packs, *error)),
             }
         }
     }
@@ -300,21 +297,20 @@ impl<C: Cluster> Committer<C> {
                 .is_some_and(|queued| queued.through == Queued::UNSEALED)
             {
                 // Seal the deferred appends first, because the queue has admitted them but not this write.
-                self.dirty.seal_locked(node, &mut state);
+                self.mount.dirty.seal_locked(node, &mut state);
             }
             if let Some(sent) = page_write {
                 let size = state.size();
                 let end = offset + data.len() as u64;
                 state.tail.record_write(size, offset, end, sent);
             }
-            self.dirty
+            self.mount
+                .dirty
                 .add_to_buffer(node, &mut state, offset, data, privileges);
             state.buffer.due()
         };
-        match due {
-            Due::Nothing => {}
-            Due::Sealed => self.commit_in_background(node, Scope::Sealed),
-            Due::Everything => self.commit_in_background(node, Scope::Everything),
+        if let Some(scope) = due {
+            self.commit_in_background(node, scope);
         }
         Ok(())
     }
@@ -322,22 +318,126 @@ impl<C: Cluster> Committer<C> {
     /// Waits until the mount can buffer more data of `node`, and commits all dirty files meanwhile. Any put helps to free space.
     async fn wait_for_space(self: &Arc<Self>, node: &OpenInode<C>) -> Result<(), FsError> {
         let commit_all = || {
-            for dirty in self.dirty.nodes() {
+            for dirty in self.mount.dirty.nodes() {
                 self.commit_in_background(&dirty, Scope::Everything);
             }
         };
-        let space = self.dirty.wait_for_space(node, commit_all).map(Ok);
+        let space = self.mount.dirty.wait_for_space(node, commit_all).map(Ok);
         self.write_back
             .within_call_time(|| Awaited::All, interruptible(space))
             .await
     }
+
+    /// Appends `data` in commands of at most [`APPEND_BYTES_MAX`].
+    pub(crate) async fn append(
+        self: &Arc<Self>,
+        node: &OpenInode<C>,
+        mut data: Bytes,
+        privileges: Privileges,
+        more_bytes: Option<u64>,
+    ) -> Result<(), FsError> {
+        if self.join_held_append(node, &data, privileges) {
+            // Not interruptible: the first part may already have been acknowledged to another caller.
+            uninterruptible(self.write_back.commit_before(node.inode)).await?;
+            let _lock = node.commit_lock.lock().await;
+            let is_closed = matches!(
+                node.state.lock().held_append,
+                Some(HeldAppend { is_open: false, .. })
+            );
+            if !is_closed {
+                // Another caller has committed it. A failure is recorded for the handles.
+                return Ok(());
+            }
+            return self.commit_held_append(node).await;
+        }
+        let direct = self
+            .write_back
+            .begin_direct_commit(node, Scope::Everything)
+            .await?;
+        let may_continue = may_continue(data.len(), more_bytes);
+        if may_continue {
+            self.wait_for_space(node).await?;
+        }
+        let _lock = node.lock_commits().await?;
+        // Earlier writes may determine the end of the file. A failure is recorded for the handles.
+        let _recorded = self
+            .commit_up_to(node, self.write_back.last_in_order(&direct))
+            .await;
+        if may_continue {
+            let mut state = node.state.lock();
+            state.held_append = Some(HeldAppend {
+                first: data,
+                second: Bytes::new(),
+                privileges,
+                since: Instant::now(),
+                is_open: true,
+                expects_more: more_bytes.is_some(),
+            });
+            state.dirty_since.get_or_insert_with(Instant::now);
+            self.mount.dirty.update(node, &mut state);
+            return Ok(());
+        }
+        while !data.is_empty() {
+            let part = data.split_to(data.len().min(APPEND_BYTES_MAX));
+            interruptible(self.mount.append_once(node, &[part], privileges)).await?;
+        }
+        Ok(())
+    }
+
+    /// Joins `data` to the held append, if both fit into one command and nothing was written beyond the end of the first part
+    /// meanwhile. Otherwise closes the held append. Returns whether `data` was joined.
+    fn join_held_append(&self, node: &OpenInode<C>, data: &Bytes, privileges: Privileges) -> bool {
+        let mut state = node.state.lock();
+        let committed = state.committed_size();
+        let buffer_end = state.buffer.end();
+        let Some(held) = state.held_append.as_mut().filter(|held| held.is_open) else {
+            return false;
+        };
+        held.is_open = false;
+        node.append_closed.notify_waiters();
+        let fits = held.bytes() + data.len() <= APPEND_BYTES_MAX;
+        if !fits || buffer_end > committed + held.bytes() as u64 {
+            return false;
+        }
+        held.second = data.clone();
+        if privileges == Privileges::Drop {
+            held.privileges = privileges;
+        }
+        self.mount.dirty.update(node, &mut state);
+        true
+    }
+
+    /// Commits the held append, if any; the caller holds the commit lock.
+    async fn commit_held_append(&self, node: &OpenInode<C>) -> Result<(), FsError> {
+        let held = {
+            let mut state = node.state.lock();
+            let Some(held) = &mut state.held_append else {
+                return Ok(());
+            };
+            // The copy below is what is committed, so nothing may be joined any more.
+            held.is_open = false;
+            held.clone()
+        };
+        let bytes = held.bytes();
+        let data = if held.second.is_empty() {
+            held.first
+        } else {
+            Bytes::from([held.first, held.second].concat())
+        };
+        let appended = self.mount.append_once(node, &[data], held.privileges).await;
+        if let Err(error) = appended {
+            tracing::warn!(target: "quorumfs_fs::commit::append", inode = %node.inode, bytes, %error, "cannot commit appended data; it is lost, and the application gets an error");
+            let mut state = node.state.lock();
+            self.mount.open.failures.record(node.inode, error);
+            state.held_append = None;
+            self.mount.dirty.update(node, &mut state);
+        }
+        appended
+    }
 }
 
 /// Returns the packs up to `last` for the next command, of which at most [`AWAITED_PUTS_MAX`] have unfinished puts.
-fn next_ready_batch<F: Future>(state: &InodeState<Shared<F>>, last: u64) -> Vec<Arc<Pack>>
-where
-    F::Output: Clone,
-{
+fn next_ready_batch<C: Cluster>(state: &InodeState<Put<C>>, last: u64) -> Vec<Arc<Pack>> {
     let mut awaited = 0;
     let is_ready = |pack: &Arc<Pack>| {
         let put = state.puts.get(&pack.sequence);
@@ -355,4 +455,16 @@ where
 /// Whether the cluster definitely rejected one of the command's operations.
 fn is_rejection(error: FsError) -> bool {
     !error.is_undecided() && error != FsError::ChunkDead
+}
+
+/// Whether an append of `bytes` may be the first part of a write of at most [`APPEND_BYTES_MAX`]. `more_bytes` is the
+/// length of the rest, if known.
+fn may_continue(bytes: usize, more_bytes: Option<u64>) -> bool {
+    may_be_first_part(bytes)
+        && more_bytes.is_none_or(|more| more > 0 && bytes as u64 + more <= APPEND_BYTES_MAX as u64)
+}
+
+/// Whether the kernel may have split a write so that the first part has this length.
+pub fn may_be_first_part(bytes: usize) -> bool {
+    (APPEND_BYTES_MAX - SECOND_PART_BYTES_MAX..APPEND_BYTES_MAX).contains(&bytes)
 }

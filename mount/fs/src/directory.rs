@@ -16,11 +16,11 @@ use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Query};
 
+use crate::Cluster;
 use crate::handles::Handle;
 use crate::metadata::Metadata;
+use crate::mount::Mount;
 use crate::pages::KernelPages;
-use crate::recent_lookups::RecentLookups;
-use crate::{Cluster, FsOptions};
 
 /// The cookie of ".".
 const DOT_COOKIE: u64 = 1;
@@ -86,66 +86,26 @@ struct OpenDirectory {
     page: tokio::sync::Mutex<Option<Page>>,
 }
 
-/// The open directories of a mount. The kernel's limits on file descriptors bound their number.
-#[derive(Debug, Default)]
-struct OpenDirectories {
+/// Lists directories, and owns their handles.
+pub struct Directories<C: Cluster> {
+    mount: Arc<Mount<C>>,
+    metadata: Arc<Metadata<C>>,
+    pages: Arc<KernelPages<C>>,
+    /// The last handle, and the open directories. The kernel's limits on file descriptors bound their number.
     table: Mutex<(Handle, HashMap<Handle, Arc<OpenDirectory>>)>,
     /// Handles with a cached page; the newest page last.
     with_page: Mutex<VecDeque<Handle>>,
 }
 
-impl OpenDirectories {
-    /// Records that `handle` has a new page, and drops the oldest pages beyond the limit, except those in use. The
-    /// caller holds the lock of the handle's page.
-    fn record_page(&self, handle: Handle) {
-        let mut with_page = self.with_page.lock();
-        with_page.retain(|other| *other != handle);
-        for _ in PAGES_MAX..=with_page.len() {
-            let Some(oldest) = with_page.pop_front() else {
-                break;
-            };
-            let directory = self.table.lock().1.get(&oldest).cloned();
-            match directory.as_ref().map(|directory| directory.page.try_lock()) {
-                Some(Ok(mut page)) => *page = None,
-                Some(Err(_)) => with_page.push_back(oldest),
-                None => {}
-            }
-        }
-        with_page.push_back(handle);
-    }
-
-    fn close(&self, handle: Handle) -> Option<Arc<OpenDirectory>> {
-        self.with_page.lock().retain(|other| *other != handle);
-        self.table.lock().1.remove(&handle)
-    }
-}
-
-/// Lists directories, and owns their handles.
-pub struct Directories<C: Cluster> {
-    cluster: Arc<C>,
-    options: Arc<FsOptions>,
-    recent_lookups: Arc<RecentLookups>,
-    metadata: Arc<Metadata<C>>,
-    pages: Arc<KernelPages<C>>,
-    handles: OpenDirectories,
-}
-
 impl<C: Cluster> Directories<C> {
-    pub(crate) fn new(
-        cluster: &Arc<C>,
-        options: &Arc<FsOptions>,
-        recent_lookups: &Arc<RecentLookups>,
-        metadata: &Arc<Metadata<C>>,
-        pages: &Arc<KernelPages<C>>,
-    ) -> Arc<Self> {
-        Arc::new(Directories {
-            cluster: Arc::clone(cluster),
-            options: Arc::clone(options),
-            recent_lookups: Arc::clone(recent_lookups),
-            metadata: Arc::clone(metadata),
-            pages: Arc::clone(pages),
-            handles: OpenDirectories::default(),
-        })
+    pub(crate) fn new(mount: Arc<Mount<C>>, metadata: Arc<Metadata<C>>, pages: Arc<KernelPages<C>>) -> Self {
+        Directories {
+            metadata,
+            pages,
+            table: Mutex::default(),
+            with_page: Mutex::default(),
+            mount,
+        }
     }
 
     /// Opens a directory for listing.
@@ -153,20 +113,20 @@ impl<C: Cluster> Directories<C> {
     /// # Errors
     /// [`FsError::NotDirectory`].
     pub async fn open_directory(&self, inode: InodeNumber) -> Result<Handle, FsError> {
-        let attributes = self.metadata.ask(Query::attributes(inode)).await?;
+        let attributes = self.metadata.attributes(inode).await?;
         if attributes.kind != FileKind::Directory {
             return Err(FsError::NotDirectory);
         }
         let directory = OpenDirectory {
             inode,
-            parent: if inode == self.options.root {
+            parent: if inode == self.mount.options.root {
                 inode
             } else {
                 attributes.parent
             },
             page: tokio::sync::Mutex::new(None),
         };
-        let mut table = self.handles.table.lock();
+        let mut table = self.table.lock();
         table.0 += 1;
         let handle = table.0;
         table.1.insert(handle, Arc::new(directory));
@@ -185,14 +145,7 @@ impl<C: Cluster> Directories<C> {
         detail: EntryDetail,
         bytes_max: usize,
     ) -> Result<Vec<DirectoryItem>, FsError> {
-        let directory = self
-            .handles
-            .table
-            .lock()
-            .1
-            .get(&handle)
-            .cloned()
-            .ok_or(FsError::Stale)?;
+        let directory = self.table.lock().1.get(&handle).cloned().ok_or(FsError::Stale)?;
         let mut listing = Listing::new(bytes_max, detail);
         let dots = [
             (&b"."[..], directory.inode, DOT_COOKIE),
@@ -227,13 +180,13 @@ impl<C: Cluster> Directories<C> {
         }
         loop {
             let at = names.as_ref().and_then(|page| page.position(after));
-            let (Some(page), Some(at)) = (names.as_ref(), at) else {
+            let Some((page, at)) = names.as_ref().zip(at) else {
                 if listing.has_entries() {
                     return listing.finish();
                 }
                 let fetched = self.directory_page(directory.inode, after, detail, PAGE_BYTES);
                 *names = Some(fetched.await?);
-                self.handles.record_page(handle);
+                self.record_page(handle);
                 continue;
             };
             let last_cookie = self.add_entries(&mut listing, &page.entries[at..]);
@@ -244,10 +197,29 @@ impl<C: Cluster> Directories<C> {
         }
     }
 
+    /// Records that `handle` has a new page, and drops the oldest pages beyond the limit, except those in use. The
+    /// caller holds the lock of the handle's page.
+    fn record_page(&self, handle: Handle) {
+        let mut with_page = self.with_page.lock();
+        with_page.retain(|other| *other != handle);
+        for _ in PAGES_MAX..=with_page.len() {
+            let Some(oldest) = with_page.pop_front() else {
+                break;
+            };
+            let directory = self.table.lock().1.get(&oldest).cloned();
+            match directory.as_ref().map(|directory| directory.page.try_lock()) {
+                Some(Ok(mut page)) => *page = None,
+                Some(Err(_)) => with_page.push_back(oldest),
+                None => {}
+            }
+        }
+        with_page.push_back(handle);
+    }
+
     /// Adds as many of `entries` as fit; returns the cookie of the last. Entries that share a cookie are added together, because a
     /// listing cannot resume between them.
     fn add_entries(&self, listing: &mut Listing, entries: &[DirectoryEntry]) -> Option<u64> {
-        let has_lease = self.cluster.lease().is_some();
+        let has_lease = self.mount.cluster.lease().is_some();
         let item = |entry| self.item(entry, has_lease);
         let groups = entries.chunk_by(|a, b| a.cookie == b.cookie);
         groups
@@ -303,7 +275,7 @@ impl<C: Cluster> Directories<C> {
         let attributes = entry.attributes.clone();
         if attributes.is_some() && has_lease {
             // Under a lease the kernel may open the inode by its cached name, without a lookup.
-            self.recent_lookups.add(entry.inode);
+            self.mount.recent_lookups.add(entry.inode);
         }
         let presented = attributes.map(|attributes| self.pages.present_in_listing(attributes));
         DirectoryItem {
@@ -318,12 +290,18 @@ impl<C: Cluster> Directories<C> {
 
     /// Releases a directory handle.
     pub fn release_directory(&self, handle: Handle) -> Result<(), FsError> {
-        self.handles.close(handle).map(|_| ()).ok_or(FsError::Stale)
+        self.with_page.lock().retain(|other| *other != handle);
+        self.table
+            .lock()
+            .1
+            .remove(&handle)
+            .map(drop)
+            .ok_or(FsError::Stale)
     }
 
     #[cfg(test)]
     pub(crate) fn cached_pages(&self) -> usize {
-        let table = self.handles.table.lock();
+        let table = self.table.lock();
         let held =
             |directory: &&Arc<OpenDirectory>| directory.page.try_lock().is_ok_and(|page| page.is_some());
         table.1.values().filter(held).count()

@@ -17,8 +17,8 @@ use tokio::sync::Notify;
 
 use crate::at_risk::{Mark, Risk};
 use crate::drain_limit::DrainLimit;
-use crate::handles::{InodeState, Scope, SharedInode};
-use crate::write_buffer::Pack;
+use crate::handles::{InodeState, SharedInode};
+use crate::write_buffer::{Pack, Scope};
 use crate::{Cluster, FsOptions, OpenInode, Put};
 
 /// One sixteenth of the limit is reserved for files with less dirty data than that, so that a large copy does not block other
@@ -39,24 +39,27 @@ const FILE_PUTS_MAX: usize = 32;
 #[derive(quorumfs_macros::ThreadSafe)]
 pub(crate) struct DirtyData<C: Cluster> {
     cluster: Arc<C>,
-    options: Arc<FsOptions>,
+    options: FsOptions,
     totals: Mutex<Totals<Put<C>>>,
     freed: Notify,
+    /// Wakes the worker that commits by age. Notified when a file becomes dirty, and when a change is deferred.
+    pub(crate) added: Arc<Notify>,
     drain_limit: Arc<DrainLimit>,
 }
 
 impl<C: Cluster> DirtyData<C> {
-    pub(crate) fn new(cluster: &Arc<C>, options: &Arc<FsOptions>) -> Arc<Self> {
-        Arc::new(DirtyData {
-            cluster: Arc::clone(cluster),
-            options: Arc::clone(options),
+    pub(crate) fn new(cluster: Arc<C>, options: FsOptions) -> Self {
+        DirtyData {
+            cluster,
+            options,
             totals: Mutex::new(Totals {
                 bytes: 0,
                 nodes: BTreeMap::new(),
             }),
             freed: Notify::default(),
+            added: Arc::default(),
             drain_limit: Arc::default(),
-        })
+        }
     }
 
     /// Updates the charge of `node` after a change of its buffer. `state` is the locked state of `node`.
@@ -75,6 +78,7 @@ impl<C: Cluster> DirtyData<C> {
             state.locked_in = None;
         } else if state.charged_bytes == 0 {
             totals.nodes.insert(node.inode, Arc::clone(node));
+            self.added.notify_one();
         }
         Mark::new(self.options.at_risk, Risk::DirtyData).set(!totals.nodes.is_empty());
         let freed = footprint_bytes < state.charged_bytes;
@@ -102,8 +106,8 @@ impl<C: Cluster> DirtyData<C> {
     pub(crate) async fn wait_for_space(&self, node: &SharedInode<Put<C>>, write_back_all: impl Fn()) {
         let kept = self.options.dirty_bytes_max / RESERVE_DIVISOR;
         loop {
-            let mut freed = std::pin::pin!(self.freed.notified());
-            freed.as_mut().enable();
+            // Subscribe before the check, so that no notification is missed.
+            let freed = self.freed.notified();
             let is_large = node.state.lock().charged_bytes >= kept;
             if self.bytes() + if is_large { kept } else { 0 } < self.options.dirty_bytes_max {
                 return;
@@ -194,23 +198,11 @@ impl<C: Cluster> DirtyData<C> {
         }
     }
 
-    pub(crate) fn remove_packs(
-        &self,
-        node: &OpenInode<C>,
-        state: &mut InodeState<Put<C>>,
-        packs: &[Arc<Pack>],
-    ) {
-        if let Some(youngest) = packs.last() {
-            self.remove_packs_to(node, state, youngest.sequence);
-        }
-    }
-
     /// Removes the packs up to `last` from the buffer; the caller holds the commit lock.
     pub(crate) fn remove_packs_to(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, last: u64) {
         state.buffer.remove_through(last);
         state.queued.take_if(|queued| queued.through <= last);
-        let later: BTreeMap<u64, Put<C>> = state.puts.split_off(&(last + 1));
-        state.puts = later;
+        state.puts = state.puts.split_off(&(last + 1));
         self.update(node, state);
     }
 }

@@ -21,33 +21,31 @@ use quorumfs_proto::statistics::CacheStatistics;
 use quorumfs_proto::{FsError, InodeNumber, SessionId};
 use quorumfs_runtime::Step;
 use quorumfs_runtime::Tasks;
+use tokio::sync::Notify;
 
 pub use self::data::{Allocation, WritePosition};
 pub use self::namespace::{Detached, MovedDirectories};
 pub use self::open::{NewFile, Opened};
 pub use self::unnamed::{Destination, Stored};
-use crate::access_times::AccessTimes;
-use crate::at_risk::{Mark, Risk};
 use crate::commit::Committer;
 use crate::directory::Directories;
-use crate::dirty::DirtyData;
-use crate::handles::{OpenFiles, Scope};
 use crate::leased::Leases;
-use crate::lock_table::LockTable;
 use crate::locks::FileLocks;
 use crate::metadata::Metadata;
+use crate::mount::Mount;
 use crate::pages::KernelPages;
 use crate::read::Reads;
-use crate::recent_lookups::RecentLookups;
 use crate::reclaim::{KernelInodes, Reclaimer};
-use crate::send::Sender;
 use crate::snapshots::Snapshots;
-use crate::unlinked::Unlinked;
 use crate::write_back::{Holder, RecoveryDirectory, WriteBack};
-use crate::{Cluster, FsOptions, Put, Synchronous};
+use crate::write_buffer::Scope;
+use crate::{Cluster, FsOptions, Synchronous};
 
 /// Minimum period of the background tasks.
 const TICK_MS_MIN: u64 = 10;
+
+/// The period of the background tasks while they are idle. They still send access times, and notice the end of the filesystem.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time that an unmount spends on access times and unlinked inodes. Neither is data, so a mount that has committed everything
 /// ends even without a quorum.
@@ -59,25 +57,16 @@ const CONCURRENT_COMMITS_MAX: usize = 16;
 /// A mounted filesystem. The crate documentation describes its components.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
-    cluster: Arc<C>,
-    options: Arc<FsOptions>,
-    pub(crate) open: Arc<OpenFiles<Put<C>>>,
-    lock_table: Arc<LockTable>,
-    unlinked: Arc<Unlinked>,
-    recent_lookups: Arc<RecentLookups>,
-    access_times: Arc<AccessTimes>,
-    pub(crate) dirty: Arc<DirtyData<C>>,
-    leases: Arc<Leases<C>>,
-    sender: Arc<Sender<C>>,
+    pub(crate) mount: Arc<Mount<C>>,
     write_back: Arc<WriteBack<C>>,
     pub(crate) committer: Arc<Committer<C>>,
     metadata: Arc<Metadata<C>>,
     reads: Arc<Reads<C>>,
     pages: Arc<KernelPages<C>>,
     locks: Arc<FileLocks<C>>,
-    directories: Arc<Directories<C>>,
-    snapshots: Arc<Snapshots<C>>,
-    pub(crate) reclaimer: Arc<Reclaimer<C>>,
+    directories: Directories<C>,
+    snapshots: Snapshots<C>,
+    pub(crate) reclaimer: Reclaimer<C>,
 }
 
 impl<C: Cluster> Filesystem<C> {
@@ -90,84 +79,79 @@ impl<C: Cluster> Filesystem<C> {
     /// Like [`Filesystem::new`], but takes leases, which let it cache metadata and defer changes.
     pub fn with_leases(cluster: C, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem<C>> {
         let filesystem = Filesystem::start(cluster, options, tasks, true);
-        let cluster = &filesystem.cluster;
+        let cluster = &filesystem.mount.cluster;
         cluster.take_leases(Box::new(Recalls(Arc::downgrade(&filesystem))));
         cluster.keep_locks(Box::new(Recalls(Arc::downgrade(&filesystem))));
-        if filesystem.options.synchronous == Synchronous::Nothing {
+        if filesystem.mount.options.synchronous == Synchronous::Nothing {
             let write_back = Arc::downgrade(&filesystem.write_back);
-            cluster.take_writes(Box::new(Holder(write_back, filesystem.options.durability)));
+            cluster.take_writes(Box::new(Holder(write_back, filesystem.mount.options.durability)));
         }
         filesystem
     }
 
     fn start(cluster: C, options: FsOptions, tasks: &Arc<Tasks>, takes_leases: bool) -> Arc<Filesystem<C>> {
-        let (cluster, options) = (Arc::new(cluster), Arc::new(options));
-        let mark = |risk| Mark::new(options.at_risk, risk);
-        let open = Arc::new(OpenFiles::new(
-            mark(Risk::MappableFiles),
-            mark(Risk::UnreportedLoss),
+        let mount = Arc::new(Mount::new(Arc::new(cluster), options, takes_leases));
+        let write_back = Arc::new(WriteBack::new(mount.clone()));
+        let committer = Arc::new(Committer::new(mount.clone(), write_back.clone()));
+        let metadata = Arc::new(Metadata::new(mount.clone(), write_back.clone()));
+        let reads = Arc::new(Reads::new(
+            mount.clone(),
+            write_back.clone(),
+            committer.clone(),
+            metadata.clone(),
         ));
-        let lock_table = Arc::new(LockTable::new(mark(Risk::Locks)));
-        let (unlinked, access_times) = Default::default();
-        let recent_lookups = Arc::new(RecentLookups::new(options.lookup_grace_ms));
-        let dirty = DirtyData::new(&cluster, &options);
-        let leases = Leases::new(&cluster, takes_leases, mark(Risk::DeferredChanges));
-        let sender = Sender::new(&cluster, &open, &lock_table, &unlinked, &dirty, &leases);
-        let write_back = WriteBack::new(&cluster, &options, &open, &lock_table, &dirty, &leases, &sender);
-        let committer = Committer::new(&options, &open, &dirty, &sender, &write_back);
-        let metadata = Metadata::new(&cluster, &open, &leases, &write_back);
-        let reads = Reads::new(&cluster, &open, &write_back, &committer, &metadata, &options);
-        let pages = KernelPages::new(&open, &access_times, &leases, &reads);
-        let locks = FileLocks::new(&cluster, &open, &lock_table, &committer, &metadata, &pages);
-        let directories = Directories::new(&cluster, &options, &recent_lookups, &metadata, &pages);
-        let snapshots = Snapshots::new(&options, &metadata, cluster.scope().map(|scope| scope.root));
-        let reclaimer = Reclaimer::new(&open, &unlinked, &recent_lookups, &leases, &metadata);
+        let pages = Arc::new(KernelPages::new(mount.clone(), reads.clone()));
         let filesystem = Arc::new(Filesystem {
-            cluster,
-            options,
-            open,
-            lock_table,
-            unlinked,
-            recent_lookups,
-            access_times,
-            dirty,
-            leases,
-            sender,
+            locks: Arc::new(FileLocks::new(
+                mount.clone(),
+                committer.clone(),
+                metadata.clone(),
+                pages.clone(),
+            )),
+            directories: Directories::new(mount.clone(), metadata.clone(), pages.clone()),
+            snapshots: Snapshots::new(mount.clone(), metadata.clone()),
+            reclaimer: Reclaimer::new(mount.clone(), metadata.clone()),
+            mount,
             write_back,
             committer,
             metadata,
             reads,
             pages,
-            locks,
-            directories,
-            snapshots,
-            reclaimer,
         });
         let weak = Arc::downgrade(&filesystem);
         filesystem
+            .mount
             .cluster
             .set_unlinked_handler(Box::new(move |inodes| match weak.upgrade() {
                 Some(filesystem) => filesystem.reclaimer.not_held(inodes),
                 None => inodes.to_vec(),
             }));
         let weak = Arc::downgrade(&filesystem);
-        filesystem.cluster.on_changed_locks(Box::new(move |inodes| {
+        filesystem.mount.cluster.on_changed_locks(Box::new(move |inodes| {
             if let Some(filesystem) = weak.upgrade() {
                 filesystem.locks.locks_changed(inodes);
             }
         }));
-        filesystem.run_periodically(tasks, "write-back", Filesystem::commit_old_changes);
-        filesystem.run_periodically(tasks, "release-unlinked", |filesystem| async move {
-            if !filesystem.unlinked.is_empty() {
-                filesystem.reclaimer.release_unlinked().await;
-            }
-        });
+        let Mount { dirty, unlinked, .. } = &*filesystem.mount;
+        filesystem.start_worker(tasks, "write-back", &dirty.added, Self::commit_old_changes);
+        filesystem.start_worker(
+            tasks,
+            "release-unlinked",
+            &unlinked.added,
+            |filesystem| async move {
+                let unlinked = &filesystem.mount.unlinked;
+                if !unlinked.is_empty() {
+                    filesystem.reclaimer.release_unlinked().await;
+                }
+                !unlinked.is_empty()
+            },
+        );
         filesystem
     }
 
     /// Returns the cluster.
     pub fn cluster(&self) -> &C {
-        &self.cluster
+        &self.mount.cluster
     }
 
     /// Gives access to metadata queries.
@@ -181,18 +165,18 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Gives access to the directory listings.
-    pub fn directories(&self) -> &Arc<Directories<C>> {
+    pub fn directories(&self) -> &Directories<C> {
         &self.directories
     }
 
     /// Gives access to the snapshots.
-    pub fn snapshots(&self) -> &Arc<Snapshots<C>> {
+    pub fn snapshots(&self) -> &Snapshots<C> {
         &self.snapshots
     }
 
     /// Gives access to the cache of leased metadata.
-    pub fn leases(&self) -> &Arc<Leases<C>> {
-        &self.leases
+    pub fn leases(&self) -> &Leases<C> {
+        &self.mount.leases
     }
 
     /// Gives access to the component that manages the kernel's page cache.
@@ -206,13 +190,13 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Gives access to the recovery directory.
-    pub fn recovery(&self) -> &Arc<RecoveryDirectory<C>> {
+    pub fn recovery(&self) -> &RecoveryDirectory<C> {
         self.write_back.recovery()
     }
 
     /// Returns the mounted directory.
     pub fn root(&self) -> InodeNumber {
-        self.options.root
+        self.mount.options.root
     }
 
     /// Returns the counters of the chunk cache.
@@ -222,12 +206,12 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns the memory used by uncommitted writes, in bytes, including bookkeeping overhead.
     pub fn dirty_bytes(&self) -> u64 {
-        self.dirty.bytes()
+        self.mount.dirty.bytes()
     }
 
     /// Returns the files with bytes that are written but not committed.
     pub fn unwritten(&self) -> Vec<InodeNumber> {
-        self.dirty.nodes().iter().map(|node| node.inode).collect()
+        self.mount.dirty.nodes().iter().map(|node| node.inode).collect()
     }
 
     /// Commits all deferred changes, dirty data and access times, and releases unused unlinked inodes. Tries every file, and
@@ -235,7 +219,7 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn flush_all(&self) -> Result<(), FsError> {
         let committed = self.commit_all().await;
         let tidying = async {
-            self.access_times.commit(self.cluster(), true).await;
+            self.mount.access_times.commit(self.cluster(), true).await;
             self.reclaimer.release_unlinked().await;
         };
         let _ = tokio::time::timeout(TIDYING_TIME_MAX, tidying).await;
@@ -248,7 +232,7 @@ impl<C: Cluster> Filesystem<C> {
         let queue = self.write_back.commit_queue().await;
         let commit = |node| async move { self.committer.commit(&node, Scope::Everything).await }.boxed();
         // Collected first, because the compiler cannot prove that a stream with this closure is `Send`.
-        let commits: Vec<_> = self.dirty.nodes().into_iter().map(commit).collect();
+        let commits: Vec<_> = self.mount.dirty.nodes().into_iter().map(commit).collect();
         let results = stream::iter(commits)
             .buffer_unordered(CONCURRENT_COMMITS_MAX)
             .collect::<Vec<_>>()
@@ -257,9 +241,10 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Commits queue entries and dirty bytes that are older than [`FsOptions::dirty_age_ms`], and access times that are due.
-    async fn commit_old_changes(self: Arc<Self>) {
-        let dirty_age = Duration::from_millis(self.options.dirty_age_ms);
-        for node in self.dirty.nodes() {
+    /// Returns whether entries or dirty bytes remain.
+    async fn commit_old_changes(self: Arc<Self>) -> bool {
+        let dirty_age = Duration::from_millis(self.mount.options.dirty_age_ms);
+        for node in self.mount.dirty.nodes() {
             let dirty_since = node.state.lock().dirty_since;
             if dirty_since.is_some_and(|since| since.elapsed() >= dirty_age) {
                 self.committer.commit_in_background(&node, Scope::Everything);
@@ -268,36 +253,42 @@ impl<C: Cluster> Filesystem<C> {
         if let Some(old) = Instant::now().checked_sub(dirty_age) {
             self.write_back.commit_old_entries(old).await;
         }
-        self.access_times.commit(self.cluster(), false).await;
+        self.mount.access_times.commit(self.cluster(), false).await;
+        // In this order, because the data of a dirty file becomes an entry without another notification.
+        !self.mount.dirty.is_empty() || !self.mount.leases.lock().queue.is_empty()
     }
 
-    /// Starts a task that runs `work` four times within [`FsOptions::dirty_age_ms`]. It holds no strong reference between two runs,
-    /// and ends when the filesystem is dropped.
-    fn run_periodically<Work>(
+    /// Starts a worker that runs `work` four times within [`FsOptions::dirty_age_ms`], from a notification of `added` until `work`
+    /// returns that nothing remains. It holds no strong reference between two runs, and ends when the filesystem is dropped.
+    fn start_worker<Work: Future<Output = bool> + Send + 'static>(
         self: &Arc<Self>,
         tasks: &Arc<Tasks>,
         name: &'static str,
+        added: &Arc<Notify>,
         work: fn(Arc<Self>) -> Work,
-    ) where
-        Work: Future<Output = ()> + Send + 'static,
-    {
-        let period = tick_period(&self.options);
+    ) {
+        let period = tick_period(&self.mount.options);
         tasks
-            .worker(name, &Arc::downgrade(self))
-            .now_and_every(period)
-            .start(move |weak| async move {
+            .worker(name, &(Arc::downgrade(self), Arc::clone(added)))
+            .now_and_every(period.max(IDLE_INTERVAL))
+            .on_notify(|(_, added)| added)
+            .gathering(period)
+            .start(move |(weak, _)| async move {
                 let Some(filesystem) = weak.upgrade() else {
                     return Ok(Step::Done);
                 };
-                work(filesystem).await;
-                Ok(Step::Idle)
+                Ok(if work(filesystem).await {
+                    Step::Rest(period)
+                } else {
+                    Step::Idle
+                })
             });
     }
 
     /// Connects the kernel, which knows of uses of an inode other than open files. Without it, only open files keep an inode alive.
     pub fn set_kernel_inodes(&self, kernel: Arc<dyn KernelInodes>) {
         self.reclaimer.set_kernel(kernel);
-        self.recent_lookups.allow_opens_without_lookup();
+        self.mount.recent_lookups.allow_opens_without_lookup();
     }
 }
 
@@ -314,7 +305,7 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
             return std::future::ready(Vec::new()).boxed();
         };
         let (mut released, is_deferred) = {
-            let leased = &mut *filesystem.leases.lock();
+            let leased = &mut *filesystem.mount.leases.lock();
             let is_deferred = recalled
                 .iter()
                 .any(|recalled| leased.queue.changes(recalled.inode));
@@ -325,6 +316,7 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
         let committed = OptionFuture::from(is_deferred.then(|| filesystem.write_back.drain_queue()));
         let forgotten = OptionFuture::from(
             filesystem
+                .mount
                 .leases
                 .kernel()
                 .map(|kernel| kernel.recall(index, recalled)),
@@ -342,8 +334,8 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
 
     fn forget_all(&self) -> BoxFuture<'static, bool> {
         let forgotten = self.0.upgrade().and_then(|filesystem| {
-            filesystem.leases.lock().view.clear();
-            Some(filesystem.leases.kernel()?.forget_all())
+            filesystem.mount.leases.lock().view.clear();
+            Some(filesystem.mount.leases.kernel()?.forget_all())
         });
         forgotten.unwrap_or_else(|| std::future::ready(true).boxed())
     }
@@ -365,10 +357,12 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
             return Vec::new();
         };
         // In this order, because an open acquires its inode first and checks for a doubt second.
-        filesystem.recent_lookups.doubt(files);
+        filesystem.mount.recent_lookups.doubt(files);
         let mut used = files.to_vec();
-        used.retain(|file| filesystem.open.may_be_written(*file) || filesystem.lock_table.is_locked(*file));
-        filesystem.recent_lookups.trust(&used);
+        used.retain(|file| {
+            filesystem.mount.open.may_be_written(*file) || filesystem.mount.lock_table.is_locked(*file)
+        });
+        filesystem.mount.recent_lookups.trust(&used);
         used
     }
 }
@@ -378,9 +372,9 @@ impl<C: Cluster> LockHolder for Recalls<C> {
         let Some(filesystem) = self.0.upgrade() else {
             return Vec::new();
         };
-        let table = &filesystem.lock_table;
+        let table = &filesystem.mount.lock_table;
         let mut files = BTreeSet::from_iter(table.locked_files(session));
-        for node in filesystem.dirty.nodes() {
+        for node in filesystem.mount.dirty.nodes() {
             let locked_in = node.state.lock().locked_in;
             if locked_in.is_some_and(|locked_in| table.survives(node.inode, locked_in, session)) {
                 files.insert(node.inode);
@@ -388,7 +382,7 @@ impl<C: Cluster> LockHolder for Recalls<C> {
         }
         // A file without a name is freed with the session, which must not cost the locks on all others.
         let has_name = |inode: &InodeNumber| {
-            let node = filesystem.open.find(*inode);
+            let node = filesystem.mount.open.find(*inode);
             node.is_some_and(|node| !node.state.lock().is_unlinked())
         };
         files.into_iter().filter(has_name).collect()
@@ -396,7 +390,7 @@ impl<C: Cluster> LockHolder for Recalls<C> {
 
     fn reclaimed(&self, files: &[InodeNumber], from: SessionId, to: SessionId) {
         if let Some(filesystem) = self.0.upgrade() {
-            filesystem.lock_table.reclaimed(files, from, to);
+            filesystem.mount.lock_table.reclaimed(files, from, to);
         }
     }
 }

@@ -9,11 +9,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures::future::{JoinAll, join_all};
 use parking_lot::Mutex;
 use quorumfs_proto::command::{AttributeChanges, Privileges};
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::rules::attributes::without_privileges;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, SessionId, Timestamp};
+use tokio::sync::Notify;
 
 use crate::at_risk::Mark;
 use crate::caches::extent_cache::{ExtentCache, ExtentCount};
@@ -23,19 +25,10 @@ use crate::call_time::{Awaited, Uploads};
 use crate::failures::{Failures, HandleFailures};
 use crate::open_flags::OpenFlags;
 use crate::readahead::Readahead;
-use crate::write_buffer::{Pack, WriteBuffer};
+use crate::write_buffer::{Pack, Scope, WriteBuffer};
 
 /// The number of an open file or directory of this mount.
 pub type Handle = u64;
-
-/// The dirty bytes to commit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Scope {
-    /// Bytes in sealed packs.
-    Sealed,
-    /// All dirty bytes.
-    Everything,
-}
 
 /// A file that is open or dirty.
 #[derive(Debug)]
@@ -47,6 +40,8 @@ pub struct SharedInode<Put> {
     pub page_drop_lock: Arc<tokio::sync::Mutex<()>>,
     /// Held while the extents of a cell are queried, so that a reader and its readahead do not send the same query.
     pub(crate) extents_lock: tokio::sync::Mutex<()>,
+    /// Notified when a later append completes or closes the held one.
+    pub(crate) append_closed: Notify,
     /// The puts of this file, for the timeout of calls that wait for them.
     pub(crate) uploads: Uploads,
     pub state: Mutex<InodeState<Put>>,
@@ -55,6 +50,14 @@ pub struct SharedInode<Put> {
 impl<Put> SharedInode<Put> {
     pub(crate) fn awaited(&self) -> Awaited {
         Awaited::Only(vec![self.uploads.clone()])
+    }
+
+    /// Returns a future for the puts that have been started so far.
+    pub(crate) fn puts(&self) -> JoinAll<Put>
+    where
+        Put: Future + Clone,
+    {
+        join_all(self.state.lock().puts.values().cloned())
     }
 }
 
@@ -142,17 +145,10 @@ pub struct HeldAppend {
     pub privileges: Privileges,
     /// When the first part arrived; reset when the mount replies to that write.
     pub since: Instant,
-    pub stage: AppendStage,
+    /// Whether a second part can be joined, with or without the commit lock. False once it is complete or being committed.
+    pub is_open: bool,
     /// Whether a second part is known to follow.
     pub expects_more: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AppendStage {
-    /// A second part can be joined, with or without the commit lock.
-    Open,
-    /// It is complete or being committed.
-    Closed,
 }
 
 impl HeldAppend {
@@ -179,9 +175,7 @@ impl<Put> InodeState<Put> {
 
     /// Whether the file has never had committed data.
     pub fn is_unwritten(&self) -> bool {
-        self.committed
-            .as_ref()
-            .is_some_and(|committed| committed.content_version == 1)
+        self.committed_version() == Some(1)
     }
 
     /// Whether the file is known to have no name.
@@ -282,6 +276,10 @@ impl<Put> InodeState<Put> {
         self.committed_size().max(self.buffer.end())
     }
 
+    pub fn committed_version(&self) -> Option<u64> {
+        Some(self.committed.as_ref()?.content_version)
+    }
+
     pub fn committed_size(&self) -> u64 {
         self.committed.as_ref().map_or(0, |committed| committed.size)
     }
@@ -372,6 +370,7 @@ impl<Put> OpenFiles<Put> {
                 commit_lock: tokio::sync::Mutex::new(()),
                 page_drop_lock: Arc::default(),
                 extents_lock: tokio::sync::Mutex::new(()),
+                append_closed: Notify::new(),
                 uploads: Uploads::default(),
                 state: Mutex::new(InodeState {
                     committed: None,
@@ -526,12 +525,9 @@ impl<Put> OpenFiles<Put> {
     }
 
     /// Returns the `inodes` that are neither open nor dirty here.
-    pub fn not_open(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
+    pub fn not_open(&self, mut inodes: Vec<InodeNumber>) -> Vec<InodeNumber> {
         let tables = self.tables.lock();
+        inodes.retain(|inode| !tables.inodes.contains_key(inode));
         inodes
-            .iter()
-            .filter(|inode| !tables.inodes.contains_key(inode))
-            .copied()
-            .collect()
     }
 }

@@ -102,7 +102,9 @@ impl Callers {
     async fn interrupted(&self, caller: Caller, since: Instant) {
         let signal = Arc::new(Notify::new());
         self.waiting.lock().insert(caller.request, Arc::clone(&signal));
-        let _registration = Registration(self, caller.request);
+        let _registration = scopeguard::guard(caller.request, |request| {
+            self.waiting.lock().remove(&request);
+        });
         if caller.interrupted_by != InterruptedBy::FatalSignalsOrExit {
             signal.notified().await;
         }
@@ -127,15 +129,6 @@ impl Callers {
     }
 }
 
-/// Removes a request from [`Callers`] when dropped.
-struct Registration<'a>(&'a Callers, u64);
-
-impl Drop for Registration<'_> {
-    fn drop(&mut self) {
-        self.0.waiting.lock().remove(&self.1);
-    }
-}
-
 thread_local! {
     /// Whether the work that this thread polls belongs to an interrupted request.
     static INTERRUPTED: Cell<bool> = const { Cell::new(false) };
@@ -147,13 +140,7 @@ fn poll_with<Work: Future>(
     work: Pin<&mut Work>,
     context: &mut Context<'_>,
 ) -> Poll<Work::Output> {
-    struct Restore(bool);
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            INTERRUPTED.set(self.0);
-        }
-    }
-    let _restore = Restore(INTERRUPTED.replace(interrupted));
+    let _restore = scopeguard::guard(INTERRUPTED.replace(interrupted), |before| INTERRUPTED.set(before));
     work.poll(context)
 }
 
@@ -167,7 +154,7 @@ pub async fn run_interrupted<Work: Future>(mut work: Pin<&mut Work>) -> Work::Ou
 ///
 /// Await the result directly in the request's task. A combinator that polls only woken children would miss the interruption.
 pub async fn interruptible<T>(work: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
-    check_interrupted().await?;
+    check_interrupted()?;
     let mut work = pin!(work);
     poll_fn(|context| match work.as_mut().poll(context) {
         Poll::Pending if INTERRUPTED.get() => Poll::Ready(Err(FsError::TimedOut)),
@@ -176,8 +163,8 @@ pub async fn interruptible<T>(work: impl Future<Output = Result<T, FsError>>) ->
     .await
 }
 
-/// Fails with [`FsError::TimedOut`] if the caller was interrupted. Never waits.
-pub async fn check_interrupted() -> Result<(), FsError> {
+/// Fails with [`FsError::TimedOut`] if the caller was interrupted.
+pub fn check_interrupted() -> Result<(), FsError> {
     if INTERRUPTED.get() {
         Err(FsError::TimedOut)
     } else {

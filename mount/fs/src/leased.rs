@@ -10,20 +10,19 @@
 //! - Recalls are applied to the cache immediately and in the leader's order, and then passed on to the kernel.
 //! - Deferred changes are applied to the cache when they are queued, not when they are committed.
 
-mod effects;
-
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_client::{Covered, LeaseHolder};
+use quorumfs_proto::command::{NameUse, NewKind, Target};
 use quorumfs_proto::query::Reply;
 use quorumfs_proto::{
-    Attributes, Command, FileKind, FsError, InodeNumber, Name, OperationResult, Outcome, Query,
+    Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
 };
 
-use self::effects::Effects;
 use crate::at_risk::Mark;
+use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
 use crate::counted::Counted;
 use crate::queue::WriteBackQueue;
@@ -41,16 +40,6 @@ pub(crate) struct Leased<C: Cluster> {
 }
 
 impl<C: Cluster> Leased<C> {
-    fn new(deferred: Mark) -> Leased<C> {
-        Leased {
-            view: LeaseView::default(),
-            queue: WriteBackQueue::new(deferred),
-
-            changing: Changing::default(),
-            undecided: 0,
-        }
-    }
-
     /// Whether `answer` shows an inode with queued changes. That happens if the query reached it by a name that was not cached.
     pub(crate) fn is_ahead_of(&self, answer: &Result<Reply, FsError>) -> bool {
         let mut found = answer.iter().flat_map(Reply::found);
@@ -88,13 +77,18 @@ pub struct Leases<C: Cluster> {
 }
 
 impl<C: Cluster> Leases<C> {
-    pub(crate) fn new(cluster: &Arc<C>, takes_leases: bool, deferred: Mark) -> Arc<Self> {
-        Arc::new(Leases {
-            cluster: Arc::clone(cluster),
+    pub(crate) fn new(cluster: Arc<C>, takes_leases: bool, deferred: Mark) -> Self {
+        Leases {
+            cluster,
             takes_leases,
-            leased: Mutex::new(Leased::new(deferred)),
+            leased: Mutex::new(Leased {
+                view: LeaseView::default(),
+                queue: WriteBackQueue::new(deferred),
+                changing: Changing::default(),
+                undecided: 0,
+            }),
             kernel: OnceLock::default(),
-        })
+        }
     }
 
     pub(crate) fn lock(&self) -> parking_lot::MutexGuard<'_, Leased<C>> {
@@ -113,7 +107,7 @@ impl<C: Cluster> Leases<C> {
     /// Returns how long the kernel may cache these attributes, unless they are recalled.
     pub fn lease_on(&self, attributes: &Attributes) -> Duration {
         let lease = self.cluster.lease();
-        let lease = lease.filter(|(_, number)| self.leased.lock().view.covers(*number, attributes));
+        let lease = lease.filter(|(_, number)| self.lock().view.covers(*number, attributes));
         lease.map_or(Duration::ZERO, |(left, _)| left)
     }
 
@@ -125,15 +119,14 @@ impl<C: Cluster> Leases<C> {
         inode: (InodeNumber, FileKind),
     ) -> Duration {
         let lease = self.cluster.lease();
-        let lease =
-            lease.filter(|(_, number)| self.leased.lock().view.covers_name(*number, parent, name, inode));
+        let lease = lease.filter(|(_, number)| self.lock().view.covers_name(*number, parent, name, inode));
         lease.map_or(Duration::ZERO, |(left, _)| left)
     }
 
     /// Marks a direct change of the attributes of `inode` as pending until the returned guard is dropped.
     pub(crate) fn announce_change(&self, inode: InodeNumber) -> impl Drop + Send {
-        self.leased.lock().changing.announced.add([inode]);
-        Announced(&self.leased, inode)
+        self.lock().changing.announced.add([inode]);
+        scopeguard::guard(inode, |inode| self.lock().changing.announced.subtract(&[inode]))
     }
 
     pub(crate) fn lease_number(&self) -> Option<LeaseNumber> {
@@ -144,7 +137,7 @@ impl<C: Cluster> Leases<C> {
     /// before sending a request whose reply may be cached.
     pub(crate) fn undecided(&self) -> Option<u64> {
         // In this order, a command that times out between the two reads is noticed by one of them.
-        let undecided = self.leased.lock().undecided;
+        let undecided = self.lock().undecided;
         (!self.cluster.has_unsettled_changes()).then_some(undecided)
     }
 
@@ -168,7 +161,7 @@ impl<C: Cluster> Leases<C> {
         let outcome = decided.value?;
         // Read this before the write leases, which are valid only under the lease with which they were granted.
         let present_lease = decided.lease.or_else(|| self.lease_number());
-        let leased = &mut *self.leased.lock();
+        let leased = &mut *self.lock();
         let is_certain = undecided == Some(leased.undecided);
         let lease = decided.lease.filter(|_| is_certain);
         leased.queue.forget(through);
@@ -229,7 +222,7 @@ impl<C: Cluster> Leases<C> {
 
     pub(crate) fn cached_reply(&self, query: &Query) -> Option<Result<Reply, FsError>> {
         let number = self.lease_number()?;
-        let mut leased = self.leased.lock();
+        let mut leased = self.lock();
         // Others cannot see an inode on which this session has a write lease, or that only this session knows.
         let is_own = || match query {
             Query::Attributes { inode } => {
@@ -251,7 +244,7 @@ impl<C: Cluster> Leases<C> {
         replied: &Covered<Result<Reply, FsError>>,
         undecided: Option<u64>,
     ) {
-        let mut leased = self.leased.lock();
+        let mut leased = self.lock();
         if let Some(lease) = replied.lease
             && undecided == Some(leased.undecided)
             && !leased.queue.concerns(&leased.view, query)
@@ -259,14 +252,6 @@ impl<C: Cluster> Leases<C> {
         {
             leased.view.keep(lease, replied.as_of, query, &replied.value);
         }
-    }
-}
-
-struct Announced<'a, C: Cluster>(&'a Mutex<Leased<C>>, InodeNumber);
-
-impl<C: Cluster> Drop for Announced<'_, C> {
-    fn drop(&mut self) {
-        self.0.lock().changing.announced.subtract(&[self.1]);
     }
 }
 
@@ -315,6 +300,115 @@ impl<C: Cluster> Drop for PendingChange<'_, C> {
         if !self.is_decided {
             leased.undecided += 1;
             leased.view.clear();
+        }
+    }
+}
+
+/// The names and inodes that a command may change. Operations are identified by their index.
+#[derive(Default)]
+struct Effects {
+    /// Names in directories that are known by number, with the operation that changes them.
+    names: Vec<(InodeNumber, Name, usize, NameUse)>,
+    /// Inodes that are known by number.
+    inodes: Vec<InodeNumber>,
+    /// The files whose data the command changes, once for each operation.
+    written: Vec<InodeNumber>,
+    /// Operations that create directories which are empty after the command.
+    directories: Vec<usize>,
+    /// Deferred operations that change no file data. Their effects are already in the cache.
+    deferred: Vec<usize>,
+    /// Whether the command adds a name to a directory whose number is unknown, because an earlier operation creates or opens it.
+    in_created: bool,
+    /// Whether the first operation is one that the leader may drop.
+    has_piggyback: bool,
+}
+
+impl Effects {
+    /// Returns the effects of `command`, except those of deferred metadata changes, which are already in the cache.
+    fn of(command: &Command) -> Effects {
+        let mut effects = Effects {
+            has_piggyback: command.has_piggyback(),
+            ..Effects::default()
+        };
+        for (at, (deferred, operation)) in command.with_deferred().enumerate() {
+            if deferred.is_some() && operation.signature().content.is_none() {
+                effects.deferred.push(at)
+            } else {
+                effects.add(at, operation)
+            }
+        }
+        effects
+    }
+
+    fn add(&mut self, at: usize, operation: &Operation) {
+        if let Operation::Create { inode, .. } = operation
+            && inode.kind == NewKind::Directory
+        {
+            self.directories.push(at);
+        }
+        let signature = operation.signature();
+        self.written
+            .extend(signature.content.and_then(|(file, _)| file.number()));
+        for (parent, name, change) in signature.names() {
+            match parent {
+                Target::Inode(parent) => self.names.push((parent, name.clone(), at, change)),
+                Target::Created(earlier) => {
+                    self.directories.retain(|made| *made != usize::from(earlier));
+                    self.in_created = true;
+                }
+            }
+        }
+        self.inodes.extend(signature.inodes().filter_map(Target::number));
+    }
+
+    /// Records the outcome in the cache. Without a `lease`, the affected entries are invalidated instead.
+    fn record(&self, view: &mut LeaseView, lease: Option<LeaseNumber>, outcome: &Outcome) {
+        let index = outcome.index;
+        view.changed(lease, index, &outcome.touched);
+        outcome
+            .changed_snapshots()
+            .for_each(|leased| view.forget_past(index, leased));
+        // In a command with a piggybacked operation, only that operation changes names, and the leader may have dropped it.
+        let is_dropped = self.has_piggyback && !outcome.has_piggyback();
+        for (parent, name, at, change) in self.names.iter().filter(|_| !is_dropped) {
+            let result = outcome.results.get(*at);
+            if matches!(result, Some(OperationResult::Renamed { inode, other }) if *other == Some(*inode)) {
+                // Renaming a file onto one of its own hard links changes nothing.
+                continue;
+            }
+            let inode = match (result, change) {
+                (_, NameUse::Removed | NameUse::Whiteout) => None,
+                (Some(OperationResult::Entry { inode, .. }), _) => Some(*inode),
+                (Some(OperationResult::Renamed { inode, .. }), NameUse::Given) => Some(*inode),
+                (Some(OperationResult::Renamed { other, .. }), NameUse::Exchanged) => *other,
+                _ => None,
+            };
+            let found = inode.and_then(|inode| outcome.attributes_of(inode));
+            let state = match (found, change) {
+                (Some(attributes), _) => NameState::Present(attributes.inode, attributes.kind),
+                (None, NameUse::Removed) => NameState::Absent,
+                (None, _) => NameState::Unknown,
+            };
+            view.renamed(lease, index, *parent, name, state);
+        }
+        for at in &self.directories {
+            if let (Some(OperationResult::Entry { inode, created: true }), Some(lease)) =
+                (outcome.results.get(*at), lease)
+            {
+                view.add_empty_directory(lease, index, *inode);
+            }
+        }
+        for (at, result) in outcome.results.iter().enumerate() {
+            match result {
+                OperationResult::Removed { inode, last: true } => view.forget(*inode),
+                // Without a lease, neither the new inode nor its entries may stay cached.
+                OperationResult::Entry { inode, created: true }
+                    if lease.is_none() && self.deferred.contains(&at) =>
+                {
+                    view.forget(*inode);
+                }
+                _ => {}
+            }
         }
     }
 }

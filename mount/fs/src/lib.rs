@@ -7,7 +7,7 @@
 //! | [`handles::OpenFiles`] | handles, and the state that all handles of a file share |
 //! | [`dirty::DirtyData`] | uncommitted data, its puts and its memory limit |
 //! | [`Leases`] | cached metadata, and the commands in flight that affect it |
-//! | [`send::Sender`] | commands that carry file data |
+//! | [`mount::Mount`] | the state that the components below share, and commands that carry file data ([`send`]) |
 //! | [`WriteBack`] | deferred changes: admission, ordered commit and recovery |
 //! | [`commit::Committer`] | when a file is committed; appends |
 //! | [`Metadata`] | queries and changes of metadata |
@@ -58,6 +58,7 @@ mod leased;
 mod lock_table;
 mod locks;
 mod metadata;
+mod mount;
 mod open_flags;
 mod pages;
 mod queue;

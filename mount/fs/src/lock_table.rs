@@ -197,10 +197,9 @@ impl LockTable {
     pub fn has_lost(&self, handle: Handle, session: impl FnOnce() -> SessionId) -> bool {
         let handles = self.handles.lock();
         // Usually there are no locks, which makes this check free.
-        !handles.is_empty()
-            && handles
-                .get(&handle)
-                .is_some_and(|(inode, taken_in)| !self.survives(*inode, *taken_in, session()))
+        handles
+            .get(&handle)
+            .is_some_and(|(inode, taken_in)| !self.survives(*inode, *taken_in, session()))
     }
 
     /// Whether an application on this mount may have a lock on the file.

@@ -9,26 +9,37 @@
 //! Invariants:
 //! - The data of a file is committed before another mount can lock it.
 //! - This mount records a lock only when it tells the application so. A cancelled request is undone by reporting the recorded locks
-//!   ([`reporting`]), which cannot affect a lock that its owner has taken before or since.
+//!   (see below), which cannot affect a lock that its owner has taken before or since.
 //! - After the session has expired, the next one reclaims its locks if nobody else has touched their files. Otherwise their handles
 //!   return EIO, and uncommitted data is discarded even if its lock was released, because another mount may have locked the file since.
-
-mod reporting;
+//!
+//! # Reporting
+//!
+//! The cluster's record of this mount's locks must be kept equal to the locks that applications hold.
+//!
+//! There is one way to do so: the mount reports all its locks on a file, and the report replaces the record. That ends a delegation,
+//! undoes grants that nobody has accepted, and settles commands whose outcome is unknown.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorumfs_proto::lock::{Lock, LockAction, LockMode, LockOwner, LockRange, LockResult};
-use quorumfs_proto::{FsError, InodeNumber, Query, SessionId, limits};
+use quorumfs_proto::{Command, FsError, InodeNumber, Operation, OperationResult, Query, SessionId, limits};
+use quorumfs_runtime::Retry;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
 use crate::commit::Committer;
-use crate::handles::{Handle, OpenFile, OpenFiles};
+use crate::handles::{Handle, OpenFile};
 use crate::interrupt::{check_interrupted, interruptible, uninterruptible};
-use crate::lock_table::{Decider, LockState, LockTable, LockedFile};
+use crate::lock_table::{Decider, LockState, LockedFile};
 use crate::metadata::Metadata;
+use crate::mount::Mount;
 use crate::pages::KernelPages;
 use crate::{Cluster, Put};
+
+/// The pause between attempts to report this mount's locks to the cluster.
+const REPORT_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The interval at which a waiter polls for its lock, in case a notification was lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,9 +73,7 @@ enum Progress {
 
 /// Takes and releases the file locks of applications.
 pub struct FileLocks<C: Cluster> {
-    cluster: Arc<C>,
-    open: Arc<OpenFiles<Put<C>>>,
-    lock_table: Arc<LockTable>,
+    mount: Arc<Mount<C>>,
     committer: Arc<Committer<C>>,
     metadata: Arc<Metadata<C>>,
     pages: Arc<KernelPages<C>>,
@@ -72,21 +81,17 @@ pub struct FileLocks<C: Cluster> {
 
 impl<C: Cluster> FileLocks<C> {
     pub(crate) fn new(
-        cluster: &Arc<C>,
-        open: &Arc<OpenFiles<Put<C>>>,
-        lock_table: &Arc<LockTable>,
-        committer: &Arc<Committer<C>>,
-        metadata: &Arc<Metadata<C>>,
-        pages: &Arc<KernelPages<C>>,
-    ) -> Arc<Self> {
-        Arc::new(FileLocks {
-            cluster: Arc::clone(cluster),
-            open: Arc::clone(open),
-            lock_table: Arc::clone(lock_table),
-            committer: Arc::clone(committer),
-            metadata: Arc::clone(metadata),
-            pages: Arc::clone(pages),
-        })
+        mount: Arc<Mount<C>>,
+        committer: Arc<Committer<C>>,
+        metadata: Arc<Metadata<C>>,
+        pages: Arc<KernelPages<C>>,
+    ) -> Self {
+        FileLocks {
+            committer,
+            metadata,
+            pages,
+            mount,
+        }
     }
 
     /// Takes a lock. On a conflict, waits for the lock if `waits` is set.
@@ -106,7 +111,8 @@ impl<C: Cluster> FileLocks<C> {
             return Ok(());
         }
         // Under a delegation, the nodes would reject the lock only when this mount reports it, and other mounts would wait for that report.
-        if wanted.mode == LockMode::Exclusive && self.cluster.scope().is_some_and(|scope| scope.is_read_only)
+        if wanted.mode == LockMode::Exclusive
+            && self.mount.cluster.scope().is_some_and(|scope| scope.is_read_only)
         {
             return Err(FsError::ReadOnly);
         }
@@ -114,10 +120,9 @@ impl<C: Cluster> FileLocks<C> {
         self.give_up_for_conversion(&file, wanted).await?;
         let mut may_be_closing = !matches!(wanted.owner, LockOwner::Process(_));
         loop {
-            check_interrupted().await?;
-            let mut heard = std::pin::pin!(file.news.notified());
+            check_interrupted()?;
             // Subscribe before the request, so that no notification is missed.
-            heard.as_mut().enable();
+            let mut heard = std::pin::pin!(file.news.notified());
             let taken = self.take_lock(&file, handle, wanted, waits).await;
             if let Err(FsError::WouldBlock) = taken
                 && may_be_closing
@@ -135,7 +140,6 @@ impl<C: Cluster> FileLocks<C> {
                     return Err(interrupted);
                 }
                 heard.set(file.news.notified());
-                heard.as_mut().enable();
                 let polled = self.poll_lock(&file, handle, lock).await;
                 progress = polled.inspect_err(|_| self.withdraw(&file, lock))?;
             }
@@ -172,8 +176,8 @@ impl<C: Cluster> FileLocks<C> {
         owner: LockOwner,
         range: LockRange,
     ) -> Result<(), FsError> {
-        let inode = self.open.get(handle)?.node.inode;
-        match self.lock_table.find(inode) {
+        let inode = self.mount.open.get(handle)?.node.inode;
+        match self.mount.lock_table.find(inode) {
             Some(file) => Box::pin(self.release_lock(&file, owner, range)).await,
             None => Ok(()),
         }
@@ -215,29 +219,33 @@ impl<C: Cluster> FileLocks<C> {
 
     /// Releases the locks that end when the last descriptor of a handle is closed.
     pub(crate) async fn release_locks_of(self: &Arc<Self>, handle: Handle, inode: InodeNumber) {
-        if let Some(file) = self.lock_table.find(inode) {
+        if let Some(file) = self.mount.lock_table.find(inode) {
             for owner in [LockOwner::OpenFile(handle), LockOwner::Flock(handle)] {
                 // After a failure, the release is retried in the background.
                 let _ = Box::pin(self.release_lock(&file, owner, LockRange::WHOLE)).await;
             }
         }
-        if self.lock_table.has_lost(handle, || self.cluster.session()) {
+        if self
+            .mount
+            .lock_table
+            .has_lost(handle, || self.mount.cluster.session())
+        {
             // Discard the dirty data now, while the table still records that the lock was lost.
             let _still_fenced = Box::pin(self.commit_for_others(inode)).await;
         }
-        self.lock_table.closed(handle);
+        self.mount.lock_table.closed(handle);
     }
 
     /// Records that the last lock on the file was released. Uncommitted data stays bound to `session`, which may have expired
     /// unnoticed.
     fn all_released(&self, inode: InodeNumber, session: SessionId) {
-        if let Some(node) = self.open.find(inode) {
+        if let Some(node) = self.mount.open.find(inode) {
             let mut state = node.state.lock();
             if !state.is_clean() {
                 state.locked_in.get_or_insert(session);
             }
         }
-        self.lock_table.released(inode, session);
+        self.mount.lock_table.released(inode, session);
     }
 
     async fn take_lock(
@@ -248,14 +256,14 @@ impl<C: Cluster> FileLocks<C> {
         waits: bool,
     ) -> Result<(Lock, Progress), FsError> {
         let mut state = self.certain_state(file).await?;
-        self.require_caller(handle).await?;
+        self.require_caller(handle)?;
         let lock = lock_of(&state, wanted);
         if state.decider == Decider::Mount {
             self.drop_closed(file.inode, &mut state);
             let is_free = state.held.conflicts(&lock).next().is_none();
             if is_free && state.held.len() < limits::FILE_LOCKS_MAX {
                 state.held.take(lock);
-                self.lock_table.taken(handle, file.inode, state.session);
+                self.mount.lock_table.taken(handle, file.inode, state.session);
                 return Ok((lock, Progress::Taken));
             }
             if !is_free && !waits {
@@ -281,7 +289,7 @@ impl<C: Cluster> FileLocks<C> {
             }
             Ok(_) => Progress::Queued,
             // The session ended during the request, so the lock must be requested again.
-            Err(_) if self.cluster.session() != lock.session => Progress::Open,
+            Err(_) if self.mount.cluster.session() != lock.session => Progress::Open,
             Err(error) => {
                 if error.is_undecided() {
                     keep_downgrades(&mut state, &lock);
@@ -326,22 +334,22 @@ impl<C: Cluster> FileLocks<C> {
     ) -> Result<Progress, FsError> {
         keep_downgrades(state, &lock);
         let refreshed = self.refresh_content(handle).await;
-        if self.cluster.session() != lock.session {
+        if self.mount.cluster.session() != lock.session {
             return Ok(Progress::Open);
         }
-        if let Err(error) = refreshed.and(self.require_caller(handle).await) {
+        if let Err(error) = refreshed.and(self.require_caller(handle)) {
             // This also ends a delegation, under which the next lock would be granted without a refresh.
             self.report_locks_eventually(file, state).await;
             return Err(error);
         }
         state.held.take(lock);
-        self.lock_table.taken(handle, file.inode, state.session);
+        self.mount.lock_table.taken(handle, file.inode, state.session);
         Ok(Progress::Taken)
     }
 
-    /// Fails if the caller has been interrupted, or if its handle has lost a lock meanwhile. Never waits.
-    async fn require_caller(&self, handle: Handle) -> Result<(), FsError> {
-        check_interrupted().await?;
+    /// Fails if the caller has been interrupted, or if its handle has lost a lock meanwhile.
+    fn require_caller(&self, handle: Handle) -> Result<(), FsError> {
+        check_interrupted()?;
         self.file_of_request(handle).map(drop)
     }
 
@@ -381,7 +389,7 @@ impl<C: Cluster> FileLocks<C> {
     fn drop_closed(&self, inode: InodeNumber, state: &mut LockState) {
         let is_closed = |owner: &LockOwner| match owner {
             LockOwner::OpenFile(handle) | LockOwner::Flock(handle) => {
-                *handle != NO_HANDLE && self.open.get(*handle).is_err()
+                *handle != NO_HANDLE && self.mount.open.get(*handle).is_err()
             }
             LockOwner::Process(_) => false,
         };
@@ -401,12 +409,16 @@ impl<C: Cluster> FileLocks<C> {
     /// # Errors
     /// [`FsError::Io`] if a lock that was taken through the handle was lost.
     pub(crate) fn file_of_request(&self, handle: Handle) -> Result<Arc<OpenFile<Put<C>>>, FsError> {
-        let file = self.open.get(handle)?;
-        if self.lock_table.has_lost(handle, || self.cluster.session()) {
+        let file = self.mount.open.get(handle)?;
+        if self
+            .mount
+            .lock_table
+            .has_lost(handle, || self.mount.cluster.session())
+        {
             return Err(FsError::Io);
         }
         if let Some(drop_id) = file.drop_id.lock().take() {
-            self.open.page_versions.dropped(file.node.inode, drop_id);
+            self.mount.open.page_versions.dropped(file.node.inode, drop_id);
             file.node.state.lock().tail.record_drop(Instant::now());
         }
         Ok(file)
@@ -416,16 +428,179 @@ impl<C: Cluster> FileLocks<C> {
     async fn refresh_content(&self, handle: Handle) -> Result<(), FsError> {
         let node = &self.file_of_request(handle)?.node;
         if self
+            .mount
             .lock_table
-            .check_fence(node, || self.cluster.session())
+            .check_fence(node, || self.mount.cluster.session())
             .is_err()
         {
             // Discard the data written under the lost lock, which would hide later writes of other mounts.
             let _still_fenced = self.commit_for_others(node.inode).await;
         }
-        let attributes = self.metadata.ask(Query::attributes(node.inode)).await?;
+        let attributes = self.metadata.attributes(node.inode).await?;
         self.pages.present(attributes).await;
         Ok(())
+    }
+
+    /// Handles the cluster's notification that the locks on these files have changed.
+    pub(crate) fn locks_changed(self: &Arc<Self>, inodes: &[InodeNumber]) {
+        for inode in inodes {
+            let file = self.locked_file(*inode);
+            file.news.notify_waiters();
+            let locks = Arc::clone(self);
+            quorumfs_runtime::spawn(async move {
+                let mut state = locks.state_of(&file).await;
+                if state.decider != Decider::Cluster {
+                    locks.report_locks_eventually(&file, &mut state).await;
+                }
+            });
+        }
+    }
+
+    /// Returns the lock state of a file. If the table is full, unused delegations are returned to the cluster.
+    fn locked_file(self: &Arc<Self>, inode: InodeNumber) -> Arc<LockedFile> {
+        let (file, mut unused) = self.mount.lock_table.file(inode);
+        if !unused.is_empty() {
+            let locks = Arc::clone(self);
+            quorumfs_runtime::spawn(async move {
+                for unused in unused.chunks_mut(limits::COMMAND_OPERATIONS_MAX) {
+                    unused
+                        .iter_mut()
+                        .for_each(|(_, state)| state.decider = Decider::Unknown);
+                    let operations = unused.iter().map(|(inode, _)| Operation::Locks {
+                        inode: *inode,
+                        action: LockAction::State { locks: Vec::new() },
+                    });
+                    let command = Command::of(operations.collect());
+                    if locks.metadata.mutate_all(command, &[]).await.is_ok() {
+                        unused
+                            .iter_mut()
+                            .for_each(|(_, state)| state.decider = Decider::Cluster);
+                    }
+                }
+            });
+        }
+        file
+    }
+
+    /// Locks and returns the state of a file in the current session.
+    async fn state_of(&self, file: &LockedFile) -> OwnedMutexGuard<LockState> {
+        let mut state = file.state().await;
+        self.follow_session(file, &mut state);
+        state
+    }
+
+    fn follow_session(&self, file: &LockedFile, state: &mut LockState) -> bool {
+        self.mount
+            .lock_table
+            .follow_session(file.inode, state, self.mount.cluster.session())
+    }
+
+    /// Like [`FileLocks::state_of`], after reconciling the state with the cluster.
+    async fn certain_state(&self, file: &LockedFile) -> Result<OwnedMutexGuard<LockState>, FsError> {
+        let mut state = self.state_of(file).await;
+        if state.decider == Decider::Mount && !self.has_lease(&state) {
+            // This mount was paused or partitioned. Its session may have expired, and another mount may hold the lock.
+            let known = self.metadata.ask(Query::locks(file.inode)).await?;
+            if known.decider != Some(state.session) {
+                state.decider = Decider::Unknown;
+            }
+        }
+        if state.decider == Decider::Unknown {
+            self.report_locks(file, &mut state).await?;
+        }
+        Ok(state)
+    }
+
+    /// Whether the session of `state` has a lease. The lease is read first, because a new session gets one before it is the current one.
+    fn has_lease(&self, state: &LockState) -> bool {
+        let cluster = &self.mount.cluster;
+        cluster.lease().is_some() && !cluster.is_between_sessions() && cluster.session() == state.session
+    }
+
+    /// Cancels a request whose caller has gone and that may be queued or granted. Retries until the cluster is reachable.
+    fn withdraw(self: &Arc<Self>, file: &Arc<LockedFile>, lock: Lock) {
+        let (locks, file) = (Arc::clone(self), Arc::clone(file));
+        quorumfs_runtime::spawn(async move {
+            let retry = Retry::every(REPORT_RETRY_PAUSE);
+            while locks.try_withdraw(&file, lock).await.is_err()
+                && locks.mount.cluster.session() == lock.session
+                && retry.again().await
+            {}
+            // The cluster cannot tell the request from a repetition by the same owner, which must now be queued again.
+            file.news.notify_waiters();
+        });
+    }
+
+    async fn try_withdraw(&self, file: &LockedFile, lock: Lock) -> Result<(), FsError> {
+        let mut state = self.certain_state(file).await?;
+        // Requests end with their session, and a file is delegated only while none is queued.
+        if state.session != lock.session || state.decider == Decider::Mount {
+            return Ok(());
+        }
+        if let LockResult::Taken { .. } = self
+            .send_locks(file.inode, LockAction::StopWaiting { lock })
+            .await?
+        {
+            keep_downgrades(&mut state, &lock);
+        }
+        self.report_locks(file, &mut state).await
+    }
+
+    /// Commits the dirty data of a file before another mount can lock it.
+    async fn commit_for_others(&self, inode: InodeNumber) -> Result<(), FsError> {
+        match self.mount.open.find(inode) {
+            Some(node) => uninterruptible(self.committer.commit_before_change(&node)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Reports this mount's locks on a file to the cluster, which ends the delegation.
+    async fn report_locks(&self, file: &LockedFile, state: &mut LockState) -> Result<(), FsError> {
+        loop {
+            self.commit_for_others(file.inode).await?;
+            state.decider = Decider::Unknown;
+            self.drop_closed(file.inode, state);
+            let locks = state.held.iter().copied().collect();
+            let sent = self.send_locks(file.inode, LockAction::State { locks }).await;
+            if !self.follow_session(file, state) {
+                sent?;
+                state.decider = Decider::Cluster;
+                return Ok(());
+            }
+        }
+    }
+
+    /// Like [`FileLocks::report_locks`], but retries in the background after a failure.
+    async fn report_locks_eventually(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
+        if self.report_locks(file, state).await.is_err() {
+            self.report_locks_later(file, state);
+        }
+    }
+
+    /// Reports the locks on a file in the background, because the cluster's view of them may differ from this mount's.
+    fn report_locks_later(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
+        state.decider = Decider::Unknown;
+        let (locks, file) = (Arc::clone(self), Arc::clone(file));
+        quorumfs_runtime::spawn(async move {
+            let retry = Retry::every(REPORT_RETRY_PAUSE);
+            while locks.certain_state(&file).await.is_err() && retry.again().await {}
+        });
+    }
+
+    async fn send_locks(&self, inode: InodeNumber, action: LockAction) -> Result<LockResult, FsError> {
+        // The mount must learn the outcome, so the command continues if its caller is interrupted.
+        let sending = uninterruptible(self.metadata.mutate(Operation::Locks { inode, action }));
+        let outcome = sending.await.map_err(|error| match self.mount.open.find(inode) {
+            Some(file) => file.state.lock().explain(error),
+            None => error,
+        })?;
+        match outcome.results.into_iter().next() {
+            Some(OperationResult::Locks(result)) => Ok(result),
+            result => {
+                tracing::error!(target: "quorumfs_fs::locks::reporting", %inode, ?result, "unexpected result of a lock");
+                Err(FsError::Io)
+            }
+        }
     }
 }
 

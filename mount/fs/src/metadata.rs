@@ -15,39 +15,26 @@ use futures::FutureExt as _;
 use quorumfs_client::take_reply;
 use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryPage, EntryDetail, Reply, TypedQuery};
-use quorumfs_proto::{Command, FsError, Operation, Outcome, Query};
+use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, Outcome, Query};
 
 pub(crate) use self::acl::inherit;
 use self::overlay::Overlay;
-use crate::handles::OpenFiles;
+use crate::Cluster;
 use crate::interrupt::interruptible;
-use crate::leased::Leases;
+use crate::mount::Mount;
 use crate::queue::Deferral;
 use crate::write_back::WriteBack;
-use crate::{Cluster, Put};
 
 /// Queries and changes metadata, consistently with the cache and the deferred changes.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Metadata<C: Cluster> {
-    cluster: Arc<C>,
-    open: Arc<OpenFiles<Put<C>>>,
-    leases: Arc<Leases<C>>,
+    mount: Arc<Mount<C>>,
     write_back: Arc<WriteBack<C>>,
 }
 
 impl<C: Cluster> Metadata<C> {
-    pub(crate) fn new(
-        cluster: &Arc<C>,
-        open: &Arc<OpenFiles<Put<C>>>,
-        leases: &Arc<Leases<C>>,
-        write_back: &Arc<WriteBack<C>>,
-    ) -> Arc<Self> {
-        Arc::new(Metadata {
-            cluster: Arc::clone(cluster),
-            open: Arc::clone(open),
-            leases: Arc::clone(leases),
-            write_back: Arc::clone(write_back),
-        })
+    pub(crate) fn new(mount: Arc<Mount<C>>, write_back: Arc<WriteBack<C>>) -> Self {
+        Metadata { write_back, mount }
     }
 
     /// Queries the cluster, or the cache; ends early if the caller is interrupted.
@@ -56,8 +43,13 @@ impl<C: Cluster> Metadata<C> {
         take_reply(take, self.query(query).await?)
     }
 
+    /// Returns the attributes of `inode`, without the effect of uncommitted writes.
+    pub(crate) async fn attributes(&self, inode: InodeNumber) -> Result<Attributes, FsError> {
+        self.ask(Query::attributes(inode)).await
+    }
+
     pub(crate) async fn query(&self, query: Query) -> Result<Reply, FsError> {
-        match self.leases.cached_reply(&query) {
+        match self.mount.leases.cached_reply(&query) {
             Some(known) => {
                 if let (Query::ReadDirectory { inode, after: 0, .. }, Ok(Reply::Entries(page))) =
                     (&query, &known)
@@ -78,13 +70,13 @@ impl<C: Cluster> Metadata<C> {
                 replied => return replied,
             }
             let (decided, changes) = {
-                let queue = &self.leases.lock().queue;
+                let queue = &self.mount.leases.lock().queue;
                 (queue.decided(), queue.queued_changes())
             };
-            let cluster = &*self.cluster;
+            let cluster = &*self.mount.cluster;
             let replied = Box::pin(interruptible(Overlay { cluster, changes }.answer(&query))).await;
             // If the queue has moved on, data may have been committed to a file that the reply shows as empty.
-            if self.leases.lock().queue.decided() == decided {
+            if self.mount.leases.lock().queue.decided() == decided {
                 return replied;
             }
         }
@@ -101,32 +93,32 @@ impl<C: Cluster> Metadata<C> {
     /// Fails with [`FsError::NoSpace`] if the reply depends on entries that cannot be committed.
     async fn query_after_queue(&self, mut query: Query) -> Result<Reply, FsError> {
         let is_concerned = {
-            let leased = self.leases.lock();
+            let leased = self.mount.leases.lock();
             leased.queue.concerns(&leased.view, &query)
         };
         if is_concerned {
             self.commit_queue().await?;
-            if let Some(known) = self.leases.cached_reply(&query) {
+            if let Some(known) = self.mount.leases.cached_reply(&query) {
                 return known;
             }
         }
-        let undecided = self.leases.undecided();
+        let undecided = self.mount.leases.undecided();
         let mut wanted = None;
         if let Query::ReadDirectory {
             bytes_max, detail, ..
         } = &mut query
-            && self.leases.lease_number().is_some()
+            && self.mount.leases.lease_number().is_some()
         {
             wanted = Some((*bytes_max as usize, *detail));
             (*bytes_max, *detail) = (DIRECTORY_REPLY_BYTES_MAX, EntryDetail::Attributes);
         }
-        let ask = || interruptible(self.cluster.query_covered(query.clone()).map(Ok));
+        let ask = || interruptible(self.mount.cluster.query_covered(query.clone()).map(Ok));
         let mut replied = ask().await?;
-        if self.leases.lock().is_ahead_of(&replied.value) {
+        if self.mount.leases.lock().is_ahead_of(&replied.value) {
             self.commit_queue().await?;
             replied = ask().await?;
         }
-        self.leases.keep_reply(&query, &replied, undecided);
+        self.mount.leases.keep_reply(&query, &replied, undecided);
         Ok(match (replied.value?, wanted) {
             (Reply::Entries(page), Some((bytes_max, detail))) => {
                 Reply::Entries(shortened(page, bytes_max, detail))
@@ -165,33 +157,31 @@ impl<C: Cluster> Metadata<C> {
         self.write_back
             .commit_before_operations(&command.operations)
             .await?;
-        let outcome = interruptible(self.leases.send_command(command, stored, 0)).await?;
-        self.open.update(&outcome.touched);
+        let outcome = interruptible(self.mount.leases.send_command(command, stored, 0)).await?;
+        self.mount.open.update(&outcome.touched);
         Ok(outcome)
     }
 }
 
 /// Returns the first entries of `page`, about `bytes_max` bytes of them, without attributes unless they are wanted.
-fn shortened(page: DirectoryPage, bytes_max: usize, detail: EntryDetail) -> DirectoryPage {
+fn shortened(mut page: DirectoryPage, bytes_max: usize, detail: EntryDetail) -> DirectoryPage {
     /// Approximate size of an entry, including its attributes but not its name.
     const ENTRY_BYTES: usize = 128;
     let mut bytes = 0;
     let mut last_cookie = None;
-    let count = page.entries.len();
-    let mut entries: Vec<_> = page.entries;
-    let kept = entries.iter().take_while(|entry| {
+    let kept = page.entries.iter().take_while(|entry| {
         let fits = bytes < bytes_max || last_cookie == Some(entry.cookie);
         bytes += ENTRY_BYTES + entry.name.as_bytes().len();
         last_cookie = Some(entry.cookie);
         fits
     });
     let kept = kept.count();
-    entries.truncate(kept);
+    page.end &= kept == page.entries.len();
+    page.entries.truncate(kept);
     if detail == EntryDetail::Name {
-        entries.iter_mut().for_each(|entry| entry.attributes = None);
+        for entry in &mut page.entries {
+            entry.attributes = None;
+        }
     }
-    DirectoryPage {
-        end: page.end && kept == count,
-        entries,
-    }
+    page
 }

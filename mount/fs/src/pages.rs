@@ -19,25 +19,24 @@ use quorumfs_proto::{Attributes, InodeNumber};
 use quorumfs_runtime::Blocking;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use crate::access_times::AccessTimes;
 use crate::caches::page_tail::{PageTail, Reader};
-use crate::handles::{InodeState, LastByte, OpenFiles};
-use crate::leased::Leases;
+use crate::handles::LastByte;
+use crate::mount::Mount;
 use crate::read::Reads;
-use crate::{Cluster, OpenInode, Put};
+use crate::{Cluster, OpenInode};
 
 /// Maximum time that a reply waits for the last byte of the file.
-const LAST_BYTE_TIMEOUT_MS: u64 = 1000;
+const LAST_BYTE_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Maximum time that the reply to a write waits for the drop of a page. The kernel may keep that page locked until it gets the
 /// reply, which blocks the drop. Timing out is safe in that case, because applications cannot see the zeros in a locked page.
-const WRITTEN_TIMEOUT_MS: u64 = 10;
+const WRITTEN_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Maximum time that a recall waits for the drop of pages.
-const RECALLED_TIMEOUT_MS: u64 = 20;
+const RECALLED_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// How long the kernel keeps the pages of a file without a lease. The reader needs this time to copy from them.
-const UNLEASED_PAGES_MS: u64 = 5;
+const UNLEASED_PAGES_TIME: Duration = Duration::from_millis(5);
 
 /// The kernel's cache of file pages. All calls may block until reads in progress have completed.
 pub trait PageCache: Send + Sync {
@@ -53,27 +52,18 @@ pub trait PageCache: Send + Sync {
 
 /// Keeps the kernel's page cache consistent with the sizes and versions that replies report.
 pub struct KernelPages<C: Cluster> {
-    open: Arc<OpenFiles<Put<C>>>,
-    access_times: Arc<AccessTimes>,
-    leases: Arc<Leases<C>>,
+    mount: Arc<Mount<C>>,
     reads: Arc<Reads<C>>,
     page_cache: OnceLock<Arc<dyn PageCache>>,
 }
 
 impl<C: Cluster> KernelPages<C> {
-    pub(crate) fn new(
-        open: &Arc<OpenFiles<Put<C>>>,
-        access_times: &Arc<AccessTimes>,
-        leases: &Arc<Leases<C>>,
-        reads: &Arc<Reads<C>>,
-    ) -> Arc<Self> {
-        Arc::new(KernelPages {
-            open: Arc::clone(open),
-            access_times: Arc::clone(access_times),
-            leases: Arc::clone(leases),
-            reads: Arc::clone(reads),
+    pub(crate) fn new(mount: Arc<Mount<C>>, reads: Arc<Reads<C>>) -> Self {
+        KernelPages {
+            reads,
             page_cache: OnceLock::default(),
-        })
+            mount,
+        }
     }
 
     /// Connects the kernel's page cache. Only the first call has an effect. Without a page cache, replies never wait.
@@ -84,8 +74,8 @@ impl<C: Cluster> KernelPages<C> {
     /// Returns `attributes`, just received from the cluster, adjusted for uncommitted writes. Waits until the result can safely be
     /// reported to the kernel.
     pub(crate) async fn present(&self, mut attributes: Attributes) -> Attributes {
-        self.access_times.complete(&mut attributes);
-        let Some(node) = self.open.find(attributes.inode) else {
+        self.mount.access_times.complete(&mut attributes);
+        let Some(node) = self.mount.open.find(attributes.inode) else {
             return attributes;
         };
         let seen = {
@@ -104,12 +94,12 @@ impl<C: Cluster> KernelPages<C> {
     /// Drops the pages of an open file if some may be older than `version`. Usually a recall has done that, but no mount gets a lease
     /// on a file that several mounts keep changing.
     async fn drop_outdated(&self, node: &OpenInode<C>, version: u64) {
-        if self.page_cache.get().is_none() || self.open.page_versions.are_of(node.inode, version) {
+        if self.page_cache.get().is_none() || self.mount.open.page_versions.are_of(node.inode, version) {
             return;
         }
         node.state.lock().extents.clear();
         self.drop_pages(node, 0).await;
-        self.open.page_versions.none_before(node.inode, version);
+        self.mount.open.page_versions.none_before(node.inode, version);
     }
 
     /// Drops the file's pages shortly after a read if this mount has no lease on it, because no recall would announce a change.
@@ -119,13 +109,13 @@ impl<C: Cluster> KernelPages<C> {
         }
         // Check the lease without holding the state lock, which a recall takes.
         let committed = node.state.lock().committed.clone();
-        let is_leased = committed.is_none_or(|committed| !self.leases.lease_on(&committed).is_zero());
+        let is_leased = committed.is_none_or(|committed| !self.mount.leases.lease_on(&committed).is_zero());
         if is_leased || std::mem::replace(&mut node.state.lock().pages_expire, true) {
             return;
         }
         let (pages, node) = (Arc::clone(self), Arc::clone(node));
         quorumfs_runtime::spawn(async move {
-            tokio::time::sleep(Duration::from_millis(UNLEASED_PAGES_MS)).await;
+            tokio::time::sleep(UNLEASED_PAGES_TIME).await;
             {
                 let mut state = node.state.lock();
                 state.pages_expire = false;
@@ -138,10 +128,10 @@ impl<C: Cluster> KernelPages<C> {
     /// Like [`Self::present`], but reports the previous size instead of waiting. Also returns whether the size is the newest.
     pub(crate) fn present_in_listing(&self, attributes: Attributes) -> (Attributes, bool) {
         let mut is_newest = true;
-        let seen = self.present_now(attributes, |state, seen| {
-            is_newest = state.tail.try_report_attributes(seen.size);
+        let seen = self.present_now(attributes, |tail, seen| {
+            is_newest = tail.try_report_attributes(seen.size);
             if !is_newest {
-                seen.size = state.tail.reported_size().unwrap_or(seen.size);
+                seen.size = tail.reported_size().unwrap_or(seen.size);
             }
         });
         (seen, is_newest)
@@ -150,22 +140,22 @@ impl<C: Cluster> KernelPages<C> {
     /// Like [`KernelPages::present`], for the reply to a change of the size. Does not wait: the kernel drops the pages itself, and
     /// delays writes until the reply, so waiting for a drop here could deadlock.
     pub(crate) fn present_resized(&self, attributes: Attributes) -> Attributes {
-        self.present_now(attributes, |state, seen| state.tail.report(seen.size))
+        self.present_now(attributes, |tail, seen| tail.report(seen.size))
     }
 
     fn present_now(
         &self,
         mut attributes: Attributes,
-        report: impl FnOnce(&mut InodeState<Put<C>>, &mut Attributes),
+        report: impl FnOnce(&mut PageTail, &mut Attributes),
     ) -> Attributes {
-        self.access_times.complete(&mut attributes);
-        let Some(node) = self.open.find(attributes.inode) else {
+        self.mount.access_times.complete(&mut attributes);
+        let Some(node) = self.mount.open.find(attributes.inode) else {
             return attributes;
         };
         let mut state = node.state.lock();
         state.update_attributes(&attributes);
         let mut seen = state.attributes().unwrap_or(attributes);
-        report(&mut state, &mut seen);
+        report(&mut state.tail, &mut seen);
         seen
     }
 
@@ -194,16 +184,9 @@ impl<C: Cluster> KernelPages<C> {
             state.tail.report(size);
             return;
         };
-        let limit = Duration::from_millis(LAST_BYTE_TIMEOUT_MS);
-        let last = tokio::time::timeout(limit, self.reads.last_byte(node)).await;
+        let last = tokio::time::timeout(LAST_BYTE_TIMEOUT, self.reads.last_byte(node)).await;
         let last = last.ok().flatten();
-        let page_drop = PageDrop {
-            lock,
-            page_cache,
-            size,
-            scope: DropScope::FromZeros { last },
-        };
-        let (_, done) = spawn_drop::<C>(node, page_drop);
+        let (_, done) = spawn_drop::<C>(node, lock, page_cache, size, DropScope::FromZeros { last });
         // This fails only when the runtime shuts down, and then no reply is sent.
         let _ = done.await;
     }
@@ -212,31 +195,22 @@ impl<C: Cluster> KernelPages<C> {
     /// dropped: the page that a short read padded with zeros after the write was sent. The kernel may hold the locks of other pages
     /// of the write until the reply.
     pub(crate) async fn prepare_write_reply(&self, node: &OpenInode<C>, end: u64) {
-        {
-            let mut state = node.state.lock();
-            if !state.tail.has_zeros_below(end) {
-                return state.tail.report_write(end);
+        let page_cache = {
+            let tail = &mut node.state.lock().tail;
+            match self.page_cache.get() {
+                Some(page_cache) if tail.has_zeros_below(end) => Arc::clone(page_cache),
+                _ => return tail.report_write(end),
             }
-        }
-        let Some(page_cache) = self.page_cache.get().cloned() else {
-            return node.state.lock().tail.report_write(end);
         };
         let page_drop = async {
             let lock = Arc::clone(&node.page_drop_lock).lock_owned().await;
             if !node.state.lock().tail.has_zeros_below(end) {
                 return None;
             }
-            let page_drop = PageDrop {
-                lock,
-                page_cache,
-                size: end,
-                scope: DropScope::OnePage,
-            };
-            let (dropped, done) = spawn_drop::<C>(node, page_drop);
+            let (dropped, done) = spawn_drop::<C>(node, lock, page_cache, end, DropScope::OnePage);
             dropped.await.ok().map(|()| done)
         };
-        let limit = Duration::from_millis(WRITTEN_TIMEOUT_MS);
-        if let Ok(Some(done)) = tokio::time::timeout(limit, page_drop).await {
+        if let Ok(Some(done)) = tokio::time::timeout(WRITTEN_TIMEOUT, page_drop).await {
             let _ = done.await;
         }
         node.state.lock().tail.report_write(end);
@@ -252,7 +226,7 @@ impl<C: Cluster> KernelPages<C> {
             .iter()
             .filter(|recalled| recalled.content == ContentChange::Changed);
         let open: Vec<_> = changed
-            .filter_map(|recalled| self.open.find(recalled.inode))
+            .filter_map(|recalled| self.mount.open.find(recalled.inode))
             .collect();
         for node in &open {
             node.state.lock().extents.clear();
@@ -263,7 +237,7 @@ impl<C: Cluster> KernelPages<C> {
                 let pages = Arc::clone(&pages);
                 let dropped = quorumfs_runtime::spawn(async move { pages.drop_pages(&node, 0).await });
                 // The drop continues after a timeout.
-                let _ = tokio::time::timeout(Duration::from_millis(RECALLED_TIMEOUT_MS), dropped).await;
+                let _ = tokio::time::timeout(RECALLED_TIMEOUT, dropped).await;
             }
         }
     }
@@ -286,28 +260,20 @@ enum DropScope {
     OnePage,
 }
 
-struct PageDrop {
-    lock: OwnedMutexGuard<()>,
-    page_cache: Arc<dyn PageCache>,
-    /// The size that can be reported after the drop.
-    size: u64,
-    scope: DropScope,
-}
-
 /// Drops pages of `node`, and waits for readers that may still copy from them. With `DropScope::FromZeros`, ends the drop and
-/// records the size as reported under one lock, so no other size can be reported between those two steps. Runs to completion on a
+/// records `size` as reported under one lock, so no other size can be reported between those two steps. Runs to completion on a
 /// thread that may wait for the kernel, even if no caller waits any more. Returns a receiver that resolves when the pages are
 /// dropped, and the handle of the whole task.
-fn spawn_drop<C: Cluster>(node: &OpenInode<C>, page_drop: PageDrop) -> (oneshot::Receiver<()>, Blocking<()>) {
+fn spawn_drop<C: Cluster>(
+    node: &OpenInode<C>,
+    lock: OwnedMutexGuard<()>,
+    page_cache: Arc<dyn PageCache>,
+    size: u64,
+    scope: DropScope,
+) -> (oneshot::Receiver<()>, Blocking<()>) {
     let node = Arc::clone(node);
     let (dropped, is_dropped) = oneshot::channel();
     let done = quorumfs_runtime::blocking(move || {
-        let PageDrop {
-            lock,
-            page_cache,
-            size,
-            scope,
-        } = page_drop;
         let (from, readers) = {
             let mut state = node.state.lock();
             let newest = state.size().max(size);
@@ -326,8 +292,7 @@ fn spawn_drop<C: Cluster>(node: &OpenInode<C>, page_drop: PageDrop) -> (oneshot:
         if let DropScope::FromZeros { last: Some(last) } = &scope {
             let is_newest = {
                 let state = node.state.lock();
-                let is_newest = |committed: &Attributes| committed.content_version == last.version;
-                state.page_writers == 0 && state.committed.as_ref().is_some_and(is_newest)
+                state.page_writers == 0 && state.committed_version() == Some(last.version)
             };
             if is_newest {
                 page_cache.store_last_byte(node.inode, last.at, last.byte);

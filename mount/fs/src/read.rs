@@ -2,9 +2,18 @@
 //!
 //! Futures that contact the cluster are boxed. The future of a read is moved several times before it runs, and moving it with those
 //! futures inline would take longer than a cache hit.
+//!
+//! # Fetching
+//!
+//! Committed data is fetched into the cache, cell by cell, for a read or ahead of it.
+//!
+//! A sequential reader fetches whole chunks, unless the cell is scattered ([`crate::caches::cell`]) and its chunks would not stay in
+//! the cache until the rest of them is read. A random reader fetches blocks. If a mount token permits only parts of a chunk, a sequential
+//! reader treats the cell as scattered, and a random reader clips the blocks to their extent.
+//!
+//! Invariant: these choices affect only the speed. A read gets the bytes of exactly the extents in its view.
 
-mod fetch;
-
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::task::Poll;
@@ -12,24 +21,28 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use futures::future::try_join_all;
-use quorumfs_proto::chunk::Extent;
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use quorumfs_client::ChunkPart;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::query::ExtentsPage;
-use quorumfs_proto::{FsError, Query};
+use quorumfs_proto::{Extent, FsError, Query};
 use tokio::sync::Semaphore;
 
-use crate::caches::cell::cells;
+use crate::caches::cell::{Gathered, cells, is_scattered};
 use crate::caches::chunk_cache::ChunkCache;
 use crate::caches::page_tail::{Order, Reader};
 use crate::commit::Committer;
-use crate::commit_lock::lock_commits;
-use crate::handles::{InodeState, LastByte, OpenFile, OpenFiles, Scope, SharedInode};
+use crate::handles::{InodeState, LastByte, OpenFile, SharedInode};
 use crate::interrupt::{check_interrupted, interruptible};
 use crate::metadata::Metadata;
-use crate::readahead::{Observation, Pattern, ReadaheadLimits};
+use crate::mount::Mount;
+use crate::readahead::{Pattern, ReadaheadLimits};
 use crate::write_back::WriteBack;
-use crate::write_buffer::{self, DirtyPart};
-use crate::{Cluster, FsOptions, OpenInode, Put};
+use crate::write_buffer::{self, CELL_BYTES, DirtyPart, Scope};
+use crate::{Cluster, OpenInode, Put};
+
+/// Concurrent fetches for one cell.
+const CONCURRENT_FETCHES_MAX: usize = 16;
 
 /// Maximum number of extents per query. They cover 2 GiB of sequentially written data, and take about 40 KiB on the wire.
 const EXTENTS_PER_QUERY_MAX: u32 = 2048;
@@ -75,35 +88,29 @@ const READAHEAD_FETCHES_MAX: usize = 16;
 
 /// Reads file data, and owns the chunk cache.
 pub(crate) struct Reads<C: Cluster> {
-    cluster: Arc<C>,
-    open: Arc<OpenFiles<Put<C>>>,
+    mount: Arc<Mount<C>>,
     write_back: Arc<WriteBack<C>>,
     committer: Arc<Committer<C>>,
     metadata: Arc<Metadata<C>>,
     chunks: ChunkCache,
-    cache_bytes: u64,
     readahead_permits: Semaphore,
 }
 
 impl<C: Cluster> Reads<C> {
     pub(crate) fn new(
-        cluster: &Arc<C>,
-        open: &Arc<OpenFiles<Put<C>>>,
-        write_back: &Arc<WriteBack<C>>,
-        committer: &Arc<Committer<C>>,
-        metadata: &Arc<Metadata<C>>,
-        options: &FsOptions,
-    ) -> Arc<Self> {
-        Arc::new(Reads {
-            cluster: Arc::clone(cluster),
-            open: Arc::clone(open),
-            write_back: Arc::clone(write_back),
-            committer: Arc::clone(committer),
-            metadata: Arc::clone(metadata),
-            chunks: ChunkCache::new(options.cache_bytes),
-            cache_bytes: options.cache_bytes,
+        mount: Arc<Mount<C>>,
+        write_back: Arc<WriteBack<C>>,
+        committer: Arc<Committer<C>>,
+        metadata: Arc<Metadata<C>>,
+    ) -> Self {
+        Reads {
+            write_back,
+            committer,
+            metadata,
+            chunks: ChunkCache::new(mount.options.cache_bytes),
             readahead_permits: Semaphore::new(READAHEAD_FETCHES_MAX),
-        })
+            mount,
+        }
     }
 
     /// Reads on behalf of the kernel, and records a short read for [`crate::caches::page_tail`].
@@ -116,11 +123,11 @@ impl<C: Cluster> Reads<C> {
         reader: Reader,
     ) -> Result<Bytes, FsError> {
         let range = offset..offset.saturating_add(u64::from(length)).min(FILE_BYTES_MAX);
-        let observation = self.observe(file, offset, length, ReadaheadLimits::default());
+        let pattern = self.observe(file, offset, length, ReadaheadLimits::default());
 
         if file.flags.direct {
             // Another mount may have written since. Under a lease, this is a cache hit.
-            let newest = self.metadata.ask(Query::attributes(file.node.inode)).await?;
+            let newest = self.metadata.attributes(file.node.inode).await?;
             file.node.state.lock().update_attributes(&newest);
         }
         let (mut retries, mut growth_retries) = (Retries::default(), 0);
@@ -130,7 +137,7 @@ impl<C: Cluster> Reads<C> {
             let assembled = match self.cached(&view) {
                 Some(bytes) => Ok(bytes),
                 None => {
-                    let method = retries.method(observation.pattern);
+                    let method = retries.method(pattern);
                     let mut assembling = Box::pin(interruptible(self.assemble(&file.node, &view, method)));
                     match futures::poll!(&mut assembling) {
                         Poll::Ready(assembled) => assembled,
@@ -172,19 +179,19 @@ impl<C: Cluster> Reads<C> {
         ahead: ReadaheadLimits,
     ) -> Result<Bytes, FsError> {
         let range = offset..offset.saturating_add(u64::from(length)).min(FILE_BYTES_MAX);
-        let observation = self.observe(file, offset, length, ahead);
+        let pattern = self.observe(file, offset, length, ahead);
         let mut retries = Retries::default();
         loop {
             let mut view = self.view(&file.node, range.clone()).await?;
             if !view.dirty.is_empty() {
                 // A query can show this version before the reply to the commit that made it arrives.
-                drop(lock_commits(&file.node).await?);
+                drop(file.node.lock_commits().await?);
                 view = self.view(&file.node, range.clone()).await?;
             }
             if view.version != version || !view.dirty.is_empty() {
                 return Err(FsError::Stale);
             }
-            let method = retries.method(observation.pattern);
+            let method = retries.method(pattern);
             match interruptible(self.assemble(&file.node, &view, method)).await {
                 Err(FsError::Stale) => retries.prepare(&file.node, &view).await?,
                 other => return other,
@@ -192,34 +199,32 @@ impl<C: Cluster> Reads<C> {
         }
     }
 
-    /// Records a read and starts the readahead that it calls for.
+    /// Records a read, starts the readahead that it calls for, and returns the pattern of its reader.
     fn observe(
         self: &Arc<Self>,
         file: &OpenFile<Put<C>>,
         offset: u64,
         length: u32,
         ahead: ReadaheadLimits,
-    ) -> Observation {
+    ) -> Pattern {
         let observation = file.readahead.lock().observe(offset, u64::from(length), ahead);
         if !observation.ahead.is_empty() {
-            self.read_ahead(&file.node, observation.ahead.clone());
+            self.read_ahead(&file.node, observation.ahead);
         }
-        observation
+        observation.pattern
     }
 
     /// Returns a consistent view of `range`: its dirty parts and its extents, with no commit in between.
     async fn view(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
-        let known = {
+        {
             let state = node.state.lock();
-            match state.held_append {
-                Some(_) => None,
-                None => view_of(&state, range.clone()).ok(),
+            if state.held_append.is_none()
+                && let Ok(view) = view_of(&state, range.clone())
+            {
+                return Ok(view);
             }
-        };
-        match known {
-            Some(view) => Ok(view),
-            None => Box::pin(self.look_up_view(node, range)).await,
         }
+        Box::pin(self.look_up_view(node, range)).await
     }
 
     /// Like [`Self::view`], but queries the extents that are not cached.
@@ -229,7 +234,7 @@ impl<C: Cluster> Reads<C> {
             if node.state.lock().held_append.is_some() {
                 // The offset of an append is known after its commit. A failure is recorded for the handles.
                 let _recorded = self.committer.commit(node, Scope::Sealed).await;
-                check_interrupted().await?;
+                check_interrupted()?;
                 continue;
             }
             let from = match view_of(&node.state.lock(), range.clone()) {
@@ -240,10 +245,10 @@ impl<C: Cluster> Reads<C> {
                 self.look_up_extents(node, from, EXTENTS_PER_QUERY_MAX).await?
             } else {
                 self.write_back.commit_queue().await?;
-                let _lock = lock_commits(node).await?;
+                let _lock = node.lock_commits().await?;
                 // Bypass the write-back queue, whose commit may need this lock.
                 let query = Query::extents(node.inode, from, FILE_BYTES_MAX, EXTENTS_PER_QUERY_MAX);
-                self.keep_extents(node, from, interruptible(self.cluster.ask(query)).await)?
+                self.keep_extents(node, from, interruptible(self.mount.cluster.ask(query)).await)?
             };
             if !is_current {
                 outdated += 1;
@@ -274,17 +279,18 @@ impl<C: Cluster> Reads<C> {
             attributes,
             extents,
             known_to,
-        } = answer.map_err(stale_if_missing)?;
+        } = match answer {
+            // The inode is open here.
+            Err(FsError::NotFound) => return Err(FsError::Stale),
+            page => page?,
+        };
         if known_to <= from && from < attributes.size {
             tracing::error!(inode = %node.inode, from, "the cluster returned extents that end before the requested offset");
             return Err(FsError::Io);
         }
         let mut state = node.state.lock();
         state.update_attributes(&attributes);
-        let is_current = state
-            .committed
-            .as_ref()
-            .is_some_and(|committed| committed.content_version == attributes.content_version);
+        let is_current = state.committed_version() == Some(attributes.content_version);
         if is_current {
             // Nothing follows the end of the file, so a reply up to the end is complete.
             let to = if known_to >= attributes.size {
@@ -295,7 +301,7 @@ impl<C: Cluster> Reads<C> {
             state.extents.store(attributes.content_version, from..to, extents);
         }
         drop(state);
-        self.open.bound_extents(node);
+        self.mount.open.bound_extents(node);
         Ok(is_current)
     }
 
@@ -383,6 +389,199 @@ impl<C: Cluster> Reads<C> {
     pub(crate) fn chunks(&self) -> &ChunkCache {
         &self.chunks
     }
+
+    /// Returns the committed data of `view` that is in `cell`, as pieces with their offsets in the file.
+    async fn read_cell(
+        &self,
+        node: &OpenInode<C>,
+        view: &RangeView,
+        cell: Range<u64>,
+        method: Method,
+    ) -> Result<Vec<(u64, Bytes)>, FsError> {
+        let range = view.range.start.max(cell.start)..view.range.end.min(cell.end);
+        let wanted = clipped(&view.extents, &range);
+        let Some(start) = wanted.first().map(|first| first.file_offset) else {
+            return Ok(Vec::new());
+        };
+        if let Some(bytes) = self.chunks.cached_cell(node.inode, &wanted) {
+            return Ok(vec![(start, bytes)]);
+        }
+        let (mut pattern, mut scattered) = (Pattern::Random, None);
+        if let Method::For(observed) = method {
+            pattern = observed;
+            let is_sequential = pattern == Pattern::Sequential;
+            let fits_query = wanted.len() as u64 * CELL_BYTES
+                <= u64::from(EXTENTS_PER_QUERY_MAX) * (range.end - range.start);
+            if !self.chunks_fit(node) || self.is_restricted(&view.extents) {
+                scattered = if is_sequential
+                    && fits_query
+                    && let Some(all) = Box::pin(self.cell_extents(node, &cell)).await?
+                {
+                    // The query may have shown that the chunks fit.
+                    self.is_gathered(node, &all).then(|| clipped(&all, &cell))
+                } else {
+                    (wanted.len() > CONCURRENT_FETCHES_MAX && self.is_gathered(node, &view.extents))
+                        .then(|| wanted.clone())
+                };
+            }
+        }
+        if let Some(extents) = scattered {
+            match Box::pin(self.gather(node, extents))
+                .await
+                .map(|cell| cell.slice(&wanted))
+            {
+                Ok(Some(bytes)) => return Ok(vec![(start, bytes)]),
+                // The extents have changed since the view was taken, or a chunk is corrupt that this read may not need.
+                Ok(None) | Err(FsError::Io) => pattern = Pattern::Random,
+                Err(error) => return Err(error),
+            }
+        }
+        let (mut pieces, mut fetches) = (Vec::new(), Vec::new());
+        for (extent, used_end) in &view.extents {
+            let Some(part) = extent.within(range.clone()) else {
+                continue;
+            };
+            match self
+                .chunks
+                .cached(part.chunk, part.chunk_offset..part.chunk_offset + part.length)
+            {
+                Some(bytes) => pieces.push((part.file_offset, bytes)),
+                None => fetches.push((part, (*extent, *used_end))),
+            }
+        }
+        let fetches = stream::iter(fetches).map(|(part, whole)| self.fetch(part, whole, pattern));
+        pieces.extend(
+            fetches
+                .buffer_unordered(CONCURRENT_FETCHES_MAX)
+                .try_collect::<Vec<_>>()
+                .await?,
+        );
+        Ok(pieces)
+    }
+
+    /// Returns the extents of `cell`, unless that takes more than one query.
+    async fn cell_extents(
+        &self,
+        node: &OpenInode<C>,
+        cell: &Range<u64>,
+    ) -> Result<Option<Vec<(Extent, u32)>>, FsError> {
+        let cached = || extents_of(&node.state.lock(), cell);
+        if let Ok(extents) = cached() {
+            return Ok(Some(extents));
+        }
+        let _turn = node.extents_lock.lock().await;
+        if let Err(from) = cached() {
+            self.look_up_extents(node, from, EXTENTS_PER_QUERY_MAX).await?;
+        }
+        Ok(cached().ok())
+    }
+
+    async fn gather(&self, node: &OpenInode<C>, extents: Vec<Extent>) -> Result<Arc<Gathered>, FsError> {
+        let get = |parts: Vec<ChunkPart>| async move { self.mount.cluster.get_parts(&parts).await };
+        let may_read = |part| self.mount.cluster.may_read(part);
+        self.chunks.gather(node.inode, extents, may_read, get).await
+    }
+
+    /// Returns the bytes of `part` of `extent`, and their offset in the file. The file uses its chunk up to `used_end`.
+    async fn fetch(
+        &self,
+        part: Extent,
+        (extent, used_end): (Extent, u32),
+        pattern: Pattern,
+    ) -> Result<(u64, Bytes), FsError> {
+        let range = part.chunk_offset..part.chunk_offset + part.length;
+        let get = |offset, length| self.mount.cluster.get_chunk(part.chunk, offset, length);
+        let bytes = if self.is_restricted(&[(part, used_end)]) {
+            let whole = ChunkPart {
+                chunk: extent.chunk,
+                offset: extent.chunk_offset,
+                length: extent.length,
+            };
+            let bounds = if self.mount.cluster.may_read(whole) {
+                whole.offset..whole.offset + whole.length
+            } else {
+                range.clone()
+            };
+            Box::pin(self.chunks.read_blocks(part.chunk, range, bounds, get)).await?
+        } else {
+            self.chunks
+                .read(part.chunk, range, used_end, pattern, get)
+                .await?
+        };
+        Ok((part.file_offset, bytes))
+    }
+
+    /// Fetches the data of `range` into the cache, in the background. If a fetch fails, the read that needs the chunk retries it
+    /// and reports any error.
+    fn read_ahead(self: &Arc<Self>, node: &OpenInode<C>, range: Range<u64>) {
+        let size = node.state.lock().committed_size();
+        let range = range.start..range.end.min(size);
+        if range.is_empty() {
+            return;
+        }
+        let (reads, node) = (Arc::clone(self), Arc::clone(node));
+        quorumfs_runtime::spawn(async move {
+            for cell in cells(&range) {
+                // With very many extents, readahead does not pay.
+                let Ok(Some(mut extents)) = reads.cell_extents(&node, &cell).await else {
+                    return;
+                };
+                let is_gathered = reads.is_gathered(&node, &extents);
+                let (reads, node, range) = (Arc::clone(&reads), Arc::clone(&node), range.clone());
+                quorumfs_runtime::spawn(async move {
+                    if is_gathered {
+                        return reads.ahead(reads.gather(&node, clipped(&extents, &cell))).await;
+                    }
+                    let mut chunks = HashSet::new();
+                    extents.retain(|(extent, _)| {
+                        extent.within(range.clone()).is_some() && chunks.insert(extent.chunk)
+                    });
+                    let fetch = |(extent, used_end): (Extent, u32)| {
+                        reads.ahead(reads.fetch(
+                            Extent { length: 1, ..extent },
+                            (extent, used_end),
+                            Pattern::Sequential,
+                        ))
+                    };
+                    stream::iter(extents)
+                        .for_each_concurrent(CONCURRENT_FETCHES_MAX, fetch)
+                        .await;
+                });
+            }
+        });
+    }
+
+    /// Runs one fetch of the readahead.
+    async fn ahead<T>(&self, fetch: impl Future<Output = Result<T, FsError>>) {
+        let _permit = self.readahead_permits.acquire().await;
+        if let Err(error) = fetch.await {
+            tracing::debug!(target: "quorumfs_fs::read::fetch", %error, "cannot fetch data ahead of its reader");
+        }
+    }
+
+    /// Whether `extents` are better fetched as ranges than as whole chunks.
+    fn is_gathered(&self, node: &OpenInode<C>, extents: &[(Extent, u32)]) -> bool {
+        (!self.chunks_fit(node) && is_scattered(extents)) || self.is_restricted(extents)
+    }
+
+    /// Whether a chunk of `extents` cannot be read from its start, which is how the cache stores chunks.
+    fn is_restricted(&self, extents: &[(Extent, u32)]) -> bool {
+        extents.iter().any(|(extent, used_end)| {
+            !self.mount.cluster.may_read(ChunkPart {
+                chunk: extent.chunk,
+                offset: 0,
+                length: *used_end,
+            })
+        })
+    }
+
+    /// Whether the file's chunks stay in the cache until a sequential reader has used most of their bytes.
+    fn chunks_fit(&self, node: &OpenInode<C>) -> bool {
+        let state = node.state.lock();
+        state
+            .extents
+            .chunks_fit((self.mount.options.cache_bytes / 4 * 3).min(2 * state.committed_size()))
+    }
 }
 
 /// The attempts of one read that found a chunk missing, because the data has changed or has moved to other chunks.
@@ -448,11 +647,7 @@ fn extents_of<Put>(state: &InodeState<Put>, range: &Range<u64>) -> Result<Vec<(E
 
 /// Returns a view of `range`, or the first offset whose extents are not cached.
 fn view_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<RangeView, u64> {
-    let (size, version) = state
-        .committed
-        .as_ref()
-        .map_or((0, 0), |committed| (committed.size, committed.content_version));
-    let end = range.end.min(size.max(state.buffer.end()));
+    let end = range.end.min(state.size());
     let range = range.start.min(end)..end;
     let dirty = state.buffer.overlay(range.clone());
     let extents = if write_buffer::covers(&dirty, range.clone()) {
@@ -461,17 +656,9 @@ fn view_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<RangeView,
         extents_of(state, &range)?
     };
     Ok(RangeView {
-        version,
+        version: state.committed_version().unwrap_or(0),
         range,
         dirty,
         extents,
     })
-}
-
-/// Maps a missing inode to a stale one, because it is open here.
-fn stale_if_missing(error: FsError) -> FsError {
-    match error {
-        FsError::NotFound => FsError::Stale,
-        other => other,
-    }
 }

@@ -107,11 +107,6 @@ struct State {
 }
 
 impl ExistingFile {
-    fn is_named(&self, parent: InodeNumber, name: &[u8]) -> bool {
-        let own = self.name.as_ref();
-        own.is_some_and(|(own_parent, own_name)| *own_parent == parent && own_name == name)
-    }
-
     fn is_young(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.at) < Duration::from_millis(EXISTING_MS_MAX)
     }
@@ -165,13 +160,10 @@ impl RecentLookups {
     }
 
     /// Returns the `inodes` for which no lookup or open is expected after a failed creation.
-    pub(crate) fn without_existing(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
+    pub(crate) fn without_existing(&self, mut inodes: Vec<InodeNumber>) -> Vec<InodeNumber> {
         let (state, now) = (self.state.lock(), Instant::now());
+        inodes.retain(|inode| !state.is_existing(*inode, now));
         inodes
-            .iter()
-            .filter(|inode| !state.is_existing(**inode, now))
-            .copied()
-            .collect()
     }
 
     /// Returns the `inodes` that were not looked up recently or were revoked since.
@@ -250,7 +242,8 @@ impl RecentLookups {
     ) -> Option<Attributes> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let found = state.existing.get_mut(&caller)?;
-        if !found.is_named(parent, name) || !found.is_young(now) {
+        let (own_parent, own_name) = found.name.as_ref()?;
+        if *own_parent != parent || own_name != name || !found.is_young(now) {
             return None;
         }
         // The entry stays for the open, which follows immediately or not at all.

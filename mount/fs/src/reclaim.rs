@@ -5,12 +5,10 @@ use std::sync::{Arc, OnceLock};
 
 use quorumfs_proto::{InodeNumber, Operation};
 
-use crate::handles::OpenFiles;
-use crate::leased::Leases;
+use crate::Cluster;
 use crate::metadata::Metadata;
-use crate::recent_lookups::RecentLookups;
-use crate::unlinked::{Unlinked, UnlinkedBy};
-use crate::{Cluster, Put};
+use crate::mount::Mount;
+use crate::unlinked::UnlinkedBy;
 
 /// Maximum number of inodes in one `ReleaseUnlinked` command, which then takes about 10 KiB.
 const INODES_PER_RELEASE_MAX: usize = 1000;
@@ -26,45 +24,33 @@ pub trait KernelInodes: Send + Sync {
 
 /// Releases unlinked inodes once nothing on this mount uses them.
 pub(crate) struct Reclaimer<C: Cluster> {
-    open: Arc<OpenFiles<Put<C>>>,
-    unlinked: Arc<Unlinked>,
-    recent_lookups: Arc<RecentLookups>,
-    leases: Arc<Leases<C>>,
+    mount: Arc<Mount<C>>,
     metadata: Arc<Metadata<C>>,
     kernel: OnceLock<Arc<dyn KernelInodes>>,
 }
 
 impl<C: Cluster> Reclaimer<C> {
-    pub(crate) fn new(
-        open: &Arc<OpenFiles<Put<C>>>,
-        unlinked: &Arc<Unlinked>,
-        recent_lookups: &Arc<RecentLookups>,
-        leases: &Arc<Leases<C>>,
-        metadata: &Arc<Metadata<C>>,
-    ) -> Arc<Self> {
-        Arc::new(Reclaimer {
-            open: Arc::clone(open),
-            unlinked: Arc::clone(unlinked),
-            recent_lookups: Arc::clone(recent_lookups),
-            leases: Arc::clone(leases),
-            metadata: Arc::clone(metadata),
+    pub(crate) fn new(mount: Arc<Mount<C>>, metadata: Arc<Metadata<C>>) -> Self {
+        Reclaimer {
+            metadata,
             kernel: OnceLock::default(),
-        })
+            mount,
+        }
     }
 
     /// Responds to the cluster's poll: returns the unlinked `inodes` that this mount does not hold.
     pub(crate) fn not_held(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         // This check comes first, so that the checks below see the outcomes of all completed calls.
-        let mut unaffected = self.unlinked.unaffected(inodes);
+        let mut unaffected = self.mount.unlinked.unaffected(inodes);
         // No call in flight can open a revoked inode. Such a call may be a creation that waits for the space of this very inode.
         let known: HashSet<InodeNumber> = unaffected.iter().copied().collect();
         let is_revoked =
-            |inode: &&InodeNumber| !known.contains(*inode) && self.recent_lookups.is_revoked(**inode);
+            |inode: &&InodeNumber| !known.contains(*inode) && self.mount.recent_lookups.is_revoked(**inode);
         unaffected.extend(inodes.iter().filter(is_revoked));
-        unaffected.retain(|inode| !self.unlinked.holds(*inode));
+        unaffected.retain(|inode| !self.mount.unlinked.holds(*inode));
         // If a deferred link or rename is rejected, the data must still exist so that it can be saved.
-        unaffected.retain(|inode| !self.leases.lock().queue.changes(*inode));
-        let mut unknown = self.recent_lookups.not_recent(&unaffected);
+        unaffected.retain(|inode| !self.mount.leases.lock().queue.changes(*inode));
+        let mut unknown = self.mount.recent_lookups.not_recent(&unaffected);
         if let Some(kernel) = self.kernel.get() {
             // Dropping cached names may block, so `unused` finds out later whether the inodes that the kernel knows are really in
             // use.
@@ -74,7 +60,7 @@ impl<C: Cluster> Reclaimer<C> {
         // Track the held inodes, so that their release need not wait for the cluster's next poll.
         let free: HashSet<InodeNumber> = not_held.iter().copied().collect();
         for inode in unaffected.into_iter().filter(|inode| !free.contains(inode)) {
-            self.unlinked.add(inode, UnlinkedBy::Another);
+            self.mount.unlinked.add(inode, UnlinkedBy::Another);
         }
         not_held
     }
@@ -82,13 +68,13 @@ impl<C: Cluster> Reclaimer<C> {
     /// Returns the unlinked `inodes` that are not open here, and prevents them from being opened.
     fn revoke_closed(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         // Revoke before checking: an open acquires the inode first and checks for a revocation second.
-        self.recent_lookups.revoke(inodes);
-        let not_open = self.open.not_open(inodes);
+        self.mount.recent_lookups.revoke(inodes);
+        let not_open = self.mount.open.not_open(inodes.to_vec());
         if not_open.len() < inodes.len() {
             let closed: HashSet<InodeNumber> = not_open.iter().copied().collect();
             let mut open = inodes.to_vec();
             open.retain(|inode| !closed.contains(inode));
-            self.recent_lookups.restore(&open);
+            self.mount.recent_lookups.restore(&open);
         }
         not_open
     }
@@ -97,12 +83,12 @@ impl<C: Cluster> Reclaimer<C> {
     pub(crate) async fn release_unlinked(&self) {
         for inodes in self.unused().await.chunks(INODES_PER_RELEASE_MAX) {
             // From now on, a poll by the cluster also finds them unused.
-            self.unlinked.forget(inodes);
+            self.mount.unlinked.forget(inodes);
             let released = Operation::ReleaseUnlinked {
                 inodes: inodes.to_vec(),
             };
             let outcome = self.metadata.mutate(released).await;
-            self.unlinked.remove_closed(inodes);
+            self.mount.unlinked.remove_closed(inodes);
             if let Err(error) = outcome {
                 tracing::debug!(%error, "cannot release unlinked inodes; the cluster will poll for them later");
                 return;
@@ -112,27 +98,27 @@ impl<C: Cluster> Reclaimer<C> {
 
     /// Revokes and returns the unlinked inodes that are not in use.
     async fn unused(&self) -> Vec<InodeNumber> {
-        let (by_this_mount, by_others) = self.unlinked.all();
+        let (by_this_mount, by_others) = self.mount.unlinked.all();
         // Check our tables first, because the kernel knows of any file that is opened in between. It also knows of every lookup of
         // an inode that this mount unlinked, except for the lookup that follows a failed creation.
-        let by_this_mount = self
+        let mut own = self
+            .mount
             .recent_lookups
-            .without_existing(&self.open.not_open(&by_this_mount));
-        let by_others = self.recent_lookups.not_recent(&self.open.not_open(&by_others));
-        let unused = match self.kernel.get().cloned() {
-            None => [by_this_mount, by_others].concat(),
+            .without_existing(self.mount.open.not_open(by_this_mount));
+        let mut others = self
+            .mount
+            .recent_lookups
+            .not_recent(&self.mount.open.not_open(by_others));
+        if let Some(kernel) = self.kernel.get().cloned() {
             // The check waits for a last user that is just releasing the inode. After a panic nothing is released.
-            Some(kernel) => {
-                let checked = quorumfs_runtime::blocking(move || {
-                    let (mut own, mut others) = (by_this_mount, by_others);
-                    own.retain(|inode| !kernel.uses(*inode, UnlinkedBy::ThisMount));
-                    others.retain(|inode| !kernel.uses(*inode, UnlinkedBy::Another));
-                    [own, others].concat()
-                });
-                checked.await.unwrap_or_default()
-            }
-        };
-        self.revoke_closed(&unused)
+            let checked = quorumfs_runtime::blocking(move || {
+                own.retain(|inode| !kernel.uses(*inode, UnlinkedBy::ThisMount));
+                others.retain(|inode| !kernel.uses(*inode, UnlinkedBy::Another));
+                (own, others)
+            });
+            (own, others) = checked.await.unwrap_or_default();
+        }
+        self.revoke_closed(&[own, others].concat())
     }
 
     pub(crate) fn set_kernel(&self, kernel: Arc<dyn KernelInodes>) {

@@ -13,17 +13,13 @@ use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::command::{Privileges, Signature, Target};
 use quorumfs_proto::limits::INLINE_BYTES_MAX;
 use quorumfs_proto::{
-    Attributes, Command, FsError, InodeNumber, NewChunk, Operation, OperationResult, Outcome, SessionId,
-    Timestamp,
+    Attributes, Command, FsError, Operation, OperationResult, Outcome, SessionId, Timestamp,
 };
 
-use crate::dirty::DirtyData;
-use crate::handles::{LastByte, OpenFiles};
-use crate::leased::Leases;
-use crate::lock_table::LockTable;
-use crate::unlinked::Unlinked;
+use crate::handles::LastByte;
+use crate::mount::Mount;
 use crate::write_buffer::Pack;
-use crate::{Cluster, FreshContent as _, OpenInode, Put};
+use crate::{Cluster, FreshContent as _, OpenInode};
 
 /// Maximum number of times that a command replaces chunks which the cluster declared dead although their session is alive. Chunks of
 /// an expired session do not count: a session expires after a minute without contact, and a commit must outlast that (P6).
@@ -102,34 +98,7 @@ pub(crate) struct Entries {
 }
 
 /// Sends file data to the cluster, for both the write-back queue and direct commits.
-pub(crate) struct Sender<C: Cluster> {
-    cluster: Arc<C>,
-    open: Arc<OpenFiles<Put<C>>>,
-    lock_table: Arc<LockTable>,
-    unlinked: Arc<Unlinked>,
-    dirty: Arc<DirtyData<C>>,
-    leases: Arc<Leases<C>>,
-}
-
-impl<C: Cluster> Sender<C> {
-    pub(crate) fn new(
-        cluster: &Arc<C>,
-        open: &Arc<OpenFiles<Put<C>>>,
-        lock_table: &Arc<LockTable>,
-        unlinked: &Arc<Unlinked>,
-        dirty: &Arc<DirtyData<C>>,
-        leases: &Arc<Leases<C>>,
-    ) -> Arc<Self> {
-        Arc::new(Sender {
-            cluster: Arc::clone(cluster),
-            open: Arc::clone(open),
-            lock_table: Arc::clone(lock_table),
-            unlinked: Arc::clone(unlinked),
-            dirty: Arc::clone(dirty),
-            leases: Arc::clone(leases),
-        })
-    }
-
+impl<C: Cluster> Mount<C> {
     /// Sends one command: the packs, then the operations of `add`.
     pub(crate) async fn send(
         &self,
@@ -187,7 +156,8 @@ impl<C: Cluster> Sender<C> {
                 if part.packs.is_empty() {
                     continue;
                 }
-                for chunk in chunks {
+                for (pack, chunk) in part.packs.iter().zip(chunks) {
+                    add_chunk::<C>(&mut command, &mut stored, pack, chunk);
                     tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.node.inode, "committing the chunk");
                 }
                 let queued = part.node.state.lock().queued;
@@ -196,7 +166,7 @@ impl<C: Cluster> Sender<C> {
                         inode: part.node.inode,
                         tenure: queued.tenure,
                         content_version: queued.content_version,
-                        is_named: queued.is_named && !self.has_unlinked(part.node.inode),
+                        is_named: queued.is_named && !self.unlinked.holds(part.node.inode),
                     });
                 }
                 command.operations.push(Operation::Write {
@@ -205,9 +175,6 @@ impl<C: Cluster> Sender<C> {
                     mtime: attributes.mtime,
                     privileges: attributes.privileges,
                 });
-                let (named, put) = describe_chunks::<C>(part.packs, chunks);
-                command.chunks.extend(named);
-                stored.extend(put);
             }
             add(&mut command.operations);
             let resizes = command.signatures().any(Signature::reshapes);
@@ -219,11 +186,10 @@ impl<C: Cluster> Sender<C> {
                     self.open.update(&outcome.touched);
                     return Ok(outcome);
                 }
-                Err(FsError::ChunkDead) if chunks.iter().any(|chunks| !chunks.is_empty()) => {
+                Err(FsError::ChunkDead) => {
                     // One rejection is one attempt, however many files the command writes.
-                    if let Some(dead) = chunks.iter().flatten().next() {
-                        retries.record(dead.id().session)?;
-                    }
+                    let dead = chunks.iter().flatten().next().ok_or(FsError::ChunkDead)?;
+                    retries.record(dead.id().session)?;
                     chunks = self.put_chunks(parts, Puts::New).await?;
                 }
                 Err(FsError::QuotaExceeded) if OptionFuture::from(releases.take()).await == Some(true) => {}
@@ -232,16 +198,11 @@ impl<C: Cluster> Sender<C> {
         }
     }
 
-    /// If `node` has no name, returns [`Unlinked::releases`]. Temporary files that were just closed still count towards its quota, so
-    /// a write that exceeds the quota is repeated once after their release.
+    /// If `node` has no name, returns [`crate::unlinked::Unlinked::releases`]. Temporary files that were just closed still count
+    /// towards its quota, so a write that exceeds the quota is repeated once after their release.
     fn releases_for(&self, node: &OpenInode<C>) -> Option<BoxFuture<'_, bool>> {
         let is_unlinked = node.state.lock().is_unlinked();
         is_unlinked.then(|| self.unlinked.releases().boxed())
-    }
-
-    /// Whether this mount has removed the last name of `inode`.
-    pub(crate) fn has_unlinked(&self, inode: InodeNumber) -> bool {
-        self.unlinked.holds(inode)
     }
 
     /// Checks that the packs were not written under a lock that has been lost. Data of a deferred close was never written under a
@@ -296,7 +257,7 @@ impl<C: Cluster> Sender<C> {
 
     /// Puts the bytes of `pack`, which will be at `place`, as a new chunk, and retries with another chunk if the session ends
     /// meanwhile. An inline pack gets a chunk, but needs no put.
-    pub(crate) async fn put_new_chunk(
+    async fn put_new_chunk(
         &self,
         pack: &Pack,
         place: Option<FilePlace>,
@@ -314,16 +275,35 @@ impl<C: Cluster> Sender<C> {
         }
     }
 
+    /// Puts `pack`, which no write buffer tracks for `inode`, and adds its write to `command`. Returns the chunks that were put.
+    pub(crate) async fn add_write(
+        &self,
+        command: &mut Command,
+        inode: Target,
+        pack: &Pack,
+        retries: &mut ChunkRetries,
+    ) -> Result<Vec<C::Chunk>, FsError> {
+        let chunk = self.put_new_chunk(pack, None, retries).await?;
+        command.operations.push(Operation::Write {
+            inode,
+            extents: pack.extents(chunk.id()).collect(),
+            mtime: None,
+            privileges: Privileges::Keep,
+        });
+        let mut stored = Vec::new();
+        add_chunk::<C>(command, &mut stored, pack, &chunk);
+        Ok(stored)
+    }
+
     /// Records the committed packs: removes them from the buffer and updates what is cached of the file.
     fn record_committed(&self, part: &Part<'_, C>, extents: &[Extent], outcome: &Outcome, resizes: bool) {
         let Part { node, packs } = *part;
         {
             let mut state = node.state.lock();
-            self.dirty.remove_packs(node, &mut state, packs);
-            let known = state
-                .committed
-                .as_ref()
-                .map(|committed| committed.content_version);
+            if let Some(youngest) = packs.last() {
+                self.dirty.remove_packs_to(node, &mut state, youngest.sequence);
+            }
+            let known = state.committed_version();
             if let Some(attributes) = outcome.attributes_of(node.inode) {
                 if resizes || !packs.is_empty() {
                     state.content_committed(attributes)
@@ -351,20 +331,16 @@ impl<C: Cluster> Sender<C> {
         node: &OpenInode<C>,
         packs: &[Arc<Pack>],
     ) -> Result<(), FsError> {
-        match self.send(node, packs, &|_| {}).await {
-            Ok(_) => Ok(()),
-            Err(error) => {
-                self.discard_failed(node, packs, error);
-                Err(error)
-            }
-        }
+        let sent = self.send(node, packs, &|_| {}).await;
+        sent.map(drop)
+            .inspect_err(|error| self.discard_failed(node, packs, *error))
     }
 
     /// Drops packs whose commit failed and records the failure for every handle of the file.
     pub(crate) fn discard_failed(&self, node: &OpenInode<C>, packs: &[Arc<Pack>], error: FsError) {
-        if packs.is_empty() {
+        let Some(youngest) = packs.last() else {
             return;
-        }
+        };
         let bytes: usize = packs.iter().map(|pack| pack.payload.len()).sum();
         tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit written data; it is lost, and the application gets an error");
         let mut state = node.state.lock();
@@ -372,7 +348,7 @@ impl<C: Cluster> Sender<C> {
         let is_late = error == FsError::Stale && (state.queued.is_some() || state.lost_with.is_some());
         let error = if is_late { FsError::Io } else { error };
         self.open.failures.record(node.inode, error);
-        self.dirty.remove_packs(node, &mut state, packs);
+        self.dirty.remove_packs_to(node, &mut state, youngest.sequence);
         drop(state);
         self.open.page_versions.forget(node.inode);
     }
@@ -459,25 +435,14 @@ impl<C: Cluster> Sender<C> {
     }
 }
 
-/// Returns the descriptions of `chunks` for a command, and the chunks whose data is not inlined in the command.
-pub(crate) fn describe_chunks<C: Cluster>(
-    packs: &[Arc<Pack>],
-    chunks: &[C::Chunk],
-) -> (Vec<NewChunk>, Vec<C::Chunk>) {
-    let mut stored = Vec::new();
-    let named = packs
-        .iter()
-        .zip(chunks)
-        .map(|(pack, chunk)| {
-            if pack.is_inline() {
-                chunk.inline()
-            } else {
-                stored.push(chunk.clone());
-                chunk.stored()
-            }
-        })
-        .collect();
-    (named, stored)
+/// Adds `chunk`, which has the bytes of `pack`, to `command`, and also to `stored` unless its data is inlined.
+fn add_chunk<C: Cluster>(command: &mut Command, stored: &mut Vec<C::Chunk>, pack: &Pack, chunk: &C::Chunk) {
+    if pack.is_inline() {
+        command.chunks.push(chunk.inline());
+    } else {
+        command.chunks.push(chunk.stored());
+        stored.push(chunk.clone());
+    }
 }
 
 /// Returns the attributes of the inode in the last `Entry` result of `outcome`, such as that of a creation or link.

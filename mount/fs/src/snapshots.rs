@@ -7,28 +7,25 @@ use std::sync::Arc;
 use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot, SnapshotAction, SnapshotId};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Operation, OperationResult, Query};
 
+use crate::Cluster;
 use crate::metadata::Metadata;
-use crate::{Cluster, FsOptions};
+use crate::mount::Mount;
 
 /// Resolves paths into snapshots, checks access to them, and creates and deletes them.
 pub struct Snapshots<C: Cluster> {
-    options: Arc<FsOptions>,
+    mount: Arc<Mount<C>>,
     metadata: Arc<Metadata<C>>,
     /// The directory of the mount token, above which nothing is visible.
     boundary: Option<InodeNumber>,
 }
 
 impl<C: Cluster> Snapshots<C> {
-    pub(crate) fn new(
-        options: &Arc<FsOptions>,
-        metadata: &Arc<Metadata<C>>,
-        boundary: Option<InodeNumber>,
-    ) -> Arc<Self> {
-        Arc::new(Snapshots {
-            options: Arc::clone(options),
-            metadata: Arc::clone(metadata),
-            boundary,
-        })
+    pub(crate) fn new(mount: Arc<Mount<C>>, metadata: Arc<Metadata<C>>) -> Self {
+        Snapshots {
+            metadata,
+            boundary: mount.cluster.scope().map(|scope| scope.root),
+            mount,
+        }
     }
 
     /// Looks up `name` in `parent`. In a live directory, `.snapshots` refers to the list of its snapshots unless a real entry has
@@ -42,7 +39,7 @@ impl<C: Cluster> Snapshots<C> {
         }
         match self
             .metadata
-            .ask(Query::attributes(parent.in_snapshot(SnapshotId::LIST)))
+            .attributes(parent.in_snapshot(SnapshotId::LIST))
             .await
         {
             // Some nodes run an older version.
@@ -55,12 +52,12 @@ impl<C: Cluster> Snapshots<C> {
     }
 
     fn is_name_of_snapshots(&self, name: &Name) -> bool {
-        self.options.snapshots_name.as_ref() == Some(name)
+        self.mount.options.snapshots_name.as_ref() == Some(name)
     }
 
     /// Resolves a path from the mounted directory. The path may lead into a snapshot.
     pub(crate) async fn find_path(&self, mut path: &[Name]) -> Result<Attributes, FsError> {
-        let mut from = self.options.root;
+        let mut from = self.mount.options.root;
         while let Some(at) = path.iter().position(|name| self.is_name_of_snapshots(name)) {
             let directory = self
                 .metadata
@@ -75,10 +72,10 @@ impl<C: Cluster> Snapshots<C> {
     /// Whether mkdir and rmdir in `directory` create and delete snapshots. Snapshots cover the whole cluster, so a mount of a
     /// subdirectory must opt in, and a mount token never permits it.
     pub fn manages_snapshots_in(&self, directory: InodeNumber) -> bool {
-        let root = self.options.root;
+        let root = self.mount.options.root;
         directory == root.in_snapshot(SnapshotId::LIST)
             && self.boundary.is_none()
-            && (root == InodeNumber::ROOT || self.options.manages_snapshots)
+            && (root == InodeNumber::ROOT || self.mount.options.manages_snapshots)
     }
 
     /// Fails with [`FsError::AccessDenied`] unless the user `uid` could reach `directory` when its snapshot was taken. The kernel
@@ -96,12 +93,8 @@ impl<C: Cluster> Snapshots<C> {
         let (mut inode, mut parent) = (directory.inode, directory.parent);
         let mut is_above_root = false;
         while inode.in_present() != self.boundary.unwrap_or(InodeNumber::ROOT) {
-            is_above_root |= inode.in_present() == self.options.root;
-            let above = match self
-                .metadata
-                .ask(Query::attributes(parent.in_snapshot(snapshot)))
-                .await
-            {
+            is_above_root |= inode.in_present() == self.mount.options.root;
+            let above = match self.metadata.attributes(parent.in_snapshot(snapshot)).await {
                 // The directory was in a tree that was being removed when the snapshot was taken.
                 Err(FsError::NotFound | FsError::Stale) => return Err(FsError::AccessDenied),
                 above => above?,
@@ -132,12 +125,12 @@ impl<C: Cluster> Snapshots<C> {
         uid: u32,
         is_in_group: &(impl Fn(u32) -> bool + Sync),
     ) -> Result<bool, FsError> {
-        let mut above = self.metadata.ask(Query::attributes(self.options.root)).await?;
+        let mut above = self.metadata.attributes(self.mount.options.root).await?;
         while above.inode != directory {
             if above.parent == above.inode {
                 return Ok(false);
             }
-            above = self.metadata.ask(Query::attributes(above.parent)).await?;
+            above = self.metadata.attributes(above.parent).await?;
         }
         Ok(!self.metadata.may_search(&above, uid, is_in_group).await?)
     }
@@ -148,7 +141,7 @@ impl<C: Cluster> Snapshots<C> {
         if !inode.is_past() {
             return Ok(());
         }
-        let program = self.metadata.ask(Query::attributes(inode)).await?;
+        let program = self.metadata.attributes(inode).await?;
         // Without the group's permission to execute, the set-group-ID bit has no effect.
         let sets_id = program.mode & 0o4000 != 0 || program.mode & 0o2010 == 0o2010;
         if sets_id || program.has_capability {

@@ -13,11 +13,12 @@
 //!   inode after that, an application is using it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_proto::InodeNumber;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// Maximum size of each set in [`Inodes`]. Further inodes are held only while they are open, and the cluster polls for them again.
 const UNLINKED_MAX: usize = 65_536;
@@ -44,6 +45,8 @@ pub(crate) struct Unlinked {
     detached: Mutex<HashSet<InodeNumber>>,
     /// Files that were closed without a name. They may count towards a quota until the cluster has confirmed their release.
     closed: watch::Sender<HashSet<InodeNumber>>,
+    /// Wakes the worker that releases the inodes.
+    pub(crate) added: Arc<Notify>,
 }
 
 /// Invariant: an inode is in at most one of the two sets.
@@ -61,18 +64,6 @@ struct PendingCalls {
     unanswered: BTreeSet<u64>,
     /// The inodes of the cluster's latest poll, each with the value of `started` when it was first polled.
     first_queried: HashMap<InodeNumber, u64>,
-}
-
-/// A call in [`PendingCalls`]; ends when its outcome is recorded.
-pub(crate) struct PendingCall<'a> {
-    unlinked: &'a Unlinked,
-    number: u64,
-}
-
-impl Drop for PendingCall<'_> {
-    fn drop(&mut self) {
-        self.unlinked.pending.lock().unanswered.remove(&self.number);
-    }
 }
 
 impl Unlinked {
@@ -93,15 +84,15 @@ impl Unlinked {
     }
 
     /// Registers a call that may remove a last name, create an inode or look one up. Must be called before the call is sent.
-    pub(crate) fn begin_call(&self) -> PendingCall<'_> {
+    /// The guard is dropped once its outcome is recorded.
+    pub(crate) fn begin_call(&self) -> impl Drop + Send {
         let mut pending = self.pending.lock();
         pending.started += 1;
         let number = pending.started;
         pending.unanswered.insert(number);
-        PendingCall {
-            unlinked: self,
-            number,
-        }
+        scopeguard::guard(number, |number| {
+            self.pending.lock().unanswered.remove(&number);
+        })
     }
 
     /// Records that `inode` is in use here although it has no name.
@@ -128,6 +119,7 @@ impl Unlinked {
             }
             _ => {}
         }
+        self.added.notify_one();
     }
 
     /// Records the last close of a file without a name.

@@ -1,10 +1,10 @@
 //! Write-back: lets calls return before their changes are committed, and commits the [`crate::queue`] in order.
 //!
 //! A call applies its operation to the cache ([`prediction`]), queues it, and returns the predicted result. Entries are changes of
-//! names and attributes ([`deferral`]) or file data ([`content`]). [`Durability`] decides only which calls may return early.
+//! names and attributes or file data ([`deferral`]). [`Durability`] decides only which calls may return early.
 //!
 //! Entries are committed in batches, because most of the cost of a command is fixed. A commit starts when `fsync`, a direct change or
-//! another mount needs it, when enough has accumulated, or after [`FsOptions::dirty_age_ms`].
+//! another mount needs it, when enough has accumulated, or after [`crate::FsOptions::dirty_age_ms`].
 //!
 //! Invariants:
 //! - An entry changes only inodes that this mount *owns*: it has a write lease on them, or created them since the last recall. A
@@ -16,17 +16,28 @@
 //! - After a crash, a prefix of the entries has taken effect.
 //! - No entry is dropped. If the disks are full, the queue waits. If the cluster rejects an entry, which requires an eviction, its
 //!   data is saved and later entries destroy nothing ([`rejection`]).
+//!
+//! # Piggybacking
+//!
+//! A creation or rename is sent in the same command as the deferred data of the previous new file.
+//!
+//! In a directory that several mounts use, each change of a name waits first for the queue and then for its own command. Without
+//! piggybacking, an application that writes one file after another would wait for two commands per file.
+//!
+//! Invariant: like every commit of the queue, the command never waits for another mount's queue. The leader drops the piggybacked
+//! operation if it would have to wait, and the caller then sends it separately.
+//!
+//! On the wire, a `Create` or `Rename` is piggybacked if it is the first operation of a command and the second is a `DeferredWrite`.
+//! The leader also drops it if it is subject to a quota. The outcome then lacks its result.
 
-mod content;
 mod deferral;
 mod diversions;
-mod numbers;
-mod piggyback;
 mod prediction;
 mod recovery;
 mod rejection;
 mod reports;
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
@@ -36,27 +47,32 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture, join_all};
 use parking_lot::Mutex;
 use quorumfs_client::{WriteBackHolder, has_time_limit, with_reserve};
-use quorumfs_proto::limits::{COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, INLINE_BYTES_MAX};
-use quorumfs_proto::{FsError, InodeNumber};
+use quorumfs_proto::limits::{
+    COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, INLINE_BYTES_MAX, RESERVED_INODES_MAX,
+};
+use quorumfs_proto::{FsError, InodeNumber, Operation, Outcome};
+use quorumfs_runtime::Retry;
 
-pub(crate) use self::content::Waiting;
+pub(crate) use self::deferral::Waiting;
 pub use self::diversions::DivertedDirectories;
-use self::numbers::Numbers;
 pub use self::recovery::RecoveryDirectory;
 use self::rejection::Incident;
 use self::reports::Reports;
 use crate::at_risk::{Mark, Risk};
 use crate::call_time::{Awaited, Uploads, spawn_commit};
-use crate::commit_lock::lock_after_append;
-use crate::dirty::DirtyData;
-use crate::handles::OpenFiles;
 use crate::interrupt::interruptible;
-use crate::leased::{Leased, Leases};
-use crate::lock_table::LockTable;
-use crate::queue::{Change, Entry};
-use crate::send::{Entries, Part, Sender};
+use crate::leased::Leased;
+use crate::mount::Mount;
+use crate::queue::{Change, Entry, WriteBackQueue};
+use crate::send::{Entries, Part};
 use crate::write_buffer::Pack;
-use crate::{Cluster, Durability, FsOptions, OpenInode, Put};
+use crate::{Cluster, Durability, OpenInode};
+
+/// More inode numbers are reserved when fewer than this are left. At the highest creation rate, they last for about 30 round trips.
+const NUMBERS_MIN: usize = 512;
+
+/// The pause after a failed reservation. Older nodes do not support reservations.
+const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 
 /// Maximum number of chunks in one command of several files.
 const CHUNKS_TOGETHER_MAX: usize = 128;
@@ -91,7 +107,7 @@ impl<C: Cluster> WriteBackHolder for Holder<C> {
     fn commit_for_idle(&self, idle: &[InodeNumber]) -> BoxFuture<'static, ()> {
         let committing = self.0.upgrade().map(|write_back| {
             let last = {
-                let Leased { view, queue, .. } = &mut *write_back.leases.lock();
+                let Leased { view, queue, .. } = &mut *write_back.mount.leases.lock();
                 write_back.queue_other_appends(queue, None);
                 queue.expose_below(view, idle);
                 (!queue.is_empty()).then(|| queue.last())
@@ -111,14 +127,8 @@ impl<C: Cluster> WriteBackHolder for Holder<C> {
 /// Defers changes and commits them in order.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct WriteBack<C: Cluster> {
-    cluster: Arc<C>,
-    options: Arc<FsOptions>,
-    open: Arc<OpenFiles<Put<C>>>,
-    lock_table: Arc<LockTable>,
-    dirty: Arc<DirtyData<C>>,
-    leases: Arc<Leases<C>>,
-    sender: Arc<Sender<C>>,
-    recovery: Arc<RecoveryDirectory<C>>,
+    mount: Arc<Mount<C>>,
+    recovery: RecoveryDirectory<C>,
     /// Held while entries are committed. It is taken before any commit lock.
     turn: tokio::sync::Mutex<Turn>,
     is_stalled: AtomicBool,
@@ -135,39 +145,25 @@ pub struct WriteBack<C: Cluster> {
 }
 
 impl<C: Cluster> WriteBack<C> {
-    pub(crate) fn new(
-        cluster: &Arc<C>,
-        options: &Arc<FsOptions>,
-        open: &Arc<OpenFiles<Put<C>>>,
-        lock_table: &Arc<LockTable>,
-        dirty: &Arc<DirtyData<C>>,
-        leases: &Arc<Leases<C>>,
-        sender: &Arc<Sender<C>>,
-    ) -> Arc<Self> {
-        Arc::new(WriteBack {
-            cluster: Arc::clone(cluster),
-            options: Arc::clone(options),
-            open: Arc::clone(open),
-            lock_table: Arc::clone(lock_table),
-            dirty: Arc::clone(dirty),
-            leases: Arc::clone(leases),
-            sender: Arc::clone(sender),
-            recovery: RecoveryDirectory::new(cluster, leases, sender),
+    pub(crate) fn new(mount: Arc<Mount<C>>) -> Self {
+        WriteBack {
+            recovery: RecoveryDirectory::new(mount.clone()),
             turn: tokio::sync::Mutex::default(),
             is_stalled: AtomicBool::default(),
             rejections: AtomicU64::default(),
             reports: Mutex::new(Reports::new(Mark::new(
-                options.at_risk,
+                mount.options.at_risk,
                 Risk::UnreportedRejection,
             ))),
             diverted: DivertedDirectories::default(),
             numbers: Mutex::default(),
             removed_at: Mutex::default(),
             uploads: Uploads::default(),
-        })
+            mount,
+        }
     }
 
-    pub(crate) fn recovery(&self) -> &Arc<RecoveryDirectory<C>> {
+    pub(crate) fn recovery(&self) -> &RecoveryDirectory<C> {
         &self.recovery
     }
 
@@ -188,7 +184,7 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Commits all deferred changes in a task, retrying indefinitely. The future resolves when each is committed or rejected.
     pub fn drain_queue(self: &Arc<Self>) -> impl Future<Output = ()> + Send + use<C> {
-        let last = self.expose(&mut self.leases.lock().queue);
+        let last = self.expose(&mut self.mount.leases.lock().queue);
         self.drain_through(last)
     }
 
@@ -197,15 +193,15 @@ impl<C: Cluster> WriteBack<C> {
         let own = Arc::downgrade(self);
         let draining = last.map(|last| {
             spawn_commit(async move {
+                let retry = Retry::every(RETRY_PAUSE);
                 while own
                     .upgrade()
                     .ok_or(FsError::Io)?
                     .commit_through(last)
                     .await
                     .is_err()
-                {
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
+                    && retry.again().await
+                {}
                 Ok(())
             })
         });
@@ -220,7 +216,7 @@ impl<C: Cluster> WriteBack<C> {
     /// are waiting for disk space.
     pub(crate) async fn commit_queue(self: &Arc<Self>) -> Result<(), FsError> {
         let last = {
-            let queue = &mut self.leases.lock().queue;
+            let queue = &mut self.mount.leases.lock().queue;
             self.queue_other_appends(queue, None);
             if queue.is_empty() {
                 return Ok(());
@@ -240,7 +236,7 @@ impl<C: Cluster> WriteBack<C> {
             .within_call_time(|| self.awaited_by_queue(), interruptible(commit))
             .await;
         if committed.is_err() {
-            self.leases.lock().queue.note_overdue(last);
+            self.mount.leases.lock().queue.note_overdue(last);
         }
         committed
     }
@@ -251,7 +247,7 @@ impl<C: Cluster> WriteBack<C> {
         awaited: impl FnOnce() -> Awaited,
         work: impl Future<Output = Result<T, FsError>>,
     ) -> Result<T, FsError> {
-        let Some(limit) = self.options.call_timeout.filter(|_| has_time_limit()) else {
+        let Some(limit) = self.mount.options.call_timeout.filter(|_| has_time_limit()) else {
             return work.await;
         };
         let (awaited, mut work, mut wait) = (awaited(), Box::pin(work), limit);
@@ -259,11 +255,11 @@ impl<C: Cluster> WriteBack<C> {
             if let Ok(done) = Box::pin(tokio::time::timeout(wait, &mut work)).await {
                 return done;
             }
-            let mut progress = self.cluster.put_progress().last();
+            let mut progress = self.mount.cluster.put_progress().last();
             if let Awaited::Only(groups) = &awaited {
                 progress = progress.min(groups.iter().filter_map(Uploads::last_active).max());
             }
-            progress = progress.max(self.cluster.space_progress().last());
+            progress = progress.max(self.mount.cluster.space_progress().last());
             wait = progress.map_or(Duration::ZERO, |at| limit.saturating_sub(at.elapsed()));
         }
         Err(FsError::TimedOut)
@@ -271,7 +267,7 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Returns the puts that a commit of the current entries depends on.
     pub(crate) fn awaited_by_queue(&self) -> Awaited {
-        let queue = &self.leases.lock().queue;
+        let queue = &self.mount.leases.lock().queue;
         let files = queue.entries().iter().filter_map(|(_, entry)| match entry {
             Entry::Content { file, .. } => Some(file),
             Entry::Change(_) => None,
@@ -284,7 +280,15 @@ impl<C: Cluster> WriteBack<C> {
     /// Commits the queue if it has an entry from before `time`.
     pub(crate) async fn commit_old_entries(self: &Arc<Self>, time: Instant) {
         let is_old = |(at, _): &(Instant, _)| *at < time;
-        if self.leases.lock().queue.entries().front().is_some_and(is_old) {
+        if self
+            .mount
+            .leases
+            .lock()
+            .queue
+            .entries()
+            .front()
+            .is_some_and(is_old)
+        {
             // Entries that remain are retried at the next tick.
             let _ = self.commit_queue().await;
         }
@@ -304,7 +308,7 @@ impl<C: Cluster> WriteBack<C> {
         let turn = &mut *self.turn.lock().await;
         loop {
             let (entries, decided, was_sent, oldest_at) = {
-                let queue = &self.leases.lock().queue;
+                let queue = &self.mount.leases.lock().queue;
                 if queue.decided() >= last {
                     return Ok(());
                 }
@@ -328,27 +332,24 @@ impl<C: Cluster> WriteBack<C> {
             self.note_space(turn, committed == Err(FsError::NoSpace));
             let count = match committed {
                 // The session has ended meanwhile. The entries are now sent one by one, which shows whether they took effect.
-                Err(FsError::Io) if !was_sent && decided < self.leases.lock().queue.sent() => continue,
+                Err(FsError::Io) if !was_sent && decided < self.mount.leases.lock().queue.sent() => continue,
                 committed => committed?,
             };
-            self.leases.lock().queue.forget(decided + count as u64);
+            self.mount.leases.lock().queue.forget(decided + count as u64);
             let mut inline_bytes = 0;
             for entry in &entries[..count] {
                 if let Entry::Content { file, bytes, .. } = entry {
-                    self.open.remove_if_idle(file);
+                    self.mount.open.remove_if_idle(file);
                     // Larger entries were measured when they were put.
-                    inline_bytes += Some(*bytes)
-                        .filter(|bytes| *bytes <= INLINE_BYTES_MAX.into())
-                        .unwrap_or(0);
+                    if *bytes <= INLINE_BYTES_MAX.into() {
+                        inline_bytes += bytes;
+                    }
                 }
             }
-            let dirty_age = Duration::from_millis(self.options.dirty_age_ms);
-            self.dirty
-                .drain_limit()
-                .committed_after(oldest_at.elapsed().saturating_sub(dirty_age));
-            self.dirty
-                .drain_limit()
-                .measured(inline_bytes, count as u64, began.elapsed());
+            let dirty_age = Duration::from_millis(self.mount.options.dirty_age_ms);
+            let limit = self.mount.dirty.drain_limit();
+            limit.committed_after(oldest_at.elapsed().saturating_sub(dirty_age));
+            limit.measured(inline_bytes, count as u64, began.elapsed());
         }
     }
 
@@ -378,7 +379,7 @@ impl<C: Cluster> WriteBack<C> {
         let incident = &mut turn.incident;
         let _lock = match &entries[0] {
             Entry::Change(_) => None,
-            Entry::Content { file, .. } => Some(lock_after_append(file).await?),
+            Entry::Content { file, .. } => Some(file.lock_after_append().await?),
         };
         let goes_singly =
             was_sent || decided < turn.singly_through || incident.is_open() || self.is_stalled();
@@ -395,7 +396,7 @@ impl<C: Cluster> WriteBack<C> {
         match &entries[0] {
             Entry::Change(change) => self.commit_change(change, number, was_sent, incident).await?,
             Entry::Content { file, last, .. } => {
-                self.commit_content(file, *last, (number, was_sent), incident)
+                self.commit_content(file, *last, number, was_sent, incident)
                     .await?;
             }
         }
@@ -455,16 +456,16 @@ impl<C: Cluster> WriteBack<C> {
             join_all(puts).await;
         }
         // Data comes last, because the same command may create its file or change the file's attributes.
-        match self.sender.send_together(&parts, &together, &|_| {}).await {
+        match self.mount.send_together(&parts, &together, &|_| {}).await {
             Ok(_) => Ok(count),
             // The command was not sent, because one file has lost its lock. The other entries can still be committed.
-            Err(FsError::Io) if parts.iter().any(|part| self.sender.may_commit(part).is_err()) => Ok(0),
+            Err(FsError::Io) if parts.iter().any(|part| self.mount.may_commit(part).is_err()) => Ok(0),
             Err(error) => Err(self.note_sent(together.through, error)),
         }
     }
 
     fn entries_of<'a>(&self, changes: impl IntoIterator<Item = &'a Change>, through: u64) -> Entries {
-        let queue = &self.leases.lock().queue;
+        let queue = &self.mount.leases.lock().queue;
         let operations = changes.into_iter().flat_map(|change| queue.operations_of(change));
         Entries {
             operations: operations.collect(),
@@ -475,7 +476,7 @@ impl<C: Cluster> WriteBack<C> {
     /// Records that the entries up to `through` may have taken effect, if `error` leaves their outcome unknown.
     fn note_sent(&self, through: u64, error: FsError) -> FsError {
         if error.is_undecided() {
-            self.leases.lock().queue.note_sent(through);
+            self.mount.leases.lock().queue.note_sent(through);
         }
         error
     }
@@ -492,7 +493,7 @@ impl<C: Cluster> WriteBack<C> {
             None
         } else {
             match self
-                .sender
+                .mount
                 .send_together(&[], &self.entries_of([change], number), &|_| {})
                 .await
             {
@@ -501,7 +502,7 @@ impl<C: Cluster> WriteBack<C> {
                     return Ok(());
                 }
                 Err(error) if error.is_undecided() => return Err(self.note_sent(number, error)),
-                Err(FsError::NoSpace) if self.options.durability == Durability::Fsync => {
+                Err(FsError::NoSpace) if self.mount.options.durability == Durability::Fsync => {
                     return Err(FsError::NoSpace);
                 }
                 Err(error) => Some(error),
@@ -516,7 +517,8 @@ impl<C: Cluster> WriteBack<C> {
         &self,
         file: &OpenInode<C>,
         last: u64,
-        (number, was_sent): (u64, bool),
+        number: u64,
+        was_sent: bool,
         incident: &mut Incident,
     ) -> Result<(), FsError> {
         loop {
@@ -527,23 +529,142 @@ impl<C: Cluster> WriteBack<C> {
             if incident.forbids(file, &packs) {
                 return self.reject_content(file, None, was_sent, incident).await;
             }
-            let Err(error) = self.sender.send(file, &packs, &|_| {}).await else {
+            let Err(error) = self.mount.send(file, &packs, &|_| {}).await else {
                 continue;
             };
             let is_acknowledged = file.state.lock().is_acknowledged(oldest);
             if is_acknowledged && (error.is_undecided() || error == FsError::NoSpace) {
                 return Err(self.note_sent(number, error));
             }
-            if is_acknowledged || (error == FsError::Stale && self.options.durability == Durability::Fsync) {
+            if is_acknowledged
+                || (error == FsError::Stale && self.mount.options.durability == Durability::Fsync)
+            {
                 return self.reject_content(file, Some(error), was_sent, incident).await;
             }
             // The application is still waiting, so it receives the error.
-            self.sender.discard_failed(file, &packs, error);
+            self.mount.discard_failed(file, &packs, error);
         }
     }
 
     /// Whether the oldest entry is waiting for disk space, which blocks all later changes.
     pub(crate) fn is_stalled(&self) -> bool {
         self.is_stalled.load(Relaxed)
+    }
+
+    /// Tries to commit the queue and `operation` together. `None` means that the operation had no effect. An error means that its
+    /// outcome is unknown.
+    pub(crate) async fn piggyback(
+        self: &Arc<Self>,
+        operation: &Operation,
+    ) -> Result<Option<Outcome>, FsError> {
+        if !operation.may_be_piggybacked() {
+            return Ok(None);
+        }
+        let last = {
+            let queue = &self.mount.leases.lock().queue;
+            self.carrier(queue).map(|_| queue.last())
+        };
+        let Some(last) = last else {
+            return Ok(None);
+        };
+        let (write_back, operation) = (Arc::clone(self), operation.clone());
+        let committed = spawn_commit(async move { write_back.commit_with_piggyback(operation).await });
+        self.wait_for_commit(last, committed).await
+    }
+
+    /// Returns the file and the last pack of the only entry, if that entry holds the first data ever written to the file and this
+    /// mount has a write lease on the file.
+    fn carrier(&self, queue: &WriteBackQueue<OpenInode<C>>) -> Option<(OpenInode<C>, u64)> {
+        let (_, Entry::Content { file, last, .. }) = queue.entries().front()? else {
+            return None;
+        };
+        let may_carry = queue.entries().len() == 1
+            && queue.appending().is_empty()
+            && queue.sent() <= queue.decided()
+            && file.state.lock().is_unwritten()
+            && self.mount.cluster.write_lease(file.inode).is_some();
+        may_carry.then(|| (file.clone(), *last))
+    }
+
+    async fn commit_with_piggyback(&self, operation: Operation) -> Result<Option<Outcome>, FsError> {
+        let turn = self.turn.try_lock().ok();
+        let Some(_turn) = turn.filter(|turn| !turn.incident.is_open() && !self.is_stalled()) else {
+            return Ok(None);
+        };
+        let ((file, last), through) = {
+            let queue = &mut self.mount.leases.lock().queue;
+            let Some(carrier) = self.carrier(queue) else {
+                return Ok(None);
+            };
+            if matches!(operation, Operation::Rename { .. }) {
+                // The new name may be visible to other mounts.
+                queue.expose_all();
+            }
+            (carrier, queue.last())
+        };
+        let Ok(lock) = file.commit_lock.try_lock() else {
+            return Ok(None);
+        };
+        let packs = {
+            let state = file.state.lock();
+            let packs = state.buffer.next_batch(last);
+            let is_whole = packs.last().is_some_and(|youngest| youngest.sequence == last);
+            if !is_whole || state.held_append.is_some() || !packs.iter().all(|pack| pack.is_inline()) {
+                return Ok(None);
+            }
+            packs
+        };
+        let first = Entries {
+            operations: vec![operation],
+            through,
+        };
+        let part = Part {
+            node: &file,
+            packs: &packs,
+        };
+        // Recalls wait for this command, because it holds the turn.
+        let sent = with_reserve(self.mount.send_together(&[part], &first, &|_| {})).await;
+        drop(lock);
+        self.mount.open.remove_if_idle(&file);
+        match sent {
+            Ok(mut outcome) => {
+                // The other results belong to the write of the deferred data.
+                outcome.results.truncate(1);
+                Ok(outcome.has_piggyback().then_some(outcome))
+            }
+            Err(error) if error.is_undecided() => Err(self.note_sent(through, error)),
+            // The data and the operation will be resent separately, to find out which of them was rejected.
+            Err(_) => Ok(None),
+        }
+    }
+}
+
+/// The inode numbers that this mount has reserved for deferred creations.
+#[derive(Debug, Default)]
+struct Numbers {
+    free: VecDeque<InodeNumber>,
+    is_reserving: bool,
+    refused_at: Option<Instant>,
+}
+
+impl Numbers {
+    /// Returns whether the caller must reserve more numbers. After returning true, it returns false until [`Numbers::reserved`] is
+    /// called.
+    fn begin_reserving(&mut self) -> bool {
+        let is_needed = self.free.len() < NUMBERS_MIN
+            && !self.is_reserving
+            && self.refused_at.is_none_or(|at| at.elapsed() > REFUSED_PAUSE);
+        self.is_reserving |= is_needed;
+        is_needed
+    }
+
+    /// Adds the reserved range that starts at `first`, which is `None` if the reservation failed.
+    fn reserved(&mut self, first: Option<InodeNumber>) {
+        self.is_reserving = false;
+        self.refused_at = first.is_none().then(Instant::now);
+        if let Some(InodeNumber(first)) = first {
+            let numbers = first..first + u64::from(RESERVED_INODES_MAX);
+            self.free.extend(numbers.map(InodeNumber));
+        }
     }
 }

@@ -117,14 +117,12 @@ pub struct DirtyPart {
     pub bytes: Bytes,
 }
 
-/// The commit that is due in the background.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Due {
-    /// None.
-    Nothing,
-    /// The sealed packs.
+/// The dirty bytes to commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// Bytes in sealed packs.
     Sealed,
-    /// The active segments too.
+    /// All dirty bytes.
     Everything,
 }
 
@@ -193,13 +191,13 @@ impl WriteBuffer {
     }
 
     /// Returns the commit that is due regardless of age and syncs.
-    pub fn due(&self) -> Due {
+    pub fn due(&self) -> Option<Scope> {
         if self.active.len() > ACTIVE_RANGES_MAX || self.active_bytes > ACTIVE_BYTES_MAX {
-            Due::Everything
+            Some(Scope::Everything)
         } else if self.sealed.len() >= SEALED_PACKS_MAX {
-            Due::Sealed
+            Some(Scope::Sealed)
         } else {
-            Due::Nothing
+            None
         }
     }
 
@@ -291,12 +289,10 @@ impl WriteBuffer {
             return Bytes::new();
         };
         self.active_bytes -= bytes;
-        let starts: Vec<u64> = self
+        let mut segments = self
             .active
-            .range(cell..cell + CELL_BYTES)
-            .map(|(start, _)| *start)
-            .collect();
-        let mut segments = starts.iter().filter_map(|start| self.active.remove(start));
+            .extract_if(cell..cell + CELL_BYTES, |_, _| true)
+            .map(|(_, bytes)| bytes);
         let mut joined = segments.next().unwrap_or_default();
         joined.reserve(bytes as usize - joined.len());
         for segment in segments {
@@ -307,17 +303,14 @@ impl WriteBuffer {
 
     /// Seals all active segments into as few packs as possible; returns the packs.
     pub fn seal_all(&mut self) -> Vec<Arc<Pack>> {
-        let active = std::mem::take(&mut self.active);
+        let mut active = std::mem::take(&mut self.active);
         self.cells.clear();
         let mut left_bytes = std::mem::take(&mut self.active_bytes) as usize;
-        if active.len() == 1 {
-            return active
-                .into_iter()
-                .map(|(offset, bytes)| {
-                    let ranges = vec![whole_range(offset, bytes.len() as u64)];
-                    self.seal(bytes.freeze(), ranges)
-                })
-                .collect();
+        if active.len() == 1
+            && let Some((offset, bytes)) = active.pop_first()
+        {
+            let ranges = vec![whole_range(offset, bytes.len() as u64)];
+            return vec![self.seal(bytes.freeze(), ranges)];
         }
         let mut packs = Vec::new();
         let mut payload = BytesMut::new();

@@ -40,10 +40,9 @@ impl RecentChanges {
         }
         *last = index;
         self.order.push_back((inode, index));
-        while self.order.len() > self.changes_max {
-            let Some((oldest, changed)) = self.order.pop_front() else {
-                break;
-            };
+        while self.order.len() > self.changes_max
+            && let Some((oldest, changed)) = self.order.pop_front()
+        {
             self.floor = self.floor.max(changed);
             if self.last.get(&oldest) == Some(&changed) {
                 self.last.remove(&oldest);

@@ -27,8 +27,7 @@ use sharing::Sharing;
 use writes::Writes;
 
 /// Bounds of a [`LeaseTable`].
-#[derive(Clone, Copy, Debug)]
-#[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseOptions {
     /// The length of a lease.
     pub length: Duration,
@@ -48,8 +47,7 @@ pub struct LeaseOptions {
 }
 
 /// A session's lease on one inode. Void if its epoch is older than [`Session::valid_from`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "comparable", derive(Hash))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Grant {
     session: SessionId,
     epoch: u64,
@@ -57,8 +55,7 @@ struct Grant {
     before_recall: u64,
 }
 
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Session {
     /// When all read leases of the session expire.
     until: Time,
@@ -73,8 +70,7 @@ struct Session {
     open: BTreeMap<u64, OpenRecall>,
 }
 
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct OpenRecall {
     recall: Recall,
     since: Time,
@@ -94,8 +90,7 @@ impl Session {
 }
 
 /// A recall that concerns an inode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "comparable", derive(Hash))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Pending {
     session: SessionId,
     number: u64,
@@ -354,10 +349,8 @@ impl LeaseTable {
         let Some(grants) = self.grants.get_mut(&change.inode) else {
             return;
         };
-        let sessions = &self.sessions;
         let before = grants.len();
-        grants.retain(|grant| is_valid(sessions, grant, now));
-        let mut dropped = before - grants.len();
+        grants.retain(|grant| is_valid(&self.sessions, grant, now));
         if grants.iter().any(|grant| grant.session != by) {
             self.contention.count_recall(&self.options, change.inode, by, now);
             for grant in grants.iter().filter(|grant| grant.session != by) {
@@ -370,12 +363,10 @@ impl LeaseTable {
             }
             // The holders of a directory keep their lease for its other names, and release it if they do not use those.
             if change.other_names == OtherNames::Gone {
-                let before = grants.len();
                 grants.retain(|grant| grant.session == by);
-                dropped += before - grants.len();
             }
         }
-        self.grants_count -= dropped;
+        self.grants_count -= before - grants.len();
         if grants.is_empty() {
             self.grants.remove(&change.inode);
         }
@@ -416,20 +407,16 @@ impl LeaseTable {
                 holder.grants -= holder.grants_recalled;
             }
             RecallScope::Inodes(inodes) => {
-                let inodes = inodes.iter().map(|recalled| recalled.inode);
-                end_pending(&mut self.pending, inodes, |pending| {
-                    pending.session == session && pending.number == number
-                });
+                for recalled in inodes {
+                    remove_ended(&mut self.pending, recalled.inode, |pending| {
+                        pending.session == session && pending.number == number
+                    });
+                }
                 for inode in released {
-                    if let Some(grants) = self.grants.get_mut(inode) {
-                        let before = grants.len();
-                        // A lease granted after the recall is not affected.
-                        grants.retain(|grant| grant.session != session || grant.before_recall > number);
-                        self.grants_count -= before - grants.len();
-                        if grants.is_empty() {
-                            self.grants.remove(inode);
-                        }
-                    }
+                    // A lease granted after the recall is not affected.
+                    self.grants_count -= remove_ended(&mut self.grants, *inode, |grant| {
+                        grant.session == session && grant.before_recall <= number
+                    });
                 }
             }
             RecallScope::Writes(_) | RecallScope::IdleWrites(_) => {}
@@ -457,21 +444,16 @@ impl LeaseTable {
         if inherited.is_some() || self.pending.is_empty() {
             return inherited;
         }
-        let concerns = |pending: &&Pending| pending.session != session && pending.index <= as_of;
+        let awaited = |pending: &Pending| {
+            (pending.session != session && pending.index <= as_of).then_some(pending.session)
+        };
         let sessions: SmallVec<[SessionId; 4]> = match shown {
-            ShownInodes::Any => self
-                .pending
-                .values()
-                .flatten()
-                .filter(concerns)
-                .map(|pending| pending.session)
-                .collect(),
+            ShownInodes::Any => self.pending.values().flatten().filter_map(awaited).collect(),
             ShownInodes::These(inodes) => inodes
                 .iter()
                 .filter_map(|inode| self.pending.get(inode))
                 .flatten()
-                .filter(concerns)
-                .map(|pending| pending.session)
+                .filter_map(awaited)
                 .collect(),
         };
         let mut wait = None;
@@ -499,18 +481,23 @@ impl LeaseTable {
 
     /// Ends the leases and recalls of `session` if its deadline has passed. Returns false if its lease is still valid.
     fn end_if_expired(&mut self, session: SessionId, now: Time) -> bool {
-        match self.sessions.get(&session) {
-            Some(holder) if holder.until > now => return false,
-            Some(_) => {}
-            None => return true,
+        if self
+            .sessions
+            .get(&session)
+            .is_some_and(|holder| holder.until > now)
+        {
+            return false;
         }
         if let Some(lapsed) = self.sessions.remove(&session) {
             let open = lapsed.open.values().flat_map(|open| match &open.recall.scope {
                 RecallScope::Inodes(inodes) => inodes,
                 _ => &[][..],
             });
-            let inodes = open.map(|recalled| recalled.inode);
-            end_pending(&mut self.pending, inodes, |pending| pending.session == session);
+            for recalled in open {
+                remove_ended(&mut self.pending, recalled.inode, |pending| {
+                    pending.session == session
+                });
+            }
         }
         true
     }
@@ -532,10 +519,9 @@ impl LeaseTable {
         for session in lapsed {
             self.end_if_expired(session, now);
         }
-        let sessions = &self.sessions;
         let mut left = 0;
         self.grants.retain(|_, grants| {
-            grants.retain(|grant| is_valid(sessions, grant, now));
+            grants.retain(|grant| is_valid(&self.sessions, grant, now));
             left += grants.len();
             !grants.is_empty()
         });
@@ -548,23 +534,25 @@ fn is_valid(sessions: &Map<SessionId, Session>, grant: &Grant, now: Time) -> boo
     holder.is_some_and(|holder| grant.epoch >= holder.valid_from && holder.until > now)
 }
 
-fn end_pending(
-    pending: &mut Map<InodeNumber, SmallVec<[Pending; 1]>>,
-    inodes: impl Iterator<Item = InodeNumber>,
-    has_ended: impl Fn(&Pending) -> bool,
-) {
-    for inode in inodes {
-        if let Some(waiting) = pending.get_mut(&inode) {
-            waiting.retain(|one| !has_ended(one));
-            if waiting.is_empty() {
-                pending.remove(&inode);
-            }
-        }
+/// Removes the items of `inode` that have ended, and its entry with the last of them. Returns how many were removed.
+fn remove_ended<T>(
+    map: &mut Map<InodeNumber, SmallVec<[T; 1]>>,
+    inode: InodeNumber,
+    has_ended: impl Fn(&T) -> bool,
+) -> usize {
+    let Some(items) = map.get_mut(&inode) else {
+        return 0;
+    };
+    let before = items.len();
+    items.retain(|item| !has_ended(item));
+    let removed = before - items.len();
+    if items.is_empty() {
+        map.remove(&inode);
     }
+    removed
 }
 
 mod contention;
-mod holders;
 mod reserves;
 mod sharing;
 mod writes;

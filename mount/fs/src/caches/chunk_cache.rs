@@ -6,12 +6,11 @@
 //!
 //! Chunks are immutable, so entries are never stale. This module must not know files or the network: its caller passes the fetch.
 
-use std::future::Future;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::future::try_join_all;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
@@ -148,18 +147,14 @@ impl ChunkCache {
     ///
     /// # Errors
     /// Those of `fetch`; [`FsError::Io`] if it returns too few bytes.
-    pub async fn read<F, Fetching>(
+    pub async fn read<Fetching: Future<Output = Result<Bytes, FsError>>>(
         &self,
         chunk: ChunkId,
         range: Range<u32>,
         used_end: u32,
         pattern: Pattern,
-        fetch: F,
-    ) -> Result<Bytes, FsError>
-    where
-        F: Fn(u32, u32) -> Fetching + Sync,
-        Fetching: Future<Output = Result<Bytes, FsError>> + Send,
-    {
+        fetch: impl Fn(u32, u32) -> Fetching,
+    ) -> Result<Bytes, FsError> {
         debug_assert!(range.end <= used_end && used_end <= CHUNK_BYTES_MAX);
         if let Some(whole) = self.entries.get(&Key::Chunk(chunk, Span::Whole))
             && let Some(bytes) = whole.range(range.start as usize..range.end as usize)
@@ -168,31 +163,25 @@ impl ChunkCache {
             return Ok(bytes);
         }
         if pattern == Pattern::Sequential || used_end <= BLOCK_FETCH_BYTES {
-            return self
-                .read_entry((chunk, Span::Whole), range, used_end, &fetch)
-                .await;
+            return self.read_entry(chunk, Span::Whole, range, used_end, &fetch).await;
         }
         self.read_blocks(chunk, range, 0..used_end, fetch).await
     }
 
     /// Like [`Self::read`] for a random reader, but fetches nothing outside `bounds`, which contain `range`.
-    pub(crate) async fn read_blocks<F, Fetching>(
+    pub(crate) async fn read_blocks<Fetching: Future<Output = Result<Bytes, FsError>>>(
         &self,
         chunk: ChunkId,
         range: Range<u32>,
         bounds: Range<u32>,
-        fetch: F,
-    ) -> Result<Bytes, FsError>
-    where
-        F: Fn(u32, u32) -> Fetching + Sync,
-        Fetching: Future<Output = Result<Bytes, FsError>> + Send,
-    {
+        fetch: impl Fn(u32, u32) -> Fetching,
+    ) -> Result<Bytes, FsError> {
         let blocks = range.start / BLOCK_FETCH_BYTES..range.end.div_ceil(BLOCK_FETCH_BYTES);
         let mut parts = try_join_all(blocks.map(|number| {
             let start = (number * BLOCK_FETCH_BYTES).max(bounds.start);
             let end = ((number + 1) * BLOCK_FETCH_BYTES).min(bounds.end);
             let part = range.start.max(start)..range.end.min(end);
-            self.read_entry((chunk, Span::Block(start)), part, end, &fetch)
+            self.read_entry(chunk, Span::Block(start), part, end, &fetch)
         }))
         .await?;
         if parts.len() == 1
@@ -200,24 +189,19 @@ impl ChunkCache {
         {
             return Ok(part);
         }
-        let mut joined = BytesMut::with_capacity(range.len());
-        parts.iter().for_each(|part| joined.extend_from_slice(part));
-        Ok(joined.freeze())
+        Ok(parts.concat().into())
     }
 
-    /// Returns `range` (offsets in the chunk) of the entry `key`, which is fetched up to `end`.
-    async fn read_entry<F, Fetching>(
+    /// Returns `range` (offsets in the chunk) of the entry for `span`, which is fetched up to `end`.
+    async fn read_entry<Fetching: Future<Output = Result<Bytes, FsError>>>(
         &self,
-        key: (ChunkId, Span),
+        chunk: ChunkId,
+        span: Span,
         range: Range<u32>,
         end: u32,
-        fetch: &F,
-    ) -> Result<Bytes, FsError>
-    where
-        F: Fn(u32, u32) -> Fetching,
-        Fetching: Future<Output = Result<Bytes, FsError>>,
-    {
-        let start = match key.1 {
+        fetch: &impl Fn(u32, u32) -> Fetching,
+    ) -> Result<Bytes, FsError> {
+        let start = match span {
             Span::Whole => 0,
             Span::Block(start) => start,
         };
@@ -236,7 +220,7 @@ impl ChunkCache {
                 };
                 Ok::<Entry, FsError>(Entry::Chunk(bytes))
             };
-            let key = Key::Chunk(key.0, key.1);
+            let key = Key::Chunk(chunk, span);
             let entry = self.entries.get_or_insert_async(&key, fetched).await?;
             if let Some(bytes) = entry.range(in_entry.clone()) {
                 return Ok(bytes);
@@ -250,7 +234,7 @@ impl ChunkCache {
         }
         let bytes = fetch(start, end - start).await?;
         if bytes.len() < in_entry.end {
-            tracing::error!(chunk = %key.0, requested_bytes = end - start, returned_bytes = bytes.len(), "a node returned fewer bytes of a chunk than requested");
+            tracing::error!(%chunk, requested_bytes = end - start, returned_bytes = bytes.len(), "a node returned fewer bytes of a chunk than requested");
             return Err(FsError::Io);
         }
         Ok(bytes.slice(in_entry))

@@ -6,8 +6,9 @@
 //! Invariant: a name whose cookie is in the listed range does not exist, unless it is recorded as present or unknown.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 
+use quorumfs_proto::limits::NAME_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
@@ -101,15 +102,8 @@ impl KnownNames {
             (false, Some(last)) => last.cookie,
             (false, None) => return,
         };
-        let outdated: Vec<(u64, Name)> = self
-            .names
-            .range((Bound::Excluded((after, largest_name())), Bound::Unbounded))
-            .take_while(|((cookie, _), _)| *cookie <= to)
-            .map(|(key, _)| key.clone())
-            .collect();
-        for key in outdated {
-            self.bytes -= key.1.as_bytes().len() + NAME_OVERHEAD_BYTES;
-            self.names.remove(&key);
+        for ((_, name), _) in self.names.extract_if(cookies(after, to), |_, _| true) {
+            self.bytes -= name.as_bytes().len() + NAME_OVERHEAD_BYTES;
         }
         let continues = self.listed.0 <= after && after <= self.listed.1;
         self.listed = if continues {
@@ -141,11 +135,7 @@ impl KnownNames {
             end: self.listed.1 == u64::MAX,
         };
         let mut bytes = 0;
-        let following = self
-            .names
-            .range((Bound::Excluded((after, largest_name())), Bound::Unbounded))
-            .take_while(|((cookie, _), _)| *cookie <= self.listed.1);
-        for ((cookie, name), state) in following {
+        for ((cookie, name), state) in self.names.range(cookies(after, self.listed.1)) {
             let same_as_last = page.entries.last().is_some_and(|last| last.cookie == *cookie);
             if bytes >= bytes_max && !same_as_last {
                 page.end = false;
@@ -183,11 +173,14 @@ impl KnownNames {
     }
 }
 
-/// Returns a name that sorts after all others, to continue after all entries of a cookie.
-fn largest_name() -> Name {
-    static LARGEST: [u8; quorumfs_proto::limits::NAME_BYTES_MAX] =
-        [u8::MAX; quorumfs_proto::limits::NAME_BYTES_MAX];
-    Name::new(&LARGEST[..]).expect("as long as a name may be, without a slash")
+/// Selects the names whose cookies follow `after`, up to and including `to`.
+fn cookies(after: u64, to: u64) -> impl RangeBounds<(u64, Name)> {
+    static LARGEST: [u8; NAME_BYTES_MAX] = [u8::MAX; NAME_BYTES_MAX];
+    let largest = Name::new(&LARGEST[..]).expect("as long as a name may be, without a slash");
+    (
+        Bound::Excluded((after, largest.clone())),
+        Bound::Included((to, largest)),
+    )
 }
 
 #[cfg(test)]

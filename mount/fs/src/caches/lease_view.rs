@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use quick_cache::unsync::Cache;
 use quorumfs_leases::changes::RecentChanges;
 use quorumfs_proto::lease::{OtherNames, RecalledInode};
-use quorumfs_proto::query::{DirectoryPage, EntryDetail, ExtentsPage};
+use quorumfs_proto::query::ExtentsPage;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Query, Reply};
 
 use super::known_names::{KnownNames, NameState};
@@ -123,9 +123,16 @@ impl LeaseView {
                 after,
                 bytes_max,
                 detail,
-            } => self
-                .page(*inode, *after, *bytes_max as usize, *detail)
-                .map(|page| Ok(Reply::Entries(page))),
+            } => {
+                let attributes = |inode| self.attributes.get(&inode).cloned();
+                let page = self.directories.get_mut(inode)?.page(
+                    *after,
+                    *bytes_max as usize,
+                    *detail,
+                    attributes,
+                )?;
+                Some(Ok(Reply::Entries(page)))
+            }
             Query::Extents {
                 inode,
                 from: 0,
@@ -178,7 +185,7 @@ impl LeaseView {
         names.map_or(NameState::Unknown, |names| names.get(name))
     }
 
-    /// Sets the attributes of an inode that nobody else can change now.
+    /// Sets attributes that are known to be current, for example because nobody else can change the inode now.
     pub fn set_attributes(&mut self, attributes: &Attributes) {
         self.attributes.insert(attributes.inode, attributes.clone());
     }
@@ -205,18 +212,6 @@ impl LeaseView {
             ),
             _ => {}
         }
-    }
-
-    fn page(
-        &mut self,
-        directory: InodeNumber,
-        after: u64,
-        bytes_max: usize,
-        detail: EntryDetail,
-    ) -> Option<DirectoryPage> {
-        let attributes = &mut self.attributes;
-        let names = self.directories.get_mut(&directory)?;
-        names.page(after, bytes_max, detail, |inode| attributes.get(&inode).cloned())
     }
 
     /// Caches the reply to `query`, which shows the state at the log index `as_of`.
@@ -256,7 +251,7 @@ impl LeaseView {
 
     fn keep_attributes(&mut self, as_of: u64, attributes: &Attributes) {
         if self.changes.is_current(attributes.inode, as_of) {
-            self.attributes.insert(attributes.inode, attributes.clone());
+            self.set_attributes(attributes);
         }
     }
 
@@ -277,7 +272,7 @@ impl LeaseView {
                 continue;
             }
             if is_kept {
-                self.attributes.insert(inode, attributes.clone());
+                self.set_attributes(attributes);
             } else {
                 self.attributes.remove(&inode);
             }

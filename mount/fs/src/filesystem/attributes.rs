@@ -24,7 +24,7 @@ impl<C: Cluster> Filesystem<C> {
         inode: InodeNumber,
         _handle: Option<Handle>,
     ) -> Result<Attributes, FsError> {
-        let attributes = self.metadata.ask(Query::attributes(inode)).await?;
+        let attributes = self.metadata.attributes(inode).await?;
         Ok(self.pages.present(attributes).await)
     }
 
@@ -44,7 +44,7 @@ impl<C: Cluster> Filesystem<C> {
             return self.attributes(inode, None).await;
         }
         if changes.atime.is_some() {
-            self.access_times.forget(inode);
+            self.mount.access_times.forget(inode);
         }
         let empties = changes.size == Some(0);
         let set = Operation::SetAttributes {
@@ -60,7 +60,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         let attributes = self.change(inode, set).await?;
         if empties {
-            self.open.failures.forget(inode);
+            self.mount.open.failures.forget(inode);
         }
         Ok(attributes)
     }
@@ -90,7 +90,7 @@ impl<C: Cluster> Filesystem<C> {
         is_in: impl FnOnce(u32) -> bool + Send,
     ) -> Result<(), FsError> {
         let inode = {
-            let file = self.open.get(handle)?;
+            let file = self.mount.open.get(handle)?;
             let state = file.node.state.lock();
             let mode = state.committed.as_ref().map_or(0, |attributes| attributes.mode);
             (mode & (SET_GROUP_ID | GROUP_EXECUTE) == SET_GROUP_ID).then_some(file.node.inode)
@@ -105,8 +105,8 @@ impl<C: Cluster> Filesystem<C> {
     async fn change(&self, inode: InodeNumber, operation: Operation) -> Result<Attributes, FsError> {
         let resizes = operation.signature().reshapes();
         // Announce before waiting for the queue, because this change may overtake changes that are deferred meanwhile.
-        let changing = self.leases.announce_change(inode);
-        let outcome = match self.open.find(inode) {
+        let changing = self.mount.leases.announce_change(inode);
+        let outcome = match self.mount.open.find(inode) {
             Some(node) => self.committer.commit_with(&node, operation).await?,
             None => self.metadata.mutate_all(Command::single(operation), &[]).await?,
         };
@@ -128,7 +128,7 @@ impl<C: Cluster> Filesystem<C> {
         // The kernel reads this before a write, even if the cluster is unreachable. A stale result is safe, because a file that is
         // open for writing here cannot be executed here.
         if name.as_bytes() == CAPABILITY
-            && let Some(node) = self.open.find(inode)
+            && let Some(node) = self.mount.open.find(inode)
             && node.state.lock().has_no_attributes_for_writers()
         {
             return Err(FsError::NoAttribute);
@@ -184,7 +184,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Returns the extended attributes of an inode, with their values.
     pub async fn xattrs(&self, inode: InodeNumber) -> Result<Vec<(XattrName, Bytes)>, FsError> {
         let mut found = Vec::new();
-        for name in self.metadata.ask(Query::xattr_names(inode)).await? {
+        for name in self.list_xattrs(inode).await? {
             match self.metadata.ask(Query::xattr(inode, name.clone())).await {
                 Ok(value) => found.push((name, value)),
                 // It was removed in between.

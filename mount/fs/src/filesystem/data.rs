@@ -18,11 +18,12 @@ use quorumfs_proto::{FsError, Operation, OperationResult, Query};
 
 use super::Filesystem;
 use crate::caches::page_tail::{Order, PageWrite, Reader};
-use crate::handles::{Handle, OpenFile, Scope};
+use crate::handles::{Handle, OpenFile};
 use crate::interrupt::check_interrupted;
 use crate::open_flags::{AccessTime, OpenFlags};
 use crate::readahead::ReadaheadLimits;
 use crate::seek::{Found, Sought, find};
+use crate::write_buffer::Scope;
 use crate::{Cluster, Durability, OpenInode, Put, Synchronous};
 
 /// The position of a write.
@@ -68,8 +69,10 @@ impl<C: Cluster> Filesystem<C> {
             return Err(FsError::NotPermitted);
         }
         let rule = file.flags.access_time;
-        if self.options.access_times && rule != AccessTime::Never && !file.node.inode.is_past() {
-            self.access_times.note_read(&file.node, rule, self.cluster.now());
+        if self.mount.options.access_times && rule != AccessTime::Never && !file.node.inode.is_past() {
+            self.mount
+                .access_times
+                .note_read(&file.node, rule, self.mount.cluster.now());
         }
         let bytes = self
             .reads
@@ -139,7 +142,7 @@ impl<C: Cluster> Filesystem<C> {
             WritePosition::End { .. }
                 if may_defer && self.write_back.defer_append(&file.node, &data, privileges) =>
             {
-                self.open.page_versions.forget(file.node.inode);
+                self.mount.open.page_versions.forget(file.node.inode);
             }
             WritePosition::End { more_bytes, .. } => {
                 Box::pin(self.committer.append(&file.node, data, privileges, more_bytes)).await?;
@@ -155,14 +158,14 @@ impl<C: Cluster> Filesystem<C> {
                 if file.flags.direct {
                     // With O_DIRECT, other mounts see the data when the write returns.
                     let committed = Box::pin(self.committer.commit(&file.node, Scope::Everything)).await;
-                    check_interrupted().await?;
+                    check_interrupted()?;
                     file.failures.report_to_sync().and(committed)?;
                 }
             }
         }
         if position == WritePosition::At(offset) && file.flags.append {
             // These bytes bypassed the kernel's page cache, where another handle may just have cached the old ones.
-            self.open.page_versions.forget(file.node.inode);
+            self.mount.open.page_versions.forget(file.node.inode);
             self.pages.drop_pages(&file.node, offset).await;
         }
         self.prepare_reply(&file, position, offset + u64::from(length), order)
@@ -210,7 +213,7 @@ impl<C: Cluster> Filesystem<C> {
             self.committer
                 .buffer(&file.node, offset, data, Privileges::Keep, None)
                 .await
-                .inspect_err(|error| self.open.failures.record(file.node.inode, *error))?;
+                .inspect_err(|error| self.mount.open.failures.record(file.node.inode, *error))?;
         }
         Ok(length)
     }
@@ -222,10 +225,10 @@ impl<C: Cluster> Filesystem<C> {
         position: WritePosition,
         flags: OpenFlags,
     ) -> Result<(), FsError> {
-        if self.options.synchronous != Synchronous::Everything && !flags.sync {
+        if self.mount.options.synchronous != Synchronous::Everything && !flags.sync {
             return Ok(());
         }
-        let bypasses_page_cache = self.open.get(handle)?.flags.append;
+        let bypasses_page_cache = self.mount.open.get(handle)?.flags.append;
         // The call has not returned yet, and an append is atomic only if its parts are committed together.
         let continues = matches!(
             position,
@@ -242,7 +245,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// On a mount with `sync`, commits the data that was copied to the file of `handle`.
     pub async fn sync_after_copy(&self, handle: Handle) -> Result<(), FsError> {
-        if self.options.synchronous == Synchronous::Everything {
+        if self.mount.options.synchronous == Synchronous::Everything {
             self.fsync(handle).await?;
         }
         Ok(())
@@ -307,7 +310,7 @@ impl<C: Cluster> Filesystem<C> {
         let left = source.node.state.lock().size().saturating_sub(range.offset);
         // For a short range, let the kernel fall back to reading and writing. The data then shares the command that creates the
         // file, and with `durability=fsync` the write does not wait at all.
-        let written_bytes_max = match self.options.durability {
+        let written_bytes_max = match self.mount.options.durability {
             Durability::Close => INLINE_BYTES_MAX,
             Durability::Fsync => CHUNK_BYTES_MAX,
         };

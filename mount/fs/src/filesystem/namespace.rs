@@ -46,7 +46,7 @@ impl<C: Cluster> Detached<C> {
 
 impl<C: Cluster> Drop for Detached<C> {
     fn drop(&mut self) {
-        let unlinked = &self.filesystem.unlinked;
+        let unlinked = &self.filesystem.mount.unlinked;
         if !self.has_name {
             // It is released soon.
             unlinked.add(self.inode, UnlinkedBy::ThisMount);
@@ -60,18 +60,20 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn lookup(&self, parent: InodeNumber, name: &[u8]) -> Result<Attributes, FsError> {
         match name {
             b"." => Box::pin(self.identify(parent)).await,
+            // The mounted directory is its own parent.
+            b".." if parent == self.mount.options.root => self.attributes(parent, None).await,
             b".." => {
-                let above = self.parent_of(parent).await?;
+                let above = self.metadata.attributes(parent).await?.parent;
                 self.attributes(above, None).await
             }
             _ => {
                 let name = Name::new(name.to_vec())?;
                 let attributes = {
                     // Until the lookup is recorded, only this guard keeps the inode from being reported as unused.
-                    let _pending = self.unlinked.begin_call();
+                    let _pending = self.mount.unlinked.begin_call();
                     let attributes = self.snapshots.find_name(parent, name.clone()).await?;
                     self.recovery().note_found(&attributes, parent, &name);
-                    self.recent_lookups.add(attributes.inode);
+                    self.mount.recent_lookups.add(attributes.inode);
                     attributes
                 };
                 Ok(self.pages.present(attributes).await)
@@ -91,7 +93,7 @@ impl<C: Cluster> Filesystem<C> {
                 Err(error) => return Err(error),
             };
         }
-        if attributes.links == 0 && self.open.find(inode).is_none() {
+        if attributes.links == 0 && self.mount.open.find(inode).is_none() {
             return Err(FsError::Stale);
         }
         Ok(attributes)
@@ -100,9 +102,9 @@ impl<C: Cluster> Filesystem<C> {
     /// Looks up `path` below the mounted directory. Does not follow symbolic links.
     pub async fn resolve(&self, path: &[Name]) -> Result<Attributes, FsError> {
         let attributes = {
-            let _pending = self.unlinked.begin_call();
+            let _pending = self.mount.unlinked.begin_call();
             let attributes = self.snapshots.find_path(path).await?;
-            self.recent_lookups.add(attributes.inode);
+            self.mount.recent_lookups.add(attributes.inode);
             attributes
         };
         Ok(self.pages.present(attributes).await)
@@ -115,18 +117,10 @@ impl<C: Cluster> Filesystem<C> {
         parent: InodeNumber,
         name: &[u8],
     ) -> Result<Attributes, FsError> {
-        match self.recent_lookups.take_existing(caller, parent, name) {
+        match self.mount.recent_lookups.take_existing(caller, parent, name) {
             Some(found) => Ok(self.pages.present(found).await),
             None => self.lookup(parent, name).await,
         }
-    }
-
-    /// Returns the parent directory of `inode`; the mounted directory is its own parent.
-    async fn parent_of(&self, inode: InodeNumber) -> Result<InodeNumber, FsError> {
-        if inode == self.options.root {
-            return Ok(inode);
-        }
-        Ok(self.metadata.ask(Query::attributes(inode)).await?.parent)
     }
 
     /// Creates a directory, a special file or a symbolic link, provided that `conditions` ([`Operation::Require`]) hold. `umask`
@@ -157,14 +151,13 @@ impl<C: Cluster> Filesystem<C> {
             .await?;
         stays_in_place()?;
         let made = entry_of(&outcome)?;
-        self.recent_lookups.add(made.inode);
+        self.mount.recent_lookups.add(made.inode);
         Ok(made)
     }
 
     /// Returns the target of a symbolic link.
     pub async fn read_link(&self, inode: InodeNumber) -> Result<SymlinkTarget, FsError> {
-        let target = self.metadata.ask(Query::read_link(inode)).await?;
-        Ok(target)
+        self.metadata.ask(Query::read_link(inode)).await
     }
 
     /// Creates a hard link, or gives an O_TMPFILE file its first name. The file's dirty data is committed no later than the link.
@@ -181,11 +174,11 @@ impl<C: Cluster> Filesystem<C> {
             existing: IfExists::Refuse,
         };
         let stays_in_place = self.write_back.diverted().watch(parent);
-        let node = self.open.find(inode);
+        let node = self.mount.open.find(inode);
         if let Some(unnamed) = node.as_ref().filter(|node| node.state.lock().is_unlinked()) {
             // The first name publishes the file, so it must not appear if data was lost without the application knowing.
             self.committer.commit_before_change(unnamed).await?;
-            if let Some(loss) = self.open.failures.unsynced(inode) {
+            if let Some(loss) = self.mount.open.failures.unsynced(inode) {
                 return Err(loss.error);
             }
         }
@@ -193,8 +186,8 @@ impl<C: Cluster> Filesystem<C> {
             Some(node) => self.committer.commit_with(&node, link).await?,
             None => self.metadata.mutate(link).await?,
         };
-        self.recent_lookups.add(inode);
-        self.unlinked.linked(inode);
+        self.mount.recent_lookups.add(inode);
+        self.mount.unlinked.linked(inode);
         stays_in_place()?;
         match outcome.attributes_of(inode) {
             Some(attributes) => Ok(self.pages.present(attributes.clone()).await),
@@ -204,31 +197,21 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Removes the name of a file.
     pub async fn unlink(&self, parent: InodeNumber, name: &[u8]) -> Result<(), FsError> {
-        let name = Name::new(name.to_vec())?;
-        let _pending = self.unlinked.begin_call();
-        let outcome = self
-            .metadata
-            .mutate(Operation::Unlink {
-                parent: Target::Inode(parent),
-                name,
-                held: Held::Open,
-            })
-            .await?;
-        self.record_removal(&outcome);
-        Ok(())
+        self.remove(Operation::Unlink {
+            parent: Target::Inode(parent),
+            name: Name::new(name.to_vec())?,
+            held: Held::Open,
+        })
+        .await
     }
 
     /// Removes an empty directory.
     pub async fn remove_directory(&self, parent: InodeNumber, name: &[u8]) -> Result<(), FsError> {
-        let name = Name::new(name.to_vec())?;
-        let parent = Target::Inode(parent);
-        let _pending = self.unlinked.begin_call();
-        let outcome = self
-            .metadata
-            .mutate(Operation::RemoveDirectory { parent, name })
-            .await?;
-        self.record_removal(&outcome);
-        Ok(())
+        self.remove(Operation::RemoveDirectory {
+            parent: Target::Inode(parent),
+            name: Name::new(name.to_vec())?,
+        })
+        .await
     }
 
     /// Renames (renameat2(2)). Bytes written to the renamed files are committed first: a replaced name never refers to
@@ -258,7 +241,7 @@ impl<C: Cluster> Filesystem<C> {
             (Some(_), RenameMode::Replace | RenameMode::NoReplace) => RenameMode::NoReplace,
             (Some(error), _) => return Err(refuse_replacement(&to_name, error)),
         };
-        let _pending = self.unlinked.begin_call();
+        let _pending = self.mount.unlinked.begin_call();
         let outcome = self
             .metadata
             .mutate(Operation::Rename {
@@ -282,13 +265,8 @@ impl<C: Cluster> Filesystem<C> {
         if let Some(moved) = outcome.attributes_of(*inode) {
             self.recovery().note_found(moved, to_parent, &to_name);
         }
-        if let Some(other) = other
-            && mode != RenameMode::Exchange
-            && outcome
-                .attributes_of(*other)
-                .is_none_or(|attributes| attributes.links == 0)
-        {
-            self.record_unlinked(*other);
+        if mode != RenameMode::Exchange {
+            self.record_removals(&outcome);
         }
         let directory = |inode: &InodeNumber| {
             let attributes = outcome.attributes_of(*inode)?;
@@ -307,7 +285,7 @@ impl<C: Cluster> Filesystem<C> {
     /// data, unless an `fsync` has reported it.
     async fn commit_named(&self, parent: InodeNumber, name: &Name) -> Result<Option<FsError>, FsError> {
         // In this order, because a loss is recorded before its file becomes clean.
-        if self.dirty.is_empty() && self.open.failures.is_empty() {
+        if self.mount.dirty.is_empty() && self.mount.open.failures.is_empty() {
             return Ok(None);
         }
         let inode = match self.metadata.ask(Query::lookup(parent, name.clone())).await {
@@ -316,45 +294,31 @@ impl<C: Cluster> Filesystem<C> {
             // The rename reports the error.
             Err(_) => return Ok(None),
         };
-        let node = self.open.find(inode);
+        let node = self.mount.open.find(inode);
         if let Some(node) = node.as_ref().filter(|node| !self.write_back.defer_content(node)) {
             self.committer.commit_before_change(node).await?;
         }
-        match self.open.failures.unsynced(inode) {
+        match self.mount.open.failures.unsynced(inode) {
             // The writer is about to publish the file, and has had no chance to see the error.
             Some(loss) if node.is_some() && loss.reported_by == ReportedBy::Nothing => Err(loss.error),
             Some(loss) => Ok(Some(loss.error)),
-            None if self.open.failures.is_empty() => Ok(None),
+            None if self.mount.open.failures.is_empty() => Ok(None),
             // The `fsync` of another process has not told the writer.
-            None => Ok(self.open.loss_of_writer(inode)),
+            None => Ok(self.mount.open.loss_of_writer(inode)),
         }
     }
 
-    /// Records the inode whose last name was removed, if any.
-    fn record_removal(&self, outcome: &Outcome) {
+    /// Applies an `operation` that removes one name.
+    async fn remove(&self, operation: Operation) -> Result<(), FsError> {
+        let _pending = self.mount.unlinked.begin_call();
+        let outcome = self.metadata.mutate(operation).await?;
         self.write_back.note_removal();
-        if let Some(OperationResult::Removed { inode, last: true }) = outcome.results.first() {
-            self.record_unlinked(*inode);
-        }
+        self.record_removals(&outcome);
+        Ok(())
     }
 
-    /// Records that `inode` has no name and is kept by the cluster for this mount.
-    fn record_unlinked(&self, inode: InodeNumber) {
-        // This must precede the reply, which may let the last user of the inode continue and release it.
-        self.unlinked.add(inode, UnlinkedBy::ThisMount);
-        let Some(node) = self.open.find(inode) else {
-            return self.open.failures.forget(inode);
-        };
-        if let Some(committed) = &mut node.state.lock().committed {
-            committed.links = 0;
-        }
-    }
-
-    /// Applies `operations` atomically; they may include conditions ([`Operation::Require`]). If one fails, none takes effect.
-    pub async fn apply_atomically(&self, operations: Vec<Operation>) -> Result<Outcome, FsError> {
-        let _pending = self.unlinked.begin_call();
-        let command = Command::of(operations);
-        let outcome = self.metadata.mutate_all(command, &[]).await?;
+    /// Records the inodes whose last names a command has removed or replaced.
+    fn record_removals(&self, outcome: &Outcome) {
         for result in &outcome.results {
             match result {
                 OperationResult::Removed { inode, last: true } => self.record_unlinked(*inode),
@@ -369,6 +333,26 @@ impl<C: Cluster> Filesystem<C> {
                 _ => {}
             }
         }
+    }
+
+    /// Records that `inode` has no name and is kept by the cluster for this mount.
+    fn record_unlinked(&self, inode: InodeNumber) {
+        // This must precede the reply, which may let the last user of the inode continue and release it.
+        self.mount.unlinked.add(inode, UnlinkedBy::ThisMount);
+        let Some(node) = self.mount.open.find(inode) else {
+            return self.mount.open.failures.forget(inode);
+        };
+        if let Some(committed) = &mut node.state.lock().committed {
+            committed.links = 0;
+        }
+    }
+
+    /// Applies `operations` atomically; they may include conditions ([`Operation::Require`]). If one fails, none takes effect.
+    pub async fn apply_atomically(&self, operations: Vec<Operation>) -> Result<Outcome, FsError> {
+        let _pending = self.mount.unlinked.begin_call();
+        let command = Command::of(operations);
+        let outcome = self.metadata.mutate_all(command, &[]).await?;
+        self.record_removals(&outcome);
         Ok(outcome)
     }
 
@@ -394,12 +378,12 @@ impl<C: Cluster> Filesystem<C> {
         self: &Arc<Self>,
         operations: Vec<Operation>,
     ) -> Result<(Outcome, Vec<Detached<C>>), FsError> {
-        let _pending = self.unlinked.begin_call();
+        let _pending = self.mount.unlinked.begin_call();
         let outcome = self.metadata.mutate_all(Command::of(operations), &[]).await?;
         let mut made = Vec::new();
         for result in &outcome.results {
             if let OperationResult::Entry { inode, created: true } = *result {
-                self.unlinked.add_detached(inode);
+                self.mount.unlinked.add_detached(inode);
                 made.push(Detached {
                     filesystem: Arc::clone(self),
                     inode,

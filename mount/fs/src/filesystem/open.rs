@@ -11,12 +11,13 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation
 
 use super::Filesystem;
 use crate::caches::page_versions::DropId;
-use crate::handles::{Handle, OpenFile, Scope};
+use crate::handles::{Handle, OpenFile};
 use crate::interrupt::{check_interrupted, interruptible};
 use crate::open_flags::{AccessTime, OpenFlags};
 use crate::queue::Deferral;
 use crate::recent_lookups::ThreadId;
 use crate::send::entry_of;
+use crate::write_buffer::Scope;
 use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum number of extents queried at open. That covers most files, and wastes little if only the end of a file is read.
@@ -68,7 +69,7 @@ impl<C: Cluster> Filesystem<C> {
         inode: InodeNumber,
         flags: OpenFlags,
     ) -> Result<Opened, FsError> {
-        self.recent_lookups.forget_existing(caller);
+        self.mount.recent_lookups.forget_existing(caller);
         self.open(inode, flags).await
     }
 
@@ -81,14 +82,12 @@ impl<C: Cluster> Filesystem<C> {
         if flags.write && inode.is_past() {
             return Err(FsError::ReadOnly);
         }
-        let node = self.open.acquire(inode);
-        match self.open_acquired(&node, flags).await {
-            Ok(drop_id) => Ok(self.opened(node, flags, drop_id)),
-            Err(error) => {
-                self.open.release(&node);
-                Err(error)
-            }
-        }
+        let node = self.mount.open.acquire(inode);
+        let drop_id = self
+            .open_acquired(&node, flags)
+            .await
+            .inspect_err(|_| self.mount.open.release(&node))?;
+        Ok(self.opened(node, flags, drop_id))
     }
 
     /// Looks up a path for S3. If it leads to a regular file, opens that file for reading without a second query.
@@ -103,7 +102,7 @@ impl<C: Cluster> Filesystem<C> {
             extents: true,
         };
         // Another session may unlink the file before it is acquired here.
-        let _pending = self.unlinked.begin_call();
+        let _pending = self.mount.unlinked.begin_call();
         for _ in 0..OBJECT_LOOKUPS_MAX {
             let mut lookup = self
                 .metadata
@@ -113,30 +112,29 @@ impl<C: Cluster> Filesystem<C> {
             let Some((attributes, (extents, known_to))) = attributes.zip(lookup.extents.take()) else {
                 return Ok((lookup, None));
             };
-            let (node, version) = (self.open.acquire(attributes.inode), attributes.content_version);
+            let (node, version) = (
+                self.mount.open.acquire(attributes.inode),
+                attributes.content_version,
+            );
             // The guard does not keep this session from releasing a file that it has unlinked itself.
-            if self.recent_lookups.is_revoked(node.inode) {
+            if self.mount.recent_lookups.is_revoked(node.inode) {
                 // A new upload may be revoked too, because the cluster polled for it before it was linked. A file that still has
                 // a name now that it is acquired is safe.
-                let now = self.metadata.ask(Query::attributes(node.inode)).await;
+                let now = self.metadata.attributes(node.inode).await;
                 if !now.is_ok_and(|now| now.links > 0) {
-                    self.open.release(&node);
+                    self.mount.open.release(&node);
                     continue;
                 }
             }
-            if let Err(error) = self.reads.keep_extents(
-                &node,
-                0,
-                Ok(ExtentsPage {
-                    attributes,
-                    extents,
-                    known_to,
-                }),
-            ) {
-                self.open.release(&node);
-                return Err(error);
-            }
-            let drop_id = self.open.page_versions.opened(node.inode, version);
+            let page = ExtentsPage {
+                attributes,
+                extents,
+                known_to,
+            };
+            self.reads
+                .keep_extents(&node, 0, Ok(page))
+                .inspect_err(|_| self.mount.open.release(&node))?;
+            let drop_id = self.mount.open.page_versions.opened(node.inode, version);
             let opened = self.opened(node, OpenFlags::from(libc::O_RDONLY), drop_id);
             return Ok((lookup, Some(opened.handle)));
         }
@@ -145,33 +143,33 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns the id of the page drop that must happen first, if any.
     async fn open_acquired(&self, node: &OpenInode<C>, flags: OpenFlags) -> Result<Option<DropId>, FsError> {
-        if self.recent_lookups.is_doubted(node.inode) {
+        if self.mount.recent_lookups.is_doubted(node.inode) {
             // The leader holds this query back until it has decided the removal. After ESTALE, the kernel repeats its lookup.
-            let current = interruptible(self.cluster.ask(Query::attributes(node.inode)));
-            if Box::pin(current).await?.links == 0 && !self.unlinked.holds(node.inode) {
+            let current = interruptible(self.mount.cluster.ask(Query::attributes(node.inode)));
+            if Box::pin(current).await?.links == 0 && !self.mount.unlinked.holds(node.inode) {
                 return Err(FsError::Stale);
             }
         }
         if flags.read {
             self.reads.look_up_extents(node, 0, EXTENTS_AT_OPEN_MAX).await?;
         } else {
-            let attributes = self.metadata.ask(Query::attributes(node.inode)).await?;
+            let attributes = self.metadata.attributes(node.inode).await?;
             node.state.lock().update_attributes(&attributes);
         }
-        let Some(committed) = node.state.lock().committed.clone() else {
-            return Err(FsError::Io);
-        };
+        let committed = node.state.lock().committed.clone().ok_or(FsError::Io)?;
         match committed.kind {
             FileKind::File => {}
             FileKind::Directory => return Err(FsError::IsDirectory),
             _ => return Err(FsError::InvalidArgument),
         }
         // An unlinked inode that is not held here may already be reported to the cluster as not in use.
-        let may_open = || self.unlinked.holds(node.inode) || self.recent_lookups.may_open(node.inode);
-        if committed.links == 0 && self.open.use_count(node.inode) == 1 && !may_open() {
+        let may_open =
+            || self.mount.unlinked.holds(node.inode) || self.mount.recent_lookups.may_open(node.inode);
+        if committed.links == 0 && self.mount.open.use_count(node.inode) == 1 && !may_open() {
             return Err(FsError::Stale);
         }
         Ok(self
+            .mount
             .open
             .page_versions
             .opened(node.inode, committed.content_version))
@@ -189,7 +187,7 @@ impl<C: Cluster> Filesystem<C> {
             }
         }
         Opened {
-            handle: self.open.add(node, flags, drop_id),
+            handle: self.mount.open.add(node, flags, drop_id),
             direct_io: flags.append,
             // Reads from the page cache do not reach the mount, and would not update atime.
             keep_cache: drop_id.is_none() && flags.access_time != AccessTime::Strict,
@@ -198,9 +196,8 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns the newest attributes known of an open file, without a query.
     pub fn known_attributes(&self, handle: Handle) -> Result<Attributes, FsError> {
-        let file = self.open.get(handle)?;
-        let attributes = file.node.state.lock().attributes();
-        attributes.ok_or(FsError::Stale)
+        let file = self.mount.open.get(handle)?;
+        file.node.state.lock().attributes().ok_or(FsError::Stale)
     }
 
     /// Creates a regular file and opens it.
@@ -218,7 +215,7 @@ impl<C: Cluster> Filesystem<C> {
         new: NewFile,
         flags: OpenFlags,
     ) -> Result<(Attributes, Opened), FsError> {
-        self.recent_lookups.forget_existing(caller);
+        self.mount.recent_lookups.forget_existing(caller);
         let entry_name = Name::new(name.to_vec())?;
         let stays_in_place = self.write_back.diverted().watch(parent);
         let mut inode = new.inode(NewKind::File);
@@ -234,7 +231,7 @@ impl<C: Cluster> Filesystem<C> {
         };
         let mut attempt = 1;
         // Another mount may unlink the file before it is acquired here.
-        let _pending = self.unlinked.begin_call();
+        let _pending = self.mount.unlinked.begin_call();
         let made = loop {
             let making = self
                 .metadata
@@ -245,7 +242,9 @@ impl<C: Cluster> Filesystem<C> {
             }
             match self.lookup(parent, name).await {
                 Ok(found) => {
-                    self.recent_lookups.record_existing(caller, parent, name, found);
+                    self.mount
+                        .recent_lookups
+                        .record_existing(caller, parent, name, found);
                     return Err(FsError::Stale);
                 }
                 Err(FsError::NotFound) if attempt < CREATE_ATTEMPTS_MAX => attempt += 1,
@@ -256,7 +255,7 @@ impl<C: Cluster> Filesystem<C> {
         stays_in_place()?;
         let attributes = entry_of(&made?)?;
         // The kernel may cache the name and later open the file without a lookup.
-        self.recent_lookups.add(attributes.inode);
+        self.mount.recent_lookups.add(attributes.inode);
         self.recovery().note_found(&attributes, parent, &entry_name);
         let opened = self.open_created(&attributes, flags);
         Ok((attributes, opened))
@@ -264,7 +263,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Opens a file that a command of this mount has just created.
     pub(super) fn open_created(&self, attributes: &Attributes, flags: OpenFlags) -> Opened {
-        let node = self.open.acquire(attributes.inode);
+        let node = self.mount.open.acquire(attributes.inode);
         {
             let mut state = node.state.lock();
             state.update_attributes(attributes);
@@ -272,7 +271,8 @@ impl<C: Cluster> Filesystem<C> {
                 .extents
                 .store(attributes.content_version, 0..FILE_BYTES_MAX, Vec::new());
         }
-        self.open
+        self.mount
+            .open
             .page_versions
             .none_before(attributes.inode, attributes.content_version);
         self.opened(node, flags, None)
@@ -284,7 +284,7 @@ impl<C: Cluster> Filesystem<C> {
     /// The failure of this commit, or of an earlier one that no `fsync` of this handle has reported ([`crate::failures`]).
     pub async fn flush(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
-        let (node, is_strict) = (&file.node, self.options.durability == Durability::Close);
+        let (node, is_strict) = (&file.node, self.mount.options.durability == Durability::Close);
         if !file.flags.write {
             // Even a read-only open may have created the file.
             return if is_strict && self.write_back.follows_queue(node.inode) {
@@ -301,7 +301,7 @@ impl<C: Cluster> Filesystem<C> {
         } else {
             self.committer.commit(node, Scope::Everything).await
         };
-        self.leases.lock().queue.closed(node.inode);
+        self.mount.leases.lock().queue.closed(node.inode);
         file.failures.report_to_close().and(committed)
     }
 
@@ -314,7 +314,7 @@ impl<C: Cluster> Filesystem<C> {
         let file = self.locks.file_of_request(handle)?;
         let committed = self.committer.commit(&file.node, Scope::Everything).await;
         // A caller that has been killed would consume the errors without seeing them.
-        check_interrupted().await?;
+        check_interrupted()?;
         file.failures
             .report_to_sync()
             .and(committed)
@@ -327,7 +327,7 @@ impl<C: Cluster> Filesystem<C> {
         self: &Arc<Self>,
         handle: Handle,
     ) -> impl Future<Output = Result<(), FsError>> + Send + use<C> {
-        let file = self.open.remove(handle);
+        let file = self.mount.open.remove(handle);
         let filesystem = Arc::clone(self);
         async move { filesystem.finish_release(handle, file?).await }
     }
@@ -342,10 +342,10 @@ impl<C: Cluster> Filesystem<C> {
         if is_dirty && !self.write_back.defer_content(&file.node) {
             self.committer.commit_in_background(&file.node, Scope::Everything);
         }
-        self.leases.lock().queue.closed(file.node.inode);
-        self.open.release(&file.node);
-        if is_unlinked && self.open.use_count(file.node.inode) == 0 {
-            self.unlinked.add_closed(file.node.inode);
+        self.mount.leases.lock().queue.closed(file.node.inode);
+        self.mount.open.release(&file.node);
+        if is_unlinked && self.mount.open.use_count(file.node.inode) == 0 {
+            self.mount.unlinked.add_closed(file.node.inode);
         }
         Ok(())
     }
@@ -356,7 +356,7 @@ impl<C: Cluster> Filesystem<C> {
     /// The error of the commit; [`FsError::Io`] if a deferred change in this directory was rejected.
     pub async fn fsync_directory(&self, inode: InodeNumber) -> Result<(), FsError> {
         self.write_back.commit_before(inode).await?;
-        check_interrupted().await?;
+        check_interrupted()?;
         self.write_back.report_to_sync(inode)
     }
 }

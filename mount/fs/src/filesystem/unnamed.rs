@@ -9,27 +9,24 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::{OptionFuture, join_all};
-use quorumfs_proto::command::{
-    AttributeChanges, IfExists, NewInode, NewKind, Privileges, SetTime, Target, XattrMode,
-};
+use futures::future::OptionFuture;
+use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, SetTime, Target, XattrMode};
 use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::{
-    Acl, Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Query,
-    Sha256, Timestamp, XattrName,
+    Acl, Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Sha256,
+    Timestamp, XattrName,
 };
 
 use super::Filesystem;
 use super::open::{NewFile, Opened};
-use crate::commit_lock::lock_after_append;
-use crate::handles::{Handle, Scope};
+use crate::Cluster;
+use crate::handles::Handle;
 use crate::interrupt::{check_interrupted, interruptible};
 use crate::metadata::inherit;
 use crate::open_flags::OpenFlags;
 use crate::queue::Deferral;
-use crate::send::{ChunkRetries, describe_chunks, entry_of};
-use crate::write_buffer::{Pack, PackRange};
-use crate::{Cluster, FreshContent as _};
+use crate::send::{ChunkRetries, entry_of};
+use crate::write_buffer::{Pack, PackRange, Scope};
 
 /// Maximum number of directories created by one command, which holds at most 256 operations. Longer paths take several commands.
 const DIRECTORIES_PER_COMMAND_MAX: usize = 200;
@@ -150,13 +147,13 @@ impl<C: Cluster> Filesystem<C> {
         if parent.is_past() {
             return Err(FsError::ReadOnly);
         }
-        let mut inode = new_inode(NewKind::File, NewFile { umask: 0, ..new });
+        let mut inode = new.inode(NewKind::File);
         let acls = self
             .metadata
             .inherit_permissions(parent, &mut inode, new.umask)
             .await?;
         // Until the file is open, only this guard keeps it from being reported to the cluster as unused.
-        let _pending = self.unlinked.begin_call();
+        let _pending = self.mount.unlinked.begin_call();
         let create = Operation::CreateDetached {
             parent: Target::Inode(parent),
             inode: inode.clone(),
@@ -168,7 +165,7 @@ impl<C: Cluster> Filesystem<C> {
         {
             // Before feature level 15, an unnamed file inherits nothing in the cluster, so its group is chosen here.
             Err(FsError::InvalidArgument | FsError::NotSupported) => {
-                let directory = self.metadata.ask(Query::attributes(parent)).await?;
+                let directory = self.metadata.attributes(parent).await?;
                 if directory.kind != FileKind::Directory {
                     return Err(FsError::NotDirectory);
                 }
@@ -208,7 +205,7 @@ impl<C: Cluster> Filesystem<C> {
 
     async fn open_unnamed(&self, create: Operation) -> Result<Handle, FsError> {
         // Until the file is open, only this guard keeps it from being reported to the cluster as unused.
-        let _pending = self.unlinked.begin_call();
+        let _pending = self.mount.unlinked.begin_call();
         let attributes = entry_of(&self.metadata.mutate(create).await?)?;
         let opened = self.open_created(&attributes, OpenFlags::from(libc::O_RDWR));
         Ok(opened.handle)
@@ -232,35 +229,31 @@ impl<C: Cluster> Filesystem<C> {
         let node = &file.node;
         let destination = self.make_excess_directories(destination).await?;
         self.write_back.commit_queue().await?;
-        let outcome = {
-            let _lock = lock_after_append(node).await?;
-            let last = self.dirty.seal(node, Scope::Everything);
-            loop {
-                file.failures.pending()?;
-                let packs = node.state.lock().buffer.next_batch(last);
-                if packs.last().is_some_and(|youngest| youngest.sequence < last) {
-                    self.sender.send_or_discard(node, &packs).await?;
-                    continue;
-                }
-                let add = |operations: &mut Vec<Operation>| {
-                    let inode = Target::Inode(node.inode);
-                    let changes = AttributeChanges {
-                        mode: Some(new.mode),
-                        uid: Some(new.uid),
-                        gid: Some(new.gid),
-                        ..AttributeChanges::default()
-                    };
-                    operations.push(Operation::SetAttributes { inode, changes });
-                    destination.add_link(operations, inode);
-                };
-                // `send` checks the results of the puts.
-                let puts = Vec::from_iter(node.state.lock().puts.values().cloned());
-                interruptible(join_all(puts).map(Ok)).await?;
-                check_interrupted().await?;
-                break self.sender.send(node, &packs, &add).await?;
+        let _lock = node.lock_after_append().await?;
+        let last = self.mount.dirty.seal(node, Scope::Everything);
+        loop {
+            file.failures.pending()?;
+            let packs = node.state.lock().buffer.next_batch(last);
+            if packs.last().is_some_and(|youngest| youngest.sequence < last) {
+                self.mount.send_or_discard(node, &packs).await?;
+                continue;
             }
-        };
-        entry_of(&outcome)
+            let add = |operations: &mut Vec<Operation>| {
+                let inode = Target::Inode(node.inode);
+                let changes = AttributeChanges {
+                    mode: Some(new.mode),
+                    uid: Some(new.uid),
+                    gid: Some(new.gid),
+                    ..AttributeChanges::default()
+                };
+                operations.push(Operation::SetAttributes { inode, changes });
+                destination.add_link(operations, inode);
+            };
+            // `send` checks the results of the puts.
+            interruptible(node.puts().map(Ok)).await?;
+            check_interrupted()?;
+            return entry_of(&self.mount.send(node, &packs, &add).await?);
+        }
     }
 
     /// Creates and links a file in one command. `content` must fit into one chunk. If many parent directories are missing, earlier
@@ -285,45 +278,31 @@ impl<C: Cluster> Filesystem<C> {
                 pack_offset: 0,
             }],
         };
-        let packs = match length {
-            0 => Vec::new(),
-            _ => vec![Arc::new(pack)],
-        };
+
         let mut retries = ChunkRetries::default();
         loop {
-            let mut chunks = Vec::with_capacity(packs.len());
-            for pack in &packs {
-                chunks.push(self.sender.put_new_chunk(pack, None, &mut retries).await?);
-            }
-            let (named, stored) = describe_chunks::<C>(&packs, &chunks);
-            let sha256 = named
-                .first()
-                .map_or_else(|| Sha256::of(b""), |chunk| chunk.sha256);
-            let mut operations = vec![Operation::CreateUnlinked {
+            let mut command = Command::single(Operation::CreateUnlinked {
                 inode: new_inode(NewKind::File, new),
-            }];
-            for (pack, chunk) in packs.iter().zip(&chunks) {
-                operations.push(Operation::Write {
-                    inode: Target::Created(0),
-                    extents: pack.extents(chunk.id()).collect(),
-                    mtime: None,
-                    privileges: Privileges::Keep,
-                });
-            }
-            destination.add_link(&mut operations, Target::Created(0));
-            let command = Command {
-                chunks: named,
-                operations,
+            });
+            let stored = match length {
+                0 => Vec::new(),
+                _ => {
+                    self.mount
+                        .add_write(&mut command, Target::Created(0), &pack, &mut retries)
+                        .await?
+                }
             };
-            check_interrupted().await?;
+            destination.add_link(&mut command.operations, Target::Created(0));
+            let chunk = command.chunks.first();
+            let sha256 = chunk.map_or_else(|| Sha256::of(b""), |chunk| chunk.sha256);
+            let session = chunk.map(|chunk| chunk.id.session);
+            check_interrupted()?;
             match self.metadata.mutate_all(command, &stored).await {
                 Ok(outcome) => {
                     let attributes = entry_of(&outcome)?;
                     return Ok(Stored { attributes, sha256 });
                 }
-                Err(FsError::ChunkDead) if !chunks.is_empty() => {
-                    retries.record(chunks[0].id().session)?;
-                }
+                Err(FsError::ChunkDead) => retries.record(session.ok_or(FsError::ChunkDead)?)?,
                 Err(error) => return Err(error),
             }
         }
@@ -331,26 +310,26 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns a future that completes when the put of the file's latest chunk has ended, even if it has failed.
     pub fn latest_put(&self, handle: Handle) -> Result<impl Future<Output = ()> + Send + use<C>, FsError> {
-        let file = self.open.get(handle)?;
+        let file = self.mount.open.get(handle)?;
         let put = file.node.state.lock().puts.values().next_back().cloned();
         Ok(OptionFuture::from(put).map(drop))
     }
 
     /// Returns the error that the next fsync of this handle would return, without consuming it.
     pub fn failure(&self, handle: Handle) -> Result<(), FsError> {
-        self.open.get(handle)?.failures.pending()
+        self.mount.open.get(handle)?.failures.pending()
     }
 
     /// Closes a file and drops its uncommitted bytes.
     pub async fn discard(self: &Arc<Self>, handle: Handle) -> Result<(), FsError> {
-        let file = self.open.get(handle)?;
+        let file = self.mount.open.get(handle)?;
         {
             // A commit in flight needs its packs until the reply arrives.
             let _lock = file.node.commit_lock.lock().await;
             let mut state = file.node.state.lock();
             state.buffer.seal_all();
             let last = state.buffer.last_sequence();
-            self.dirty.remove_packs_to(&file.node, &mut state, last);
+            self.mount.dirty.remove_packs_to(&file.node, &mut state, last);
         }
         self.release(handle).await
     }
@@ -386,9 +365,7 @@ impl<C: Cluster> Filesystem<C> {
 
 fn new_inode(kind: NewKind, new: NewFile) -> NewInode {
     NewInode {
-        kind,
         mode: new.mode & !new.umask,
-        uid: new.uid,
-        gid: new.gid,
+        ..new.inode(kind)
     }
 }

@@ -57,19 +57,14 @@ pub(super) fn signal_state(thread: u32) -> SignalState {
         let bytes = fs::read(format!("/proc/{thread}/{file}")).ok()?;
         Some(String::from_utf8_lossy(&bytes).into_owned())
     };
-    let Some(status) = read("status") else {
-        return SignalState::None;
-    };
-    let Some(state) = parse_status(&status) else {
-        return SignalState::None;
-    };
-    match state {
-        SignalState::None
+    let status = read("status").unwrap_or_default();
+    match parse_status(&status) {
+        Some(SignalState::None)
             if !has_address_space(&status) && read("stat").is_some_and(|stat| is_being_killed(&stat)) =>
         {
             SignalState::Fatal
         }
-        state => state,
+        state => state.unwrap_or(SignalState::None),
     }
 }
 

@@ -1,7 +1,6 @@
 //! POSIX ACLs: the permissions that a new inode inherits (acl(5), "Object creation and default ACLs"), and the search permission
 //! inside snapshots, which the kernel cannot check.
 
-use bytes::Bytes;
 use quorumfs_proto::command::{NewInode, NewKind, Target, XattrMode};
 use quorumfs_proto::{Acl, AclKind, Attributes, FsError, InodeNumber, Operation, Query};
 
@@ -77,7 +76,7 @@ impl<C: Cluster> Metadata<C> {
     /// Returns the default ACL of `directory`, or `None` if it has none or no longer exists.
     pub async fn default_acl(&self, directory: InodeNumber) -> Result<Option<Acl>, FsError> {
         // Most directories have no ACL, which their cached attributes show.
-        match self.ask(Query::attributes(directory)).await {
+        match self.attributes(directory).await {
             Ok(attributes) if attributes.xattr_count > 0 => {}
             // The creation itself will report a missing directory.
             Ok(_) | Err(FsError::Stale | FsError::NotFound) => return Ok(None),
@@ -87,8 +86,7 @@ impl<C: Cluster> Metadata<C> {
     }
 
     async fn acl(&self, inode: InodeNumber, kind: AclKind) -> Result<Option<Acl>, FsError> {
-        let value: Result<Bytes, FsError> = self.ask(Query::xattr(inode, kind.name())).await;
-        match value {
+        match self.ask(Query::xattr(inode, kind.name())).await {
             Ok(value) => Acl::decode(&value),
             Err(FsError::NoAttribute) => Ok(None),
             Err(error) => Err(error),

@@ -36,7 +36,7 @@ async fn committed_content_counts_although_the_clock_of_the_mount_was_ahead() {
     let (_, handle) = create(&fs, ROOT, "file").await;
     let mut predicted = fs.known_attributes(handle).unwrap();
     predicted.ctime.seconds += 3600;
-    fs.open.update(&[predicted]);
+    fs.mount.open.update(&[predicted]);
     write(&fs, handle, b"content").await;
     fs.fsync(handle).await.unwrap();
     assert_eq!(fs.known_attributes(handle).unwrap().size, 7);

@@ -22,7 +22,7 @@ async fn a_large_copy_leaves_room_and_the_way_to_the_cluster_to_other_files() {
             }
         }
     });
-    while fs.dirty.bytes() < 60 * MIB {
+    while fs.mount.dirty.bytes() < 60 * MIB {
         tokio::task::yield_now().await;
     }
     let transaction = async {

@@ -23,7 +23,7 @@ async fn a_failure_after_the_last_close_is_reported_to_the_next_handle() {
     *cluster.put_fault.lock() = Some(FsError::NoSpace);
     write(&fs, handle, 0, &pattern(100_000, 1)).await;
     fs.release(handle).await.unwrap();
-    while !fs.open.is_empty() {
+    while !fs.mount.open.is_empty() {
         tokio::task::yield_now().await;
     }
     let next = fs.open(inode, read_write()).await.unwrap().handle;
@@ -179,13 +179,13 @@ async fn a_late_commit_of_an_earlier_open_does_not_hide_new_bytes() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let (inode, first) = create(&fs, "file").await;
-    let earlier = fs.open.find(inode).unwrap();
+    let earlier = fs.mount.open.find(inode).unwrap();
     close(&fs, first).await;
-    assert!(fs.open.is_empty());
+    assert!(fs.mount.open.is_empty());
     let second = fs.open(inode, read_write()).await.unwrap().handle;
     write(&fs, second, 0, b"new").await;
     fs.committer
-        .commit(&earlier, crate::handles::Scope::Everything)
+        .commit(&earlier, crate::write_buffer::Scope::Everything)
         .await
         .unwrap();
     fs.flush_all().await.unwrap();

@@ -24,7 +24,8 @@ async fn queued_closes_are_committed_in_order_and_before_later_changes() {
     let (data, data_handle) = create_with(&fs, "data", b"old").await;
     let (done, done_handle) = create_with(&fs, "done", b"old").await;
     // As if earlier commits had shown a fast network.
-    fs.dirty
+    fs.mount
+        .dirty
         .drain_limit()
         .measured(8 * MIB, 0, Duration::from_secs(1));
     let before = cluster.commands.lock().len();

@@ -13,7 +13,7 @@ use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges, RenameMod
 use quorumfs_proto::{FsError, InodeNumber};
 
 use super::support::write_position;
-use crate::handles::Scope;
+use crate::write_buffer::Scope;
 use crate::{Allocation, Filesystem, FsOptions, Handle, NewFile, OpenFlags, Order, Reader};
 use quorumfs_memory::{Connection, MemoryCluster};
 
@@ -267,7 +267,7 @@ impl World {
                     Scope::Sealed
                 };
                 fs.committer
-                    .commit_in_background(&fs.open.get(open.handle).unwrap().node, scope);
+                    .commit_in_background(&fs.mount.open.get(open.handle).unwrap().node, scope);
             }
             Step::Close { handle } => {
                 if handle < self.open.len() {
@@ -489,8 +489,8 @@ impl World {
                 .unwrap();
             assert_eq!(listed.len(), self.names.len() + 2);
             fs.flush_all().await.unwrap();
-            assert_eq!(fs.dirty.bytes(), 0);
-            assert!(fs.open.is_empty());
+            assert_eq!(fs.mount.dirty.bytes(), 0);
+            assert!(fs.mount.open.is_empty());
         }
         self.cluster.reclaim();
         let files: std::collections::BTreeSet<usize> = self.names.values().copied().collect();

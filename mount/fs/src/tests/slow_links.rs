@@ -98,7 +98,7 @@ async fn failed_puts_are_repeated_concurrently_and_in_order() {
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let (inode, handle) = create(&fs, "file").await;
     let data = pattern(20 * MIB as usize, 1);
-    let node = fs.open.find(inode).unwrap();
+    let node = fs.mount.open.find(inode).unwrap();
     let no_commits = node.commit_lock.lock().await;
     *cluster.put_fault.lock() = Some(FsError::ChunkDead);
     write(&fs, handle, 0, &data).await;

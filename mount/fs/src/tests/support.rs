@@ -55,7 +55,7 @@ pub(crate) fn written_operations(cluster: &MemoryCluster) -> Vec<Operation> {
 
 /// Returns the position of a write as the kernel states it if the flags have not changed since the open.
 pub fn write_position(fs: &Filesystem<Connection>, handle: Handle, offset: u64) -> WritePosition {
-    match fs.open.get(handle) {
+    match fs.mount.open.get(handle) {
         Ok(file) if file.flags.append => WritePosition::End {
             offset,
             more_bytes: None,

@@ -177,7 +177,7 @@ async fn a_discarded_file_is_not_committed_and_is_removed() {
     assert_eq!(written, 1, "only the release");
     cluster.reclaim();
     assert_eq!(cluster.inode_count(), inodes);
-    assert!(fs.open.is_empty());
+    assert!(fs.mount.open.is_empty());
 }
 
 #[tokio::test]

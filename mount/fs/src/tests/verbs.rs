@@ -132,7 +132,7 @@ async fn a_failed_flush_is_reported_once_to_each_handle() {
     write(&fs, first, 0, b"there is room again").await;
     close(&fs, first).await;
     assert_eq!(contents(&fs, "full").await, b"there is room again");
-    assert_eq!(fs.dirty.bytes(), 0);
+    assert_eq!(fs.mount.dirty.bytes(), 0);
 }
 
 #[tokio::test]
@@ -163,17 +163,17 @@ async fn writers_wait_while_too_many_bytes_are_dirty() {
         async move {
             for at in 0..32 {
                 write(&fs, handle, at * MIB, &pattern(MIB as usize, at)).await;
-                assert!(fs.dirty.bytes() <= 6 * MIB);
+                assert!(fs.mount.dirty.bytes() <= 6 * MIB);
             }
         }
     });
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(!writer.is_finished(), "it waits");
-    assert!(fs.dirty.bytes() >= 4 * MIB);
+    assert!(fs.mount.dirty.bytes() >= 4 * MIB);
     drop(closed_gate);
     writer.await.unwrap();
     close(&fs, handle).await;
-    assert_eq!(fs.dirty.bytes(), 0);
+    assert_eq!(fs.mount.dirty.bytes(), 0);
     assert_eq!(contents(&fs, "stream").await.len() as u64, 32 * MIB);
 }
 
@@ -232,7 +232,7 @@ async fn with_durability_fsync_close_does_not_wait_but_rename_does() {
     drop(closed_gate);
     rename.await.unwrap().unwrap();
     assert!(contents(&mount(&cluster, 2), "final").await == pattern(100_000, 1));
-    assert!(fs.open.is_empty(), "forgotten once it was clean");
+    assert!(fs.mount.open.is_empty(), "forgotten once it was clean");
 }
 
 #[tokio::test]

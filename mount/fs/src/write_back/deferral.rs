@@ -3,29 +3,45 @@
 //! With [`Durability::Fsync`], every predictable change is deferred, and any other change waits for the whole queue. With
 //! [`Durability::Close`], the queue holds only new files that are still open, so that name, attributes and data take one command.
 //! Other changes are then sent immediately, unless they depend on the queue.
+//!
+//! # File data
+//!
+//! The queue takes the data of closed files and of deferred appends.
+//!
+//! The data stays in the write buffer of its file. An entry only records the last pack to commit at that position in the queue.
+//!
+//! Invariants:
+//! - Queued packs are committed only by the queue, and the queue accepts no data of a file with a pending [`DirectCommit`]. Thus
+//!   neither overtakes the other, and neither waits for the other's commit lock while the cluster is waiting for it.
+//! - A deferred append becomes an entry before any later change does, and before any write lease is returned.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures::FutureExt as _;
-use quorumfs_proto::command::{NameUse, Signature, Target};
-use quorumfs_proto::lease::{Allowance, WriteTerms};
-use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, REMOVING_MS, RESERVED_INODES_MAX};
+use quorumfs_proto::command::{NameUse, Privileges, Signature, Target};
+use quorumfs_proto::lease::{Allowance, Tenure, WriteTerms};
+use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, FILE_BYTES_MAX, REMOVING_MS, RESERVED_INODES_MAX};
 use quorumfs_proto::query::{DirectoryPage, EntryDetail};
-use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Outcome, Query};
 
 use super::WriteBack;
 use super::prediction::{Known, predict};
 use crate::call_time::Awaited;
+use crate::handles::{InodeState, Queued, SharedInode};
 use crate::interrupt::{check_interrupted, interruptible};
 use crate::leased::Leased;
 use crate::queue::{Deferral, Quota, WriteBackQueue};
-use crate::{Cluster, Durability, OpenInode};
+use crate::write_buffer::Scope;
+use crate::{Cluster, Durability, OpenInode, Put};
+
+/// Maximum length of a deferred append. For a longer one, the commit costs little compared with the transfer.
+const APPEND_BYTES_MAX: usize = 128 << 10;
 
 /// About as many entries as fit into one command. A full batch is committed without waiting for more.
-pub(super) const BATCH_ENTRIES: u64 = 120;
+const BATCH_ENTRIES: u64 = 120;
 /// How long nothing is deferred after an unmount or the stop of a node was announced. It is limited because the unmount may fail,
 /// and the quorum may outlast the node.
 const LEAVING_TIME: Duration = Duration::from_secs(5);
@@ -33,19 +49,19 @@ const LEAVING_TIME: Duration = Duration::from_secs(5);
 impl<C: Cluster> WriteBack<C> {
     /// Applies `operation` to the cache and queues it, if its call may return early and no other mount could observe the difference.
     pub(crate) fn defer(self: &Arc<Self>, operation: &Operation, how: Deferral) -> Option<Outcome> {
-        let may_return = match (self.options.durability, operation) {
+        let may_return = match (self.mount.options.durability, operation) {
             (Durability::Fsync, _) => true,
             (Durability::Close, Operation::SetAttributes { inode, .. }) => {
-                self.leases.lock().queue.is_private(inode.number()?)
+                self.mount.leases.lock().queue.is_private(inode.number()?)
             }
             (Durability::Close, _) => how == Deferral::UntilClose,
         };
-        let scope = self.cluster.scope();
+        let scope = self.mount.cluster.scope();
         if !may_return || scope.is_some_and(|scope| !is_surely_permitted(scope, operation)) {
             return None;
         }
-        let (lease, now) = (self.leases.lease_number()?, self.cluster.now());
-        let mut leased = self.leases.lock();
+        let (lease, now) = (self.mount.leases.lease_number()?, self.mount.cluster.now());
+        let mut leased = self.mount.leases.lock();
         let Leased {
             view,
             changing,
@@ -57,7 +73,7 @@ impl<C: Cluster> WriteBack<C> {
         if creates && numbers.begin_reserving() {
             self.reserve_numbers();
         }
-        let terms = self.cluster.write_terms()?;
+        let terms = self.mount.cluster.write_terms()?;
         self.queue_other_appends(queue, None);
         let growth = Allowance {
             bytes: 0,
@@ -80,16 +96,16 @@ impl<C: Cluster> WriteBack<C> {
             // Checked under the lock, so that a recall either comes first or finds the entry.
             own: &|inode| self.own_quota(queue, inode),
             changing,
-            number: numbers.next().filter(|_| creates),
+            number: numbers.free.front().copied().filter(|_| creates),
             now,
             tenure: terms.tenure,
         };
         let (outcome, change) = predict(known, operation)?;
         if change.created.is_some() {
-            numbers.used();
+            numbers.free.pop_front();
         }
         if let Operation::SetAttributes { inode, changes } = operation
-            && let Some(node) = inode.number().and_then(|inode| self.open.find(inode))
+            && let Some(node) = inode.number().and_then(|inode| self.mount.open.find(inode))
         {
             // This must happen before a commit can see the entry, because the command places earlier writes after the entry, where they
             // would otherwise override the new attributes.
@@ -99,26 +115,23 @@ impl<C: Cluster> WriteBack<C> {
         queue.append_change(change, now, how);
         let last = queue.last();
         drop((numbers, leased));
-        if last.is_multiple_of(BATCH_ENTRIES) && self.options.durability == Durability::Fsync {
+        self.mount.dirty.added.notify_one();
+        if last.is_multiple_of(BATCH_ENTRIES) && self.mount.options.durability == Durability::Fsync {
             drop(self.start_commits(last));
         }
-        self.open.update(&outcome.touched);
+        self.mount.open.update(&outcome.touched);
         Some(outcome)
     }
 
     /// Returns the quota of `inode`, if only this mount can change the inode now.
-    pub(super) fn own_quota(
-        &self,
-        queue: &WriteBackQueue<OpenInode<C>>,
-        inode: InodeNumber,
-    ) -> Option<Quota> {
+    fn own_quota(&self, queue: &WriteBackQueue<OpenInode<C>>, inode: InodeNumber) -> Option<Quota> {
         let private = queue.quota_of_private(inode);
-        private.or_else(|| Some(self.cluster.write_lease(inode)?.quota))
+        private.or_else(|| Some(self.mount.cluster.write_lease(inode)?.quota))
     }
 
     /// Returns how much the queue may add to the filesystem, and how many entries it may have; `None` while it cannot be committed.
-    pub(super) fn queue_limits(&self, terms: &WriteTerms) -> Option<(Allowance, usize)> {
-        let limit = self.dirty.drain_limit();
+    fn queue_limits(&self, terms: &WriteTerms) -> Option<(Allowance, usize)> {
+        let limit = self.mount.dirty.drain_limit();
         let allowance = Allowance {
             bytes: terms.allowance.bytes.min(limit.bytes()),
             ..terms.allowance
@@ -131,7 +144,7 @@ impl<C: Cluster> WriteBack<C> {
         quorumfs_runtime::spawn(async move {
             let count = RESERVED_INODES_MAX;
             let reserve = Command::single(Operation::ReserveInodes { count });
-            let outcome = write_back.cluster.mutate(reserve, &[]).await;
+            let outcome = write_back.mount.cluster.mutate(reserve, &[]).await;
             let first = match outcome.as_ref().map(|outcome| &outcome.results[..]) {
                 Ok([OperationResult::Reserved { first }]) => Some(*first),
                 refused => {
@@ -148,8 +161,8 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Whether a change of `inode` that is not deferred must wait for the queue.
     pub(crate) fn follows_queue(&self, inode: InodeNumber) -> bool {
-        let queue = &self.leases.lock().queue;
-        match self.options.durability {
+        let queue = &self.mount.leases.lock().queue;
+        match self.mount.options.durability {
             Durability::Fsync => !queue.is_empty() || !queue.appending().is_empty(),
             Durability::Close => queue.changes(inode) || queue.is_overdue(),
         }
@@ -159,7 +172,7 @@ impl<C: Cluster> WriteBack<C> {
     /// files.
     pub(crate) fn goes_with_queue(&self, inode: InodeNumber) -> bool {
         self.follows_queue(inode) || {
-            let queue = &self.leases.lock().queue;
+            let queue = &self.mount.leases.lock().queue;
             !queue.is_empty() && queue.is_private(inode)
         }
     }
@@ -184,7 +197,7 @@ impl<C: Cluster> WriteBack<C> {
             .any(|(.., used)| used == NameUse::Given)
         {
             // The new name may be visible to other mounts.
-            self.expose(&mut self.leases.lock().queue);
+            self.expose(&mut self.mount.leases.lock().queue);
         }
         let follows = |signature: Signature<'_>| {
             let mut targets = signature.inodes().filter_map(Target::number).peekable();
@@ -214,24 +227,25 @@ impl<C: Cluster> WriteBack<C> {
     pub async fn prepare_to_leave(self: &Arc<Self>, may_unmount: bool) -> Result<(), FsError> {
         loop {
             self.stop_deferring();
-            if self.expose(&mut self.leases.lock().queue).is_none() {
+            if self.expose(&mut self.mount.leases.lock().queue).is_none() {
                 break;
             }
             self.commit_queue().await?;
         }
-        check_interrupted().await?;
+        check_interrupted()?;
         self.report_to_unmount(may_unmount)
     }
 
     pub(super) fn stop_deferring(&self) {
-        self.leases
+        self.mount
+            .leases
             .lock()
             .queue
             .close_until(Instant::now() + LEAVING_TIME);
     }
 
     pub(crate) fn note_removal(&self) {
-        if self.options.durability == Durability::Fsync {
+        if self.mount.options.durability == Durability::Fsync {
             *self.removed_at.lock() = Some(Instant::now());
         }
     }
@@ -243,7 +257,7 @@ impl<C: Cluster> WriteBack<C> {
     /// removal in each directory would wait for the whole queue.
     pub(crate) async fn lease_for_removals(&self, directory: InodeNumber, page: &DirectoryPage) {
         let (has_own, has_all) = {
-            let queue = &self.leases.lock().queue;
+            let queue = &self.mount.leases.lock().queue;
             let is_removing = |at: Instant| at.elapsed() < Duration::from_millis(REMOVING_MS);
             if !self.removed_at.lock().is_some_and(is_removing) || directory.is_past() {
                 return;
@@ -255,7 +269,7 @@ impl<C: Cluster> WriteBack<C> {
                 .filter(|entry| entry.kind == FileKind::Directory);
             (is_own(directory), below.all(|entry| is_own(entry.inode)))
         };
-        let cluster = Arc::clone(&self.cluster);
+        let cluster = Arc::clone(&self.mount.cluster);
         let list = Query::read_directory(directory, 0, DIRECTORY_REPLY_BYTES_MAX / 16, EntryDetail::Name);
         // The leases come with the response. Without them the removals are only slower.
         let listing = async move { drop(cluster.ask(list).await) };
@@ -267,10 +281,233 @@ impl<C: Cluster> WriteBack<C> {
             quorumfs_runtime::spawn(listing);
         }
     }
+
+    /// Defers the bytes written to `node`, if its close may return before their commit. Returns false if they must be committed.
+    pub(crate) fn defer_content(self: &Arc<Self>, node: &OpenInode<C>) -> bool {
+        self.mount.options.durability == Durability::Fsync && self.append_content(node, Waiting::Nobody)
+    }
+
+    /// Queues the dirty data of `node`, if any. Returns false if the queue does not accept it.
+    pub(crate) fn append_content(self: &Arc<Self>, node: &OpenInode<C>, waiting: Waiting) -> bool {
+        if node.state.lock().is_clean() {
+            return true;
+        }
+        let lease = self.mount.leases.lease_number();
+        let leased = &mut *self.mount.leases.lock();
+        self.queue_other_appends(&mut leased.queue, Some(node.inode));
+        let state = &mut *node.state.lock();
+        // Seal under both locks, so that no append can be deferred between sealing and adding the entry.
+        let last = self.mount.dirty.seal_locked(node, state);
+        // There may be nothing new: a commit may have finished meanwhile, and a release follows the close that queued the data.
+        let is_queued = state.queued_through >= last
+            && state.held_append.is_none()
+            && state
+                .queued
+                .is_some_and(|queued| waiting == Waiting::Caller || queued.acknowledged >= last);
+        if state.is_clean() || is_queued {
+            return true;
+        }
+        let Some(tenure) = lease.and_then(|lease| self.admit(leased, lease, node, state, 0, waiting)) else {
+            return false;
+        };
+        // If a file was truncated in order to be rewritten, a crash must not leave it empty.
+        if state.committed_size() == 0
+            && !state.is_unwritten()
+            && waiting == Waiting::Nobody
+            && !leased.queue.is_private(node.inode)
+        {
+            return false;
+        }
+        let are_appends = state
+            .queued
+            .is_some_and(|queued| queued.are_appends && queued.through >= last);
+        state.queue(tenure, last, waiting == Waiting::Nobody, are_appends);
+        let queue = &mut leased.queue;
+        queue.based_on(&leased.view);
+        queue.take_appending(node.inode);
+        add_entry(queue, node, state, last);
+        let is_due = queue.last().is_multiple_of(BATCH_ENTRIES)
+            || !state.puts.is_empty()
+            || self.is_half_full(queue, 0);
+        if is_due && waiting == Waiting::Nobody {
+            drop(self.start_commits(queue.last()));
+        }
+        true
+    }
+
+    /// Appends `data` to `node` without a commit, if this mount is the only writer, the append is short, and both the durability
+    /// mode and the queue allow it. Returns whether the append was deferred.
+    pub(crate) fn defer_append(
+        self: &Arc<Self>,
+        node: &OpenInode<C>,
+        data: &Bytes,
+        privileges: Privileges,
+    ) -> bool {
+        let may_defer = self.mount.options.durability == Durability::Fsync
+            && data.len() <= APPEND_BYTES_MAX
+            && self
+                .mount
+                .cluster
+                .write_terms()
+                .is_some_and(|terms| terms.defers_appends);
+        let Some(lease) = may_defer.then(|| self.mount.leases.lease_number()).flatten() else {
+            return false;
+        };
+        let leased = &mut *self.mount.leases.lock();
+        let state = &mut *node.state.lock();
+        let length = data.len() as u64;
+        let Some(tenure) = self.admit(leased, lease, node, state, length, Waiting::Nobody) else {
+            return false;
+        };
+        let offset = state.size();
+        if offset + length > FILE_BYTES_MAX {
+            return false;
+        }
+        let last = state.buffer.last_sequence();
+        let are_appends = state.is_clean()
+            || state.queued.is_some_and(|queued| {
+                let has_all = queued.through == Queued::UNSEALED
+                    || (queued.through >= last && state.buffer.is_sealed());
+                queued.are_appends && has_all
+            });
+        self.mount
+            .dirty
+            .add_to_buffer(node, state, offset, data.clone(), privileges);
+        state.queue(tenure, Queued::UNSEALED, true, are_appends);
+        let (queue, bytes) = (&mut leased.queue, state.buffer.bytes_after(state.queued_through));
+        queue.based_on(&leased.view);
+        queue.take_appending(node.inode);
+        if self.is_half_full(queue, bytes) && bytes > APPEND_BYTES_MAX as u64 / 4 {
+            let last = self.mount.dirty.seal_locked(node, state);
+            add_entry(queue, node, state, last);
+            drop(self.start_commits(queue.last()));
+        } else {
+            queue.add_appending(node.inode, Arc::clone(node), bytes);
+        }
+        true
+    }
+
+    /// Returns the current tenure if the queue can accept the file's unqueued data plus `more` bytes.
+    fn admit(
+        &self,
+        Leased { view, queue, .. }: &mut Leased<C>,
+        lease: u64,
+        node: &OpenInode<C>,
+        state: &mut InodeState<Put<C>>,
+        more: u64,
+        waiting: Waiting,
+    ) -> Option<Tenure> {
+        let terms = self.mount.cluster.write_terms()?;
+        state.update_attributes(&view.attributes(lease, node.inode)?);
+        let counted = queue.appending().get(&node.inode).map_or(0, |(_, bytes)| *bytes);
+        let growth = Allowance {
+            bytes: (state.buffer.bytes_after(state.queued_through) + more).saturating_sub(counted),
+            inodes: 0,
+        };
+        // Data written under a lock is discarded if the session expires, so the application must wait for the result.
+        let is_locked = || state.locked_in.is_some() || self.mount.lock_table.is_locked(node.inode);
+        let is_taken = queue.accepts(view, growth, self.queue_limits(&terms)?)
+            && state.held_append.is_none()
+            && state.direct_commits == 0
+            && (waiting == Waiting::Caller || !is_locked())
+            && self.own_quota(queue, node.inode).is_some();
+        is_taken.then_some(terms.tenure)
+    }
+
+    /// Whether `bytes` more would make the queue over half full. Commits start then, so that applications need not wait for space.
+    fn is_half_full(&self, queue: &WriteBackQueue<OpenInode<C>>, bytes: u64) -> bool {
+        let limits = self
+            .mount
+            .cluster
+            .write_terms()
+            .and_then(|terms| self.queue_limits(&terms));
+        limits.is_some_and(|(allowance, _)| queue.content_bytes() + bytes > allowance.bytes / 2)
+    }
+
+    /// Turns the deferred appends of `node`, if any, into an entry, and returns the number of the last entry.
+    pub(crate) fn queue_appends(&self, node: &OpenInode<C>) -> Option<u64> {
+        let queue = &mut self.mount.leases.lock().queue;
+        let file = queue.take_appending(node.inode)?;
+        self.add_appends(queue, &file);
+        Some(queue.last())
+    }
+
+    /// Turns all deferred appends into entries, and records that other mounts may learn of all new inodes. Returns the number of the
+    /// last entry, if any.
+    pub(super) fn expose(&self, queue: &mut WriteBackQueue<OpenInode<C>>) -> Option<u64> {
+        self.queue_other_appends(queue, None);
+        queue.expose_all();
+        (!queue.is_empty()).then(|| queue.last())
+    }
+
+    /// Turns the deferred appends of all files except `but` into entries. The caller must not hold the state lock of any file.
+    pub(super) fn queue_other_appends(
+        &self,
+        queue: &mut WriteBackQueue<OpenInode<C>>,
+        but: Option<InodeNumber>,
+    ) {
+        let others = Vec::from_iter(
+            queue
+                .appending()
+                .keys()
+                .copied()
+                .filter(|inode| Some(*inode) != but),
+        );
+        for inode in others {
+            if let Some(file) = queue.take_appending(inode) {
+                self.add_appends(queue, &file);
+            }
+        }
+    }
+
+    fn add_appends(&self, queue: &mut WriteBackQueue<OpenInode<C>>, file: &OpenInode<C>) {
+        let state = &mut *file.state.lock();
+        self.mount.dirty.seal_locked(file, state);
+        if let Some(queued) = state.queued {
+            add_entry(queue, file, state, queued.through);
+        }
+    }
+
+    /// Begins a direct commit of `node`, and commits the entries that must precede it. The caller must hold no commit lock.
+    pub(crate) async fn begin_direct_commit<'a>(
+        self: &Arc<Self>,
+        node: &'a OpenInode<C>,
+        scope: Scope,
+    ) -> Result<DirectCommit<'a, C>, FsError> {
+        let direct = self.announce_direct_commit(node, scope);
+        let made_way = self.commit_before(node.inode).await;
+        made_way.inspect_err(|_| node.state.lock().commit_later())?;
+        Ok(direct)
+    }
+
+    /// Like [`Self::begin_direct_commit`], but leaves it to the caller to wait for the queue.
+    pub(crate) fn announce_direct_commit<'a>(
+        &self,
+        node: &'a OpenInode<C>,
+        scope: Scope,
+    ) -> DirectCommit<'a, C> {
+        node.state.lock().direct_commits += 1;
+        self.queue_appends(node);
+        let last = self.mount.dirty.seal(node, scope);
+        DirectCommit { node, scope, last }
+    }
+
+    /// Returns the last pack that `direct` commits; the caller holds the commit lock. Bytes that were written during the wait are
+    /// included, unless they would overtake an entry.
+    pub(crate) fn last_in_order(&self, direct: &DirectCommit<'_, C>) -> u64 {
+        let node = direct.node;
+        let last = self.mount.dirty.seal(node, direct.scope);
+        if last > direct.last && self.follows_queue(node.inode) {
+            node.state.lock().commit_later();
+            direct.last
+        } else {
+            last
+        }
+    }
 }
 
 /// Whether `scope` permits `operation` on any inode inside it. A fixed owner permits the setgid bit only on directories.
-fn is_surely_permitted(scope: Scope, operation: &Operation) -> bool {
+fn is_surely_permitted(scope: quorumfs_proto::scope::Scope, operation: &Operation) -> bool {
     let sets_group_id = match operation {
         Operation::SetAttributes { changes, .. } => changes.mode.is_some_and(|mode| mode & 0o2000 != 0),
         _ => false,
@@ -282,4 +519,39 @@ fn is_surely_permitted(scope: Scope, operation: &Operation) -> bool {
 fn may_destroy(operation: &Operation) -> bool {
     let signature = operation.signature();
     signature.reshapes() || signature.names().any(|(.., used)| used == NameUse::Removed)
+}
+
+/// Whether the call that queues data waits for its commit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Waiting {
+    Nobody,
+    Caller,
+}
+
+/// Marks a commit that bypasses the queue as pending, including the time in which it waits for earlier entries.
+pub(crate) struct DirectCommit<'a, C: Cluster> {
+    node: &'a OpenInode<C>,
+    pub(crate) scope: Scope,
+    /// The last pack that was sealed before the wait for the queue.
+    last: u64,
+}
+
+impl<C: Cluster> Drop for DirectCommit<'_, C> {
+    fn drop(&mut self) {
+        self.node.state.lock().direct_commits -= 1;
+    }
+}
+
+/// Queues the packs of `node` up to `last`, unless they are all queued already.
+fn add_entry<Put>(
+    queue: &mut WriteBackQueue<Arc<SharedInode<Put>>>,
+    node: &Arc<SharedInode<Put>>,
+    state: &mut InodeState<Put>,
+    last: u64,
+) {
+    if last > state.queued_through {
+        let bytes = state.buffer.bytes_after(state.queued_through) - state.buffer.bytes_after(last);
+        state.queued_through = last;
+        queue.append_content(Arc::clone(node), last, bytes);
+    }
 }

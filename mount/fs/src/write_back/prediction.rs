@@ -109,7 +109,7 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
         versions: Vec::from_iter(files.map(|file| (file.inode, file.content_version))),
     };
     let view = prediction.known.view;
-    let mut touched = Vec::new();
+
     for Loaded { before, after } in prediction.inodes {
         match before {
             Some(_) => view.set_attributes(&after),
@@ -119,7 +119,7 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
             }
         }
         change.inodes.push(after.inode);
-        touched.push(after);
+        change.predicted.push(after);
     }
     for (directory, name, entry) in prediction.names {
         let state = entry.map_or(NameState::Absent, |entry| {
@@ -129,10 +129,10 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
         change.names.push((directory, name));
         change.named.push(entry);
     }
-    change.predicted.clone_from(&touched);
+
     let outcome = Outcome {
         results: vec![result],
-        touched,
+        touched: change.predicted.clone(),
         index: 0,
     };
     Some((outcome, change))

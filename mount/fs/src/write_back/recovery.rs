@@ -8,7 +8,6 @@
 //! be repeated after a failure.
 
 use std::collections::HashMap;
-use std::slice;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -23,11 +22,10 @@ use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
 };
 
-use crate::leased::Leases;
+use crate::mount::Mount;
 use crate::queue::Change;
-use crate::send::{ChunkRetries, Sender, describe_chunks, entry_of};
-use crate::write_buffer::Pack;
-use crate::{Cluster, FreshContent as _, OpenInode};
+use crate::send::{ChunkRetries, entry_of};
+use crate::{Cluster, OpenInode};
 
 /// Maximum number of files whose names are remembered. The names take about 3 MiB of memory.
 const FILE_NAMES_MAX: usize = 32 << 10;
@@ -57,31 +55,30 @@ pub(super) struct Recovery {
 
 /// Saves the files of rejected changes.
 pub struct RecoveryDirectory<C: Cluster> {
-    cluster: Arc<C>,
-    leases: Arc<Leases<C>>,
-    sender: Arc<Sender<C>>,
+    mount: Arc<Mount<C>>,
     /// The names under which files were recently found. The cluster cannot supply them: a file does not record its directory.
     file_names: Mutex<Cache<InodeNumber, ParentAndName>>,
 }
 
 impl<C: Cluster> RecoveryDirectory<C> {
-    pub(crate) fn new(cluster: &Arc<C>, leases: &Arc<Leases<C>>, sender: &Arc<Sender<C>>) -> Arc<Self> {
-        Arc::new(RecoveryDirectory {
-            cluster: Arc::clone(cluster),
-            leases: Arc::clone(leases),
-            sender: Arc::clone(sender),
+    pub(crate) fn new(mount: Arc<Mount<C>>) -> Self {
+        RecoveryDirectory {
             file_names: Mutex::new(Cache::new(FILE_NAMES_MAX)),
-        })
+            mount,
+        }
     }
 
     /// Returns the outermost directory that this mount can reach.
     fn top(&self) -> InodeNumber {
-        self.cluster.scope().map_or(InodeNumber::ROOT, |scope| scope.root)
+        self.mount
+            .cluster
+            .scope()
+            .map_or(InodeNumber::ROOT, |scope| scope.root)
     }
 
     /// Adapts `inode` to a mount token with a fixed owner, which permits no other owner and no set-ID bits.
     fn permitted(&self, mut inode: NewInode) -> NewInode {
-        if let Some(owner) = self.cluster.scope().and_then(|scope| scope.owner) {
+        if let Some(owner) = self.mount.cluster.scope().and_then(|scope| scope.owner) {
             (inode.uid, inode.gid, inode.mode) = (owner.uid, owner.gid, inode.mode & 0o1777);
         }
         inode
@@ -137,7 +134,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
             None => (self.top(), name_by_number("file", inode)?),
         };
         for _ in 0..ATTEMPTS_MAX {
-            let original = unless_rejected(self.cluster.ask(Query::attributes(inode)).await)?;
+            let original = unless_rejected(self.mount.cluster.ask(Query::attributes(inode)).await)?;
             let Some(seen) = seen
                 .as_ref()
                 .or(original.as_ref())
@@ -152,7 +149,17 @@ impl<C: Cluster> RecoveryDirectory<C> {
                     .map_or(0, |original| original.size.min(seen.size));
                 self.share_content(inode, copy, shared_bytes).await?;
                 for pack in &packs {
-                    self.write_pack(copy, pack).await?;
+                    let mut write = Command::of(Vec::new());
+                    let stored = self
+                        .mount
+                        .add_write(
+                            &mut write,
+                            Target::Inode(copy),
+                            pack,
+                            &mut ChunkRetries::default(),
+                        )
+                        .await?;
+                    self.mount.leases.send_command(write, &stored, 0).await?;
                 }
                 let changes = AttributeChanges {
                     mtime: Some(SetTime::At(seen.mtime)),
@@ -178,10 +185,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
         (parent, name): (InodeNumber, &Name),
         recovery: &mut Recovery,
     ) -> Result<Stored, FsError> {
-        if let Some((_, copy)) = recovery
-            .copy
-            .as_ref()
-            .filter(|(original, _)| *original == seen.inode)
+        if let Some((original, copy)) = &recovery.copy
+            && *original == seen.inode
         {
             return Ok(copy.clone());
         }
@@ -221,25 +226,6 @@ impl<C: Cluster> RecoveryDirectory<C> {
         Ok(())
     }
 
-    async fn write_pack(&self, inode: InodeNumber, pack: &std::sync::Arc<Pack>) -> Result<(), FsError> {
-        let chunk = self
-            .sender
-            .put_new_chunk(pack, None, &mut ChunkRetries::default())
-            .await?;
-        let write = Operation::Write {
-            inode: Target::Inode(inode),
-            extents: pack.extents(chunk.id()).collect(),
-            mtime: None,
-            privileges: Privileges::Keep,
-        };
-        let (chunks, stored) = describe_chunks::<C>(slice::from_ref(pack), slice::from_ref(&chunk));
-        let operations = vec![write];
-        self.leases
-            .send_command(Command { chunks, operations }, &stored, 0)
-            .await
-            .map(drop)
-    }
-
     /// Returns the counterpart of `directory` in the recovery directory, creating missing directories on its path.
     async fn mirror(&self, directory: InodeNumber, recovery: &mut Recovery) -> Result<Stored, FsError> {
         let (mut missing, mut at) = (Vec::new(), directory);
@@ -270,8 +256,12 @@ impl<C: Cluster> RecoveryDirectory<C> {
     }
 
     async fn create_incident_directory(&self) -> Result<Stored, FsError> {
-        let time = jiff::Timestamp::from_second(self.cluster.now().seconds).unwrap_or_default();
-        let mut name = format!("{}-{}", time.strftime("%Y%m%dT%H%M%SZ"), self.cluster.session());
+        let time = jiff::Timestamp::from_second(self.mount.cluster.now().seconds).unwrap_or_default();
+        let mut name = format!(
+            "{}-{}",
+            time.strftime("%Y%m%dT%H%M%SZ"),
+            self.mount.cluster.session()
+        );
         let create = Operation::Create {
             parent: Target::Inode(self.top()),
             name: Name::new(RECOVERY_DIRECTORY)?,
@@ -298,14 +288,14 @@ impl<C: Cluster> RecoveryDirectory<C> {
     /// Returns the parent and the name of a directory; `None` if the directory is no longer in its parent's listing.
     async fn place_of(&self, directory: InodeNumber) -> Result<Option<ParentAndName>, FsError> {
         let Some(Attributes { parent, .. }) =
-            unless_rejected(self.cluster.ask(Query::attributes(directory)).await)?
+            unless_rejected(self.mount.cluster.ask(Query::attributes(directory)).await)?
         else {
             return Ok(None);
         };
         let mut after = 0;
         loop {
             let list = Query::read_directory(parent, after, DIRECTORY_REPLY_BYTES_MAX, EntryDetail::Name);
-            let Some(page) = unless_rejected(self.cluster.ask(list).await)? else {
+            let Some(page) = unless_rejected(self.mount.cluster.ask(list).await)? else {
                 return Ok(None);
             };
             let found = page.entries.iter().find(|entry| entry.inode == directory);
@@ -335,11 +325,11 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 existing: IfExists::Refuse,
             };
             let command = Command::of(statement.cloned().into_iter().chain([create]).collect());
-            match self.leases.send_command(command, &[], 0).await {
+            match self.mount.leases.send_command(command, &[], 0).await {
                 Err(FsError::Exists) => taken += 1,
                 outcome => {
                     // `send_command` assumes that a deferred creation is already cached, but this one has a different parent.
-                    self.leases.lock().view.forget(*parent);
+                    self.mount.leases.lock().view.forget(*parent);
                     let path = format!("{path}/{}", String::from_utf8_lossy(free.as_bytes()));
                     return Ok((entry_of(&outcome?)?.inode, path));
                 }
@@ -351,7 +341,10 @@ impl<C: Cluster> RecoveryDirectory<C> {
     }
 
     async fn send_alone(&self, operation: Operation) -> Result<Outcome, FsError> {
-        self.leases.send_command(Command::single(operation), &[], 0).await
+        self.mount
+            .leases
+            .send_command(Command::single(operation), &[], 0)
+            .await
     }
 
     /// Records that `name` in `parent` refers to `found`.

@@ -18,7 +18,6 @@ use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Query};
 
 use super::WriteBack;
 use super::recovery::{Recovery, unless_rejected};
-use crate::commit_lock::lock_after_append;
 use crate::failures::ReportedBy;
 use crate::queue::Change;
 use crate::write_buffer::Pack;
@@ -82,12 +81,12 @@ impl<C: Cluster> WriteBack<C> {
         // With `durability=close`, the queue has only files that are still open, so no application may rely on their data yet. A
         // waiting call is endangered only if another mount has taken the name. On full disks, removals must keep working.
         let is_name_taken = place.is_some() && error != Some(FsError::NoSpace);
-        if self.options.durability == Durability::Fsync || is_name_taken {
+        if self.mount.options.durability == Durability::Fsync || is_name_taken {
             self.rejections.fetch_add(1, Relaxed);
         }
         let stored_as = match (place, operation) {
             // With `durability=close` the file is not closed yet, and its close fails.
-            _ if self.options.durability == Durability::Close => None,
+            _ if self.mount.options.durability == Durability::Close => None,
             (Some(place), Operation::Create { .. }) => {
                 let path = self
                     .recovery
@@ -99,9 +98,9 @@ impl<C: Cluster> WriteBack<C> {
                 path
             }
             (Some(place), _) if !incident.diverted.contains(&change.subject) => {
-                let file = self.open.find(change.subject);
+                let file = self.mount.open.find(change.subject);
                 let _lock = match &file {
-                    Some(file) => Some(lock_after_append(file).await?),
+                    Some(file) => Some(file.lock_after_append().await?),
                     None => None,
                 };
                 let _upload = self.uploads.begin();
@@ -119,12 +118,15 @@ impl<C: Cluster> WriteBack<C> {
             "a deferred change did not take effect: {}",
             explain(error)
         );
-        if let Some(file) = change.created.and_then(|(inode, _)| self.open.find(inode)) {
+        if let Some(file) = change.created.and_then(|(inode, _)| self.mount.open.find(inode)) {
             let error = error.filter(|error| *error == FsError::NoSpace);
             let error = error.unwrap_or(FsError::Io);
             file.state.lock().lost_with = stored_as.is_none().then_some(error);
             // The file is either gone, or intact in the recovery directory, from which it may be moved back.
-            self.open.failures.record_as(file.inode, error, ReportedBy::Sync);
+            self.mount
+                .open
+                .failures
+                .record_as(file.inode, error, ReportedBy::Sync);
         }
         if error != Some(FsError::NoSpace) {
             self.report(
@@ -147,8 +149,9 @@ impl<C: Cluster> WriteBack<C> {
         {
             self.note_diversion(change, incident);
             self.report(change.inodes.iter().copied());
-            if self.open.find(change.subject).is_some() {
-                self.open
+            if self.mount.open.find(change.subject).is_some() {
+                self.mount
+                    .open
                     .failures
                     .record_as(change.subject, FsError::Io, ReportedBy::Sync);
             }
@@ -177,19 +180,20 @@ impl<C: Cluster> WriteBack<C> {
         }
         if self.is_freed_temporary(file).await? {
             let state = &mut *file.state.lock();
-            let last = self.dirty.seal_locked(file, state);
+            let last = self.mount.dirty.seal_locked(file, state);
             // Only handles that are still open can miss the data.
-            self.open
+            self.mount
+                .open
                 .failures
                 .record_as(file.inode, FsError::Io, ReportedBy::Sync);
-            self.dirty.remove_packs_to(file, state, last);
+            self.mount.dirty.remove_packs_to(file, state, last);
             return Ok(());
         }
         self.open_incident(incident);
         self.rejections.fetch_add(1, Relaxed);
         let place = self.recovery.name_of(file.inode);
         // Later writes build on the rejected ones, so they must not reach the file either.
-        let last = self.dirty.seal_locked(file, &mut file.state.lock());
+        let last = self.mount.dirty.seal_locked(file, &mut file.state.lock());
         let _upload = self.uploads.begin();
         let stored_as = self
             .recovery
@@ -203,11 +207,14 @@ impl<C: Cluster> WriteBack<C> {
             explain(error)
         );
         // A handle that is opened later has lost nothing, and must be able to write.
-        self.open
+        self.mount
+            .open
             .failures
             .record_as(file.inode, FsError::Io, ReportedBy::Close);
-        self.dirty.remove_packs_to(file, &mut file.state.lock(), last);
-        self.open.page_versions.forget(file.inode);
+        self.mount
+            .dirty
+            .remove_packs_to(file, &mut file.state.lock(), last);
+        self.mount.open.page_versions.forget(file.inode);
         self.report(place.map(|(parent, _)| parent).into_iter().chain([file.inode]));
         Ok(())
     }
@@ -216,11 +223,11 @@ impl<C: Cluster> WriteBack<C> {
     /// mount is involved then, and later entries cannot depend on the data.
     async fn is_freed_temporary(&self, file: &OpenInode<C>) -> Result<bool, FsError> {
         let was_named = file.state.lock().queued.is_none_or(|queued| queued.is_named);
-        Ok((!was_named || self.sender.has_unlinked(file.inode)) && self.is_freed(file.inode).await?)
+        Ok((!was_named || self.mount.unlinked.holds(file.inode)) && self.is_freed(file.inode).await?)
     }
 
     async fn is_freed(&self, inode: InodeNumber) -> Result<bool, FsError> {
-        match self.cluster.ask(Query::attributes(inode)).await {
+        match self.mount.cluster.ask(Query::attributes(inode)).await {
             Err(error) if error.is_undecided() => Err(error),
             found => Ok(found.err() == Some(FsError::Stale)),
         }
@@ -236,11 +243,9 @@ impl<C: Cluster> WriteBack<C> {
             };
             (state.buffer.packs_through(queued.through), state.privileges)
         };
-        let is_named = |found: quorumfs_proto::Attributes| found.links > 0;
-        let (Some(youngest), Some(true)) = (
-            packs.last(),
-            unless_rejected(self.cluster.ask(Query::attributes(file.inode)).await)?.map(is_named),
-        ) else {
+        let found = unless_rejected(self.mount.cluster.ask(Query::attributes(file.inode)).await)?;
+        let is_named = found.is_some_and(|found| found.links > 0);
+        let Some(youngest) = packs.last().filter(|_| is_named) else {
             return Ok(false);
         };
         // Sort by offset, because a full cell is sealed earlier than the bytes that precede it.
@@ -251,8 +256,9 @@ impl<C: Cluster> WriteBack<C> {
             data.chunks(CHUNK_BYTES_MAX as usize)
                 .map(|piece| data.slice_ref(piece)),
         );
-        match self.sender.append_once(file, &pieces, privileges).await {
+        match self.mount.append_once(file, &pieces, privileges).await {
             Ok(()) => self
+                .mount
                 .dirty
                 .remove_packs_to(file, &mut file.state.lock(), youngest.sequence),
             Err(FsError::NoSpace) => return Err(FsError::NoSpace),
@@ -271,12 +277,13 @@ impl<C: Cluster> WriteBack<C> {
         };
         let lookup = async {
             let parent = parent.number().ok_or(FsError::NotFound)?;
-            self.cluster.ask(Query::lookup(parent, name.clone())).await
+            self.mount.cluster.ask(Query::lookup(parent, name.clone())).await
         };
         Ok(match used {
             NameUse::New => {
                 was_sent
-                    && unless_rejected(self.cluster.ask(Query::attributes(change.subject)).await)?.is_some()
+                    && unless_rejected(self.mount.cluster.ask(Query::attributes(change.subject)).await)?
+                        .is_some()
             }
             NameUse::Removed => match lookup.await {
                 // A mount that has lost its access learns nothing about the name.
@@ -290,18 +297,19 @@ impl<C: Cluster> WriteBack<C> {
     /// Invalidates all predicted state. The queue accepts no new entries until it is empty.
     fn forget_predictions(&self) {
         {
-            let mut leased = self.leases.lock();
+            let mut leased = self.mount.leases.lock();
             leased.view.clear();
-            self.numbers.lock().give_up();
+            // A cluster that was recovered manually may have forgotten the reservation.
+            self.numbers.lock().free.clear();
         }
-        if let Some(kernel) = self.leases.kernel() {
+        if let Some(kernel) = self.mount.leases.kernel() {
             quorumfs_runtime::spawn(kernel.forget_all());
         }
     }
 
     fn open_incident(&self, incident: &mut Incident) {
         self.forget_predictions();
-        let queue = &mut self.leases.lock().queue;
+        let queue = &mut self.mount.leases.lock().queue;
         incident.through = self.expose(queue).unwrap_or(0);
     }
 

@@ -9,8 +9,7 @@ use quorumfs_proto::{InodeNumber, SessionId};
 use super::LeaseOptions;
 use crate::{Map, Time};
 
-#[derive(Clone, Copy, Debug)]
-#[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Conflicts {
     /// When the counting began, or when the count last reached a multiple of [`LeaseOptions::contended_recalls`].
     since: Time,

@@ -53,8 +53,7 @@ pub(super) struct Reserves {
     changed_at: u64,
 }
 
-#[derive(Clone, Debug, Default)]
-#[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Reserve {
     allowances: Vec<(SessionId, Allowance)>,
     /// The growth of each command in flight.

@@ -8,8 +8,17 @@
 //!   has a call in progress that needs it. The holder's cached state of the inode is therefore current.
 //! - A lease is granted only after the log has recorded it, so that it outlasts this leader.
 //! - A call of another session that needs the inode is executed after the lease has ended. A query is repeated after that.
-//! - A lease ends only when it is returned, or when its holder is evicted or ends ([`super::holders`]). It does not expire with
+//! - A lease ends only when it is returned, or when its holder is evicted or ends. It does not expire with
 //!   the read leases of its holder.
+//!
+//! # Holders
+//!
+//! The leader recalls idle leases, and measures silence so that unresponsive holders can be evicted.
+//!
+//! Each lease is checked every [`super::LeaseOptions::idle_check`], so a healthy holder is never silent for long. A holder that
+//! cannot respond yet, because it has much to commit over a slow link, shows progress with each put and command.
+//!
+//! The caller advances the time only while this leader has a quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,39 +40,38 @@ pub const ANY_DIRECTORY: InodeNumber = InodeNumber(0);
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
 pub(super) struct Writes {
     /// The holder of each lease.
-    pub(super) owners: Map<InodeNumber, SessionId>,
+    owners: Map<InodeNumber, SessionId>,
     /// The sessions that have leases or open recalls of them.
-    pub(super) holders: Map<SessionId, Holder>,
+    holders: Map<SessionId, Holder>,
     /// The applied index when a write lease last ended. An earlier state may lack names that have since been committed.
     ended_at: u64,
     /// Records up to this index may have been removed from the log's state, so they justify no new lease.
-    pub(super) trimmed_through: u64,
+    trimmed_through: u64,
     /// For each inode, the session of every call in progress that needs it.
     needed: Map<InodeNumber, SmallVec<[SessionId; 1]>>,
 }
 
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
-pub(super) struct Holder {
-    pub(super) leases: Map<InodeNumber, Write>,
-    pub(super) open: BTreeMap<u64, OpenRecall>,
+struct Holder {
+    leases: Map<InodeNumber, Write>,
+    open: BTreeMap<u64, OpenRecall>,
     /// Whether all its leases were recalled. It gets no new ones until it has returned them.
-    pub(super) is_draining: bool,
+    is_draining: bool,
     /// Time since the holder last made progress, counted only while the leader has a quorum.
-    pub(super) silent_for: Duration,
+    silent_for: Duration,
     /// The holder's commands and puts in progress. Time spent on them does not count as silence.
-    pub(super) in_flight: u32,
+    in_flight: u32,
 }
 
-#[derive(Clone, Copy, Debug)]
-#[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
-pub(super) struct Write {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Write {
     /// The number of the next recall when the lease was last granted.
-    pub(super) before_recall: u64,
+    before_recall: u64,
     /// When the leader next checks whether the holder still uses the lease.
-    pub(super) check_at: Time,
+    check_at: Time,
     /// The number of the open recall.
-    pub(super) recall: Option<u64>,
+    recall: Option<u64>,
 }
 
 impl Writes {
@@ -136,7 +144,7 @@ impl LeaseTable {
             !holder.is_draining && !is_recalled && holder.leases.len() < WRITE_LEASES_MAX
         });
         has_room
-            && self.writes.holder(inode).is_none_or(|holder| holder == session)
+            && self.writer(inode).is_none_or(|holder| holder == session)
             && self.writes.owners.len() < self.options.grants_max
             && !self.writes.is_needed_by_others(inode, session)
             && !self.contention.is_contended(&self.options, inode, now)
@@ -178,7 +186,7 @@ impl LeaseTable {
         (quota_spaces, quotas_as_of): (&[QuotaSpace], u64),
         now: Time,
     ) -> bool {
-        let is_recorded = self.writes.holder(inode) == Some(session)
+        let is_recorded = self.writer(inode) == Some(session)
             || recorded_at.is_some_and(|index| index > self.writes.trimmed_through);
         let may_grant = is_recorded
             && !self.end_if_expired(session, now)
@@ -196,7 +204,7 @@ impl LeaseTable {
     /// Takes over write leases that earlier leaders have recorded, oldest record first. Must follow [`LeaseTable::begin_term`].
     pub fn inherit_writes(&mut self, session: SessionId, inodes: &[InodeNumber]) {
         for inode in inodes {
-            if let Some(earlier) = self.writes.holder(*inode) {
+            if let Some(earlier) = self.writer(*inode) {
                 self.remove_writes(earlier, &[*inode]);
             }
             self.add_write(session, *inode, Time::ZERO);
@@ -215,7 +223,7 @@ impl LeaseTable {
     }
 
     /// Ends the write leases of `session` on `inodes`. Its allowances end with its last lease.
-    pub(super) fn remove_writes(&mut self, session: SessionId, inodes: &[InodeNumber]) {
+    fn remove_writes(&mut self, session: SessionId, inodes: &[InodeNumber]) {
         let Some(holder) = self.writes.holders.get_mut(&session) else {
             return;
         };
@@ -311,7 +319,7 @@ impl LeaseTable {
     }
 
     /// Creates a recall of write leases of `session` that stays open until it is acknowledged.
-    pub(super) fn open_write_recall(&mut self, session: SessionId, scope: RecallScope, now: Time) -> Recall {
+    fn open_write_recall(&mut self, session: SessionId, scope: RecallScope, now: Time) -> Recall {
         let recall = self.new_recall(scope);
         let holder = self.writes.holders.entry(session).or_default();
         if let RecallScope::Writes(inodes) = &recall.scope {
@@ -360,7 +368,7 @@ impl LeaseTable {
             return None;
         }
         let of_other = |inode: &InodeNumber| {
-            let holder = self.writes.holder(*inode).filter(|holder| *holder != session)?;
+            let holder = self.writer(*inode).filter(|holder| *holder != session)?;
             Some((holder, *inode))
         };
         let concerned: Vec<(SessionId, InodeNumber)> = match needed {
@@ -384,5 +392,123 @@ impl LeaseTable {
             ));
         }
         (!concerned.is_empty()).then(|| now + self.options.length)
+    }
+
+    /// Returns the sessions that have write leases or open recalls of them, each with the length of its silence.
+    pub fn write_holders(&self) -> impl Iterator<Item = (SessionId, Duration)> {
+        let holders = self.writes.holders.iter();
+        holders.map(|(session, holder)| (*session, holder.silent_for))
+    }
+
+    /// Whether `session` has write leases.
+    pub fn has_write_leases(&self, session: SessionId) -> bool {
+        let holder = self.writes.holders.get(&session);
+        holder.is_some_and(|holder| !holder.leases.is_empty())
+    }
+
+    /// Records that the cluster has begun to work on a put or a command of `session`. Returns whether the session is a holder. The
+    /// caller must call [`LeaseTable::end_work`] later if, and only if, it is.
+    pub fn begin_work(&mut self, session: SessionId) -> bool {
+        let holder = self.writes.holders.get_mut(&session);
+        holder.map(|holder| holder.in_flight += 1).is_some()
+    }
+
+    /// The counterpart of [`LeaseTable::begin_work`]. Failed work does not count as progress: a holder that cannot commit for
+    /// lack of space must not block the others forever.
+    pub fn end_work(&mut self, session: SessionId, has_succeeded: bool) {
+        if let Some(holder) = self.writes.holders.get_mut(&session) {
+            holder.in_flight = holder.in_flight.saturating_sub(1);
+            if has_succeeded {
+                holder.silent_for = Duration::ZERO;
+            }
+        }
+    }
+
+    /// Adds `step` to the silence of each holder that has no put or command in progress. Returns the recalls to send: checks for
+    /// idle leases, and repeats of recalls that have been open for the length of a read lease, because a notice may be dropped.
+    pub fn pass_time(&mut self, step: Duration, now: Time) -> Vec<(SessionId, Recall)> {
+        self.sharing.expire(now);
+        let (mut recalls, mut checks) = (Vec::new(), Vec::new());
+        for (session, holder) in &mut self.writes.holders {
+            if holder.in_flight == 0 {
+                holder.silent_for += step;
+            }
+            for open in holder.open.values_mut() {
+                if open.since + self.options.length <= now {
+                    open.since = now;
+                    recalls.push((*session, open.recall.clone()));
+                }
+            }
+            // Committing open files may have to wait for another holder. Meanwhile, responses to idle checks show that this
+            // holder is alive.
+            let mut scopes = holder.open.values().map(|open| &open.recall.scope);
+            let may_ask = scopes.all(|scope| matches!(scope, RecallScope::Writes(none) if none.is_empty()));
+            let mut due = Vec::new();
+            for (inode, write) in holder.leases.iter_mut().filter(|_| may_ask) {
+                if write.check_at <= now {
+                    write.check_at = now + self.options.idle_check;
+                    due.push(*inode);
+                }
+            }
+            checks.extend((!due.is_empty()).then_some((*session, due)));
+        }
+        for (session, due) in checks {
+            recalls.push((
+                session,
+                self.open_write_recall(session, RecallScope::IdleWrites(due), now),
+            ));
+        }
+        recalls
+    }
+
+    /// Recalls all write leases of `session`, unless that was done before. It gets no new ones until it has acknowledged the
+    /// recall.
+    pub(super) fn recall_holder(&mut self, session: SessionId, now: Time) -> Option<Recall> {
+        let holder = self.writes.holders.get_mut(&session)?;
+        holder.is_draining = true;
+        let leases = holder.leases.iter().filter(|(_, write)| write.recall.is_none());
+        let inodes = Vec::from_iter(leases.map(|(inode, _)| *inode));
+        (!inodes.is_empty()).then(|| self.open_write_recall(session, RecallScope::Writes(inodes), now))
+    }
+
+    /// Ends the write leases of `session`, whose eviction is in the state at the index `as_of`. Returns a recall of them, which tells
+    /// a holder that is still running to stop deferring.
+    pub fn evict(&mut self, session: SessionId, as_of: u64, now: Time) -> Option<Recall> {
+        self.writes.trimmed_through = self.writes.trimmed_through.max(as_of);
+        let recall = self.recall_holder(session, now);
+        self.remove_writes(session, &self.writes_of(session));
+        recall
+    }
+
+    /// Ends the write leases of a session that has ended.
+    pub fn end_writes(&mut self, session: SessionId) {
+        self.remove_writes(session, &self.writes_of(session));
+        self.writes.holders.remove(&session);
+    }
+
+    /// Compares the leases `recorded` at index `as_of` with those still held. Returns each session whose record includes returned
+    /// leases, with the leases that its record must keep.
+    pub fn trim_records(
+        &mut self,
+        recorded: &[(SessionId, Vec<InodeNumber>)],
+        as_of: u64,
+    ) -> BTreeMap<SessionId, Vec<InodeNumber>> {
+        let mut kept = BTreeMap::new();
+        for (session, inodes) in recorded {
+            if inodes.iter().any(|inode| self.writer(*inode) != Some(*session)) {
+                kept.entry(*session).or_insert_with(|| self.writes_of(*session));
+                self.writes.trimmed_through = self.writes.trimmed_through.max(as_of);
+            }
+        }
+        kept
+    }
+
+    fn writes_of(&self, session: SessionId) -> Vec<InodeNumber> {
+        let holder = self.writes.holders.get(&session);
+        Vec::from_iter(
+            holder
+                .into_iter()
+                .flat_map(|holder| holder.leases.keys().copied()),
+        )
     }
 }

@@ -1,0 +1,44 @@
+//! The state that all components of a filesystem share. It knows none of them, and [`crate::send`] commits its dirty data.
+
+use std::sync::Arc;
+
+use crate::access_times::AccessTimes;
+use crate::at_risk::{Mark, Risk};
+use crate::dirty::DirtyData;
+use crate::handles::OpenFiles;
+use crate::leased::Leases;
+use crate::lock_table::LockTable;
+use crate::recent_lookups::RecentLookups;
+use crate::unlinked::Unlinked;
+use crate::{Cluster, FsOptions, Put};
+
+/// The cluster, the options and the tables of one mount. Each table has its own locks.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub(crate) struct Mount<C: Cluster> {
+    pub cluster: Arc<C>,
+    pub options: FsOptions,
+    pub open: OpenFiles<Put<C>>,
+    pub lock_table: LockTable,
+    pub unlinked: Unlinked,
+    pub recent_lookups: RecentLookups,
+    pub access_times: AccessTimes,
+    pub dirty: DirtyData<C>,
+    pub leases: Leases<C>,
+}
+
+impl<C: Cluster> Mount<C> {
+    pub(crate) fn new(cluster: Arc<C>, options: FsOptions, takes_leases: bool) -> Self {
+        let mark = |risk| Mark::new(options.at_risk, risk);
+        Mount {
+            open: OpenFiles::new(mark(Risk::MappableFiles), mark(Risk::UnreportedLoss)),
+            lock_table: LockTable::new(mark(Risk::Locks)),
+            unlinked: Unlinked::default(),
+            recent_lookups: RecentLookups::new(options.lookup_grace_ms),
+            access_times: AccessTimes::default(),
+            dirty: DirtyData::new(cluster.clone(), options.clone()),
+            leases: Leases::new(cluster.clone(), takes_leases, mark(Risk::DeferredChanges)),
+            cluster,
+            options,
+        }
+    }
+}
