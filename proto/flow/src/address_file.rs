@@ -4,10 +4,10 @@
 //! or unwritable file costs only the hints.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
 
 /// The hints of this process.
 #[derive(Debug)]
@@ -86,19 +86,12 @@ impl AddressFile {
             for (key, values) in &state.lines {
                 text += &format!("{key} {}\n", Vec::from_iter(values.iter().cloned()).join(" "));
             }
-            if parking_lot::MutexGuard::unlocked(&mut state, || replace(path, &text)).is_err() {
+            let replace = || atomic_file::replace(path, text.as_bytes(), ORDINARY, Flush::Contents);
+            if parking_lot::MutexGuard::unlocked(&mut state, replace).is_err() {
                 state.is_unsaved = true;
                 break;
             }
         }
         state.is_saving = false;
     }
-}
-
-fn replace(path: &Path, text: &str) -> io::Result<()> {
-    let temporary = path.with_added_extension("new");
-    let mut file = std::fs::File::create(&temporary)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_data()?;
-    std::fs::rename(temporary, path)
 }

@@ -14,7 +14,7 @@ mod address_file;
 mod connect;
 mod listening;
 mod meter;
-mod paced;
+mod pacing;
 mod path;
 mod receive_window;
 mod resolver;

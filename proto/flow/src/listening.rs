@@ -16,6 +16,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
+use crate::pacing::Pacing;
+
 /// Maximum number of buffered bytes; at this limit, writes always wait. A peer has only one ping outstanding, for which one frame
 /// must be buffered.
 const KEPT_BYTES_MAX: usize = 512 << 10;
@@ -23,52 +25,68 @@ const KEPT_BYTES_MAX: usize = 512 << 10;
 /// copy.
 const SAME_POLL: Duration = Duration::from_millis(5);
 
-/// A stream whose writes do not keep its user from reading.
+/// A paced stream that notices when its peer makes room.
 #[derive(Debug)]
-pub(crate) struct Listening<S> {
+struct Outlet<S> {
     stream: S,
-    /// The time of the latest read, if it had to wait.
-    listened_at: Option<Instant>,
-    /// Bytes that were accepted from the caller. The first `sent` of them have been written to the stream.
-    kept: Vec<u8>,
-    sent: usize,
+    /// `None` on loopback, and if the kernel reports too little.
+    pacing: Option<Pacing>,
     is_full: bool,
     has_drained: bool,
 }
 
-impl<S> Listening<S> {
-    pub(crate) fn new(stream: S) -> Listening<S> {
-        Listening {
-            stream,
-            listened_at: Some(Instant::now()),
-            kept: Vec::new(),
-            sent: 0,
-            is_full: false,
-            has_drained: false,
-        }
-    }
-
-    /// Returns whether the stream has accepted bytes after it was full, since the previous call of this method.
-    pub(crate) fn take_has_drained(&mut self) -> bool {
-        std::mem::take(&mut self.has_drained)
-    }
-
-    fn is_listening(&self) -> bool {
-        self.listened_at.is_some_and(|at| at.elapsed() < SAME_POLL)
-    }
-
-    fn note_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+impl<S: AsyncWrite + Unpin> Outlet<S> {
+    fn poll_write(&mut self, context: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let stream = Pin::new(&mut self.stream);
+        let written = match &mut self.pacing {
+            Some(pacing) => pacing.poll_write(stream, context, slices),
+            None => stream.poll_write_vectored(context, slices),
+        };
         self.has_drained |= self.is_full && written.is_ready();
         self.is_full = written.is_pending();
         written
     }
 }
 
-impl<S: AsyncWrite + Unpin> Listening<S> {
-    fn poll_send_kept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+/// A stream whose writes do not keep its user from reading.
+#[derive(Debug)]
+pub(crate) struct Listening<S> {
+    outlet: Outlet<S>,
+    /// The time of the latest read, if it had to wait.
+    listened_at: Option<Instant>,
+    /// Bytes that were accepted from the caller. The first `sent` of them have been written to the stream.
+    kept: Vec<u8>,
+    sent: usize,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Listening<S> {
+    pub(crate) fn new(stream: S, pacing: Option<Pacing>) -> Listening<S> {
+        Listening {
+            outlet: Outlet {
+                stream,
+                pacing,
+                is_full: false,
+                has_drained: false,
+            },
+            listened_at: Some(Instant::now()),
+            kept: Vec::new(),
+            sent: 0,
+        }
+    }
+
+    /// Returns whether the stream has accepted bytes after it was full, since the previous call of this method.
+    pub(crate) fn take_has_drained(&mut self) -> bool {
+        std::mem::take(&mut self.outlet.has_drained)
+    }
+
+    fn is_listening(&self) -> bool {
+        self.listened_at.is_some_and(|at| at.elapsed() < SAME_POLL)
+    }
+
+    pub(crate) fn poll_send_kept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.sent < self.kept.len() {
-            let written = Pin::new(&mut self.stream).poll_write(context, &self.kept[self.sent..]);
-            match ready!(self.note_write(written))? {
+            let unsent = IoSlice::new(&self.kept[self.sent..]);
+            match ready!(self.outlet.poll_write(context, &[unsent]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.sent += written,
             }
@@ -76,15 +94,13 @@ impl<S: AsyncWrite + Unpin> Listening<S> {
         (self.kept, self.sent) = (Vec::new(), 0);
         Poll::Ready(Ok(()))
     }
-}
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Listening<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
+    pub(crate) fn poll_read(
+        &mut self,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        let read = Pin::new(&mut self.outlet.stream).poll_read(context, buffer);
         self.listened_at = read.is_pending().then(Instant::now);
         if read.is_pending() {
             // The peer may need the kept bytes before it can respond.
@@ -92,23 +108,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Listening<S> {
         }
         read
     }
-}
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Listening<S> {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+    pub(crate) fn poll_write(
+        &mut self,
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = match self.poll_send_kept(context)? {
-            Poll::Ready(()) => {
-                let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-                self.note_write(written)
-            }
+            Poll::Ready(()) => self.outlet.poll_write(context, slices),
             Poll::Pending => Poll::Pending,
         };
         if written.is_ready() || self.is_listening() || self.kept.len() - self.sent >= KEPT_BYTES_MAX {
@@ -120,21 +127,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Listening<S> {
         Poll::Ready(Ok(slices.iter().map(|slice| slice.len()).sum()))
     }
 
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// TCP itself has nothing to flush.
+    pub(crate) fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.poll_send_kept(context)? {
-            Poll::Ready(()) => Pin::new(&mut self.stream).poll_flush(context),
             Poll::Pending if self.is_listening() => Poll::Pending,
-            Poll::Pending => Poll::Ready(Ok(())),
+            _ => Poll::Ready(Ok(())),
         }
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(crate) fn poll_shutdown(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_send_kept(context))?;
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        Pin::new(&mut self.outlet.stream).poll_shutdown(context)
     }
 }
 
@@ -148,7 +151,7 @@ mod tests {
     #[tokio::test(crate = "quorumfs_machines")]
     async fn a_write_waits_only_beside_a_waiting_read_or_at_the_limit_and_the_bytes_stay_in_order() {
         let (near, mut far) = tokio::io::duplex(4);
-        let mut near = Listening::new(near);
+        let mut near = crate::Watched::any(near, None, Duration::from_hours(1), Default::default());
         near.write_all(b"full").await.unwrap();
         assert!(near.read_u8().now_or_never().is_none());
         assert!(near.write(b"waits").now_or_never().is_none());

@@ -18,13 +18,16 @@ use tokio::time::{Instant, Sleep};
 
 use crate::Activity;
 use crate::listening::Listening;
-use crate::paced::Paced;
+use crate::pacing::Pacing;
 use crate::receive_window::ReceiveWindow;
 use crate::resolver::RESOLVER;
 use crate::socket::RemoteSocket;
 
-/// The silence is counted in this many periods. A pause of this process counts as one period, however long it was.
+/// The silence is counted in this many periods. A check that a pause of this process has delayed counts as one period, however long
+/// the pause was.
 const PERIODS: u32 = 4;
+/// The periods that pass before the first check. Pings are more frequent, so the timer of a healthy connection never fires.
+const UNCHECKED_PERIODS: u32 = PERIODS - 1;
 /// The silence that is allowed to a peer that may be short of CPU time or memory, because another handshake would only add to its work.
 /// A peer counts as such for this long after its machine has accepted the connection, and after each long silence that it has ended.
 /// It does not while packets go unacknowledged: over a link that was cut, a new connection works sooner than TCP's next retransmission.
@@ -36,7 +39,7 @@ const UNSENT_BYTES_MAX: u32 = 256 << 10;
 /// A connection whose operations fail with [`io::ErrorKind::TimedOut`] after a time without a sign of life.
 #[derive(Debug)]
 pub struct Watched<S = TcpStream> {
-    stream: Listening<Paced<S>>,
+    stream: Listening<S>,
     arrivals: Activity,
     window: Option<ReceiveWindow>,
     socket: Option<RemoteSocket>,
@@ -45,9 +48,9 @@ pub struct Watched<S = TcpStream> {
     period: Duration,
     timer: Pin<Box<Sleep>>,
     silent_periods: u32,
-    has_arrival: bool,
-    /// See [`Watched::for_host`].
-    host: Option<(String, IpAddr)>,
+    hides_shutdown: bool,
+    /// The arguments of [`Watched::for_host`], and when they were last checked.
+    host: Option<(String, IpAddr, Instant)>,
 }
 
 impl Watched {
@@ -60,11 +63,17 @@ impl Watched {
     }
 }
 
-impl<S> Watched<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
+    /// Hides a shutdown from the peer, which could not tell it from a close.
+    pub fn without_shutdown(mut self) -> Watched<S> {
+        self.hides_shutdown = true;
+        self
+    }
+
     /// Ends the connection once `host` has another address than `address`. Machines may have exchanged their addresses before the name
     /// server knew it, and a connection to the wrong one would otherwise last.
     pub fn for_host(mut self, host: &str, address: IpAddr) -> Watched<S> {
-        self.host = Some((host.to_owned(), address));
+        self.host = Some((host.to_owned(), address, Instant::now()));
         self
     }
 
@@ -83,37 +92,56 @@ impl<S> Watched<S> {
         Watched::any(wrap(stream), socket, silence_max, arrivals)
     }
 
-    fn any(stream: S, socket: Option<RemoteSocket>, silence_max: Duration, arrivals: Activity) -> Watched<S> {
+    pub(crate) fn any(
+        stream: S,
+        socket: Option<RemoteSocket>,
+        silence_max: Duration,
+        arrivals: Activity,
+    ) -> Watched<S> {
         let period = silence_max / PERIODS;
         Watched {
-            stream: Listening::new(Paced::new(stream, socket.clone())),
+            stream: Listening::new(stream, socket.clone().and_then(Pacing::new)),
             arrivals,
             window: socket.clone().map(ReceiveWindow::new),
             socket,
             patient_until: Instant::now() + PATIENCE,
             period,
-            timer: Box::pin(tokio::time::sleep(period)),
+            timer: Box::pin(first_check(period)),
             silent_periods: 0,
-            has_arrival: false,
+            hides_shutdown: false,
             host: None,
         }
     }
 
+    fn note_life(&mut self, context: &mut Context<'_>) {
+        let now = Instant::now();
+        if std::mem::take(&mut self.silent_periods) >= PERIODS {
+            self.patient_until = now + PATIENCE;
+        }
+        if self.timer.deadline() < now + self.period * UNCHECKED_PERIODS {
+            // After `Sleep::reset`, the runtime would still wake at the old deadline.
+            self.timer.set(first_check(self.period));
+            // An operation that is already waiting relies on the timer to wake this task.
+            let _ = self.timer.as_mut().poll(context);
+        }
+    }
+
     fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
-        while self.timer.as_mut().poll(context).is_ready() {
-            self.timer.as_mut().reset(Instant::now() + self.period);
-            if let Some((host, address)) = &self.host
-                && RESOLVER.has_moved(host, *address)
-            {
+        if let Some((host, address, checked_at)) = &mut self.host
+            && checked_at.elapsed() >= self.period
+        {
+            *checked_at = Instant::now();
+            if RESOLVER.has_moved(host, *address) {
                 return Poll::Ready(io::Error::other(format!("{host} has a new address")));
             }
-            if std::mem::take(&mut self.has_arrival) | self.stream.take_has_drained() {
-                if std::mem::take(&mut self.silent_periods) >= PERIODS {
-                    self.patient_until = Instant::now() + PATIENCE;
-                }
-                continue;
-            }
-            self.silent_periods += 1;
+        }
+        while self.timer.as_mut().poll(context).is_ready() {
+            let is_punctual = self.timer.deadline().elapsed() < self.period;
+            self.timer.as_mut().reset(Instant::now() + self.period);
+            self.silent_periods = match self.silent_periods {
+                0 if is_punctual => UNCHECKED_PERIODS,
+                earlier => earlier + 1,
+            };
             let silence = self.period * self.silent_periods;
             if self.silent_periods >= PERIODS && !self.is_patient(silence) {
                 let reason = format!("the peer was silent for {silence:?}");
@@ -135,6 +163,9 @@ impl<S> Watched<S> {
         polled: Poll<io::Result<T>>,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<T>> {
+        if self.stream.take_has_drained() {
+            self.note_life(context);
+        }
         match polled {
             Poll::Pending => self.poll_silence(context).map(Err),
             ready => ready,
@@ -149,11 +180,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        let read = self.stream.poll_read(context, buffer);
         if read.is_pending() {
-            return self.poll_silence(context).map(Err);
+            return self.or_silence(read, context);
         }
-        self.has_arrival = true;
+        self.note_life(context);
         let bytes = buffer.filled().len() - before;
         self.arrivals.add_bytes(bytes);
         if let Some(window) = &mut self.window {
@@ -163,7 +194,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
     }
@@ -173,23 +204,32 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        let polled = self.stream.poll_write(context, slices);
         self.or_silence(polled, context)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.stream).poll_flush(context);
+        let polled = self.stream.poll_flush(context);
         self.or_silence(polled, context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.stream).poll_shutdown(context);
+        let polled = if self.hides_shutdown {
+            self.stream.poll_send_kept(context)
+        } else {
+            self.stream.poll_shutdown(context)
+        };
         self.or_silence(polled, context)
     }
+}
+
+/// Returns the timer that follows a sign of life. It has half a period to spare, so that a busy connection rarely replaces it.
+fn first_check(period: Duration) -> Sleep {
+    tokio::time::sleep(period * UNCHECKED_PERIODS + period / 2)
 }
 
 #[cfg(test)]
@@ -211,6 +251,26 @@ mod tests {
             }
         };
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test(crate = "quorumfs_machines")]
+    async fn healthy_connection_wakes_only_for_bytes() {
+        let (near, mut far) = tokio::io::duplex(1);
+        let mut near = Watched::any(near, None, SILENCE, Activity::default());
+        tokio::spawn(async move {
+            for _ in 0..10 {
+                tokio::time::sleep(SILENCE * 2 / 3).await;
+                far.write_u8(7).await.unwrap();
+            }
+        });
+        let (mut received, mut polls) = ([0; 10], 0);
+        let mut reading = std::pin::pin!(near.read_exact(&mut received));
+        let counting = std::future::poll_fn(|context| {
+            polls += 1;
+            reading.as_mut().poll(context)
+        });
+        counting.await.unwrap();
+        assert!(polls <= 12, "{polls}");
     }
 
     #[tokio::test(crate = "quorumfs_machines")]

@@ -9,13 +9,8 @@ use tonic::codec::{Codec, EncodeBuf, Encoder};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
 /// Encodes `T` and decodes `U`.
+#[derive(Default)]
 pub struct SizedCodec<T, U>(std::marker::PhantomData<(T, U)>);
-
-impl<T, U> Default for SizedCodec<T, U> {
-    fn default() -> Self {
-        SizedCodec(std::marker::PhantomData)
-    }
-}
 
 impl<T: Message + Send + 'static, U: Message + Default + Send + 'static> Codec for SizedCodec<T, U> {
     type Encode = T;

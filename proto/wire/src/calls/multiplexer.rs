@@ -111,10 +111,8 @@ pub trait OnSend<Q, H>: Send {
     /// Called when a new stream begins; later requests are sent over it.
     fn begin_stream(&mut self) {}
 
-    /// Called before `request` is sent; `is_first` is true for the first time on this stream.
-    fn prepare(&mut self, request: &mut Q, held: &mut H, is_first: bool) {
-        let _ = (request, held, is_first);
-    }
+    /// Called before a request is sent; `_is_first` is true for the first time on this stream.
+    fn prepare(&mut self, _request: &mut Q, _held: &mut H, _is_first: bool) {}
 }
 
 /// Sends requests unchanged.
@@ -157,12 +155,6 @@ struct Call<Q, A, H> {
 }
 
 impl<Q: Clone, A, H> Call<Q, A, H> {
-    fn begin_stream(&mut self, now: Instant, resend_after: Duration) {
-        self.waiting_since = now;
-        self.resend_after = resend_after;
-        self.is_on_stream = false;
-    }
-
     fn send(
         &mut self,
         outbound: &mpsc::Sender<Q>,
@@ -207,18 +199,13 @@ impl<Q, A, H, S> PendingCall<'_, Q, A, H, S> {
 
 impl<Q, A, H, S> Drop for PendingCall<'_, Q, A, H, S> {
     fn drop(&mut self) {
-        if !self.is_ended {
-            self.multiplexer.withdraw(self.call_id);
+        if self.is_ended {
+            return;
         }
-    }
-}
-
-impl<Q, A, H, S> Multiplexer<Q, A, H, S> {
-    fn withdraw(&self, call_id: u64) {
-        let mut state = self.state.lock();
-        let withdrawn = match state.outstanding.get_mut(&call_id) {
+        let mut state = self.multiplexer.state.lock();
+        let withdrawn = match state.outstanding.get_mut(&self.call_id) {
             Some(call) if call.is_on_stream => (call.request.take(), None),
-            Some(_) => (None, state.outstanding.remove(&call_id)),
+            Some(_) => (None, state.outstanding.remove(&self.call_id)),
             None => (None, None),
         };
         drop(state);
@@ -288,7 +275,7 @@ where
         };
         if self.has_no_space(&sent) {
             drop(state);
-            end([call], &CallError::QueueFull);
+            end([(call_id, call)], &CallError::QueueFull);
         } else {
             if state.outstanding.is_empty() {
                 self.first_call.notify_one();
@@ -317,7 +304,9 @@ where
         on_send.begin_stream();
         let rejected: Vec<_> = outstanding
             .extract_if(.., |_, call| {
-                call.begin_stream(now, self.resend_after());
+                call.waiting_since = now;
+                call.resend_after = self.resend_after();
+                call.is_on_stream = false;
                 let sent = call.send(&outbound, on_send, now);
                 self.has_no_space(&sent)
             })
@@ -325,7 +314,7 @@ where
         state.last_reply = now;
         state.outbound = Some(outbound).filter(|_| !state.closed);
         drop(state);
-        end(rejected.into_iter().map(|(_, call)| call), &CallError::QueueFull);
+        end(rejected, &CallError::QueueFull);
         ReceiverStream::new(requests)
     }
 
@@ -339,13 +328,11 @@ where
     pub fn detach(&self, error: &CallError) -> Option<Instant> {
         let mut state = self.state.lock();
         state.outbound = None;
-        let is_over =
-            |call: &Call<Q, A, H>| call.request.is_none() || call.streams >= self.limits.streams_max;
         let over: Vec<_> = state
             .outstanding
             .extract_if(.., |_, call| {
                 call.is_on_stream = false;
-                is_over(call)
+                call.request.is_none() || call.streams >= self.limits.streams_max
             })
             .collect();
         let waiting_since = state
@@ -353,7 +340,7 @@ where
             .first_key_value()
             .map(|(_, call)| call.submitted_at);
         drop(state);
-        end(over.into_iter().map(|(_, call)| call), error);
+        end(over, error);
         waiting_since
     }
 
@@ -363,7 +350,7 @@ where
         state.outbound = None;
         let over = std::mem::take(&mut state.outstanding);
         drop(state);
-        end(over.into_values(), error);
+        end(over, error);
     }
 
     /// Ends all calls, including later ones, as [`CallError::Closed`]; nothing more is sent.
@@ -456,8 +443,8 @@ where
     }
 }
 
-fn end<Q, A, H>(calls: impl IntoIterator<Item = Call<Q, A, H>>, error: &CallError) {
-    for call in calls {
+fn end<Q, A, H>(calls: impl IntoIterator<Item = (u64, Call<Q, A, H>)>, error: &CallError) {
+    for (_, call) in calls {
         // The caller may have gone.
         let _ = call.answer.send(Err(error.clone()));
     }

@@ -33,9 +33,14 @@ pub struct NodeLimits {
 
 /// The calls of one kind to one node. Dropping it ends the stream.
 pub struct NodeCalls<Q, R, H = ()> {
-    calls: Arc<Multiplexer<Q, R, H>>,
-    arrivals: Activity,
+    link: Arc<Link<Q, R, H>>,
     driver: AbortHandle,
+}
+
+/// What the callers share with the task that reads the responses.
+struct Link<Q, R, H> {
+    calls: Multiplexer<Q, R, H>,
+    arrivals: Activity,
 }
 
 impl<Q, R, H> NodeCalls<Q, R, H>
@@ -61,34 +66,49 @@ where
             streams_max: limits.streams_max,
             resend: None,
         };
-        let calls = Arc::new(Multiplexer::new(multiplexer, ()));
-        let (task_calls, task_arrivals) = (Arc::clone(&calls), arrivals.clone());
+        let calls = Multiplexer::new(multiplexer, ());
+        let link = Arc::new(Link { calls, arrivals });
+        let driven = Arc::clone(&link);
         let driver = tokio::spawn(async move {
+            let calls = &driven.calls;
             loop {
-                task_calls.calls_outstanding().await;
-                let opening = open(task_calls.attach());
+                calls.calls_outstanding().await;
+                let opening = open(calls.attach());
+                let delivering = async {
+                    let mut answers = match opening.await {
+                        Ok(response) => response.into_inner(),
+                        Err(status) => return CallError::from(&status),
+                    };
+                    loop {
+                        match next_reply(&mut answers).await {
+                            Ok(answer) => calls.answer(answer.call_id(), answer),
+                            Err(error) => return error,
+                        }
+                    }
+                };
                 let error = tokio::select! {
-                    error = deliver_replies(opening, &task_calls) => error,
-                    () = wait_for_silence(&task_calls, &task_arrivals, limits.silence_max) => CallError::Timeout(limits.silence_max),
+                    error = delivering => error,
+                    () = driven.wait_for_silence(limits.silence_max) => CallError::Timeout(limits.silence_max),
                 };
                 tracing::debug!(reason = %error, "a stream of calls to a node ended");
                 match error {
-                    CallError::Timeout(_) => task_calls.end_all(&error),
-                    _ => drop(task_calls.detach(&error)),
+                    CallError::Timeout(_) => calls.end_all(&error),
+                    _ => drop(calls.detach(&error)),
                 }
                 tokio::time::sleep(limits.pause).await;
             }
         });
         NodeCalls {
-            calls,
-            arrivals,
+            link,
             driver: driver.abort_handle(),
         }
     }
 
     /// Returns for how long calls have been outstanding while nothing arrived.
     pub fn silence(&self) -> Duration {
-        silent_since(&self.calls, &self.arrivals).map_or(Duration::ZERO, |since| since.elapsed())
+        self.link
+            .silent_since()
+            .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Sends `request` and returns the response; `held` is kept until the call ends.
@@ -96,7 +116,7 @@ where
     /// # Errors
     /// A [`CallError`].
     pub async fn call(&self, request: Q, held: H) -> Result<R, CallError> {
-        let answer = self.calls.submit(request, held).answer().await;
+        let answer = self.link.calls.submit(request, held).answer().await;
         answer.map(|(answer, _)| answer)
     }
 }
@@ -107,46 +127,20 @@ impl<Q, R, H> Drop for NodeCalls<Q, R, H> {
     }
 }
 
-/// Delivers responses until the stream ends; returns why it ended.
-async fn deliver_replies<Q, R, H>(
-    opening: impl Future<Output = Result<Response<impl Stream<Item = Result<R, Status>> + Unpin>, Status>>,
-    calls: &Multiplexer<Q, R, H>,
-) -> CallError
-where
-    Q: Numbered + Clone,
-    R: Numbered,
-{
-    let mut answers = match opening.await {
-        Ok(response) => response.into_inner(),
-        Err(status) => return CallError::from(&status),
-    };
-    loop {
-        match next_reply(&mut answers).await {
-            Ok(answer) => calls.answer(answer.call_id(), answer),
-            Err(error) => return error,
-        }
+impl<Q: Numbered + Clone, R, H> Link<Q, R, H> {
+    fn silent_since(&self) -> Option<Instant> {
+        Some(self.calls.silent_since()?).max(self.arrivals.last())
     }
-}
 
-fn silent_since<Q: Numbered + Clone, R, H>(
-    calls: &Multiplexer<Q, R, H>,
-    arrivals: &Activity,
-) -> Option<Instant> {
-    Some(calls.silent_since()?).max(arrivals.last())
-}
-
-/// Returns when calls have been outstanding for `max` while nothing arrived.
-async fn wait_for_silence<Q: Numbered + Clone, R, H>(
-    calls: &Multiplexer<Q, R, H>,
-    arrivals: &Activity,
-    max: Duration,
-) {
-    loop {
-        let deadline = silent_since(calls, arrivals).unwrap_or_else(Instant::now) + max;
-        if deadline <= Instant::now() {
-            return;
+    /// Returns when calls have been outstanding for `max` while nothing arrived. An idle stream has no timer.
+    async fn wait_for_silence(&self, max: Duration) {
+        loop {
+            match self.silent_since() {
+                None => self.calls.calls_outstanding().await,
+                Some(since) if since.elapsed() >= max => return,
+                Some(since) => tokio::time::sleep_until((since + max).into()).await,
+            }
         }
-        tokio::time::sleep_until(deadline.into()).await;
     }
 }
 

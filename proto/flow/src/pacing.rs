@@ -1,4 +1,4 @@
-//! A stream whose writes wait for space in a [`SendWindow`].
+//! Makes the writes to a stream wait for space in a [`SendWindow`].
 //!
 //! The kernel has no event for an acknowledgement, so a write that waits polls the socket. That happens only on slow links and
 //! for the first megabyte of a connection. Bytes are never kept here: a write accepts only what it has passed to the stream.
@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep};
 
 use crate::send_window::SendWindow;
@@ -20,16 +20,9 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// The interval at which a connection with space in its window checks for congestion.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A stream that keeps the queue of a slow link short.
+/// Keeps the queue of a slow link short.
 #[derive(Debug)]
-pub(crate) struct Paced<S> {
-    stream: S,
-    /// `None` on loopback, and if the kernel reports too little.
-    pacing: Option<Pacing>,
-}
-
-#[derive(Debug)]
-struct Pacing {
+pub(crate) struct Pacing {
     socket: RemoteSocket,
     window: SendWindow,
     /// The bytes that were written and, at the latest sample, not acknowledged.
@@ -39,24 +32,37 @@ struct Pacing {
     timer: Pin<Box<Sleep>>,
 }
 
-impl<S> Paced<S> {
-    /// Wraps `stream`, to whose `socket` nothing has been written yet.
-    pub(crate) fn new(stream: S, socket: Option<RemoteSocket>) -> Paced<S> {
-        let pacing = socket.and_then(|socket| {
-            Some(Pacing {
-                acknowledged_bytes: socket.sample()?.acknowledged_bytes,
-                socket,
-                window: SendWindow::INITIAL,
-                in_flight: 0,
-                sampled_at: Instant::now(),
-                timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
-            })
-        });
-        Paced { stream, pacing }
-    }
-}
-
 impl Pacing {
+    /// Paces `socket`, to which nothing has been written yet. Returns `None` if the kernel reports too little.
+    pub(crate) fn new(socket: RemoteSocket) -> Option<Pacing> {
+        Some(Pacing {
+            acknowledged_bytes: socket.sample()?.acknowledged_bytes,
+            socket,
+            window: SendWindow::INITIAL,
+            in_flight: 0,
+            sampled_at: Instant::now(),
+            timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+        })
+    }
+
+    /// Writes as much of `slices` as the window allows.
+    pub(crate) fn poll_write(
+        &mut self,
+        stream: Pin<&mut impl AsyncWrite>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let wanted = slices.iter().map(|slice| slice.len()).sum();
+        let allowed = ready!(self.poll_space(wanted, context));
+        let written = ready!(if allowed == wanted {
+            stream.poll_write_vectored(context, slices)
+        } else {
+            stream.poll_write_vectored(context, &first_bytes(slices, allowed))
+        })?;
+        self.in_flight += written;
+        Poll::Ready(Ok(written))
+    }
+
     fn room(&self) -> usize {
         self.window.bytes().saturating_sub(self.in_flight)
     }
@@ -95,54 +101,6 @@ impl Pacing {
             self.timer.as_mut().reset(now + interval);
             ready!(self.timer.as_mut().poll(context));
         }
-    }
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for Paced<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for Paced<S> {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let Paced { stream, pacing } = self.get_mut();
-        let Some(pacing) = pacing else {
-            return Pin::new(stream).poll_write_vectored(context, slices);
-        };
-        let wanted = slices.iter().map(|slice| slice.len()).sum();
-        let allowed = ready!(pacing.poll_space(wanted, context));
-        let written = ready!(if allowed == wanted {
-            Pin::new(stream).poll_write_vectored(context, slices)
-        } else {
-            Pin::new(stream).poll_write_vectored(context, &first_bytes(slices, allowed))
-        })?;
-        pacing.in_flight += written;
-        Poll::Ready(Ok(written))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
 
