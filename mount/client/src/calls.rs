@@ -18,14 +18,12 @@ use quorumfs_proto::{
     ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, Reply, SessionId, limits,
 };
 use quorumfs_wire::calls::with_notices;
-use quorumfs_wire::chunk_stream::Channel;
-use quorumfs_wire::file_system_client::FileSystemClient;
 use quorumfs_wire::{CallRequest, CallResponse, ClientStatistics, UnlinkedQuestion};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
 use crate::cluster::Cluster;
-use crate::connector::Purpose;
+use crate::connector::{NodeClient, Purpose};
 use crate::interface::{Covered, WriteBackHolder};
 use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::lease::BootTime;
@@ -38,6 +36,7 @@ pub(crate) const QUERIES_MAX: usize = 256;
 const SESSION_CALLS_MAX: usize = 5;
 
 /// The protocol of metadata calls.
+#[derive(Clone)]
 pub(crate) struct Calls;
 
 impl Protocol for Calls {
@@ -47,11 +46,9 @@ impl Protocol for Calls {
     const RESEND_AFTER_MS: u64 = 2_000;
     type Request = CallRequest;
     type Response = CallResponse;
-    /// The number of the lease under which the response may be cached.
-    type Learned = Option<u64>;
 
     async fn open(
-        client: &mut FileSystemClient<Channel>,
+        client: &mut NodeClient,
         requests: ReceiverStream<CallRequest>,
         cluster: &Cluster,
     ) -> Result<Response<Streaming<CallResponse>>, Status> {
@@ -83,40 +80,31 @@ impl Protocol for Calls {
     }
 
     fn take_notice(response: &CallResponse, link: &LeaderLink<Calls>) -> bool {
+        let cluster = link.cluster();
         if let Some(view) = &response.cluster {
-            link.cluster().nodes(|nodes| {
+            cluster.nodes(|nodes| {
                 nodes.learn_view(view);
                 crate::remembered::update(nodes);
             });
-            link.cluster()
+            cluster
                 .checks_allocations
                 .store(view.checks_allocations, Ordering::Relaxed);
-            return true;
-        }
-        if let Some(update) = &response.groups {
-            link.cluster().nodes(|nodes| nodes.learn_groups(update));
-            return true;
-        }
-        if response.keep_alive_now {
-            link.cluster().request_keep_alive();
-            return true;
-        }
-        if !response.changed_locks.is_empty() {
-            let inodes: Vec<InodeNumber> = response
-                .changed_locks
-                .iter()
-                .map(|inode| InodeNumber(*inode))
-                .collect();
-            link.cluster().lease().locks_changed(&inodes);
-            return true;
-        }
-        if response.recall.is_empty() {
+        } else if let Some(update) = &response.groups {
+            cluster.nodes(|nodes| nodes.learn_groups(update));
+        } else if response.keep_alive_now {
+            cluster.request_keep_alive();
+        } else if !response.changed_locks.is_empty() {
+            cluster
+                .lease()
+                .locks_changed(&inode_numbers(&response.changed_locks));
+        } else if response.recall.is_empty() {
             return false;
-        }
-        match codec::decode::<Recall>(&response.recall) {
-            Ok(recall) => link.take_recall(&recall, response),
-            // The recall stays unacknowledged, so the leader waits for the leases to expire.
-            Err(error) => tracing::error!(%error, "cannot decode a recall of leases"),
+        } else {
+            match codec::decode(&response.recall) {
+                Ok(recall) => link.take_recall(&recall, response),
+                // The recall stays unacknowledged, so the leader waits for the leases to expire.
+                Err(error) => tracing::error!(%error, "cannot decode a recall of leases"),
+            }
         }
         true
     }
@@ -157,6 +145,10 @@ impl Protocol for Calls {
     }
 }
 
+pub(crate) fn inode_numbers(numbers: &[u64]) -> Vec<InodeNumber> {
+    numbers.iter().copied().map(InodeNumber).collect()
+}
+
 /// Decodes a reply. A malformed reply becomes a refusal to the caller, because sending the call again would not help.
 fn decode(reply: &[u8]) -> ClientResponse {
     codec::decode(reply).unwrap_or_else(|error| {
@@ -189,20 +181,20 @@ pub(crate) fn invalid_call(reason: &str) -> FsError {
 
 /// Describes a reply for the log.
 pub(crate) fn describe_reply(reply: &ClientResponse) -> String {
-    match reply {
-        ClientResponse::Outcome(_) => String::from("the outcome of a mutation"),
-        ClientResponse::Reply(_) => String::from("the reply to a query"),
-        ClientResponse::Session(_) => String::from("the state of a session"),
+    String::from(match reply {
+        ClientResponse::Outcome(_) => "the outcome of a mutation",
+        ClientResponse::Reply(_) => "the reply to a query",
+        ClientResponse::Session(_) => "the state of a session",
         ClientResponse::Refused(refusal) => match refusal {
-            Refusal::NotLeader { .. } => String::from("the node is not the leader"),
-            Refusal::Unavailable { reason } => format!("no decision is possible now: {reason}"),
-            Refusal::PutAgain { chunks } => format!("{} chunks must be put again", chunks.len()),
-            Refusal::UnknownSession => String::from("the session is unknown or has ended"),
-            Refusal::StaleSequence => String::from("a later mutation of the lane was already decided"),
-            Refusal::Invalid { reason } => format!("the call is invalid: {reason}"),
-            Refusal::NeverDecided => String::from("the session ended before the mutation was decided"),
+            Refusal::NotLeader { .. } => "the node is not the leader",
+            Refusal::Unavailable { reason } => return format!("no decision is possible now: {reason}"),
+            Refusal::PutAgain { chunks } => return format!("{} chunks must be put again", chunks.len()),
+            Refusal::UnknownSession => "the session is unknown or has ended",
+            Refusal::StaleSequence => "a later mutation of the lane was already decided",
+            Refusal::Invalid { reason } => return format!("the call is invalid: {reason}"),
+            Refusal::NeverDecided => "the session ended before the mutation was decided",
         },
-    }
+    })
 }
 
 impl LeaderLink<Calls> {
@@ -253,7 +245,7 @@ impl LeaderLink<Calls> {
         }
         let mut forgotten = match &recall.scope {
             _ if !notice.removed_late.is_empty() => {
-                let files = Vec::from_iter(notice.removed_late.iter().copied().map(InodeNumber));
+                let files = inode_numbers(&notice.removed_late);
                 std::future::ready(holder.in_use(&files)).boxed()
             }
             RecallScope::Inodes(recalled) => holder.recall(recall.index, recalled),

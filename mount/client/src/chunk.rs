@@ -25,7 +25,7 @@ pub(crate) struct SessionChunks {
     state: Mutex<State>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     /// The minimum counter of the next chunk; starts at 1.
     next: u64,
@@ -49,9 +49,7 @@ impl SessionChunks {
             session,
             state: Mutex::new(State {
                 next: 1,
-                held: BTreeMap::new(),
-                undecided: BTreeSet::new(),
-                balance: Balance::default(),
+                ..State::default()
             }),
         })
     }
@@ -83,7 +81,7 @@ impl SessionChunks {
 
     /// Claims a chunk that a mutation references; `None` if it belongs to another session.
     pub(crate) fn claim(self: &Arc<Self>, id: ChunkId) -> Option<Claim> {
-        (id.session == self.session).then(|| self.claim_counter(id.counter))
+        (id.session == self.session).then(|| self.hold(&mut self.state.lock(), id.counter))
     }
 
     fn claim_new(self: &Arc<Self>, bytes: u64, layout: Option<&Layout>) -> Claim {
@@ -94,16 +92,11 @@ impl SessionChunks {
         };
         let counter = layout.map_or(next.counter, |layout| state.balance.choose(layout, next, bytes));
         state.next = counter + 1;
-        state.held.insert(counter, 1);
-        drop(state);
-        Claim {
-            chunks: self.clone(),
-            counter,
-        }
+        self.hold(&mut state, counter)
     }
 
-    fn claim_counter(self: &Arc<Self>, counter: u64) -> Claim {
-        *self.state.lock().held.entry(counter).or_default() += 1;
+    fn hold(self: &Arc<Self>, state: &mut State, counter: u64) -> Claim {
+        *state.held.entry(counter).or_default() += 1;
         Claim {
             chunks: self.clone(),
             counter,
@@ -219,7 +212,7 @@ impl FreshChunk {
         })
     }
 
-    /// Returns the reference to use in a command after [`crate::Client::put_chunk`] has returned.
+    /// Returns the reference to use in a command after [`crate::Cluster::put_chunk`] has returned.
     pub fn stored(&self) -> NewChunk {
         self.named(ChunkBody::Stored)
     }

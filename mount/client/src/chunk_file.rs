@@ -50,14 +50,12 @@ impl ChunkFiles {
     /// Reads `length` bytes at `offset`, if the chunk's location is cached and still valid.
     pub(crate) async fn read(&self, id: ChunkId, offset: u32, length: u32) -> Option<Bytes> {
         let file = self.places.get(&id)?;
-        match file.read(offset, length).await {
-            Ok(bytes) => Some(bytes),
-            Err(error) => {
-                tracing::debug!(chunk = %id, %error, "a chunk is no longer where it was");
-                self.places.remove(&id);
-                None
-            }
+        let read = file.read(offset, length).await;
+        if let Err(error) = &read {
+            tracing::debug!(chunk = %id, %error, "a chunk is no longer where it was");
+            self.places.remove(&id);
         }
+        read.ok()
     }
 
     /// Reads the missing bytes of those `parts` whose locations are cached and still valid. Returns how many parts it has read.
@@ -183,7 +181,7 @@ impl ChunkFile {
 
     /// Reads and verifies the blocks that contain the range. Data in the page cache is read on the current thread, which is
     /// cheaper than switching threads.
-    async fn read(self: &Arc<Self>, offset: u32, length: u32) -> io::Result<Bytes> {
+    async fn read(&self, offset: u32, length: u32) -> io::Result<Bytes> {
         let (position, bytes) = self.blocks(offset, length)?;
         let file = self.open()?;
         let mut payload = Vec::with_capacity(bytes);
@@ -192,7 +190,7 @@ impl ChunkFile {
                 let reading = quorumfs_runtime::blocking(move || {
                     fill(&file, &mut payload, bytes, position, MayWait::Disk).map(|()| payload)
                 });
-                payload = reading.await.map_err(io::Error::other)??;
+                payload = reading.await??;
             }
             read => read?,
         }

@@ -9,8 +9,11 @@
 //! ends if its stream breaks, or if nothing arrives from the node for [`ATTEMPT_SILENCE_MS_MAX`].
 //!
 //! A reader abandons a holder that is eight times slower than another.
-
-mod parts;
+//!
+//! A batch tries the same sources as a single read. Each node is asked for the ranges that the nodes before it did not deliver.
+//! With placement groups, a node may hold few of the ranges, so the batch is split among their holders, which are asked concurrently.
+//! A batch never fails. Any range that it does not deliver, for example because a node is too old for batches, is read individually
+//! with [`ChunkReader::get`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,6 +21,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::join_all;
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use quorumfs_flow::{LinkMeter, Window};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
@@ -25,11 +30,11 @@ use quorumfs_proto::{ChunkId, ChunkRange, FsError};
 use quorumfs_wire::calls::{NodeCalls, NodeLimits};
 use quorumfs_wire::{ChunkStatus, DiscoverRequest, GetChunkRequest, GetChunkResponse, Ticket};
 use tokio::time::timeout;
-use tonic::{Request, Status};
+use tonic::Request;
 
 use crate::chunk_file::ChunkFiles;
 use crate::cluster::Cluster;
-use crate::connector::{Backoff, Connector, Purpose};
+use crate::connector::{Backoff, Connector, Purpose, check_every};
 use crate::disk_cache::{DiskCache, entry_for};
 use crate::interface::ChunkPart;
 use crate::sources::{self, Health};
@@ -38,7 +43,7 @@ use crate::sources::{self, Health};
 /// time.
 const ATTEMPT_SILENCE_MS_MAX: u64 = 2_000;
 /// Maximum time for a response while the node keeps responding to later requests.
-const ATTEMPT_MS_MAX: u64 = 10_000;
+const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(10);
 /// Time for which replicas that are missing or corrupt are tolerated while other nodes cannot be reached: enough for a restart,
 /// and for a repair from another replica.
 const RETRY_MS_MAX: u64 = 5_000;
@@ -131,12 +136,13 @@ impl ChunkReader {
         self.readers.lock().clear();
     }
 
-    /// Returns `length` bytes of chunk `id` at `offset`; waits until a node can serve them.
+    /// Returns the bytes of `part`; waits until a node can serve them.
     ///
     /// # Errors
     /// [`FsError::InvalidArgument`] if the range is out of bounds, [`FsError::Stale`] if the nodes do not have the chunk,
     /// [`FsError::Io`] if all replicas are corrupt or on nodes that are down.
-    pub(crate) async fn get(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
+    pub(crate) async fn get(&self, part: ChunkPart) -> Result<Bytes, FsError> {
+        let ChunkPart { offset, length, .. } = part;
         if offset.checked_add(length).is_none_or(|end| end > CHUNK_BYTES_MAX) {
             return Err(FsError::InvalidArgument);
         }
@@ -144,12 +150,17 @@ impl ChunkReader {
             return Ok(Bytes::new());
         }
         let room = self.window.admit(length as usize).await;
-        let bytes = self.read(id, offset, length).await?;
+        let bytes = self.read(part).await?;
         room.complete();
         Ok(bytes)
     }
 
-    async fn read(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
+    async fn read(&self, part: ChunkPart) -> Result<Bytes, FsError> {
+        let ChunkPart {
+            chunk: id,
+            offset,
+            length,
+        } = part;
         let session = self.cluster.lease().session();
         if let Some(bytes) = self.files.read(id, offset, length).await {
             return Ok(bytes);
@@ -160,11 +171,6 @@ impl ChunkReader {
             return Ok(bytes);
         }
         let (began, transfer) = (Instant::now(), self.cluster.downloads.begin(length as usize));
-        let part = ChunkPart {
-            chunk: id,
-            offset,
-            length,
-        };
         let ticket = self.cluster.ticket(part);
         let mut backoff = Backoff::new();
         let mut has_left_slow_node = false;
@@ -260,8 +266,10 @@ impl ChunkReader {
         let readers: Vec<Arc<NodeReader>> = addresses
             .into_iter()
             .map(|address| {
-                let make = || NodeReader::new(&address, &self.cluster);
-                known.entry(address.clone()).or_insert_with(make).clone()
+                known
+                    .entry(address)
+                    .or_insert_with_key(|address| NodeReader::new(address, &self.cluster))
+                    .clone()
             })
             .collect();
         drop(known);
@@ -283,6 +291,193 @@ impl ChunkReader {
     }
 }
 
+/// Maximum number of concurrent single reads for one batch.
+const SINGLE_READS_MAX: usize = 32;
+
+/// A range, and its bytes once they have been read.
+type Wanted = (ChunkPart, Option<Bytes>);
+
+fn missing(batch: &mut [Wanted]) -> Vec<&mut Wanted> {
+    batch.iter_mut().filter(|(_, bytes)| bytes.is_none()).collect()
+}
+
+impl ChunkReader {
+    /// Returns the bytes of each of `parts`, or an error of [`ChunkReader::get`].
+    pub(crate) async fn get_parts(&self, parts: &[ChunkPart]) -> Result<Vec<Bytes>, FsError> {
+        let mut wanted: Vec<Wanted> = parts.iter().map(|part| (*part, None)).collect();
+        let (mut from, mut bytes) = (0, 0);
+        for (at, part) in parts.iter().enumerate() {
+            bytes += part.length as usize;
+            let is_last = parts.get(at + 1).is_none_or(|next| {
+                at + 1 - from == GetChunkRequest::PARTS_MAX
+                    || bytes + next.length as usize > CHUNK_BYTES_MAX as usize
+            });
+            if is_last {
+                self.read_batch(&mut wanted[from..=at], bytes).await;
+                (from, bytes) = (at + 1, 0);
+            }
+        }
+        let rest = Vec::from_iter(
+            missing(&mut wanted)
+                .into_iter()
+                .map(|wanted| self.read_single(wanted)),
+        );
+        stream::iter(rest)
+            .buffer_unordered(SINGLE_READS_MAX)
+            .try_collect::<()>()
+            .await?;
+        Ok(wanted.into_iter().filter_map(|(_, bytes)| bytes).collect())
+    }
+
+    async fn read_single(&self, (part, bytes): &mut Wanted) -> Result<(), FsError> {
+        *bytes = Some(self.get(*part).await?);
+        Ok(())
+    }
+
+    async fn read_batch(&self, batch: &mut [Wanted], bytes: usize) {
+        let permit = self.window.admit(bytes).await;
+        self.files.read_parts(batch).await;
+        if let Some(disk) = &self.disk {
+            for (part, bytes) in missing(batch) {
+                *bytes = disk.read(part.chunk, part.offset, part.length).await;
+            }
+        }
+        let Some(first) = missing(batch).first().map(|(part, _)| part.chunk) else {
+            return permit.complete();
+        };
+        let bytes = missing(batch).iter().map(|(part, _)| part.length as usize).sum();
+        let transfer = self.cluster.downloads.begin(bytes);
+        if self.cluster.nodes(|nodes| nodes.uses_groups()) {
+            self.read_from_holders(batch).await;
+        } else {
+            let readers = self.readers_in_order(first, 0);
+            for (at, reader) in readers.iter().enumerate() {
+                self.read_from(reader, &readers[at + 1..], batch).await;
+            }
+        }
+        if missing(batch).is_empty() {
+            transfer.complete();
+            permit.complete();
+        }
+    }
+
+    /// Requests each missing range of `batch` from its best holder.
+    async fn read_from_holders(&self, batch: &mut [Wanted]) {
+        let all = self.readers_by_health();
+        let mut readers = all.clone();
+        readers.sort_by_cached_key(|reader| (reader.has_failed(), reader.is_outpaced(&all)));
+        let mut shares = Vec::from_iter(readers.iter().map(|_| Vec::new()));
+        for wanted in missing(batch) {
+            let holders = self.cluster.nodes(|nodes| nodes.holders_of(wanted.0.chunk));
+            if let Some(best) = readers
+                .iter()
+                .position(|reader| holders.contains(&reader.address))
+            {
+                shares[best].push(wanted);
+            }
+        }
+        let reads = readers
+            .iter()
+            .zip(shares)
+            .filter(|(_, share)| !share.is_empty())
+            .map(|(reader, share)| self.read_share(reader, &all, share));
+        join_all(reads).await;
+    }
+
+    async fn read_share(&self, reader: &NodeReader, others: &[Arc<NodeReader>], share: Vec<&mut Wanted>) {
+        let mut batch: Vec<Wanted> = share.iter().map(|(part, _)| (*part, None)).collect();
+        self.read_from(reader, others, &mut batch).await;
+        for (wanted, read) in share.into_iter().zip(batch) {
+            *wanted = read;
+        }
+    }
+
+    /// Reads the missing ranges of `batch` from one node, unless it has failed or one of `others` is much faster.
+    async fn read_from(&self, reader: &NodeReader, others: &[Arc<NodeReader>], batch: &mut [Wanted]) {
+        if reader.has_failed() {
+            return;
+        }
+        let located = self
+            .request_missing(reader, others, batch, reader.may_have_files())
+            .await;
+        if located > 0 && self.files.read_parts(batch).await == 0 {
+            *reader.without_files.lock() = Some(Instant::now());
+        }
+        if located > 0 {
+            // If a replica is corrupt, this also makes the node notice and repair it.
+            self.request_missing(reader, others, batch, false).await;
+        }
+    }
+
+    /// Requests the missing ranges of `batch` from one node. Returns the number of locations that it sent instead of data.
+    async fn request_missing(
+        &self,
+        reader: &NodeReader,
+        others: &[Arc<NodeReader>],
+        batch: &mut [Wanted],
+        accepts_places: bool,
+    ) -> usize {
+        let (mut rest, mut located, mut blocks) = (missing(batch), 0, Vec::new());
+        while !rest.is_empty() {
+            let request = self.request_for(&rest, accepts_places);
+            let tickets = Vec::from_iter(request.parts.iter().map(|part| part.ticket));
+            let responses = tokio::select! {
+                biased;
+                response = reader.ask(request) => response.map(|response| response.parts).unwrap_or_default(),
+                () = reader.outpaced_by(others) => break,
+            };
+            if !(1..=rest.len()).contains(&responses.len()) {
+                break;
+            }
+            for (((part, bytes), response), ticket) in
+                rest.drain(..responses.len()).zip(responses).zip(tickets)
+            {
+                match good_reply(response) {
+                    Ok(response @ GetChunkResponse { place: Some(_), .. }) => {
+                        self.files.remember(part.chunk, response);
+                        located += 1;
+                    }
+                    Ok(response) => {
+                        if let Ok((data, range)) = requested_range(response, part.offset, part.length) {
+                            *bytes = Some(data);
+                            if self.disk.is_some() {
+                                blocks.extend(range.and_then(|range| entry_for(*part, range, ticket)));
+                            }
+                        }
+                    }
+                    Err(_) => {}
+                }
+            }
+        }
+        if let Some(disk) = &self.disk
+            && !blocks.is_empty()
+        {
+            disk.keep(blocks);
+        }
+        located
+    }
+
+    fn request_for(&self, wanted: &[&mut Wanted], accepts_places: bool) -> GetChunkRequest {
+        let parts = Vec::from_iter(wanted.iter().map(|(part, _)| quorumfs_wire::ChunkPart {
+            chunk: Some(part.chunk.into()),
+            offset: part.offset,
+            length: part.length,
+            accepts_place: accepts_places && is_worth_locating(part.offset, part.length),
+            ticket: self.cluster.ticket(*part),
+        }));
+        // An older node ignores `parts`. Requesting one valid byte as well keeps it from counting the request as failed.
+        let first_byte = quorumfs_wire::ChunkPart {
+            length: 1,
+            ..parts[0]
+        };
+        GetChunkRequest {
+            session: self.cluster.lease().session(),
+            parts,
+            ..first_byte.into()
+        }
+    }
+}
+
 /// The calls to one node, and its health.
 struct NodeReader {
     address: String,
@@ -295,22 +490,6 @@ struct NodeReader {
     answered: AtomicU64,
     /// When reading this node's files directly last failed.
     without_files: Mutex<Option<Instant>>,
-}
-
-/// Counts a request to a node while it is in flight.
-struct InFlight<'a>(&'a Mutex<Health>);
-
-impl InFlight<'_> {
-    fn begin(health: &Mutex<Health>) -> InFlight<'_> {
-        health.lock().in_flight += 1;
-        InFlight(health)
-    }
-}
-
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        self.0.lock().in_flight -= 1;
-    }
 }
 
 impl NodeReader {
@@ -327,12 +506,11 @@ impl NodeReader {
                 Some(earlier) => Ok(earlier),
                 None => connect
                     .watched_client(&at, Purpose::Bulk, arrivals.clone())
-                    .map(|client| (client, now + Duration::from_millis(ATTEMPT_MS_MAX))),
+                    .map(|client| (client, now + ATTEMPT_TIME_MAX)),
             };
             let request = connect.with_token(Request::new(requests));
             async move {
-                let (mut client, expiry) =
-                    connection.map_err(|error| Status::invalid_argument(error.to_string()))?;
+                let (mut client, expiry) = connection?;
                 *unfinished.lock() = Some((client.clone(), expiry));
                 let opened = client.get_chunks(request).await;
                 *unfinished.lock() = None;
@@ -359,7 +537,11 @@ impl NodeReader {
         ticket: Option<Ticket>,
         files: &ChunkFiles,
     ) -> Result<(Bytes, Option<ChunkRange>), ReadError> {
-        let (id, offset, length) = (part.chunk, part.offset, part.length);
+        let ChunkPart {
+            chunk: id,
+            offset,
+            length,
+        } = part;
         let mut request = GetChunkRequest {
             call_id: 0,
             chunk: Some(id.into()),
@@ -397,7 +579,8 @@ impl NodeReader {
     /// Sends `request`, updates the node's health, and converts an error status.
     async fn ask(&self, request: GetChunkRequest) -> Result<GetChunkResponse, ReadError> {
         let (sent_at, parts) = (Instant::now(), request.parts.len());
-        let in_flight = InFlight::begin(&self.health);
+        self.health.lock().in_flight += 1;
+        let in_flight = scopeguard::guard(&self.health, |health| health.lock().in_flight -= 1);
         let transfer = self.meter.begin(request.bytes() as usize);
         let number = self.asked.fetch_add(1, Ordering::Relaxed) + 1;
         let result = tokio::select! {
@@ -425,13 +608,8 @@ impl NodeReader {
         match &result {
             Ok(_) => self.health.lock().answered(now.duration_since(sent_at), now),
             Err(ReadError::Failed(_)) => self.health.lock().failed(now),
-            Err(
-                ReadError::NotFound
-                | ReadError::Denied
-                | ReadError::Unreachable(_)
-                | ReadError::Corrupt(_)
-                | ReadError::Invalid(_),
-            ) => {}
+            // The node has responded, but its speed is unknown.
+            Err(_) => {}
         }
         result
     }
@@ -442,29 +620,21 @@ impl NodeReader {
 
     /// Returns when this node is slow and one of `others` is known to be much faster.
     async fn outpaced_by(&self, others: &[Arc<NodeReader>]) {
-        loop {
-            tokio::time::sleep(PACE_CHECK_INTERVAL).await;
-            if self.is_outpaced(others) {
-                return;
-            }
-        }
+        check_every(PACE_CHECK_INTERVAL, || self.is_outpaced(others)).await;
     }
 
     /// Returns when the request `number` seems stuck on the node, and not merely queued behind earlier responses on a slow link.
     async fn overtaken(&self, number: u64) {
-        let limit = Duration::from_millis(ATTEMPT_MS_MAX);
-        let answered_after = async |number| {
-            while self.answered.load(Ordering::Relaxed) <= number {
-                tokio::time::sleep(limit / 10).await;
-            }
-        };
-        answered_after(number).await;
+        let interval = ATTEMPT_TIME_MAX / 10;
+        let is_passed = |number| self.answered.load(Ordering::Relaxed) > number;
+        check_every(interval, || is_passed(number)).await;
         // The node serves concurrent requests in any order, and a response may take longer than the limit on a slow link. So also
         // wait for the response to a request sent after this point, which cannot be queued ahead of this one.
-        tokio::join!(
-            tokio::time::sleep(limit),
-            answered_after(self.asked.load(Ordering::Relaxed))
-        );
+        let (latest, since) = (self.asked.load(Ordering::Relaxed), Instant::now());
+        check_every(interval, || {
+            is_passed(latest) && since.elapsed() >= ATTEMPT_TIME_MAX
+        })
+        .await;
     }
 
     /// Probes a failed node in the background if a probe is due, so that no read has to try it.
@@ -474,16 +644,13 @@ impl NodeReader {
         }
         let reader = self.clone();
         quorumfs_runtime::spawn(async move {
-            let back = match reader.connector.client(&reader.address, Purpose::Control) {
-                Ok(mut client) => {
-                    let limit = Duration::from_millis(ATTEMPT_MS_MAX);
-                    let request = reader.connector.with_token(Request::new(DiscoverRequest {}));
-                    let answer = timeout(limit, client.discover(request)).await;
-                    matches!(answer, Ok(Ok(_)))
-                }
-                Err(_) => false,
-            };
-            reader.health.lock().probed(back, Instant::now());
+            let client = reader.connector.client(&reader.address, Purpose::Control);
+            let request = reader.connector.with_token(Request::new(DiscoverRequest {}));
+            let answer = timeout(ATTEMPT_TIME_MAX, async { client?.discover(request).await }).await;
+            reader
+                .health
+                .lock()
+                .probed(matches!(answer, Ok(Ok(_))), Instant::now());
         });
     }
 }

@@ -8,16 +8,15 @@ use std::time::Duration;
 
 use quorumfs_flow::{BULK_BYTES_MIN, Window};
 use quorumfs_proto::FsError;
-use quorumfs_wire::chunk_stream::{self, Channel};
-use quorumfs_wire::file_system_client::FileSystemClient;
-use quorumfs_wire::{ChunkStatus, NodeRef, PutChunkRequest, PutChunkResponse};
+use quorumfs_wire::chunk_stream;
+use quorumfs_wire::{ChunkStatus, PutChunkRequest, PutChunkResponse};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
 use crate::checksums::Checksums;
 use crate::chunk::FreshChunk;
 use crate::cluster::Cluster;
-use crate::connector::Purpose;
+use crate::connector::{NodeClient, Purpose};
 use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::stand_ins::StandIns;
 
@@ -31,6 +30,7 @@ const WINDOW_BYTES_MIN: usize = 11 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The protocol of chunk puts. Small chunks and reports about stand-ins have a connection on which they do not wait behind bulk data.
+#[derive(Clone)]
 pub(crate) struct Puts<const IS_BULK: bool>;
 
 impl<const IS_BULK: bool> Protocol for Puts<IS_BULK> {
@@ -40,10 +40,9 @@ impl<const IS_BULK: bool> Protocol for Puts<IS_BULK> {
     const RESEND_AFTER_MS: u64 = 5_000;
     type Request = PutChunkRequest;
     type Response = PutChunkResponse;
-    type Learned = ();
 
     async fn open(
-        client: &mut FileSystemClient<Channel>,
+        client: &mut NodeClient,
         requests: ReceiverStream<PutChunkRequest>,
         cluster: &Cluster,
     ) -> Result<Response<Streaming<PutChunkResponse>>, Status> {
@@ -119,7 +118,7 @@ impl ChunkWriter {
             return false;
         };
         let mut putting = std::pin::pin!(self.stand_ins.put(&stand_in, chunk));
-        let holders: Option<Vec<NodeRef>> = loop {
+        let holders = loop {
             match tokio::time::timeout(PROGRESS_INTERVAL, &mut putting).await {
                 Ok(holders) => break holders,
                 Err(_) => tokio::select! {
@@ -130,7 +129,7 @@ impl ChunkWriter {
         };
         let Some(holders) = holders else { return false };
         let answer = self.small.call(chunk.report(holders)).await;
-        answer.is_some_and(|(answer, (), _)| answer.status() == ChunkStatus::Ok)
+        answer.is_some_and(|(answer, ..)| answer.status() == ChunkStatus::Ok)
     }
 
     async fn put_through_leader(&self, chunk: &FreshChunk) -> Result<(), FsError> {
@@ -141,9 +140,7 @@ impl ChunkWriter {
             } else {
                 self.small.call(chunk.request()).await
             };
-            let Some((response, (), _)) = answer else {
-                return Err(FsError::Io);
-            };
+            let (response, ..) = answer.ok_or(FsError::Io)?;
             match response.status() {
                 ChunkStatus::Ok => return Ok(()),
                 ChunkStatus::NoSpace => return Err(FsError::NoSpace),

@@ -29,13 +29,13 @@ use crate::interface::{
     ChunkPart, Cluster as _, Covered, LeaseHolder, LockHandler, LockHolder, UnlinkedHandler, WriteBackHolder,
 };
 use crate::keep_alive::KeepAlive;
-use crate::leader_link::{LeaderLink, Protocol};
-use crate::mutation::{Abandoned, Mutator};
+use crate::leader_link::LeaderLink;
+use crate::mutation::Mutator;
 use crate::options::{ClientOptions, ConnectError};
 use crate::renewal::renew_leases;
 use crate::reserve::has_reserve;
-use crate::session::Sessions;
-use crate::time_limit::has_time_limit;
+use crate::session::{Epoch, Sessions};
+use crate::time_limit::{has_time_limit, with_notice};
 
 /// Delay before a slow connection attempt is reported to the user.
 const NOTICE_AFTER_MS: u64 = 2_000;
@@ -91,7 +91,7 @@ impl Client {
             if let Err(error) = connector.client(address, Purpose::Calls) {
                 return Err(ConnectError::BadAddress {
                     address: address.clone(),
-                    reason: error.to_string(),
+                    reason: error.message().to_owned(),
                 });
             }
         }
@@ -107,26 +107,17 @@ impl Client {
         let calls = LeaderLink::new(cluster.clone());
         let chunk_writer = ChunkWriter::new(cluster.clone(), options.bytes_in_flight_max);
         let tasks = &options.tasks;
-        let following = (closing.clone(), cluster.clone());
-        tasks.supervise_until_done("client-leader", following, |(closing, cluster)| async move {
-            closing.run_until_cancelled(cluster.follow_leader()).await;
+        tasks.supervise_until_done("client-leader", cluster.clone(), async |cluster| {
+            cluster.until_closed(cluster.follow_leader()).await;
         });
-        run_link("client-calls", tasks, &calls, &closing);
-        run_link("client-puts", tasks, &chunk_writer.bulk, &closing);
-        run_link("client-small-puts", tasks, &chunk_writer.small, &closing);
+        tasks.supervise_until_done("client-calls", calls.clone(), LeaderLink::run);
+        tasks.supervise_until_done("client-puts", chunk_writer.bulk.clone(), LeaderLink::run);
+        tasks.supervise_until_done("client-small-puts", chunk_writer.small.clone(), LeaderLink::run);
 
         let limit = options.connect_timeout;
         let no_leader = || ConnectError::NoLeader {
             waited: limit,
             problems: cluster.problems(),
-        };
-        let notice = async {
-            tokio::time::sleep(Duration::from_millis(NOTICE_AFTER_MS)).await;
-            if let Some(waits) = options.waits {
-                // Fails only if the receiver is gone.
-                let _ = waits.send(cluster.problems());
-            }
-            std::future::pending().await
         };
         let demands_tls = async {
             tokio::time::sleep(Duration::from_millis(ASK_FOR_TLS_AFTER_MS)).await;
@@ -145,23 +136,27 @@ impl Client {
             tokio::select! {
                 opened = Sessions::open(&calls, options.description) => opened.map_err(refused),
                 address = demands_tls => Err(ConnectError::NeedsTls(address)),
-                never = notice => never,
             }
         };
+        let open = with_notice(Duration::from_millis(NOTICE_AFTER_MS), open, || {
+            if let Some(waits) = options.waits {
+                // Fails only if the receiver is gone.
+                let _ = waits.send(cluster.problems());
+            }
+        });
         let sessions = timeout(limit, open).await.map_err(|_| no_leader())??;
-        let cluster_id = cluster.id().ok_or_else(no_leader)?;
+        let cluster_id = cluster.nodes(|nodes| nodes.cluster()).ok_or_else(no_leader)?;
         let mutator = Arc::new(Mutator {
             calls,
             chunk_writer,
             sessions,
             runtime: tokio::runtime::Handle::current(),
-            abandoned: Abandoned::default(),
+            abandoned: Default::default(),
             unlinked_reply: tokio::sync::Mutex::default(),
         });
         let keep_alive = Arc::new(KeepAlive::new(mutator.clone()));
-        let keeping = (closing.clone(), keep_alive.clone());
-        tasks.supervise_until_done("client-keep-alive", keeping, |(closing, keep_alive)| async move {
-            closing.run_until_cancelled(keep_alive.run()).await;
+        tasks.supervise_until_done("client-keep-alive", keep_alive.clone(), async |keep_alive| {
+            keep_alive.cluster().until_closed(keep_alive.run()).await;
         });
         Ok(Client {
             inner: Arc::new(Inner {
@@ -186,18 +181,13 @@ impl Client {
 
     /// Returns the id of the current session.
     pub fn session(&self) -> SessionId {
-        self.inner.mutator.sessions.current().session
+        self.epoch().session
     }
 
     /// Returns the number of sessions of this client so far, starting at 1. When it changes, the cluster has released what the
     /// earlier session held: chunks that no file references, and unlinked inodes.
     pub fn generation(&self) -> u64 {
-        self.inner.mutator.sessions.current().generation
-    }
-
-    /// Whether the session was lost and the next one is not open yet.
-    pub fn session_lost(&self) -> bool {
-        self.inner.mutator.sessions.current().is_lost()
+        self.epoch().generation
     }
 
     /// Returns the id of the cluster.
@@ -207,8 +197,10 @@ impl Client {
 
     /// Returns `host:port` of the last known leader; `None` while there is none.
     pub fn leader(&self) -> Option<String> {
-        let view = self.inner.cluster.watch_leader().borrow().clone();
-        view.address.map(|address| address.to_string())
+        self.inner
+            .cluster
+            .leader_address()
+            .map(|address| address.to_string())
     }
 
     /// Applies `command` once, however often it is sent. `stored` are the chunks that it references as already stored; they are
@@ -245,53 +237,9 @@ impl Client {
     pub fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> FreshChunk {
         let layout = (payload.len() >= quorumfs_flow::BULK_BYTES_MIN)
             .then(|| self.inner.cluster.nodes(|nodes| nodes.spread_layout().cloned()));
-        let chunk = FreshChunk::new(
-            &self.inner.mutator.sessions.current().chunks,
-            payload,
-            place,
-            layout.flatten().as_ref(),
-        );
+        let chunk = FreshChunk::new(&self.epoch().chunks, payload, place, layout.flatten().as_ref());
         self.inner.mutator.chunk_writer.checksums.expect(&chunk);
         chunk
-    }
-
-    /// Stores `chunk` in the cluster; returns when f + 1 members have it on disk.
-    ///
-    /// # Errors
-    /// [`FsError::NoSpace`] if they have no space and can free none, [`FsError::ChunkDead`] if the session of the chunk has ended,
-    /// [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
-    pub async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
-        let sessions = &self.inner.mutator.sessions;
-        let epoch = sessions.current();
-        if chunk.id().session != epoch.session {
-            return Err(FsError::ChunkDead);
-        }
-        if self.scope().is_some_and(|scope| scope.is_read_only) {
-            return Err(FsError::ReadOnly);
-        }
-        self.bounded_by_silence(self.put_progress(), async {
-            let put = self.inner.mutator.chunk_writer.put(chunk).await;
-            if put == Err(FsError::ChunkDead) {
-                // The caller creates the chunk again, which helps only under the next session.
-                sessions.mark_lost(&epoch, "the cluster no longer accepts its chunks");
-                sessions.wait_until_open().await;
-            }
-            put
-        })
-        .await
-    }
-
-    /// Returns `length` bytes of a chunk at `offset`, verified.
-    ///
-    /// # Errors
-    /// [`FsError::Stale`] if the nodes do not have the chunk (any more): look up the extents again. [`FsError::Io`] if all
-    /// replicas are corrupt. [`FsError::InvalidArgument`] if the range is out of bounds. [`FsError::TimedOut`].
-    pub async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
-        self.bounded_by_silence(
-            self.read_progress(),
-            self.inner.chunk_reader.get(id, offset, length),
-        )
-        .await
     }
 
     /// Returns the record of when the puts of this client last made progress.
@@ -313,7 +261,7 @@ impl Client {
     /// Returns the current session and its secret, with which a later process can end it
     /// ([`Client::end_predecessor`]).
     pub fn credential(&self) -> (SessionId, SessionSecret) {
-        let epoch = self.inner.mutator.sessions.current();
+        let epoch = self.epoch();
         (epoch.session, epoch.secret)
     }
 
@@ -348,6 +296,10 @@ impl Client {
         self.inner.closing.cancel();
         self.inner.chunk_reader.close();
         self.inner.mutator.chunk_writer.close();
+    }
+
+    fn epoch(&self) -> Arc<Epoch> {
+        self.inner.mutator.sessions.current()
     }
 
     /// Runs `work`, but fails if the client is closed or `progress` does not advance within the call timeout.
@@ -416,8 +368,30 @@ impl crate::interface::Cluster for Client {
         Client::new_chunk(self, payload, place)
     }
 
+    /// Stores `chunk` in the cluster; returns when f + 1 members have it on disk.
+    ///
+    /// # Errors
+    /// [`FsError::NoSpace`] if they have no space and can free none, [`FsError::ChunkDead`] if the session of the chunk has ended,
+    /// [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
     async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
-        Box::pin(Client::put_chunk(self, chunk)).await
+        let sessions = &self.inner.mutator.sessions;
+        let epoch = sessions.current();
+        if chunk.id().session != epoch.session {
+            return Err(FsError::ChunkDead);
+        }
+        if self.scope().is_some_and(|scope| scope.is_read_only) {
+            return Err(FsError::ReadOnly);
+        }
+        Box::pin(self.bounded_by_silence(self.put_progress(), async {
+            let put = self.inner.mutator.chunk_writer.put(chunk).await;
+            if put == Err(FsError::ChunkDead) {
+                // The caller creates the chunk again, which helps only under the next session.
+                sessions.mark_lost(&epoch, "the cluster no longer accepts its chunks");
+                sessions.wait_until_open().await;
+            }
+            put
+        }))
+        .await
     }
 
     fn space_progress(&self) -> Activity {
@@ -435,8 +409,21 @@ impl crate::interface::Cluster for Client {
         Client::put_progress(self).clone()
     }
 
+    /// Returns `length` bytes of a chunk at `offset`, verified.
+    ///
+    /// # Errors
+    /// [`FsError::Stale`] if the nodes do not have the chunk (any more): look up the extents again. [`FsError::Io`] if all
+    /// replicas are corrupt. [`FsError::InvalidArgument`] if the range is out of bounds. [`FsError::TimedOut`].
     async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
-        Box::pin(Client::get_chunk(self, id, offset, length)).await
+        Box::pin(self.bounded_by_silence(
+            self.read_progress(),
+            self.inner.chunk_reader.get(ChunkPart {
+                chunk: id,
+                offset,
+                length,
+            }),
+        ))
+        .await
     }
 
     async fn get_parts(&self, parts: &[ChunkPart]) -> Result<Vec<Bytes>, FsError> {
@@ -459,11 +446,11 @@ impl crate::interface::Cluster for Client {
 
     fn take_leases(&self, holder: Box<dyn LeaseHolder>) {
         self.inner.cluster.lease().take(holder);
-        let renewing = (self.inner.closing.clone(), self.inner.mutator.calls.clone());
+        let calls = self.inner.mutator.calls.clone();
         self.inner
             .tasks
-            .supervise_until_done("client-leases", renewing, |(closing, calls)| async move {
-                closing.run_until_cancelled(renew_leases(calls)).await;
+            .supervise_until_done("client-leases", calls, async |calls| {
+                calls.cluster().until_closed(renew_leases(&calls)).await;
             });
     }
 
@@ -499,7 +486,7 @@ impl crate::interface::Cluster for Client {
     }
 
     fn is_between_sessions(&self) -> bool {
-        self.session_lost()
+        self.epoch().is_lost()
     }
 
     fn now(&self) -> Timestamp {
@@ -507,32 +494,18 @@ impl crate::interface::Cluster for Client {
     }
 
     fn has_unsettled_changes(&self) -> bool {
-        self.inner.mutator.abandoned.any()
+        self.inner.mutator.has_abandoned()
     }
 
     /// Sets the handler for the leader's queries about unlinked inodes. The handler returns those inodes that this client does
     /// not have open, and must prevent them from being opened from a cache afterwards. It must not block. Without a handler,
     /// unlinked inodes are released when the session ends.
     fn set_unlinked_handler(&self, handler: UnlinkedHandler) {
-        self.inner.keep_alive.set_unlinked_handler(handler.into());
+        self.inner.keep_alive.set_unlinked_handler(handler);
     }
 }
 
 /// Flattens the client's own error, such as a timeout, and the cluster's error into one result.
 fn covered<T>(done: Result<Covered<Result<T, FsError>>, FsError>) -> Covered<Result<T, FsError>> {
     done.unwrap_or_else(|error| Covered::by_nothing(Err(error)))
-}
-
-/// Runs `link` as the task `name` until the client is closed; then ends its pending calls.
-fn run_link<P: Protocol>(
-    name: &'static str,
-    tasks: &Arc<Tasks>,
-    link: &LeaderLink<P>,
-    closing: &CancellationToken,
-) {
-    let part = (link.clone(), closing.clone());
-    tasks.supervise_until_done(name, part, |(link, closing)| async move {
-        closing.run_until_cancelled(link.clone().run()).await;
-        link.close();
-    });
 }

@@ -13,7 +13,7 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 use quorumfs_proto::{SteadyTime, Timestamp};
 
-use crate::lease::BootTime;
+use crate::lease::{BootTime, boot_time};
 
 /// The estimate of the leader's clock. The lock is held only for a comparison.
 #[derive(Debug, Default)]
@@ -30,16 +30,16 @@ struct State {
 
 impl State {
     fn update(&mut self, sent_at: BootTime, received_at: BootTime, clock_ns: i64) {
-        let least = clock_ns.saturating_sub(received_at.uptime_ns());
-        let most = clock_ns.saturating_sub(sent_at.uptime_ns()).max(least);
+        let least = clock_ns.saturating_sub(in_ns(received_at));
+        let most = clock_ns.saturating_sub(in_ns(sent_at)).max(least);
         self.ahead_ns = Some(self.ahead_ns.map_or(least, |ahead| ahead.clamp(least, most)));
     }
 
     fn now(&mut self, at: BootTime) -> Option<Timestamp> {
-        let clock_ns = at.uptime_ns().saturating_add(self.ahead_ns?);
+        let clock_ns = in_ns(at).saturating_add(self.ahead_ns?);
         let leader = Timestamp::from_unix_ns(clock_ns);
         self.time.forget_lead_over(leader);
-        Some(self.time.advance(at.uptime(), leader))
+        Some(self.time.advance(at, leader))
     }
 }
 
@@ -49,16 +49,20 @@ impl LeaderClock {
         if clock_ns != 0 {
             // The clock is read under the lock, so that responses are processed in the order of these readings.
             let mut state = self.state.lock();
-            state.update(sent_at, BootTime::now(), clock_ns);
+            state.update(sent_at, boot_time(), clock_ns);
         }
     }
 
     /// Returns the time; before a leader has sent its time (older versions do not), that of this machine.
     pub(crate) fn now(&self) -> Timestamp {
         let mut state = self.state.lock();
-        let now = state.now(BootTime::now());
+        let now = state.now(boot_time());
         now.unwrap_or_else(|| Timestamp::from(SystemTime::now()))
     }
+}
+
+fn in_ns(time: BootTime) -> i64 {
+    i64::try_from(time.as_nanos()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
@@ -67,7 +71,7 @@ mod tests {
     use std::time::Duration;
 
     fn uptime(ms: u64) -> BootTime {
-        BootTime::after(Duration::from_millis(ms))
+        Duration::from_millis(ms)
     }
 
     fn ms(clock_ms: i64) -> i64 {

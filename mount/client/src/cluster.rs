@@ -15,9 +15,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use quorumfs_flow::{Activity, LinkMeter};
-use quorumfs_proto::{ChunkId, ClusterId, Member, NodeId, SessionId, SessionSecret};
+use quorumfs_proto::{ChunkId, Member, NodeId, SessionId, SessionSecret};
 use quorumfs_wire::calls::describe;
 use quorumfs_wire::mount_token::Refuser;
 use quorumfs_wire::{DiscoverResponse, SessionHello, Ticket};
@@ -34,13 +34,14 @@ use crate::lease::Lease;
 use crate::node_addresses::NodeAddresses;
 use crate::questions::Questions;
 use crate::tickets::Tickets;
+use crate::time_limit::with_notice;
 
 /// Time that a round waits for the next response. A slower node counts in a later round.
 const ROUND_PATIENCE_MS: u64 = 1_000;
 /// Time for the remaining nodes after a majority has responded, so that a stopped node does not delay every round.
 const ROUND_GRACE_MS: u64 = 150;
 /// Time after which a search without result is logged for the first time.
-const SEARCH_NOTICE_MS: u64 = 5_000;
+const SEARCH_NOTICE_AFTER: Duration = Duration::from_secs(5);
 /// Time after a search for which its connections stay open. Each of them costs a ping per second.
 const SEARCH_CONNECTIONS_IDLE_MAX: Duration = Duration::from_secs(5);
 
@@ -54,6 +55,7 @@ pub(crate) struct LeaderView {
 }
 
 /// The nodes of the cluster and the leader.
+#[derive(Default)]
 pub(crate) struct Cluster {
     connector: Connector,
     state: Mutex<State>,
@@ -85,19 +87,23 @@ pub(crate) struct Cluster {
     closing: CancellationToken,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
     /// There is a leader, and no problem was reported.
     Stable,
     /// The leader does not respond; the other nodes are queried for another leader while calls still wait for it.
     Suspected,
     /// There is no leader, or users reported that it is lost.
-    Searching { hint: Option<String> },
+    #[default]
+    Searching,
 }
 
+#[derive(Default)]
 struct State {
     nodes: NodeAddresses,
     phase: Phase,
+    /// The leader according to the node that caused the search.
+    hint: Option<String>,
     suspect: Suspect,
     /// Reports of a lost leader since a leader last responded to a call.
     failures: u32,
@@ -122,35 +128,22 @@ impl Cluster {
     ) -> Arc<Cluster> {
         let state = State {
             nodes: NodeAddresses::new(addresses),
-            phase: Phase::Searching { hint: None },
-            suspect: Suspect::default(),
-            failures: 0,
-            pause_began: None,
-            is_unlogged: false,
-            suspicion: None,
-            problems: BTreeMap::new(),
-            former_leaders: BTreeSet::new(),
+            ..State::default()
         };
         Arc::new(Cluster {
             connector,
             state: Mutex::new(state),
-            search_wanted: Notify::new(),
-            leader: watch::Sender::new(LeaderView::default()),
-            lease: Lease::default(),
-            hello: Mutex::new(None),
-            keep_alive_wanted: Notify::new(),
-            clock: LeaderClock::default(),
-            uploads: LinkMeter::default(),
-            downloads: LinkMeter::default(),
-            put_progress: Activity::default(),
-            read_progress: Activity::default(),
-            space_progress: Activity::default(),
-            checks_allocations: AtomicBool::new(false),
-            grant: OnceLock::new(),
-            tickets: Tickets::default(),
-            denial: OnceLock::new(),
             closing,
+            ..Cluster::default()
         })
+    }
+
+    /// Runs `work`. Returns `None` if the client is closed first.
+    pub(crate) fn until_closed<Work: Future>(
+        &self,
+        work: Work,
+    ) -> impl Future<Output = Option<Work::Output>> {
+        self.closing.run_until_cancelled(work)
     }
 
     pub(crate) fn grant(&self) -> Option<&Grant> {
@@ -234,11 +227,6 @@ impl Cluster {
         &self.connector
     }
 
-    /// Returns the id of the cluster; `None` before its leader has responded.
-    pub(crate) fn id(&self) -> Option<ClusterId> {
-        self.state.lock().nodes.cluster()
-    }
-
     /// Returns the addresses of all nodes, the configured ones first.
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.state.lock().nodes.addresses()
@@ -288,25 +276,30 @@ impl Cluster {
         self.leader.subscribe()
     }
 
-    /// Returns the version of the current view.
-    pub(crate) fn leader_version(&self) -> u64 {
-        self.leader.borrow().version
+    /// Locks the state for a report about the leader of `version`, unless that report is outdated.
+    fn state_at(&self, version: u64) -> Option<MutexGuard<'_, State>> {
+        let state = self.state.lock();
+        (version == self.leader.borrow().version && state.phase != Phase::Searching).then_some(state)
+    }
+
+    fn publish(&self, address: Option<&str>) {
+        self.leader.send_modify(|view| {
+            view.version += 1;
+            view.address = address.map(Arc::from);
+        });
     }
 
     /// Reports that the leader of `version` no longer leads, or that its connection broke, and starts a search. `since` is when
     /// calls began to wait. `hint` is the leader's address according to another node.
     pub(crate) fn report_lost(&self, version: u64, hint: Option<String>, since: Instant) {
-        let mut state = self.state.lock();
-        if version != self.leader_version() || matches!(state.phase, Phase::Searching { .. }) {
+        let Some(mut state) = self.state_at(version) else {
             return;
-        }
+        };
         state.begin_pause(since);
         state.failures = state.failures.saturating_add(1);
-        state.phase = Phase::Searching { hint };
-        self.leader.send_modify(|view| {
-            view.version += 1;
-            view.address = None;
-        });
+        state.phase = Phase::Searching;
+        state.hint = hint;
+        self.publish(None);
         drop(state);
         self.search_wanted.notify_one();
     }
@@ -314,14 +307,11 @@ impl Cluster {
     /// Reports that the leader of `version` has decided nothing since `since`, because of `reason`. The other nodes
     /// are queried for another leader.
     pub(crate) fn report_unresponsive(&self, version: u64, since: Instant, reason: &str) {
-        let mut state = self.state.lock();
-        if version != self.leader_version() || matches!(state.phase, Phase::Searching { .. }) {
+        let Some(mut state) = self.state_at(version) else {
             return;
-        }
-        if state.suspicion.as_deref() != Some(reason) {
-            state.suspicion = Some(reason.to_string());
-        }
-        if matches!(state.phase, Phase::Stable) {
+        };
+        reason.clone_into(state.suspicion.get_or_insert_default());
+        if state.phase == Phase::Stable {
             state.begin_pause(since);
             state.phase = Phase::Suspected;
             drop(state);
@@ -332,8 +322,9 @@ impl Cluster {
     /// Reports that the leader of `version` makes progress, or that no call waits for it any more. The reason for the suspicion is
     /// kept until the leader responds to a call.
     pub(crate) fn clear_suspicion(&self, version: u64) {
-        let mut state = self.state.lock();
-        if version == self.leader_version() && matches!(state.phase, Phase::Suspected) {
+        if let Some(mut state) = self.state_at(version)
+            && state.phase == Phase::Suspected
+        {
             state.phase = Phase::Stable;
             state.pause_began = None;
         }
@@ -341,10 +332,9 @@ impl Cluster {
 
     /// Reports that the leader of `version` has responded to a call.
     pub(crate) fn confirm(&self, version: u64) {
-        let mut state = self.state.lock();
-        if version != self.leader_version() || matches!(state.phase, Phase::Searching { .. }) {
+        let Some(mut state) = self.state_at(version) else {
             return;
-        }
+        };
         state.phase = Phase::Stable;
         state.failures = 0;
         state.suspicion = None;
@@ -367,32 +357,26 @@ impl Cluster {
         let mut questions = Questions::default();
         let mut backoff = Backoff::new();
         let mut search_began = Instant::now();
-        let mut notice_due = search_began + Duration::from_millis(SEARCH_NOTICE_MS);
+        let mut notice_due = search_began + SEARCH_NOTICE_AFTER;
         loop {
             let (search, failures, hint) = {
                 let mut state = self.state.lock();
-                let failures = state.failures;
-                match &mut state.phase {
-                    Phase::Stable => (None, failures, None),
-                    Phase::Suspected => (Some(Search::OtherLeader), failures, None),
-                    Phase::Searching { hint } => (Some(Search::AnyLeader), failures, hint.take()),
-                }
+                (state.search(), state.failures, state.hint.take())
             };
             let Some(search) = search else {
                 questions.withdraw();
                 if failures == 0 {
                     backoff = Backoff::new();
                 }
-                let mut wanted = std::pin::pin!(self.search_wanted.notified());
-                if tokio::time::timeout(SEARCH_CONNECTIONS_IDLE_MAX, &mut wanted)
-                    .await
-                    .is_err()
-                {
-                    questions = Questions::default();
-                    wanted.await;
-                }
+                let disconnect = || questions = Questions::default();
+                with_notice(
+                    SEARCH_CONNECTIONS_IDLE_MAX,
+                    self.search_wanted.notified(),
+                    disconnect,
+                )
+                .await;
                 search_began = Instant::now();
-                notice_due = search_began + Duration::from_millis(SEARCH_NOTICE_MS);
+                notice_due = search_began + SEARCH_NOTICE_AFTER;
                 continue;
             };
             // Only one hint is followed, so that two nodes that name each other cannot keep the client switching
@@ -402,13 +386,13 @@ impl Cluster {
             {
                 continue;
             }
-            let found = self.discover_all(search, &mut questions).await;
-            if let Some((member, address)) = found {
+            if let Some(member) = self.discover_all(search, &mut questions).await {
+                let address = self.nodes(|nodes| nodes.address_of(&member));
                 self.adopt(search, Some(member.id), address);
                 continue;
             }
             if Instant::now() >= notice_due {
-                notice_due = Instant::now() + Duration::from_millis(6 * SEARCH_NOTICE_MS);
+                notice_due = Instant::now() + 6 * SEARCH_NOTICE_AFTER;
                 tracing::warn!(
                     waited_ms = search_began.elapsed().as_millis() as u64,
                     nodes = self.problems(),
@@ -425,7 +409,7 @@ impl Cluster {
             let state = self.state.lock();
             let member = state.nodes.member_at(address);
             let reached = member.map_or_else(|| address.to_string(), |m| state.nodes.address_of(m));
-            if state.suspect.address.as_deref() == Some(reached.as_str()) {
+            if state.suspect.address.as_ref() == Some(&reached) {
                 return false;
             }
             (member.map(|m| m.id), reached)
@@ -436,18 +420,13 @@ impl Cluster {
 
     fn adopt(&self, search: Search, id: Option<NodeId>, address: String) {
         let mut state = self.state.lock();
-        let still_wanted = match state.phase {
-            Phase::Stable => false,
-            Phase::Suspected => search == Search::OtherLeader,
-            Phase::Searching { .. } => search == Search::AnyLeader,
-        };
-        if !still_wanted {
+        if state.search() != Some(search) {
             return;
         }
         state.phase = Phase::Stable;
         // A leader that was found again stays suspected until it responds, so that errors of calls that time out meanwhile
         // contain the reason.
-        if state.suspect.address.as_deref() != Some(address.as_str()) {
+        if state.suspect.address.as_ref() != Some(&address) {
             state.suspicion = None;
             let former = state.suspect.address.take();
             state.former_leaders.extend(former);
@@ -458,24 +437,18 @@ impl Cluster {
             id,
             address: Some(address.clone()),
         };
-        self.leader.send_modify(|view| {
-            view.version += 1;
-            view.address = Some(Arc::from(address.as_str()));
-        });
+        self.publish(Some(&address));
     }
 
     /// One round of a search: queries every node for the leader and evaluates the responses as they arrive.
-    async fn discover_all(&self, search: Search, questions: &mut Questions) -> Option<(Member, String)> {
-        let (addresses, mut answers) = {
-            let state = self.state.lock();
-            let answers = Replies::new(search, state.suspect.clone(), state.nodes.count());
-            (state.nodes.addresses(), answers)
+    async fn discover_all(&self, search: Search, questions: &mut Questions) -> Option<Member> {
+        let addresses = self.addresses();
+        let mut answers = {
+            let mut state = self.state.lock();
+            // The last problem of a node is kept until the node responds.
+            state.problems.retain(|address, _| addresses.contains(address));
+            Replies::new(search, state.suspect.clone(), state.nodes.count())
         };
-        // The last problem of a node is kept until the node responds.
-        self.state
-            .lock()
-            .problems
-            .retain(|address, _| addresses.contains(address));
         questions.ask(&self.connector, addresses);
         let mut grace = Duration::from_millis(ROUND_PATIENCE_MS);
         // Without a token, the first response decides which filesystem is mounted. Doubtful ones therefore come last.
@@ -492,31 +465,17 @@ impl Cluster {
                     None => break,
                 },
             };
-            match answer {
-                Err(status) => {
-                    self.state.lock().nodes.mark_unreachable(&address);
-                    self.note_problem(&address, self.note_refusal(&address, &status));
-                }
-                Ok(answer) => match (
-                    answer.abstains || answer.leader.is_some(),
-                    self.learn(&address, answer),
-                ) {
-                    (_, Err(problem)) => self.note_problem(&address, problem),
-                    (is_sound, Ok((node, leader))) => {
-                        if is_sound {
-                            self.state.lock().problems.remove(&address);
-                        } else {
-                            self.note_problem(&address, String::from("the node knows no leader"));
-                        }
-                        answers.add(node, leader);
-                        if let Some(leader) = answers.early_leader() {
-                            return Some(self.with_address(leader));
-                        }
-                        if answers.has_majority() {
-                            grace = Duration::from_millis(ROUND_GRACE_MS);
-                        }
+            match self.learn(&address, answer) {
+                Err(problem) => self.note_problem(&address, problem),
+                Ok((node, leader)) => {
+                    answers.add(node, leader);
+                    if let Some(leader) = answers.early_leader() {
+                        return Some(leader);
                     }
-                },
+                    if answers.has_majority() {
+                        grace = Duration::from_millis(ROUND_GRACE_MS);
+                    }
+                }
             }
         }
         for address in questions.unanswered() {
@@ -526,7 +485,7 @@ impl Cluster {
                 .entry(address.clone())
                 .or_insert_with(|| String::from("no response yet"));
         }
-        answers.final_leader().map(|leader| self.with_address(leader))
+        answers.final_leader()
     }
 
     fn is_doubtful(&self, answer: &DiscoverResponse) -> bool {
@@ -534,12 +493,17 @@ impl Cluster {
             && self.nodes(|nodes| !nodes.has_heard() && nodes.is_too_small(answer.members.len()))
     }
 
-    fn with_address(&self, leader: Member) -> (Member, String) {
-        let address = self.state.lock().nodes.address_of(&leader);
-        (leader, address)
-    }
-
-    fn learn(&self, address: &str, answer: DiscoverResponse) -> Result<(NodeId, Option<Member>), String> {
+    /// Returns the node at `address` and the leader that it names, or why its `answer` does not count.
+    fn learn(
+        &self,
+        address: &str,
+        answer: Result<DiscoverResponse, Status>,
+    ) -> Result<(NodeId, Option<Member>), String> {
+        let answer = answer.map_err(|status| {
+            self.nodes(|nodes| nodes.mark_unreachable(address));
+            self.note_refusal(address, &status)
+        })?;
+        let is_sound = answer.abstains || answer.leader.is_some();
         let grant = answer.grant.clone();
         if self.connector.has_token() && grant.is_none() {
             return Err(String::from("the node is too old for mount tokens; upgrade it"));
@@ -547,6 +511,11 @@ impl Cluster {
         let learned = self.state.lock().nodes.learn(address, answer)?;
         if let Some(grant) = grant {
             self.grant.get_or_init(|| Grant::learn(&grant));
+        }
+        if is_sound {
+            self.state.lock().problems.remove(address);
+        } else {
+            self.note_problem(address, String::from("the node knows no leader"));
         }
         Ok(learned)
     }
@@ -557,6 +526,14 @@ impl Cluster {
 }
 
 impl State {
+    fn search(&self) -> Option<Search> {
+        match self.phase {
+            Phase::Stable => None,
+            Phase::Suspected => Some(Search::OtherLeader),
+            Phase::Searching => Some(Search::AnyLeader),
+        }
+    }
+
     fn begin_pause(&mut self, since: Instant) {
         let began = self.pause_began.get_or_insert(since);
         *began = since.min(*began);

@@ -1,4 +1,4 @@
-//! Connections to nodes, and the backoff between attempts.
+//! Connections to nodes, the backoff between attempts, and the checks of pending transfers.
 //!
 //! Invariant: a channel is never shared between purposes (a connection has one flow-control window and one driver task: a
 //! gigabyte of chunks must not delay a call). A channel that breaks is dropped, and the next user of the node requests a new one,
@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,10 +25,10 @@ use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::file_system_client::FileSystemClient;
 use quorumfs_wire::mount_token::MountToken;
 use tokio_util::either::Either;
-use tonic::Request;
-use tonic::transport::{Error, Uri};
+use tonic::transport::Uri;
+use tonic::{Request, Status};
 
-use crate::retired::{RetiredSockets, Socket};
+use crate::retired::RetiredSockets;
 
 /// The interval of pings on an idle connection, and the silence after which a connection is closed. TCP does not notice a stopped
 /// node or a cut cable.
@@ -43,6 +44,9 @@ const LOCAL_ADDRESSES_MAX: usize = 8;
 const BACKOFF_MS_MIN: u64 = 10;
 const BACKOFF_MS_MAX: u64 = 250;
 
+/// A connection to one node.
+pub(crate) type NodeClient = FileSystemClient<Channel>;
+
 /// The use of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
@@ -55,7 +59,7 @@ pub(crate) enum Purpose {
 }
 
 /// Makes connections to the nodes of one cluster.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Connector {
     tls: Option<Arc<Certificates>>,
     token: Option<MountToken>,
@@ -69,8 +73,7 @@ impl Connector {
         Connector {
             tls,
             token,
-            local: Arc::default(),
-            retired: RetiredSockets::default(),
+            ..Connector::default()
         }
     }
 
@@ -120,7 +123,7 @@ impl Connector {
     ///
     /// # Errors
     /// `address` is not a valid authority of a URI.
-    pub(crate) fn client(&self, address: &str, purpose: Purpose) -> Result<FileSystemClient<Channel>, Error> {
+    pub(crate) fn client(&self, address: &str, purpose: Purpose) -> Result<NodeClient, Status> {
         self.watched_client(address, purpose, Activity::default())
     }
 
@@ -133,8 +136,9 @@ impl Connector {
         address: &str,
         purpose: Purpose,
         arrivals: Activity,
-    ) -> Result<FileSystemClient<Channel>, Error> {
-        let endpoint = chunk_stream::endpoint(address, PING_INTERVAL, purpose == Purpose::Bulk)?;
+    ) -> Result<NodeClient, Status> {
+        let endpoint = chunk_stream::endpoint(address, PING_INTERVAL, purpose == Purpose::Bulk)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let connector = self.clone();
         let connect = move |uri: Uri| {
             let Connector {
@@ -152,13 +156,19 @@ impl Connector {
                     local.push_front(stream.local_addr()?);
                     local.truncate(LOCAL_ADDRESSES_MAX);
                 }
-                let retired = (purpose == Purpose::Calls).then_some(retired);
-                let socket = |stream| Socket::new(stream, retired);
-                let mut stream = Watched::wrapping(stream, socket, SILENCE_MAX, arrivals);
-                // Discovery must hear from the node that a new connection to the same name would reach.
-                if purpose == Purpose::Control {
-                    stream = stream.for_host(host, address.ip());
-                }
+                let retire = move |stream| {
+                    if purpose == Purpose::Calls {
+                        retired.add(stream);
+                    }
+                };
+                let socket = |stream| Pin::new(scopeguard::guard(stream, retire));
+                let stream = Watched::wrapping(stream, socket, SILENCE_MAX, arrivals);
+                let stream = match purpose {
+                    Purpose::Calls => stream.without_shutdown(),
+                    // Discovery must hear from the node that a new connection to the same name would reach.
+                    Purpose::Control => stream.for_host(host, address.ip()),
+                    Purpose::Bulk => stream,
+                };
                 std::io::Result::Ok(TokioIo::new(match tls {
                     Some(tls) => Either::Left(tls.connect(host, stream).await?),
                     None => Either::Right(stream),
@@ -194,6 +204,17 @@ impl Backoff {
 
     pub(crate) async fn pause(&mut self) {
         tokio::time::sleep(self.next_delay()).await;
+    }
+}
+
+/// Returns when `holds`, which is checked after each `interval`. This is for verdicts on a transfer, which change with the mere passing
+/// of time, and so have no event.
+pub(crate) async fn check_every(interval: Duration, holds: impl Fn() -> bool) {
+    loop {
+        tokio::time::sleep(interval).await;
+        if holds() {
+            return;
+        }
     }
 }
 

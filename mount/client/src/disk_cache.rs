@@ -10,7 +10,7 @@
 //! - The total size is bounded; the least used files are evicted.
 //! - Only one process uses a directory at a time.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -69,7 +69,7 @@ impl Lifecycle<ChunkId, u64> for Removal {
     type RequestState = ();
 
     fn on_evict(&self, (): &mut (), id: ChunkId, _: u64) {
-        remove(&path_of(&self.0, id));
+        remove(&self.0, id);
     }
 }
 
@@ -117,18 +117,19 @@ impl DiskCache {
         self.files.get(&id)?;
         let path = path_of(&self.folder, id);
         let reading = quorumfs_runtime::blocking(move || read(&path, id, offset, length));
-        match reading.await {
-            Ok(Ok(bytes)) => Some(bytes),
-            Ok(Err(error)) => {
-                if error.kind() != ErrorKind::NotFound {
-                    tracing::debug!(chunk = %id, %error, "a chunk on the local disk is corrupt; fetching it again");
-                    self.files.remove(&id);
-                    remove(&path_of(&self.folder, id));
-                }
-                None
-            }
-            Err(_) => None,
+        let read = reading.await.ok()?;
+        if let Err(error) = &read
+            && error.kind() != ErrorKind::NotFound
+        {
+            tracing::debug!(chunk = %id, %error, "a chunk on the local disk is corrupt; fetching it again");
+            self.discard(id);
         }
+        read.ok()
+    }
+
+    fn discard(&self, id: ChunkId) {
+        self.files.remove(&id);
+        remove(&self.folder, id);
     }
 
     /// Caches the blocks of `ranges`, unless too many writes are already pending.
@@ -151,8 +152,7 @@ impl DiskCache {
                     // For example a full disk: everything works without the cache.
                     Err(error) => {
                         tracing::debug!(chunk = %id, %error, "cannot keep a chunk on the local disk");
-                        cache.files.remove(&id);
-                        remove(&path_of(&cache.folder, id));
+                        cache.discard(id);
                     }
                 }
             }
@@ -193,8 +193,9 @@ fn path_of(folder: &Path, id: ChunkId) -> PathBuf {
         .join(format!("{:016x}-{:016x}", id.session.0, id.counter))
 }
 
-fn remove(path: &Path) {
-    if let Err(error) = fs::remove_file(path)
+fn remove(folder: &Path, id: ChunkId) {
+    let path = path_of(folder, id);
+    if let Err(error) = fs::remove_file(&path)
         && error.kind() != ErrorKind::NotFound
     {
         tracing::warn!(path = %path.display(), %error, "cannot remove a file of the cache");
@@ -206,9 +207,8 @@ fn find(folder: &Path) -> io::Result<Vec<(ChunkId, u64, SystemTime)>> {
     let mut found = Vec::new();
     for inner in (0..DIRECTORIES).map(|number| folder.join(format!("{number:02x}"))) {
         let entries = match fs::read_dir(&inner) {
-            Ok(entries) => entries,
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            Err(error) => return Err(error),
+            entries => entries?,
         };
         for entry in entries {
             let entry = entry?;
@@ -259,7 +259,7 @@ impl Header {
     }
 
     fn number(&self, at: usize) -> u32 {
-        u32::from_le_bytes([self.0[at], self.0[at + 1], self.0[at + 2], self.0[at + 3]])
+        u32::from_le_bytes(std::array::from_fn(|byte| self.0[at + byte]))
     }
 
     fn set_number(&mut self, at: usize, number: u32) {
@@ -304,8 +304,7 @@ fn read(path: &Path, id: ChunkId, offset: u32, length: u32) -> io::Result<Bytes>
 /// Adds blocks to the file of a chunk; returns the space that it takes then.
 fn write(path: &Path, id: ChunkId, range: ChunkRange) -> io::Result<u64> {
     let open = || {
-        let mut options = OpenOptions::new();
-        options
+        File::options()
             .read(true)
             .write(true)
             .create(true)
@@ -410,7 +409,7 @@ mod tests {
         cache.keep(vec![(ID, range(0, 8192))]);
         written(&cache).await;
         let path = path_of(folder.path(), ID);
-        let file = OpenOptions::new().write(true).open(&path).unwrap();
+        let file = File::options().write(true).open(&path).unwrap();
         file.write_all_at(b"x", HEADER_BYTES + 5000).unwrap();
         assert_eq!(cache.read(ID, 0, 8192).await, None);
         assert!(!path.exists(), "it is asked for again as a whole");

@@ -1,7 +1,6 @@
 //! The operations of a cluster that the filesystem uses, as a trait, so that the filesystem can be tested with an in-memory
 //! cluster. [`crate::Client`] implements it for a real cluster.
 
-use std::future::Future;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;

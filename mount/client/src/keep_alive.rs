@@ -13,14 +13,12 @@ use quorumfs_wire::UnlinkedQuestion;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::calls::{describe_reply, is_unknown_call};
+use crate::calls::{describe_reply, inode_numbers, is_unknown_call};
+use crate::cluster::Cluster;
 use crate::connector::Backoff;
-use crate::interface::LockHolder;
+use crate::interface::{LockHolder, UnlinkedHandler};
 use crate::mutation::Mutator;
 use crate::session::Epoch;
-
-/// Returns those of the given inodes that this client does not have open.
-type UnlinkedHandler = dyn Fn(&[InodeNumber]) -> Vec<InodeNumber> + Send + Sync;
 
 /// Returns the statistics of this client since it started.
 type StatisticsSource = dyn Fn() -> ClientStatistics + Send + Sync;
@@ -43,12 +41,16 @@ impl KeepAlive {
         }
     }
 
+    pub(crate) fn cluster(&self) -> &Cluster {
+        self.mutator.calls.cluster()
+    }
+
     pub(crate) fn keep_locks(&self, holder: Box<dyn LockHolder>) {
         let _ = self.locks.set(holder);
     }
 
-    pub(crate) fn set_unlinked_handler(&self, handler: Arc<UnlinkedHandler>) {
-        *self.unlinked.lock() = Some(handler);
+    pub(crate) fn set_unlinked_handler(&self, handler: UnlinkedHandler) {
+        *self.unlinked.lock() = Some(Arc::new(handler));
     }
 
     pub(crate) fn set_statistics_source(&self, source: Arc<StatisticsSource>) {
@@ -69,15 +71,9 @@ impl KeepAlive {
                         return;
                     }
                 }
-                _ = ticks.tick() => {
-                    if self.keep_alive(&mut release).await == KeepAliveOutcome::Closed {
-                        return;
-                    }
-                }
-                () = self.mutator.calls.cluster().keep_alive_requested() => {
-                    if self.keep_alive(&mut release).await == KeepAliveOutcome::Closed {
-                        return;
-                    }
+                _ = ticks.tick() => self.keep_alive(&mut release).await,
+                () = self.cluster().keep_alive_requested() => {
+                    self.keep_alive(&mut release).await;
                     ticks.reset();
                 }
             }
@@ -91,17 +87,17 @@ impl KeepAlive {
     }
 
     /// Sends a keep-alive, then responds to all of the leader's queries about unlinked inodes.
-    async fn keep_alive(&self, release: &mut Option<JoinHandle<()>>) -> KeepAliveOutcome {
+    async fn keep_alive(&self, release: &mut Option<JoinHandle<()>>) {
         let epoch = self.mutator.sessions.current();
         let session = epoch.session;
         let mut call = ClientRequest::KeepAlive { session };
         // The retired sockets are closed after the response, when the leader knows a newer connection.
-        let _retired = self.mutator.calls.cluster().connector().retired().take();
+        let _retired = self.cluster().connector().retired().take();
         // Releases of unlinked inodes wait until this exchange has been committed.
         let _answering = self.mutator.unlinked_reply.lock().await;
         loop {
             let source = self.statistics.lock().clone();
-            let cluster = self.mutator.calls.cluster();
+            let cluster = self.cluster();
             let statistics = source.map(|source| ClientStatistics {
                 uploads: Some(cluster.uploads.reading()),
                 downloads: Some(cluster.downloads.reading()),
@@ -109,34 +105,31 @@ impl KeepAlive {
             });
             let statistics = statistics.as_ref().map(Into::into);
             let (state, question) = match self.mutator.calls.keep_alive(&call, statistics).await {
-                None => return KeepAliveOutcome::Closed,
+                None => return,
                 Some((ClientResponse::Session(state), question)) => (state, question),
                 Some((ClientResponse::Refused(Refusal::UnknownSession), _)) => {
                     self.mutator.sessions.mark_lost(&epoch, "it expired");
-                    return KeepAliveOutcome::Alive;
+                    return;
                 }
                 // Older nodes bind a session to its first certificate.
                 Some((ClientResponse::Refused(Refusal::Invalid { reason }), _))
                     if !is_unknown_call(&reason) =>
                 {
                     self.mutator.sessions.mark_lost(&epoch, &reason);
-                    return KeepAliveOutcome::Alive;
+                    return;
                 }
                 Some((reply, _)) => {
                     tracing::warn!(reply = describe_reply(&reply), "unexpected reply to a keep-alive");
-                    return KeepAliveOutcome::Alive;
+                    return;
                 }
             };
             let Some(handler) = self.unlinked.lock().clone() else {
-                return KeepAliveOutcome::Alive;
+                return;
             };
-            let asked = question
-                .as_ref()
-                .map(|question| &question.inodes[..])
-                .unwrap_or_default();
-            let asked = asked.iter().map(|inode| InodeNumber(*inode));
+            let asked = question.as_ref().map(|question| inode_numbers(&question.inodes));
+            let mut asked = asked.unwrap_or_default();
             // Call the handler only once, because it compares the inodes with those of its previous call.
-            let inodes: Vec<InodeNumber> = state.unlinked.iter().copied().chain(asked).collect();
+            let inodes = [&state.unlinked[..], &asked].concat();
             let free: HashSet<InodeNumber> = if inodes.is_empty() {
                 HashSet::new()
             } else {
@@ -144,31 +137,21 @@ impl KeepAlive {
             };
             if release.as_ref().is_none_or(JoinHandle::is_finished) {
                 let has_more = state.unlinked.len() >= HELD_ASKED_MAX;
-                let released: Vec<InodeNumber> = state
-                    .unlinked
-                    .into_iter()
-                    .filter(|inode| free.contains(inode))
-                    .collect();
+                let mut released = state.unlinked;
+                released.retain(|inode| free.contains(inode));
                 if !released.is_empty() {
                     *release = Some(self.release_unlinked(released, has_more));
                 }
             }
-            call = match question {
-                Some(UnlinkedQuestion {
-                    from,
-                    through,
-                    inodes,
-                }) => ClientRequest::UnlinkedReplies {
-                    session,
-                    from,
-                    through,
-                    held: inodes
-                        .into_iter()
-                        .map(InodeNumber)
-                        .filter(|inode| !free.contains(inode))
-                        .collect(),
-                },
-                None => return KeepAliveOutcome::Alive,
+            let Some(UnlinkedQuestion { from, through, .. }) = question else {
+                return;
+            };
+            asked.retain(|inode| !free.contains(inode));
+            call = ClientRequest::UnlinkedReplies {
+                session,
+                from,
+                through,
+                held: asked,
             };
         }
     }
@@ -182,7 +165,7 @@ impl KeepAlive {
                     let reclaimed = self.reclaim_locks(&next).await;
                     self.mutator.sessions.begin(next);
                     // Lock commands that were in flight may or may not have taken effect, so the locks are reported again.
-                    self.mutator.calls.cluster().lease().locks_changed(&reclaimed);
+                    self.cluster().lease().locks_changed(&reclaimed);
                     return true;
                 }
                 Err(None) => return false,
@@ -236,13 +219,4 @@ impl KeepAlive {
             }
         })
     }
-}
-
-/// The result of a keep-alive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum KeepAliveOutcome {
-    /// Keep-alives continue.
-    Alive,
-    /// The client is being closed.
-    Closed,
 }

@@ -17,15 +17,13 @@ use std::time::{Duration, Instant};
 use quorumfs_wire::calls::{
     CallError, Limits, Multiplexer, Numbered, OnSend, ProgressReport, Resend, next_reply,
 };
-use quorumfs_wire::chunk_stream::Channel;
-use quorumfs_wire::file_system_client::FileSystemClient;
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
 use crate::cluster::{Cluster, LeaderView};
-use crate::connector::{Backoff, Purpose};
-use crate::lease::BootTime;
+use crate::connector::{Backoff, NodeClient, Purpose};
+use crate::lease::{BootTime, boot_time};
 
 /// Interval at which outstanding requests are checked: a quarter of [`SILENCE_MS_MAX`].
 const CHECK_INTERVAL_MS: u64 = 150;
@@ -40,7 +38,7 @@ const STREAM_LIFETIME_MS_MIN: u64 = 100;
 const RESEND_AFTER_MS_MAX: u64 = 30_000;
 
 /// A kind of request and the stream that carries it.
-pub(crate) trait Protocol: Send + Sync + 'static {
+pub(crate) trait Protocol: Clone + Send + Sync + 'static {
     /// Name in the log.
     const NAME: &'static str;
     /// Use of the connection.
@@ -51,11 +49,9 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     const RESEND_AFTER_MS: u64;
     type Request: Numbered + Clone + Send + 'static;
     type Response: Numbered + ProgressReport + Send + 'static;
-    /// Extra information that the link extracts from a response for the caller.
-    type Learned: Default + Send + 'static;
 
     fn open(
-        client: &mut FileSystemClient<Channel>,
+        client: &mut NodeClient,
         requests: ReceiverStream<Self::Request>,
         cluster: &Cluster,
     ) -> impl Future<Output = Result<Response<Streaming<Self::Response>>, Status>> + Send;
@@ -65,16 +61,14 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     fn prepare(_request: &mut Self::Request, _cluster: &Cluster, _greeted: &mut u64) {}
 
     /// Handles an unsolicited notice from the leader. Returns false if `response` belongs to a call instead. Must not block.
-    fn take_notice(_response: &Self::Response, _link: &LeaderLink<Self>) -> bool
-    where
-        Self: Sized,
-    {
+    fn take_notice(_response: &Self::Response, _link: &LeaderLink<Self>) -> bool {
         false
     }
 
-    /// Updates the leases and the clock estimate from the response to a request that was sent at `sent_at`.
-    fn learn(_response: &Self::Response, _cluster: &Cluster, _sent_at: BootTime) -> Self::Learned {
-        Self::Learned::default()
+    /// Updates the leases and the clock estimate from the response to a request that was sent at `sent_at`. Returns the number
+    /// of the lease under which the response may be cached.
+    fn learn(_response: &Self::Response, _cluster: &Cluster, _sent_at: BootTime) -> Option<u64> {
+        None
     }
 
     /// Called for each response with a decision, and for each progress report about outstanding requests from a leader that has
@@ -111,15 +105,15 @@ pub(crate) enum LinkOutcome {
 /// The calls of one protocol. Each holds the time at which it was first sent on the current stream, for the lease.
 type Calls<P> = Multiplexer<<P as Protocol>::Request, Reply<P>, BootTime, Preparer<P>>;
 
-/// A response, and what the link learned from it.
-type Reply<P> = (<P as Protocol>::Response, <P as Protocol>::Learned);
+/// A response, and the number of its lease.
+type Reply<P> = (<P as Protocol>::Response, Option<u64>);
 
 /// Completes requests according to their protocol.
 struct Preparer<P> {
     cluster: Arc<Cluster>,
     /// The session that the current stream knows; 0 means none.
     announced: u64,
-    protocol: PhantomData<fn() -> P>,
+    protocol: PhantomData<P>,
 }
 
 impl<P: Protocol> OnSend<P::Request, BootTime> for Preparer<P> {
@@ -129,25 +123,17 @@ impl<P: Protocol> OnSend<P::Request, BootTime> for Preparer<P> {
 
     fn prepare(&mut self, request: &mut P::Request, sent_at: &mut BootTime, is_first: bool) {
         if is_first {
-            *sent_at = BootTime::now();
+            *sent_at = boot_time();
         }
         P::prepare(request, &self.cluster, &mut self.announced);
     }
 }
 
 /// A stream to the leader and its outstanding requests. Clones share it.
+#[derive(Clone)]
 pub(crate) struct LeaderLink<P: Protocol> {
     cluster: Arc<Cluster>,
     calls: Arc<Calls<P>>,
-}
-
-impl<P: Protocol> Clone for LeaderLink<P> {
-    fn clone(&self) -> Self {
-        LeaderLink {
-            cluster: self.cluster.clone(),
-            calls: self.calls.clone(),
-        }
-    }
 }
 
 /// Why a stream ended.
@@ -182,18 +168,18 @@ impl<P: Protocol> LeaderLink<P> {
         }
     }
 
-    /// Submits `request` until the leader decides; returns the response, what the link learned from it, and the number of times
+    /// Submits `request` until the leader decides; returns the response, the number of its lease, and the number of times
     /// the request was sent. `None` if the client is being closed. Dropping the future withdraws the request if it has not been
     /// sent yet.
-    pub(crate) async fn call(&self, request: P::Request) -> Option<(P::Response, P::Learned, u32)> {
+    pub(crate) async fn call(&self, request: P::Request) -> Option<(P::Response, Option<u64>, u32)> {
         let mut backoff = Backoff::new();
         let mut sends = 0;
         loop {
-            let submitted = self.calls.submit(request.clone(), BootTime::now());
-            let ((response, learned), more) = submitted.answer().await.ok()?;
+            let submitted = self.calls.submit(request.clone(), boot_time());
+            let ((response, lease), more) = submitted.answer().await.ok()?;
             sends += more;
             let LinkOutcome::Unavailable { reason } = P::outcome(&response) else {
-                return Some((response, learned, sends));
+                return Some((response, lease, sends));
             };
             tracing::debug!(
                 link = P::NAME,
@@ -206,20 +192,20 @@ impl<P: Protocol> LeaderLink<P> {
 
     /// Sends `request` on the current stream, if there is one, without waiting for a response.
     pub(crate) fn send(&self, request: P::Request) {
-        drop(self.calls.submit(request, BootTime::now()));
+        drop(self.calls.submit(request, boot_time()));
     }
 
     pub(crate) fn cluster(&self) -> &Arc<Cluster> {
         &self.cluster
     }
 
-    /// Ends all outstanding and later requests.
-    pub(crate) fn close(&self) {
+    /// Maintains the stream until the client is closed; then ends all outstanding and later requests.
+    pub(crate) async fn run(self) {
+        self.cluster.until_closed(self.maintain()).await;
         self.calls.close();
     }
 
-    /// Maintains the stream; never returns.
-    pub(crate) async fn run(self) {
+    async fn maintain(&self) {
         let mut leader_views = self.cluster.watch_leader();
         let mut backoff = Backoff::new();
         // Consecutive streams that ended early or without a response.
@@ -229,15 +215,16 @@ impl<P: Protocol> LeaderLink<P> {
         loop {
             self.calls.calls_outstanding().await;
             let found = leader_views.wait_for(|view| view.address.is_some()).await;
-            let Ok(view) = found.map(|view| view.clone()) else {
+            let Ok(LeaderView {
+                version,
+                address: Some(address),
+            }) = found.map(|view| view.clone())
+            else {
                 return;
             };
-            let Some(address) = view.address.clone() else {
-                continue;
-            };
             let mut stream = Stream {
-                link: &self,
-                view,
+                link: self,
+                version,
                 confirmed: false,
                 is_suspected: false,
                 is_refusing: false,
@@ -245,7 +232,9 @@ impl<P: Protocol> LeaderLink<P> {
             };
             let began = Instant::now();
             let end = stream.serve(&address, &mut leader_views).await;
-            let (version, answered) = (stream.view.version, stream.answered);
+            let Stream {
+                version, answered, ..
+            } = stream;
             let waiting_since = self.calls.detach(&CallError::Ended);
             P::ended(&self.cluster);
             // Even an idle client must show the next leader that it is alive.
@@ -283,7 +272,8 @@ impl<P: Protocol> LeaderLink<P> {
 /// One stream from its opening to its end.
 struct Stream<'a, P: Protocol> {
     link: &'a LeaderLink<P>,
-    view: LeaderView,
+    /// The version of the latest [`LeaderView`].
+    version: u64,
     /// Whether [`Cluster::confirm`] was called for this view.
     confirmed: bool,
     /// Whether this stream currently suspects the leader, and has reported that ([`Cluster::report_unresponsive`]).
@@ -295,10 +285,10 @@ struct Stream<'a, P: Protocol> {
 
 impl<P: Protocol> Stream<'_, P> {
     async fn serve(&mut self, address: &str, leader_views: &mut watch::Receiver<LeaderView>) -> End {
-        let (cluster, calls) = (&self.link.cluster, &self.link.calls);
+        let LeaderLink { cluster, calls } = self.link;
         let mut client = match cluster.connector().client(address, P::PURPOSE) {
             Ok(client) => client,
-            Err(error) => return End::Broken(error.to_string()),
+            Err(status) => return End::Broken(status.message().to_owned()),
         };
         let mut open = std::pin::pin!(P::open(&mut client, calls.attach(), cluster));
         // An idle link needs no checks, unless a suspicion has to be cleared.
@@ -356,14 +346,14 @@ impl<P: Protocol> Stream<'_, P> {
             return Some(End::Moved);
         }
         // The same leader was found again, or was reported over another connection; this stream works.
-        self.view.version = view.version;
+        self.version = view.version;
         self.confirmed = false;
         None
     }
 
     /// Processes a response and delivers it to its caller.
     fn handle_reply(&mut self, answer: P::Response) -> Option<End> {
-        let (cluster, calls) = (&self.link.cluster, &self.link.calls);
+        let LeaderLink { cluster, calls } = self.link;
         if let Some(pending_from) = answer.pending_from() {
             calls.note_progress(pending_from);
             P::take_report(&answer, cluster);
@@ -380,7 +370,7 @@ impl<P: Protocol> Stream<'_, P> {
         let call_id = answer.call_id();
         // If the request was sent several times, this may be the response to the first.
         let sent_at = calls.note_reply(call_id);
-        let learned = sent_at.map(|sent_at| P::learn(&answer, cluster, sent_at));
+        let lease = sent_at.and_then(|sent_at| P::learn(&answer, cluster, sent_at));
         let verdict = P::outcome(&answer);
         self.is_refusing = verdict != LinkOutcome::Decided;
         if !self.is_refusing {
@@ -391,23 +381,23 @@ impl<P: Protocol> Stream<'_, P> {
             LinkOutcome::Unavailable { reason } => {
                 // The other nodes may have elected a new leader.
                 self.is_suspected = true;
-                cluster.report_unresponsive(self.view.version, Instant::now(), &reason);
+                cluster.report_unresponsive(self.version, Instant::now(), &reason);
             }
             LinkOutcome::Decided if !self.confirmed || self.is_suspected => {
-                cluster.confirm(self.view.version);
+                cluster.confirm(self.version);
                 self.confirmed = true;
                 self.is_suspected = false;
             }
             LinkOutcome::Decided => {}
         }
-        calls.answer(call_id, (answer, learned.unwrap_or_default()));
+        calls.answer(call_id, (answer, lease));
         self.answered = true;
         None
     }
 
     /// Resends requests whose responses seem lost, and reports a leader that does not respond.
     fn check_silence(&mut self) -> Option<End> {
-        let (cluster, calls) = (&self.link.cluster, &self.link.calls);
+        let LeaderLink { cluster, calls } = self.link;
         calls.resend_due();
         let silent_since = calls.silent_since();
         let silence = silent_since.map_or(Duration::ZERO, |since| since.elapsed());
@@ -416,10 +406,10 @@ impl<P: Protocol> Stream<'_, P> {
         }
         if let Some(since) = silent_since.filter(|_| silence >= Duration::from_millis(SILENCE_MS_MAX)) {
             self.is_suspected = true;
-            cluster.report_unresponsive(self.view.version, since, "does not respond to calls");
+            cluster.report_unresponsive(self.version, since, "does not respond to calls");
         } else if self.is_suspected && (silent_since.is_none() || !self.is_refusing) {
             self.is_suspected = false;
-            cluster.clear_suspicion(self.view.version);
+            cluster.clear_suspicion(self.version);
         }
         None
     }

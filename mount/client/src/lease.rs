@@ -3,7 +3,6 @@
 //! [`quorumfs_leases::holder`] has the logic; this module adds the lock, and a clock that also advances while the machine sleeps.
 
 use std::collections::HashSet;
-use std::ops::Add;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,43 +14,17 @@ use quorumfs_leases::holder::{SessionLease, WriteLeases};
 use quorumfs_proto::lease::{Allowance, Tenure, WriteLease, WriteTerms};
 use quorumfs_proto::{InodeNumber, SessionId};
 use quorumfs_wire::{CallRequest, LeaseGrant};
+use tokio::sync::Notify;
 
 use crate::interface::{LeaseHolder, LockHandler, WriteBackHolder};
 
 /// A reading of `CLOCK_BOOTTIME`: the time since boot, including suspend. `std::time::Instant` stops during suspend, so a lease
 /// measured with it would last longer here than on the leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct BootTime(Duration);
+pub(crate) type BootTime = Duration;
 
-impl BootTime {
-    pub(crate) fn now() -> BootTime {
-        let now = clock_gettime(ClockId::CLOCK_BOOTTIME);
-        BootTime(Duration::from(now.expect("Linux has this clock since 2.6.39")))
-    }
-
-    /// Returns the time since boot.
-    pub(crate) fn uptime(self) -> Duration {
-        self.0
-    }
-
-    /// Like [`BootTime::uptime`], in nanoseconds.
-    pub(crate) fn uptime_ns(self) -> i64 {
-        i64::try_from(self.0.as_nanos()).unwrap_or(i64::MAX)
-    }
-
-    /// Returns the moment `uptime` after boot.
-    #[cfg(test)]
-    pub(crate) fn after(uptime: Duration) -> BootTime {
-        BootTime(uptime)
-    }
-}
-
-impl Add<Duration> for BootTime {
-    type Output = BootTime;
-
-    fn add(self, duration: Duration) -> BootTime {
-        BootTime(self.0 + duration)
-    }
+pub(crate) fn boot_time() -> BootTime {
+    let now = clock_gettime(ClockId::CLOCK_BOOTTIME);
+    now.expect("Linux has this clock since 2.6.39").into()
 }
 
 /// The leases of a client. The lock is held only for a comparison.
@@ -60,6 +33,7 @@ pub(crate) struct Lease {
     state: Mutex<State>,
     /// Whether the leases were used since the last call of `take_use`.
     is_used: AtomicBool,
+    first_use: Notify,
     /// The cache that recalls invalidate. Without it, the client requests no leases.
     holder: OnceLock<Box<dyn LeaseHolder>>,
     /// The write-back queue. Without it, the client requests no write leases.
@@ -82,7 +56,7 @@ impl Lease {
         let mut state = self.state.lock();
         state.session = session.0;
         state.writes.clear();
-        state.lease.begin(BootTime::now().0);
+        state.lease.begin(boot_time());
     }
 
     /// Enables read leases. Only the first call has an effect.
@@ -118,7 +92,7 @@ impl Lease {
     /// Returns the write lease on `inode`, if the session may defer changes of it.
     pub(crate) fn write_lease(&self, inode: InodeNumber) -> Option<WriteLease> {
         let mut state = self.state.lock();
-        let now = BootTime::now().0;
+        let now = boot_time();
         let (_, number) = state.lease.held(now)?;
         state.writes.use_for(number, inode, now)
     }
@@ -146,7 +120,7 @@ impl Lease {
     /// Gives up those write leases on `inodes` that are not in use, in response to recall `number`, and returns them.
     pub(crate) fn give_up_idle_writes(&self, number: u64, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let mut state = self.state.lock();
-        state.writes.give_up_idle(number, inodes, BootTime::now().0)
+        state.writes.give_up_idle(number, inodes, boot_time())
     }
 
     /// Records the grant in the response to a request sent at `sent_at`. Returns the number of the lease under which the response
@@ -155,8 +129,8 @@ impl Lease {
         let length = Duration::from_millis(grant.lease_ms.into());
         // Read the clock under the lock, so that grants are recorded in time order.
         let mut state = self.state.lock();
-        let now = BootTime::now().0;
-        let number = state.lease.granted(sent_at.0, length, grant.term, now);
+        let now = boot_time();
+        let number = state.lease.granted(sent_at, length, grant.term, now);
         if let Some(number) = number {
             let leases = grant.writes.iter().zip(&grant.write_quotas);
             let leases = Vec::from_iter(leases.map(|(inode, quota)| WriteLease {
@@ -188,7 +162,7 @@ impl Lease {
     /// Records in `request` when this client's read leases expire, which is how long a new leader must wait for it.
     pub(crate) fn describe(&self, request: &mut CallRequest) {
         let in_ms = |left: Duration| u32::try_from(left.as_millis() + 1).unwrap_or(u32::MAX);
-        let (state, now) = (self.state.lock(), BootTime::now().0);
+        let (state, now) = (self.state.lock(), boot_time());
         request.session = state.session;
         request.lease_term = state.lease.term(now);
         request.leases_lapse_in_ms = in_ms(state.lease.expires_in(now));
@@ -197,16 +171,15 @@ impl Lease {
 
     /// Returns the time until all of this client's read leases have expired.
     pub(crate) fn expires_in(&self) -> Duration {
-        let state = self.state.lock();
-        state.lease.expires_in(BootTime::now().0)
+        self.state.lock().lease.expires_in(boot_time())
     }
 
     /// Gives up all leases, including any that responses to earlier requests still grant. Returns the current time.
     pub(crate) fn give_up(&self) -> BootTime {
         let mut state = self.state.lock();
-        let now = BootTime::now();
+        let now = boot_time();
         state.writes.clear();
-        state.lease.begin(now.0);
+        state.lease.begin(now);
         now
     }
 
@@ -214,7 +187,7 @@ impl Lease {
     /// expire.
     pub(crate) async fn forget(&self, given_up: BootTime, forgotten: BoxFuture<'static, bool>) {
         if forgotten.await {
-            self.state.lock().lease.forgotten(given_up.0)
+            self.state.lock().lease.forgotten(given_up)
         } else {
             tokio::time::sleep(self.expires_in()).await
         }
@@ -223,11 +196,16 @@ impl Lease {
     /// Returns the session and the remaining time of its leases, without marking them as used.
     pub(crate) fn remaining(&self) -> (SessionId, Duration) {
         let state = self.state.lock();
-        let held = state.lease.held(BootTime::now().0);
+        let held = state.lease.held(boot_time());
         (
             SessionId(state.session),
             held.map_or(Duration::ZERO, |(left, _)| left),
         )
+    }
+
+    /// Waits until [`Lease::take_use`] may return true.
+    pub(crate) async fn used(&self) {
+        self.first_use.notified().await;
     }
 
     /// Whether the leases were used since the last call.
@@ -238,9 +216,10 @@ impl Lease {
     /// Returns the remaining time of the lease and its number, or `None` if it is not held. Marks it as used, so that it is
     /// renewed.
     pub(crate) fn held(&self) -> Option<(Duration, u64)> {
-        self.is_used.store(true, Ordering::Relaxed);
-        let state = self.state.lock();
-        state.lease.held(BootTime::now().0)
+        if !self.is_used.swap(true, Ordering::Relaxed) {
+            self.first_use.notify_one();
+        }
+        self.state.lock().lease.held(boot_time())
     }
 }
 
@@ -261,15 +240,15 @@ mod tests {
     #[test]
     fn an_answer_is_kept_only_if_the_session_has_a_lease_on_all_that_it_shows() {
         let lease = Lease::default();
-        let before = BootTime::now();
+        let before = boot_time();
         std::thread::sleep(Duration::from_millis(1));
         lease.begin(SessionId(2));
         assert_eq!(lease.granted(before, &grant(true)), None, "of an earlier session");
         assert_eq!(lease.held(), None);
-        assert_eq!(lease.granted(BootTime::now(), &grant(false)), None);
+        assert_eq!(lease.granted(boot_time(), &grant(false)), None);
         let (_, number) = lease.held().unwrap();
-        assert_eq!(lease.granted(BootTime::now(), &grant(true)), Some(number));
-        let before = BootTime::now();
+        assert_eq!(lease.granted(boot_time(), &grant(true)), Some(number));
+        let before = boot_time();
         lease.give_up();
         assert_eq!(
             lease.granted(before, &grant(true)),

@@ -10,24 +10,22 @@
 //! - A mutation with an unknown outcome is never sent under another session. One that the cluster reports as never decided may
 //!   be, because its session has ended in the log and any delayed duplicate is rejected.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use bytes::Bytes;
-use futures::future::{BoxFuture, try_join_all};
+use futures::future::try_join_all;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::{
     ChunkId, ClientRequest, ClientResponse, Command, FsError, Operation, OperationResult, Outcome, Refusal,
     RequestId, codec,
 };
+use scopeguard::ScopeGuard;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, debug, debug_span};
 
 use crate::calls::{Calls, describe_reply, invalid_call};
-use crate::chunk::{Claim, FreshChunk};
+use crate::chunk::FreshChunk;
 use crate::chunk_writer::ChunkWriter;
 use crate::connector::Backoff;
 use crate::interface::Covered;
@@ -42,43 +40,11 @@ pub(crate) struct Mutator {
     pub(crate) sessions: Sessions,
     /// Runs abandoned mutations to completion.
     pub(crate) runtime: Handle,
-    pub(crate) abandoned: Abandoned,
+    /// The number of abandoned mutations without a result: at most one for each lane.
+    pub(crate) abandoned: watch::Sender<usize>,
     /// Held while responding to a query about unlinked inodes. A response that reports an inode as held must be committed before
     /// the release of that inode, or the release would have no effect.
     pub(crate) unlinked_reply: tokio::sync::Mutex<()>,
-}
-
-/// The number of abandoned mutations without a result: at most one for each lane.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Abandoned(Arc<watch::Sender<usize>>);
-
-impl Abandoned {
-    /// Waits until no abandoned mutation is pending.
-    async fn all_settled(&self) {
-        if *self.0.borrow() > 0 {
-            // The sender lives as long as self.
-            let _ = self.0.subscribe().wait_for(|count| *count == 0).await;
-        }
-    }
-
-    pub(crate) fn any(&self) -> bool {
-        *self.0.borrow() > 0
-    }
-
-    /// Counts one more abandoned mutation until the returned guard is dropped.
-    fn add(&self) -> AbandonedGuard {
-        self.0.send_modify(|count| *count += 1);
-        AbandonedGuard(self.clone())
-    }
-}
-
-/// Counts one abandoned mutation until it is dropped.
-struct AbandonedGuard(Abandoned);
-
-impl Drop for AbandonedGuard {
-    fn drop(&mut self) {
-        self.0.0.send_modify(|count| *count -= 1);
-    }
 }
 
 /// How a mutation ended.
@@ -108,7 +74,10 @@ impl Mutator {
             drop(self.unlinked_reply.lock().await);
         }
         loop {
-            self.abandoned.all_settled().await;
+            if self.has_abandoned() {
+                // The sender lives as long as self.
+                let _ = self.abandoned.subscribe().wait_for(|count| *count == 0).await;
+            }
             let epoch = self.sessions.wait_until_open().await;
             if command
                 .chunks
@@ -124,7 +93,7 @@ impl Mutator {
             let Some(lane) = epoch.lanes.take().await else {
                 continue;
             };
-            if self.abandoned.any() {
+            if self.has_abandoned() {
                 // Another mutation was abandoned while this one waited for its lane; it is decided first.
                 lane.unused();
                 continue;
@@ -132,13 +101,15 @@ impl Mutator {
             let given_up = CancellationToken::new();
             let span = debug_span!(target: "requests", "request", id = %lane.request());
             debug!(target: "requests", parent: &span, "sent: {command}");
-            let pending = PendingMutation::new(self.clone(), epoch, lane, command.clone(), stored.to_vec());
-            let settled = AbandonOnDrop {
-                work: Some(Box::pin(pending.run(given_up.clone()).instrument(span))),
-                given_up,
-                mutator: self,
-            };
-            match settled.await {
+            let work = self
+                .clone()
+                .settle(epoch, lane, command.clone(), stored.to_vec(), given_up.clone());
+            let mut work = scopeguard::guard(Box::pin(work.instrument(span)), |work| {
+                self.abandon(work, &given_up)
+            });
+            let settled = work.as_mut().await;
+            drop(ScopeGuard::into_inner(work));
+            match settled {
                 Settled::Decided(verdict) => return verdict,
                 Settled::NotApplied => {}
                 Settled::Unknown => return refused(FsError::Io),
@@ -152,60 +123,63 @@ impl Mutator {
         let Some(lane) = epoch.lanes.take().await else {
             return false;
         };
-        let pending = PendingMutation::new(self.clone(), epoch.clone(), lane, command, Vec::new());
-        let settled = Box::pin(pending.run(CancellationToken::new())).await;
+        let work = self
+            .clone()
+            .settle(epoch.clone(), lane, command, Vec::new(), CancellationToken::new());
+        let settled = Box::pin(work).await;
         matches!(settled, Settled::Decided(verdict) if verdict.value.is_ok())
     }
-}
 
-/// A mutation in flight and what it holds.
-struct PendingMutation {
-    mutator: Arc<Mutator>,
-    epoch: Arc<Epoch>,
-    lane: TakenLane,
-    call: Bytes,
-    low_water: u64,
-    stored: Vec<FreshChunk>,
-    /// Claims on all chunks of the command, inline ones too: the low-water mark must not pass them before the result.
-    claims: Vec<Claim>,
-}
+    /// Whether an abandoned mutation may still take effect.
+    pub(crate) fn has_abandoned(&self) -> bool {
+        *self.abandoned.borrow() > 0
+    }
 
-impl PendingMutation {
-    fn new(
-        mutator: Arc<Mutator>,
+    /// Voids a mutation in the background, because its caller has dropped it.
+    fn abandon(&self, work: impl Future + Send + 'static, given_up: &CancellationToken) {
+        // Counted before the drop returns, so that a later mutation of the caller waits for this one.
+        self.abandoned.send_modify(|count| *count += 1);
+        let counted = scopeguard::guard(self.abandoned.clone(), |abandoned| {
+            abandoned.send_modify(|count| *count -= 1)
+        });
+        given_up.cancel();
+        self.runtime.spawn(async move {
+            work.await;
+            drop(counted);
+        });
+    }
+
+    /// Runs until there is a result or the outcome can no longer be known; voids the command after `abandoned` is cancelled.
+    async fn settle(
+        self: Arc<Self>,
         epoch: Arc<Epoch>,
         lane: TakenLane,
         command: Command,
         stored: Vec<FreshChunk>,
-    ) -> PendingMutation {
-        let named = command.chunks.iter();
-        let claims = named.filter_map(|chunk| epoch.chunks.claim(chunk.id)).collect();
-        let low_water = epoch.chunks.low_water();
-        let call = ClientRequest::Mutate(Mutation {
-            request: lane.request(),
-            chunk_low_water: low_water,
-            command,
-        });
-        PendingMutation {
-            mutator,
-            epoch,
-            lane,
-            call: codec::encode(&call),
-            low_water,
-            stored,
-            claims,
-        }
-    }
-
-    /// Runs until there is a result or the outcome can no longer be known; voids the command after `abandoned` is cancelled.
-    async fn run(self, abandoned: CancellationToken) -> Settled {
-        let sessions = &self.mutator.sessions;
-        let mut call = self.call.clone();
+        abandoned: CancellationToken,
+    ) -> Settled {
+        // All chunks of the command are claimed, inline ones too: the low-water mark must not pass them before the result.
+        let claims = Vec::from_iter(
+            command
+                .chunks
+                .iter()
+                .filter_map(|chunk| epoch.chunks.claim(chunk.id)),
+        );
+        let (request, chunk_low_water) = (lane.request(), epoch.chunks.low_water());
+        let encode = |command| {
+            codec::encode(&ClientRequest::Mutate(Mutation {
+                request,
+                chunk_low_water,
+                command,
+            }))
+        };
+        let void = || encode(Command::single(Operation::ReleaseUnlinked { inodes: Vec::new() }));
+        let mut call = encode(command);
         let mut given_up: Option<FsError> = None;
         let mut sends = 0;
         let mut backoff = Backoff::new();
         loop {
-            let execute = self.mutator.calls.execute_leased(call.clone());
+            let execute = self.calls.execute_leased(call.clone());
             let decided = match given_up {
                 Some(_) => execute.await,
                 None => match abandoned.run_until_cancelled(execute).await {
@@ -214,7 +188,7 @@ impl PendingMutation {
                         // The mutation may have been sent any number of times.
                         sends += 2;
                         given_up = Some(FsError::TimedOut);
-                        call = self.void();
+                        call = void();
                         continue;
                     }
                 },
@@ -234,20 +208,20 @@ impl PendingMutation {
                 (ClientResponse::Outcome(Err(FsError::NoSpace)), None) => FsError::NoSpace,
                 (ClientResponse::Outcome(verdict), given_up) => {
                     debug!(target: "requests", sends, refusal = verdict.as_ref().err().map(display), "answered");
-                    self.lane.decided();
+                    lane.decided();
                     let value = match given_up {
                         Some(error) if is_void(&verdict) => Err(error),
                         _ => verdict,
                     };
-                    let referenced = if value.is_ok() { &self.claims[..] } else { &[] };
-                    self.epoch.chunks.note_applied(self.low_water, referenced);
+                    let referenced = if value.is_ok() { &claims[..] } else { &[] };
+                    epoch.chunks.note_applied(chunk_low_water, referenced);
                     // The result of a resent command may reflect an earlier state.
                     let lease = lease.filter(|_| sends == 1);
                     return Settled::Decided(Covered { value, as_of, lease });
                 }
                 (ClientResponse::Refused(Refusal::PutAgain { chunks }), None) => {
                     let put_again = async {
-                        self.put_again(&chunks).await?;
+                        self.put_again(&chunks, &stored).await?;
                         backoff.pause().await;
                         Ok(())
                     };
@@ -259,14 +233,14 @@ impl PendingMutation {
                 }
                 (ClientResponse::Refused(Refusal::Invalid { reason }), None) => invalid_call(&reason),
                 (ClientResponse::Refused(Refusal::NeverDecided), given_up) => {
-                    sessions.mark_lost(&self.epoch, "it has ended");
+                    self.sessions.mark_lost(&epoch, "it has ended");
                     return match given_up {
                         Some(error) => Settled::Decided(Covered::by_nothing(Err(error))),
                         None => Settled::NotApplied,
                     };
                 }
                 (ClientResponse::Refused(Refusal::UnknownSession), _) => {
-                    sessions.mark_lost(&self.epoch, "the cluster does not know it");
+                    self.sessions.mark_lost(&epoch, "the cluster does not know it");
                     return match sends {
                         1 => Settled::NotApplied,
                         _ => Settled::Unknown,
@@ -277,77 +251,34 @@ impl PendingMutation {
                         session,
                         lane,
                         sequence,
-                    } = self.lane.request();
+                    } = request;
                     let reply = describe_reply(&reply);
                     tracing::error!(%session, lane = lane.0, sequence, reply, "unexpected reply to a mutation");
-                    sessions.mark_lost(&self.epoch, "a mutation got an unexpected reply");
+                    self.sessions
+                        .mark_lost(&epoch, "a mutation got an unexpected reply");
                     return Settled::Unknown;
                 }
             };
             given_up = Some(reason);
-            call = self.void();
+            call = void();
         }
     }
 
     /// Puts chunks again when a new leader does not know whether they are durable.
-    async fn put_again(&self, chunks: &[ChunkId]) -> Result<(), FsError> {
+    async fn put_again(&self, chunks: &[ChunkId], stored: &[FreshChunk]) -> Result<(), FsError> {
         let mut puts = Vec::with_capacity(chunks.len());
         for id in chunks {
-            let Some(chunk) = self.stored.iter().find(|chunk| chunk.id() == *id) else {
+            let Some(chunk) = stored.iter().find(|chunk| chunk.id() == *id) else {
                 tracing::error!(chunk = %id, "the leader requested a chunk that the mutation does not list as stored");
                 return Err(FsError::Io);
             };
-            puts.push(self.mutator.chunk_writer.put(chunk));
+            puts.push(self.chunk_writer.put(chunk));
         }
         try_join_all(puts).await.map(drop)
-    }
-
-    /// Returns the encoded void: a command without effect under the same request id.
-    fn void(&self) -> Bytes {
-        codec::encode(&ClientRequest::Mutate(Mutation {
-            request: self.lane.request(),
-            chunk_low_water: self.low_water,
-            command: Command::single(Operation::ReleaseUnlinked { inodes: Vec::new() }),
-        }))
     }
 }
 
 /// Whether this is the result of the void command.
 fn is_void(verdict: &Result<Outcome, FsError>) -> bool {
     matches!(verdict, Ok(outcome) if outcome.results == [OperationResult::Done])
-}
-
-/// Runs a mutation. If it is dropped early, the mutation is abandoned and voided in the background.
-struct AbandonOnDrop<'a> {
-    work: Option<BoxFuture<'static, Settled>>,
-    /// Cancelled when the caller drops the future.
-    given_up: CancellationToken,
-    mutator: &'a Mutator,
-}
-
-impl Future for AbandonOnDrop<'_> {
-    type Output = Settled;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Settled> {
-        let work = self.work.as_mut().expect("not polled after it was done");
-        let done = work.as_mut().poll(context);
-        if done.is_ready() {
-            self.work = None;
-        }
-        done
-    }
-}
-
-impl Drop for AbandonOnDrop<'_> {
-    fn drop(&mut self) {
-        if let Some(work) = self.work.take() {
-            // Counted before the drop returns, so that a later mutation of the caller waits for this one.
-            let guard = self.mutator.abandoned.add();
-            self.given_up.cancel();
-            self.mutator.runtime.spawn(async move {
-                drop(work.await);
-                drop(guard);
-            });
-        }
-    }
 }

@@ -5,10 +5,10 @@
 //!
 //! This module does no I/O and reads no clock.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use itertools::Itertools as _;
 use quorumfs_proto::layout::{Layout, LayoutTable, MemberRecord};
 use quorumfs_proto::{ChunkId, ClusterId, Member, NodeId};
 use quorumfs_wire::groups::KnownGroups;
@@ -43,14 +43,8 @@ pub(crate) struct NodeAddresses {
 impl NodeAddresses {
     /// Creates the list from the configured addresses, in this order, without duplicates.
     pub(crate) fn new(addresses: Vec<String>) -> NodeAddresses {
-        let mut configured: Vec<String> = Vec::with_capacity(addresses.len());
-        for address in addresses {
-            if !configured.contains(&address) {
-                configured.push(address);
-            }
-        }
         NodeAddresses {
-            configured,
+            configured: addresses.into_iter().unique().collect(),
             ..NodeAddresses::default()
         }
     }
@@ -149,9 +143,7 @@ impl NodeAddresses {
 
     /// Whether placement groups name the holders of chunks.
     pub(crate) fn uses_groups(&self) -> bool {
-        self.layout
-            .as_ref()
-            .is_some_and(|layout| layout.table().is_some())
+        self.layout.as_ref().and_then(Layout::table).is_some()
     }
 
     pub(crate) fn groups(&self) -> &KnownGroups {
@@ -254,10 +246,8 @@ impl NodeAddresses {
             return Err(String::from("the node belongs to no cluster yet"));
         }
         let cluster = ClusterId::from_bytes(&answer.cluster_id)
-            .ok_or_else(|| String::from("the node responded with a malformed cluster id"))?;
-        let node = answer
-            .node
-            .ok_or_else(|| String::from("the node responded without its identity"))?;
+            .ok_or("the node responded with a malformed cluster id")?;
+        let node = answer.node.ok_or("the node responded without its identity")?;
         let node = Member::try_from(node).map_err(|error| error.to_string())?;
         let leader = answer
             .leader
@@ -293,10 +283,8 @@ impl NodeAddresses {
         // One address for each node, a configured one if possible, so that the client does not switch between two
         // addresses of a node.
         let better = self.configured.iter().any(|configured| configured == address);
-        match self.reached.entry(node.id) {
-            Entry::Occupied(mut known) if better => drop(known.insert(address.to_string())),
-            Entry::Occupied(_) => {}
-            Entry::Vacant(unknown) => drop(unknown.insert(address.to_string())),
+        if better || !self.reached.contains_key(&node.id) {
+            self.reached.insert(node.id, address.to_string());
         }
         // Only a leader chooses the cluster. The nodes that a recovery has left behind name their last leader forever.
         if self.cluster.is_none() && leader.as_ref().is_none_or(|leader| leader.id != node.id) {

@@ -9,12 +9,10 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use quorumfs_wire::chunk_stream::Channel;
-use quorumfs_wire::file_system_client::FileSystemClient;
 use quorumfs_wire::{DiscoverRequest, DiscoverResponse};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
-use crate::connector::{Connector, Purpose};
+use crate::connector::{Connector, NodeClient, Purpose};
 
 /// The address of a node, and its answer.
 type Answer = (String, Result<DiscoverResponse, Status>);
@@ -22,7 +20,7 @@ type Answer = (String, Result<DiscoverResponse, Status>);
 /// The connections and the open questions of a search.
 #[derive(Default)]
 pub(crate) struct Questions {
-    clients: HashMap<String, FileSystemClient<Channel>>,
+    clients: HashMap<String, NodeClient>,
     unanswered: BTreeSet<String>,
     answers: FuturesUnordered<BoxFuture<'static, Answer>>,
 }
@@ -43,11 +41,8 @@ impl Questions {
                 .extend(client.iter().map(|client| (address.clone(), client.clone())));
             let request = connector.with_token(Request::new(DiscoverRequest {}));
             self.answers.push(Box::pin(async move {
-                let answer = match client {
-                    Ok(mut client) => client.discover(request).await.map(Response::into_inner),
-                    Err(error) => Err(Status::unavailable(error.to_string())),
-                };
-                (address, answer)
+                let answer = async { Ok(client?.discover(request).await?.into_inner()) };
+                (address, answer.await)
             }));
         }
     }

@@ -16,13 +16,16 @@ const INTERVAL: Duration = Duration::from_millis(LEASE_MS as u64 / 4);
 const IDLE_INTERVALS_MAX: u32 = 40;
 
 /// Renews the leases of the session of `calls`. Never returns.
-pub(crate) async fn renew_leases(calls: LeaderLink<Calls>) {
+pub(crate) async fn renew_leases(calls: &LeaderLink<Calls>) {
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut idle_intervals = IDLE_INTERVALS_MAX;
+    let lease = calls.cluster().lease();
     loop {
+        if idle_intervals >= IDLE_INTERVALS_MAX {
+            lease.used().await;
+        }
         ticks.tick().await;
-        let lease = calls.cluster().lease();
         idle_intervals = if lease.take_use() {
             0
         } else {

@@ -6,13 +6,9 @@
 //!
 //! Invariant: while the client runs, it never closes the connection on which the leader last saw its session.
 
-use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 /// Maximum number of sockets that are kept.
@@ -28,7 +24,7 @@ impl RetiredSockets {
         std::mem::take(&mut self.0.lock())
     }
 
-    fn add(&self, socket: TcpStream) {
+    pub(crate) fn add(&self, socket: TcpStream) {
         let mut sockets = self.0.lock();
         if sockets.len() >= SOCKETS_MAX {
             // The leader last saw the session either before the outage or near its end, so the sockets in the middle are safe to
@@ -36,72 +32,5 @@ impl RetiredSockets {
             sockets.remove(SOCKETS_MAX / 2);
         }
         sockets.push(socket);
-    }
-}
-
-/// A socket that is retired, and not closed, when it is dropped.
-pub(crate) struct Socket {
-    /// `None` only during the drop.
-    stream: Option<TcpStream>,
-    /// `None` if the socket carries no session, so that it may be closed.
-    retired: Option<RetiredSockets>,
-}
-
-impl Socket {
-    pub(crate) fn new(stream: TcpStream, retired: Option<RetiredSockets>) -> Socket {
-        let stream = Some(stream);
-        Socket { stream, retired }
-    }
-
-    fn stream(self: Pin<&mut Self>) -> Pin<&mut TcpStream> {
-        Pin::new(self.get_mut().stream.as_mut().expect("it is not being dropped"))
-    }
-}
-
-impl Drop for Socket {
-    fn drop(&mut self) {
-        if let (Some(stream), Some(retired)) = (self.stream.take(), &self.retired) {
-            retired.add(stream);
-        }
-    }
-}
-
-impl AsyncRead for Socket {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        self.stream().poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.stream().poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.stream().poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream().poll_flush(context)
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.retired.is_some() {
-            // The other end cannot tell a shutdown from a close.
-            return Poll::Ready(Ok(()));
-        }
-        self.stream().poll_shutdown(context)
     }
 }

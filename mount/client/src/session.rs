@@ -30,17 +30,6 @@ pub(crate) struct Epoch {
 }
 
 impl Epoch {
-    fn new((session, secret): (SessionId, SessionSecret), generation: u64) -> Arc<Epoch> {
-        Arc::new(Epoch {
-            session,
-            secret,
-            generation,
-            lanes: Lanes::new(session),
-            chunks: SessionChunks::new(session),
-            lost: AtomicBool::new(false),
-        })
-    }
-
     pub(crate) fn is_lost(&self) -> bool {
         self.lost.load(Ordering::Acquire)
     }
@@ -65,11 +54,11 @@ impl Sessions {
         calls: &LeaderLink<Calls>,
         description: String,
     ) -> Result<Sessions, Option<String>> {
-        let session = open_new(calls, &description).await?;
-        tracing::info!(session = %session.0, "opened a session");
+        let epoch = open_new(calls, &description, 1).await?;
+        tracing::info!(session = %epoch.session, "opened a session");
         Ok(Sessions {
             description,
-            current: watch::Sender::new(Epoch::new(session, 1)),
+            current: watch::Sender::new(epoch),
             lost: Notify::new(),
             is_closing: AtomicBool::new(false),
         })
@@ -114,10 +103,10 @@ impl Sessions {
     /// # Errors
     /// As [`Sessions::open`].
     pub(crate) async fn open_next(&self, calls: &LeaderLink<Calls>) -> Result<Arc<Epoch>, Option<String>> {
-        let session = open_new(calls, &self.description).await?;
-        let generation = self.current.borrow().generation + 1;
-        tracing::warn!(session = %session.0, generation, "opened a new session");
-        Ok(Epoch::new(session, generation))
+        let generation = self.current().generation + 1;
+        let epoch = open_new(calls, &self.description, generation).await?;
+        tracing::warn!(session = %epoch.session, generation, "opened a new session");
+        Ok(epoch)
     }
 
     /// Makes `epoch` the current one.
@@ -130,8 +119,9 @@ impl Sessions {
 async fn open_new(
     calls: &LeaderLink<Calls>,
     description: &str,
-) -> Result<(SessionId, SessionSecret), Option<String>> {
-    let draw = || {
+    generation: u64,
+) -> Result<Arc<Epoch>, Option<String>> {
+    loop {
         let session = SessionId(rand::random_range(1..=u64::MAX));
         let secret = SessionSecret(rand::random());
         let call = ClientRequest::OpenSessionWithKey {
@@ -139,33 +129,31 @@ async fn open_new(
             description: description.to_string(),
             secret,
         };
-        (session, secret, call)
-    };
-    let (mut session, mut secret, mut call) = draw();
-    loop {
-        return match calls.execute(&call).await {
-            Some(ClientResponse::Session(_)) => {
+        let mut reply = calls.execute(&call).await.ok_or(None)?;
+        // The leader may run an older version without this call.
+        if matches!(&reply, ClientResponse::Refused(Refusal::Invalid { reason }) if is_unknown_call(reason)) {
+            let call = ClientRequest::OpenSession {
+                session,
+                description: description.to_string(),
+            };
+            reply = calls.execute(&call).await.ok_or(None)?;
+        }
+        return match reply {
+            ClientResponse::Session(_) => {
                 calls.cluster().set_session(session, secret);
-                Ok((session, secret))
-            }
-            // The leader runs an older version without this call.
-            Some(ClientResponse::Refused(Refusal::Invalid { reason }))
-                if matches!(call, ClientRequest::OpenSessionWithKey { .. }) && is_unknown_call(&reason) =>
-            {
-                call = ClientRequest::OpenSession {
+                Ok(Arc::new(Epoch {
                     session,
-                    description: description.to_string(),
-                };
-                continue;
+                    secret,
+                    generation,
+                    lanes: Lanes::new(session),
+                    chunks: SessionChunks::new(session),
+                    lost: AtomicBool::new(false),
+                }))
             }
             // An earlier attempt opened the session, and it expired while this machine was unreachable.
-            Some(ClientResponse::Refused(Refusal::UnknownSession)) => {
-                (session, secret, call) = draw();
-                continue;
-            }
-            Some(ClientResponse::Refused(Refusal::Invalid { reason })) => Err(Some(reason)),
-            Some(reply) => Err(Some(format!("unexpected reply: {}", describe_reply(&reply)))),
-            None => Err(None),
+            ClientResponse::Refused(Refusal::UnknownSession) => continue,
+            ClientResponse::Refused(Refusal::Invalid { reason }) => Err(Some(reason)),
+            reply => Err(Some(format!("unexpected reply: {}", describe_reply(&reply)))),
         };
     }
 }

@@ -16,11 +16,10 @@ use quorumfs_flow::{Activity, BULK_BYTES_MIN, LinkMeter, Window};
 use quorumfs_wire::calls::{NodeCalls, NodeLimits};
 use quorumfs_wire::chunk_stream;
 use quorumfs_wire::{ChunkStatus, NodeRef, PutChunkRequest, PutChunkResponse};
-use tonic::Status;
 
 use crate::chunk::FreshChunk;
 use crate::cluster::Cluster;
-use crate::connector::Purpose;
+use crate::connector::{Purpose, check_every};
 
 /// The silence after which a stand-in on a fast link is considered stalled. A healthy stand-in needs up to a second to bypass a
 /// stalled peer.
@@ -99,11 +98,15 @@ impl StandIns {
             // While all links are saturated, one chain can look much slower than another for a moment. Giving up a put that early would
             // send its chunk twice, and through the leader.
             let is_slow = || began.elapsed() > STALL_TIME && node.is_outpaced(&self.nodes.lock());
-            while !(node.has_failed() || self.is_overtaken(node, began) || is_slow()) {
-                tokio::time::sleep(CHECK_INTERVAL).await;
+            let lags = || node.has_failed() || self.is_overtaken(node, began) || is_slow();
+            let check = || {
                 if node.calls.silence() < CHECK_INTERVAL {
                     self.cluster.put_progress.advance();
                 }
+                lags()
+            };
+            if !lags() {
+                check_every(CHECK_INTERVAL, check).await;
             }
         };
         let reason = tokio::select! {
@@ -144,10 +147,7 @@ impl StandIns {
         let calls = NodeCalls::new(LIMITS, Activity::default(), move |requests| {
             let client = connector.client(&at, Purpose::Bulk);
             let request = connector.with_token(chunk_stream::request(requests));
-            async move {
-                let mut client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
-                client.put_chunks(request).await
-            }
+            async move { client?.put_chunks(request).await }
         });
         Arc::new(StandIn {
             address: address.to_string(),

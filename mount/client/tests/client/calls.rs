@@ -431,7 +431,7 @@ async fn a_forgotten_session_is_replaced_and_unsent_work_goes_on() {
     created(client.mutate(make("a"), &[]).await);
     assert_ne!(client.session(), first);
     assert_eq!(client.generation(), 2);
-    assert!(!client.session_lost());
+    assert!(!client.is_between_sessions());
     assert_eq!(client.put_chunk(&chunk).await, Err(FsError::ChunkDead));
     assert_eq!(
         client.mutate(write(chunk.inline()), &[]).await,

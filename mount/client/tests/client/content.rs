@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::fake::{Fake, GetAct, PutAct};
 use crate::waiting::{Stopwatch, within};
 use bytes::Bytes;
-use quorumfs_client::{Client, ClientOptions, FreshChunk};
+use quorumfs_client::{Client, ClientOptions, Cluster as _, FreshChunk};
 use quorumfs_proto::FsError;
 use quorumfs_wire::ChunkStatus;
 
