@@ -9,8 +9,10 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd, RawFd};
 
 use nix::fcntl::OFlag;
+use nix::sys::prctl::set_pdeathsig;
+use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitStatus, waitpid};
-use nix::unistd::{ForkResult, Pid};
+use nix::unistd::{ForkResult, Pid, dup2_stderr, dup2_stdin, dup2_stdout};
 
 /// The process in which `into_background` returned.
 #[derive(Debug)]
@@ -21,23 +23,13 @@ pub enum Side {
     Child(Readiness),
 }
 
-/// The progress or result of the startup.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Report {
-    /// The cluster has not responded yet.
-    Waiting {
-        /// The response or connection error of each node.
-        reason: String,
-    },
-    /// The mount is ready.
-    Ready,
-    /// The mount failed.
-    Failed {
-        /// The exit code of the command.
-        exit_code: u8,
-        /// The error message for the user.
-        message: String,
-    },
+/// Why the mount failed.
+#[derive(Debug)]
+pub struct Failure {
+    /// The exit code of the command.
+    pub exit_code: u8,
+    /// The error message for the user.
+    pub message: String,
 }
 
 /// The parent's end of the pipe.
@@ -57,7 +49,7 @@ pub struct Readiness {
 const REPORT_FD: RawFd = 3;
 
 /// The first byte of a report. `WAITING` is followed by a NUL-terminated reason. Any value other than these two is the exit code
-/// of [`Report::Failed`], followed by the message.
+/// of a [`Failure`], followed by the message.
 const READY: u8 = 0;
 const WAITING: u8 = u8::MAX;
 
@@ -90,18 +82,14 @@ pub fn into_background(log: Option<File>) -> io::Result<Side> {
 
 /// Forks, and panics if other threads are running.
 pub(crate) fn fork() -> io::Result<ForkResult> {
-    assert_eq!(
-        thread_count()?,
-        1,
-        "forking is only sound before any other thread exists"
-    );
+    let threads = std::fs::read_dir("/proc/self/task")?.count();
+    assert_eq!(threads, 1, "forking is only sound before any other thread exists");
     // SAFETY: there is only this thread, so the child may continue as usual.
     Ok(unsafe { nix::unistd::fork() }?)
 }
 
 fn leave_everything(parent: Pid, pipe: OwnedFd, log: Option<File>) -> io::Result<File> {
-    // SAFETY: prctl with these arguments touches no memory.
-    unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM) };
+    let _ = set_pdeathsig(Signal::SIGTERM);
     if nix::unistd::getppid() != parent {
         // The parent died before the parent-death signal was set up.
         return Err(io::Error::other("the mount command was terminated"));
@@ -109,27 +97,16 @@ fn leave_everything(parent: Pid, pipe: OwnedFd, log: Option<File>) -> io::Result
     nix::unistd::setsid()?;
     // This process must not keep a directory busy.
     nix::unistd::chdir("/")?;
-    let null = File::options()
-        .read(true)
-        .write(true)
-        .open("/dev/null")?
-        .into_raw_fd();
-    let error = log.map_or(null, IntoRawFd::into_raw_fd);
-    for (from, to) in [
-        (null, libc::STDIN_FILENO),
-        (null, libc::STDOUT_FILENO),
-        (error, libc::STDERR_FILENO),
-    ] {
-        // SAFETY: both are open descriptors of this process.
-        if unsafe { libc::dup2(from, to) } < 0 {
-            return Err(io::Error::last_os_error());
-        }
-    }
+    let null = File::options().read(true).write(true).open("/dev/null")?;
+    dup2_stdin(&null)?;
+    dup2_stdout(&null)?;
+    dup2_stderr(log.as_ref().unwrap_or(&null))?;
+    drop((null, log));
     // Descriptors that the shell left open (locks, pipes that another process reads to their end) must not live as long
     // as the mount.
     let old = pipe.into_raw_fd();
-    // SAFETY: nothing in this process owns a descriptor above the standard streams any more: `null`, `log`
-    // and `pipe` were given up by `into_raw_fd`, and a program that has just started has opened no others.
+    // SAFETY: nothing in this process owns a descriptor above the standard streams any more: `null` and `log` are closed,
+    // `pipe` was given up by `into_raw_fd`, and a program that has just started has opened no others.
     unsafe {
         if old != REPORT_FD && libc::dup2(old, REPORT_FD) < 0 {
             return Err(io::Error::last_os_error());
@@ -139,18 +116,15 @@ fn leave_everything(parent: Pid, pipe: OwnedFd, log: Option<File>) -> io::Result
     }
 }
 
-fn thread_count() -> io::Result<usize> {
-    Ok(std::fs::read_dir("/proc/self/task")?.count())
-}
-
 impl Waiting {
-    /// Waits until the child sends its final report or exits. Calls `tell` with the reason of each [`Report::Waiting`].
-    pub fn wait(self, tell: impl Fn(&str)) -> io::Result<Report> {
+    /// Waits until the child sends its final report or exits; `None` means that the mount is ready. Calls `tell` with the reason of each
+    /// [`Readiness::waiting`].
+    pub fn wait(self, tell: impl Fn(&str)) -> io::Result<Option<Failure>> {
         let mut pipe = BufReader::new(self.pipe);
         let mut bytes = Vec::new();
         loop {
             match pipe.fill_buf()?.first() {
-                Some(&READY) => return Ok(Report::Ready),
+                Some(&READY) => return Ok(None),
                 Some(&WAITING) => {
                     pipe.read_until(0, &mut bytes)?;
                     tell(String::from_utf8_lossy(&bytes[1..]).trim_end_matches('\0'));
@@ -162,12 +136,12 @@ impl Waiting {
         pipe.read_to_end(&mut bytes)?;
         // The child has reported everything, or has already ended.
         let end = waitpid(self.child, None);
-        Ok(match bytes.split_first() {
-            Some((&exit_code, message)) => Report::Failed {
+        Ok(Some(match bytes.split_first() {
+            Some((&exit_code, message)) => Failure {
                 exit_code,
                 message: String::from_utf8_lossy(message).into_owned(),
             },
-            None => Report::Failed {
+            None => Failure {
                 exit_code: EXIT_MOUNT_FAILED,
                 message: match end {
                     Ok(WaitStatus::Signaled(_, signal, _)) => {
@@ -177,7 +151,7 @@ impl Waiting {
                     Err(error) => format!("the mount process ended before it was ready ({error})"),
                 },
             },
-        })
+        }))
     }
 }
 
@@ -187,29 +161,29 @@ impl Readiness {
         Readiness { pipe: None }
     }
 
-    /// Sends a report to the parent, if the parent still exists. Reports after the final one are ignored.
-    pub fn report(&mut self, report: &Report) {
-        let Some(mut pipe) = self.pipe.take() else {
-            return;
-        };
-        let bytes = match report {
-            Report::Waiting { reason } => {
-                let reason = reason.replace('\0', " ");
-                let _ = pipe.write_all(&[&[WAITING], reason.as_bytes(), &[0]].concat());
-                self.pipe = Some(pipe);
-                return;
-            }
-            Report::Ready => {
-                // SAFETY: prctl with these arguments touches no memory.
-                unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, 0) };
-                vec![READY]
-            }
-            Report::Failed { exit_code, message } => {
-                let mut bytes = vec![(*exit_code).clamp(READY + 1, WAITING - 1)];
-                bytes.extend_from_slice(message.as_bytes());
-                bytes
-            }
-        };
-        let _ = pipe.write_all(&bytes);
+    /// Reports that the cluster has not responded yet, with the response or connection error of each node.
+    pub fn waiting(&self, reason: &str) {
+        self.send(WAITING, &(reason.replace('\0', " ") + "\0"));
+    }
+
+    /// Reports that the mount is ready. Later reports are ignored.
+    pub fn ready(&mut self) {
+        if self.pipe.is_some() {
+            let _ = set_pdeathsig(None);
+        }
+        self.send(READY, "");
+        self.pipe = None;
+    }
+
+    /// Reports that the mount has failed.
+    pub fn failed(self, exit_code: u8, message: &str) {
+        self.send(exit_code.clamp(READY + 1, WAITING - 1), message);
+    }
+
+    /// Sends a report to the parent, if the parent still exists.
+    fn send(&self, kind: u8, text: &str) {
+        if let Some(mut pipe) = self.pipe.as_ref() {
+            let _ = pipe.write_all(&[&[kind], text.as_bytes()].concat());
+        }
     }
 }

@@ -12,14 +12,12 @@ mod adapter;
 mod convert;
 mod credentials;
 mod dentries;
-mod file_calls;
 mod full_disks;
 mod inode_map;
 mod inode_use;
 mod kernel_caches;
 mod lock_calls;
 mod lock_owners;
-mod name_calls;
 mod name_times;
 mod notifications;
 mod owner_map;
@@ -40,7 +38,7 @@ mod xattr_calls;
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use fuser::{
@@ -49,24 +47,36 @@ use fuser::{
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll,
     ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
 };
-use quorumfs_proto::SymlinkTarget;
-use quorumfs_proto::command::{FileRange, NewKind};
+use quorumfs_proto::command::{AttributeChanges, FileRange, NewKind, Privileges};
+use quorumfs_proto::lock::{self, LockRange};
 use quorumfs_proto::query::EntryDetail;
+use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
+use quorumfs_proto::{Attributes, FsError, Name, SymlinkTarget};
 
 use crate::statistics::Verb;
-use adapter::{AdapterSlot, name_bytes};
-use convert::SetAttrFields;
-
+use adapter::{AdapterSlot, Call, close, name_bytes};
+use credentials::Credentials;
 use lock_calls::LockArguments;
+use places::EntryLocation;
 
-use quorumfs_fs::{Cluster, Order, Reader, spawn_commit};
-use replies::{reply_attr, reply_entries, reply_names, reply_ok, reply_statx, reply_xattr};
+use quorumfs_fs::{
+    AccessTime, Cluster, MovedDirectories, NewFile, OpenFlags, Opened, Order, Reader, Sought, spawn_commit,
+};
+use replies::{
+    GENERATION, open_flags, reply_attr, reply_entries, reply_entry, reply_made, reply_names, reply_ok,
+    reply_statx, reply_xattr,
+};
 
 pub use adapter::FuseAdapter;
 pub use session::KernelSession;
 
 /// Size of one batch of directory entries. This matches the C library's buffer; older kernels accept only one page of it.
 const LISTING_BYTES: usize = 32 << 10;
+/// Maximum size of one copy_file_range(2), whose reply has a 32-bit length.
+const COPY_BYTES_MAX: u64 = 1 << 30;
+
+/// The flag with which the kernel opens a program for execve(2).
+const FMODE_EXEC: i32 = 0x20;
 
 impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
@@ -82,7 +92,33 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.find(request, parent, name, reply);
+        let (caller, name) = (request.pid(), name_bytes(name));
+        let list = (name == "..")
+            .then(|| self.view.entrances.list_above(parent))
+            .flatten();
+        let (place, parent) = (EntryLocation::of(parent, &name), self.cluster_inode(parent));
+        let enters_snapshot = parent.is_ok_and(|parent| parent.snapshot() == Some(SnapshotId::LIST))
+            && name != "."
+            && name != "..";
+        let visitor = self.caller(request);
+        self.serve(
+            (Verb::Lookup, request, reply),
+            move |fs| async move {
+                let found = match list {
+                    Some(list) => fs.attributes(list, None).await?,
+                    None => fs.lookup_for(caller, parent?, &name).await?,
+                };
+                if enters_snapshot && !visitor.is_root() && !visitor.may_search_everywhere() {
+                    Box::pin(
+                        fs.snapshots()
+                            .require_reachable(&found, visitor.uid(), |gid| visitor.is_in(gid)),
+                    )
+                    .await?;
+                }
+                Ok(found)
+            },
+            reply_entry(self.view.clone(), place),
+        );
     }
 
     fn getattr(&self, request: &Request, inode: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
@@ -120,16 +156,40 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let fields = SetAttrFields {
-            mode,
+        let mut changes = AttributeChanges {
+            mode: mode.map(convert::permissions),
             uid,
             gid,
             size,
-            atime,
-            mtime,
+            atime: atime.map(convert::set_time),
+            mtime: mtime.map(convert::set_time),
+            privileges: None,
         };
-        let changes = convert::attribute_changes(fields, kill_suid_gid);
-        self.change_attributes(request, inode, handle, changes, reply);
+        changes.privileges = convert::privileges_after(&changes, kill_suid_gid);
+        let (caller, inode) = (self.caller(request), self.cluster_inode(inode));
+        let (view, owners) = (self.view.clone(), self.view.owners);
+        let may_clear_setgid = changes.size.is_some() && changes.privileges == Some(Privileges::Drop);
+        self.serve(
+            (Verb::SetAttributes, request, reply),
+            move |fs| async move {
+                let (inode, handle) = (inode?, handle.map(u64::from));
+                if owners.is_fixed() && changes.uid.or(changes.gid).is_some() {
+                    let current = Box::pin(fs.attributes(inode, handle)).await?;
+                    changes.uid = changes.uid.and_then(|uid| owners.users.changed(current.uid, uid));
+                    changes.gid = changes
+                        .gid
+                        .and_then(|gid| owners.groups.changed(current.gid, gid));
+                }
+                let changed = fs.set_attributes(inode, handle, changes).await?;
+                if !may_clear_setgid {
+                    return Ok(changed);
+                }
+                fs.changed_by(inode, |gid| caller.is_in(gid)).await?;
+                fs.attributes(inode, handle).await
+            },
+            // The attributes are not cached, for the same reason as in `reply_made`.
+            move |reply, attributes| reply.attr(&Duration::ZERO, &view.attr(&attributes)),
+        );
     }
 
     fn readlink(&self, request: &Request, inode: INodeNo, reply: ReplyData) {
@@ -193,8 +253,21 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         );
     }
 
+    /// In `.snapshots`, this deletes a snapshot.
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.remove_directory(request, parent, name, reply);
+        let (parent, name) = (self.cluster_inode(parent), name_bytes(name));
+        self.serve(
+            (Verb::Rmdir, request, reply),
+            move |fs| async move {
+                if fs.snapshots().manages_snapshots_in(parent?) {
+                    let delete = SnapshotAction::Delete(Name::new(name)?);
+                    fs.snapshots().change_snapshots(delete).await.map(drop)
+                } else {
+                    fs.remove_directory(parent?, &name).await
+                }
+            },
+            reply_ok,
+        );
     }
 
     fn rename(
@@ -208,17 +281,40 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        self.move_name(
-            request,
-            (from_parent, from_name),
-            (to_parent, to_name),
-            flags,
-            reply,
+        let (from_name, to_name) = (name_bytes(from_name), name_bytes(to_name));
+        let (from, to) = ((from_parent, from_name.clone()), (to_parent, to_name.clone()));
+        let view = self.view.clone();
+        self.view.caches.may_move(from_parent, &from_name);
+        self.view.caches.may_move(to_parent, &to_name);
+        let (from_parent, to_parent) = (self.cluster_inode(from_parent), self.cluster_inode(to_parent));
+        self.serve(
+            (Verb::Rename, request, reply),
+            move |fs| async move {
+                let mode = convert::rename_mode(flags)?;
+                fs.rename(from_parent?, &from_name, to_parent?, &to_name, mode)
+                    .await
+            },
+            move |reply, moved: MovedDirectories| {
+                for (directory, parent) in [(moved.renamed, to.0), (moved.exchanged, from.0)] {
+                    if let Some(directory) = directory {
+                        view.places.moved(view.inodes.to_kernel(directory), parent);
+                    }
+                }
+                view.dentries.rename((from.0, &from.1), (to.0, &to.1), flags);
+                reply.ok();
+            },
         );
     }
 
     fn link(&self, request: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.add_name(request, inode, parent, name, reply);
+        let name = name_bytes(name);
+        let place = EntryLocation::In(parent, name.clone());
+        let (inode, parent) = (self.cluster_inode(inode), self.cluster_inode(parent));
+        self.serve(
+            (Verb::Link, request, reply),
+            move |fs| async move { fs.link(inode?, parent?, &name).await },
+            reply_made(self.view.clone(), place),
+        );
     }
 
     fn open(
@@ -229,7 +325,28 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _kill: bool,
         reply: ReplyOpen,
     ) {
-        self.open_file(request, inode, flags.0, reply);
+        let flags = flags.0;
+        let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        let place = writes.then(|| self.view.dentries.latest_name(inode)).flatten();
+        let place = place.and_then(|(parent, name)| {
+            Some((self.cluster_inode(parent).ok()?, Name::new(name.into_vec()).ok()?))
+        });
+        let effective = self.effective_flags(flags);
+        let (caller, inode) = (request.pid(), self.cluster_inode(inode));
+        self.serve_opening(
+            (Verb::Open, request, reply),
+            move |fs| async move {
+                if flags & FMODE_EXEC != 0 {
+                    Box::pin(fs.snapshots().require_executable(inode?)).await?;
+                }
+                if let Some((parent, name)) = place {
+                    fs.recovery().note_name(inode?, parent, name);
+                }
+                fs.open_for(caller, inode?, effective).await
+            },
+            |reply, opened: Opened| reply.opened(FileHandle(opened.handle), open_flags(&opened)),
+            close,
+        );
     }
 
     fn create(
@@ -245,7 +362,25 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyCreate,
     ) {
         let new = self.new_file(mode, umask, owner);
-        self.create_file(request, parent, name, new, flags, reply);
+        let name = name_bytes(name);
+        let (place, parent) = (
+            EntryLocation::In(parent, name.clone()),
+            self.cluster_inode(parent),
+        );
+        let (caller, flags) = (request.pid(), self.effective_flags(flags));
+        let view = self.view.clone();
+        self.serve_opening(
+            (Verb::Create, request, reply),
+            move |fs| async move { fs.create_for(caller, parent?, &name, new, flags).await },
+            move |reply, (attributes, opened): (Attributes, Opened)| {
+                let replying = view.caches.begin_reply();
+                let (attr, _, _) = view.entry(&replying, &attributes, place);
+                // The kernel does not check this reply against concurrent invalidations (`reply_made`), so it must not cache it.
+                let (keep, handle) = (Duration::ZERO, FileHandle(opened.handle));
+                reply.created(&keep, &attr, GENERATION, handle, open_flags(&opened));
+            },
+            |fs, (_, opened)| close(fs, opened),
+        );
     }
 
     fn tmpfile(
@@ -259,7 +394,20 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.create_unnamed(request, parent, self.new_file(mode, umask, owner), flags, reply);
+        let new = self.new_file(mode, umask, owner);
+        let (parent, flags) = (self.cluster_inode(parent), self.effective_flags(flags));
+        let view = self.view.clone();
+        self.serve_opening(
+            (Verb::Create, request, reply),
+            move |fs| async move { fs.tmpfile(parent?, new, flags).await },
+            move |reply, (attributes, opened): (Attributes, Opened)| {
+                let (mut attr, handle) = (view.attr(&attributes), FileHandle(opened.handle));
+                // The kernel subtracts one link from this reply (`d_tmpfile`).
+                attr.nlink = 1;
+                reply.created(&Duration::ZERO, &attr, GENERATION, handle, open_flags(&opened));
+            },
+            |fs, (_, opened)| close(fs, opened),
+        );
     }
 
     fn read(
@@ -294,9 +442,25 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        self.write_file(request, (handle, offset), data, (write_flags, flags), reply);
+        if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
+            // Pages of a shared mapping; the process that changed them is unknown.
+            return self.serve_write(request, reply, data, move |fs, data| async move {
+                fs.write_pages(handle.0, offset, data).await
+            });
+        }
+        let (order, thread) = (Order(request.request_id().0), request.pid());
+        let (position, privileges) = convert::write_terms(offset, flags.0, write_flags);
+        let caller = self.caller(request);
+        self.serve_write(request, reply, data, move |fs, data| async move {
+            let position = write_call::with_rest(position, thread, data.len()).await;
+            let written = fs.write(handle.0, position, data, privileges, order).await?;
+            fs.sync_after_write(handle.0, position, flags.0.into()).await?;
+            fs.written_by(handle.0, |gid| caller.keeps_setgid(gid)).await?;
+            Ok(written)
+        });
     }
 
+    /// A process loses its locks on a file when it closes any descriptor of that file.
     fn flush(
         &self,
         request: &Request,
@@ -305,7 +469,17 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        self.close_descriptor(request, handle, owner, reply);
+        self.lock_owners.closed(handle.0, owner.0);
+        let owner = lock::LockOwner::Process(owner.0);
+        self.serve(
+            (Verb::Flush, request, reply),
+            move |fs| async move {
+                let flushed = fs.flush(handle.0).await;
+                let unlocked = fs.locks().unlock(handle.0, owner, LockRange::WHOLE).await;
+                flushed.and(unlocked)
+            },
+            reply_ok,
+        );
     }
 
     fn getlk(
@@ -389,7 +563,18 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        self.release_file(request, handle, reply);
+        let owners = self.lock_owners.released(handle.0);
+        self.serve(
+            (Verb::Release, request, reply),
+            move |fs| async move {
+                for owner in owners {
+                    // A failed unlock is retried in the background.
+                    let _ = fs.locks().unlock(handle.0, owner, LockRange::WHOLE).await;
+                }
+                fs.release(handle.0).await
+            },
+            reply_ok,
+        );
     }
 
     fn opendir(&self, request: &Request, inode: INodeNo, _flags: fuser::OpenFlags, reply: ReplyOpen) {
@@ -412,7 +597,6 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         offset: u64,
         reply: ReplyDirectory,
     ) {
-        let view = self.view.clone();
         self.serve(
             (Verb::ReadDirectory, request, reply),
             move |fs| async move {
@@ -420,7 +604,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                     .read_directory(handle.0, offset, EntryDetail::Name, LISTING_BYTES)
                     .await
             },
-            reply_names(view, offset),
+            reply_names(self.view.clone(), offset),
         );
     }
 
@@ -432,7 +616,6 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        let view = self.view.clone();
         self.serve(
             (Verb::ReadDirectory, request, reply),
             move |fs| async move {
@@ -440,7 +623,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                     .read_directory(handle.0, offset, EntryDetail::Attributes, LISTING_BYTES)
                     .await
             },
-            reply_entries(view, inode, offset),
+            reply_entries(self.view.clone(), inode, offset),
         );
     }
 
@@ -521,7 +704,21 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        self.seek_in_file(request, handle, (offset, whence), reply);
+        self.serve(
+            (Verb::Seek, request, reply),
+            move |fs| async move {
+                let sought = match whence {
+                    libc::SEEK_DATA => Sought::Data,
+                    libc::SEEK_HOLE => Sought::Hole,
+                    // The kernel handles the other modes itself.
+                    _ => return Err(FsError::InvalidArgument),
+                };
+                let from = u64::try_from(offset).map_err(|_| FsError::BeyondEnd)?;
+                fs.seek(handle.0, from, sought).await
+            },
+            // A file has at most i64::MAX bytes.
+            |reply, found: u64| reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
+        );
     }
 
     fn fallocate(
@@ -534,7 +731,18 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        self.allocate_range(request, handle, FileRange { offset, length }, mode, reply);
+        let caller = self.caller(request);
+        let privileges = privileges_of(caller);
+        self.serve(
+            (Verb::Allocate, request, reply),
+            move |fs| async move {
+                let how = convert::allocation(mode)?;
+                fs.allocate(handle.0, FileRange { offset, length }, how, privileges)
+                    .await?;
+                fs.written_by(handle.0, |gid| caller.keeps_setgid(gid)).await
+            },
+            reply_ok,
+        );
     }
 
     fn copy_file_range(
@@ -550,8 +758,24 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _flags: fuser::CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let range = FileRange { offset, length };
-        self.share_range(request, (handle_in, range), (handle_out, offset_out), reply);
+        let caller = self.caller(request);
+        let privileges = privileges_of(caller);
+        self.serve_moving(
+            (Verb::CopyRange, request, reply),
+            |copied| *copied,
+            move |fs| async move {
+                let length = length.min(COPY_BYTES_MAX);
+                let range = FileRange { offset, length };
+                let copied = fs
+                    .copy_range((handle_in.0, range), (handle_out.0, offset_out), privileges)
+                    .await?;
+                fs.sync_after_copy(handle_out.0).await?;
+                fs.written_by(handle_out.0, |gid| caller.keeps_setgid(gid))
+                    .await?;
+                Ok(copied)
+            },
+            |reply, copied: u64| reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
+        );
     }
 
     // The calls below are not supported. After ENOSYS, the kernel stops sending that kind of request.
@@ -581,5 +805,65 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyPoll,
     ) {
         reply.error(Errno::ENOSYS);
+    }
+}
+
+impl<C: Cluster> FuseAdapter<C> {
+    /// Serves mknod, mkdir and symlink. In `.snapshots`, mkdir creates a snapshot.
+    fn make(
+        &self,
+        call: Call<'_, ReplyEntry>,
+        parent: INodeNo,
+        name: &OsStr,
+        kind: Result<NewKind, FsError>,
+        new: NewFile,
+    ) {
+        let name = name_bytes(name);
+        let place = EntryLocation::In(parent, name.clone());
+        let parent = self.cluster_inode(parent);
+        self.serve(
+            call,
+            move |fs| async move {
+                if fs.snapshots().manages_snapshots_in(parent?) && kind == Ok(NewKind::Directory) {
+                    fs.snapshots()
+                        .change_snapshots(SnapshotAction::Create(
+                            Name::new(name.clone())?,
+                            SnapshotKind::Manual,
+                        ))
+                        .await?;
+                    return fs.lookup(parent?, &name).await;
+                }
+                let inode = new.inode(kind?);
+                fs.make_node(parent?, &name, inode, new.umask, &[]).await
+            },
+            reply_made(self.view.clone(), place),
+        );
+    }
+
+    /// Converts the flags of open(2), and applies the mount's access time option unless they include O_NOATIME.
+    fn effective_flags(&self, flags: i32) -> OpenFlags {
+        let mut flags = OpenFlags::from(flags);
+        if flags.access_time != AccessTime::Never {
+            flags.access_time = *self.access_time.lock();
+        }
+        flags
+    }
+
+    fn new_file(&self, mode: u32, umask: u32, owner: Owner) -> NewFile {
+        NewFile {
+            mode: convert::permissions(mode),
+            umask: convert::permissions(umask),
+            uid: self.view.owners.users.stored(owner.uid),
+            gid: self.view.owners.groups.stored(owner.gid),
+        }
+    }
+}
+
+/// Decides whether setuid and setgid survive FALLOCATE or COPY_FILE_RANGE, for which the kernel sends no `kill_suid_gid` flag.
+fn privileges_of(caller: Credentials) -> Privileges {
+    if caller.is_root() {
+        Privileges::Keep
+    } else {
+        Privileges::Drop
     }
 }

@@ -2,14 +2,14 @@
 //!
 //! **A write.** A fuser thread reads the kernel's WRITE request. [`fuse::FuseAdapter`] decodes it and passes it to
 //! [`quorumfs_fs::Filesystem`], whose `write` buffers the data and returns. Full chunks are uploaded in the background by
-//! [`quorumfs_client::Client::put_chunk`]. A commit waits for these uploads, and then sends a command that references the chunks
+//! [`quorumfs_client::Cluster::put_chunk`]. A commit waits for these uploads, and then sends a command that references the chunks
 //! through [`quorumfs_client::Client::mutate`]. After that, the data is on disk on a majority of the nodes (P1, P2). `fsync`
 //! always waits for the commit. `close` waits for it with `durability=close`. With `durability=fsync`, the default in a new
 //! cluster, `close` may return first and leave the commit to the write-back queue.
 //!
 //! **A read.** On OPEN, the filesystem gets the file's attributes and extents, from its cache if a lease covers them and
 //! otherwise from the leader, and tells the kernel whether its cached pages are still valid. READ takes the data from the file's
-//! write buffer, from the caches, or through [`quorumfs_client::Client::get_chunk`] from any node that has the chunk, and
+//! write buffer, from the caches, or through [`quorumfs_client::Cluster::get_chunk`] from any node that has the chunk, and
 //! verifies it (P3). For sequential readers, the following chunks are fetched in advance.
 //!
 //! - [`options`] parses the command line, [`contact`] reads the credentials, and [`daemon`] moves the process into the background.

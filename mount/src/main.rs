@@ -11,12 +11,12 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use quorumfs_mount::contact::Contact;
-use quorumfs_mount::daemon::{self, Readiness, Report, Side};
+use quorumfs_mount::daemon::{self, Readiness, Side};
 use quorumfs_mount::guard::{Guard, Role};
 use quorumfs_mount::mountpoint::{MountPoint, MountPointError};
 use quorumfs_mount::options::{MountRequest, Usage};
 use quorumfs_mount::restart::Restarts;
-use quorumfs_mount::serve::{ServeError, serve};
+use quorumfs_mount::serve::serve;
 use quorumfs_mount::unmount::{UnmountRequest, remount};
 use syslog_tracing::{Facility, Options, Syslog};
 use tracing_subscriber::EnvFilter;
@@ -88,11 +88,7 @@ fn fail(code: u8, text: &str) -> ExitCode {
 }
 
 fn exit_code(error: &anyhow::Error) -> u8 {
-    let mount_point = match error.downcast_ref::<ServeError>() {
-        Some(ServeError::MountPoint(error)) => Some(error),
-        _ => error.downcast_ref::<MountPointError>(),
-    };
-    match mount_point {
+    match error.downcast_ref() {
         Some(MountPointError::NotPermitted(..)) => EXIT_USAGE,
         _ => EXIT_MOUNT_FAILED,
     }
@@ -130,8 +126,8 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
                 let report =
                     waiting.wait(|reason| eprintln!("quorumfs-mount: waiting for the cluster: {reason}"));
                 return Ok(match report.context("cannot wait for the mount process")? {
-                    Report::Failed { exit_code, message } => fail(exit_code, &message),
-                    Report::Ready | Report::Waiting { .. } => ExitCode::SUCCESS,
+                    Some(failure) => fail(failure.exit_code, &failure.message),
+                    None => ExitCode::SUCCESS,
                 });
             }
             Side::Child(readiness) => {
@@ -144,20 +140,15 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
     if cleared > 0 {
         tracing::warn!(cleared, directory = %mount_point.path().display(), "removed a stale mount whose process had died");
     }
-    match serve_with_guard(request.clone(), mount_point, contact, restarts, &mut readiness) {
-        Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(error) => {
-            // The command may have returned long ago, and standard error leads nowhere.
-            if !request.foreground && request.options.log_file.is_none() {
-                tracing::error!("{error:#}");
-            }
-            readiness.report(&Report::Failed {
-                exit_code: exit_code(&error),
-                message: format!("{error:#}"),
-            });
-            Err(error)
+    if let Err(error) = serve_with_guard(request.clone(), mount_point, contact, restarts, &mut readiness) {
+        // The command may have returned long ago, and standard error leads nowhere.
+        if !request.foreground && request.options.log_file.is_none() {
+            tracing::error!("{error:#}");
         }
+        readiness.failed(exit_code(&error), &format!("{error:#}"));
+        return Err(error);
     }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Serves the mount. The guard's process runs this loop too: after a crash, it forks a guard of its own and becomes the mount process.
@@ -170,7 +161,7 @@ fn serve_with_guard(
 ) -> anyhow::Result<()> {
     loop {
         let watch = match Guard::fork().context("cannot start the guard process")? {
-            Role::Mount(guard) => return Ok(serve(&request, &mount_point, contact, guard, readiness)?),
+            Role::Mount(guard) => return serve(&request, &mount_point, contact, guard, readiness),
             Role::Guard(watch) => watch,
         };
         *readiness = Readiness::unobserved();

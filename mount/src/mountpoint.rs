@@ -78,13 +78,12 @@ pub enum MountPointError {
     },
 }
 
-impl MountPointError {
-    fn kernel(doing: &'static str, path: &Path, error: impl Into<io::Error>) -> MountPointError {
-        MountPointError::Kernel {
-            doing,
-            path: path.to_owned(),
-            error: error.into(),
-        }
+/// Returns the conversion of an error that the kernel reports while `doing` something to `path`.
+fn cannot(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> MountPointError + Copy {
+    move |error| MountPointError::Kernel {
+        doing,
+        path: path.to_owned(),
+        error,
     }
 }
 
@@ -105,12 +104,13 @@ impl MountPoint {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(MountPointError::Missing(directory.to_owned()));
             }
-            Err(error) if is_dead(&error) => std::path::absolute(directory)
-                .map_err(|error| MountPointError::kernel("resolve", directory, error))?,
+            Err(error) if is_dead(&error) => {
+                std::path::absolute(directory).map_err(cannot("resolve", directory))?
+            }
             Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
                 return Err(MountPointError::NotDirectory(directory.to_owned()));
             }
-            Err(error) => return Err(MountPointError::kernel("resolve", directory, error)),
+            Err(error) => return Err(cannot("resolve", directory)(error)),
         };
         let mounts = mounts()?;
         let mut dead = 0;
@@ -126,9 +126,7 @@ impl MountPoint {
                 break;
             }
             // Only the topmost mount can be probed. `clear` examines the ones beneath it again.
-            let is_dead = dead > 0
-                || is_abandoned(&path)
-                    .map_err(|error| MountPointError::kernel("examine the mount on", &path, error))?;
+            let is_dead = dead > 0 || is_abandoned(&path).map_err(cannot("examine the mount on", &path))?;
             if is_dead {
                 dead += 1;
                 continue;
@@ -140,9 +138,7 @@ impl MountPoint {
         }
         // The root of a QuorumFS mount is a directory.
         if dead == 0 && !covers {
-            let metadata = path
-                .metadata()
-                .map_err(|error| MountPointError::kernel("examine", &path, error))?;
+            let metadata = path.metadata().map_err(cannot("examine", &path))?;
             if !metadata.is_dir() {
                 return Err(MountPointError::NotDirectory(path));
             }
@@ -171,19 +167,19 @@ impl MountPoint {
     /// Removes the mounts that killed processes have left here, and returns their number. Root keeps the last one, which hides the
     /// directory until it is replaced; `fusermount3` cannot do that. Fails if it uncovers a live QuorumFS mount.
     pub fn clear(self, stacking: Stacking) -> Result<(MountPoint, usize), MountPointError> {
-        let mut current = self;
+        let (mut current, is_root) = (self, nix::unistd::geteuid().is_root());
         let mut cleared = 0;
         // Each round removes one mount, and `find` counted them.
-        while current.dead > usize::from(nix::unistd::geteuid().is_root()) {
+        while current.dead > usize::from(is_root) {
             unmount(&current.path, MntFlags::MNT_DETACH).map_err(|error| {
-                if nix::unistd::geteuid().is_root() {
-                    MountPointError::kernel("unmount the dead mount on", &current.path, error)
+                if is_root {
+                    cannot("unmount the dead mount on", &current.path)(error)
                 } else {
                     MountPointError::NotPermitted(current.path.clone(), error)
                 }
             })?;
             cleared += 1;
-            current = MountPoint::find(&current.path.clone(), stacking)?;
+            current = MountPoint::find(&current.path, stacking)?;
         }
         Ok((current, cleared))
     }
@@ -207,7 +203,7 @@ impl MountPoint {
         let (uid, gid) = (nix::unistd::geteuid(), nix::unistd::getegid());
         let (fd, mode, path) = (device.as_raw_fd(), libc::S_IFDIR, self.path.clone());
         let data = format!("fd={fd},rootmode={mode:o},user_id={uid},group_id={gid},{options}");
-        let cannot_replace = |error| MountPointError::kernel("replace the dead mount on", &self.path, error);
+        let cannot_replace = cannot("replace the dead mount on", &self.path);
         let dead = self
             .has_dead_mount()
             .then(|| DeadMount::open(&path, FILESYSTEM_TYPE));
@@ -226,7 +222,7 @@ impl MountPoint {
             }
             Err(Errno::EBUSY) => return Err(MountPointError::InUse(path)),
             Err(Errno::ENOTDIR) => return Err(MountPointError::NotDirectory(path)),
-            Err(errno) => return Err(MountPointError::kernel("mount on", &path, errno)),
+            Err(errno) => return Err(cannot("mount on", &path)(errno.into())),
         };
         let device_number = topmost(&mounts()?, &self.path).map(|mount| mount.device.clone());
         let covers_dead = match dead {
@@ -277,9 +273,7 @@ impl Mounted {
         // SAFETY: `table` owns the file, so the descriptor stays open and unchanged while it is registered.
         let table = unsafe { AsyncFd::register_with_interest(file, Interest::PRIORITY) }?;
         loop {
-            let mounts = quorumfs_runtime::blocking(mount_table::read)
-                .await
-                .map_err(io::Error::other)??;
+            let mounts = quorumfs_runtime::blocking(mount_table::read).await??;
             if let Some(own) = mounts.iter().find(|mount| mount.device == self.device_number) {
                 *access_time.lock() = match own.option("ro").or(own.option("noatime")) {
                     Some(_) => AccessTime::Never,
@@ -298,7 +292,8 @@ impl Mounted {
         }
         let same = None::<&str>;
         nix::mount::mount(same, &self.path, same, flags | MsFlags::MS_REMOUNT, same)
-            .map_err(|errno| MountPointError::kernel("remount", &self.path, errno))
+            .map_err(io::Error::from)
+            .map_err(cannot("remount", &self.path))
     }
 
     /// Returns the number by which the kernel knows the FUSE connection.
@@ -343,7 +338,7 @@ impl Mounted {
             // It was unmounted by another process.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(Unmounting::Done),
             Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Ok(Unmounting::Busy),
-            Err(error) => Err(MountPointError::kernel("unmount", &self.path, error)),
+            Err(error) => Err(cannot("unmount", &self.path)(error)),
         }
     }
 }
@@ -365,7 +360,15 @@ fn unmount(path: &Path, flags: MntFlags) -> io::Result<()> {
 }
 
 fn mounts() -> Result<Vec<Mount>, MountPointError> {
-    mount_table::read().map_err(|error| MountPointError::kernel("read", Path::new(mount_table::PATH), error))
+    mount_table::read().map_err(cannot("read", Path::new(mount_table::PATH)))
+}
+
+/// Returns the flags that the mount table shows for `mount`.
+pub(crate) fn shown_flags(mount: &Mount) -> MsFlags {
+    let shown = KERNEL_FLAGS
+        .iter()
+        .filter(|(name, ..)| mount.option(name).is_some());
+    shown.map(|(.., flag)| *flag).collect()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::bail;
 use clap::{ArgAction, Parser};
 use nix::mount::MsFlags;
 use quorumfs_fs::Synchronous;
@@ -88,11 +89,12 @@ impl MountRequest {
             .first()
             .and_then(|name| Path::new(name).file_name())
             .is_some_and(|name| name.as_encoded_bytes().starts_with(b"mount."));
-        if is_helper {
+        let request = if is_helper {
             parse_as::<HelperArguments>(&arguments, version)?.into_request()
         } else {
             parse_as::<PlainArguments>(&arguments, version)?.into_request()
-        }
+        };
+        request.map_err(|error| Usage::Invalid(error.to_string()))
     }
 }
 
@@ -186,7 +188,7 @@ struct HelperArguments {
 }
 
 impl PlainArguments {
-    fn into_request(self) -> Result<MountRequest, Usage> {
+    fn into_request(self) -> anyhow::Result<MountRequest> {
         let mut options = MountOptions::default();
         for list in &self.options {
             options.read(list, Unknown::Refuse)?;
@@ -209,9 +211,7 @@ impl PlainArguments {
             Some(directory) => request_of(&self.spec, directory, options)?,
             None if options.token_file.is_some() => request_of("quorumfs", self.spec.into(), options)?,
             None => {
-                return Err(Usage::Invalid(
-                    "expected SPEC and DIRECTORY, or --token-file FILE and DIRECTORY".to_owned(),
-                ));
+                bail!("expected SPEC and DIRECTORY, or --token-file FILE and DIRECTORY");
             }
         };
         let mut not_cleared = MountOptions {
@@ -227,7 +227,7 @@ impl PlainArguments {
 }
 
 impl HelperArguments {
-    fn into_request(self) -> Result<MountRequest, Usage> {
+    fn into_request(self) -> anyhow::Result<MountRequest> {
         let unknown = if self.sloppy {
             Unknown::Tolerate
         } else {
@@ -256,8 +256,8 @@ impl HelperArguments {
     }
 }
 
-fn request_of(spec: &str, directory: PathBuf, mut options: MountOptions) -> Result<MountRequest, Usage> {
-    check_token_options(spec, &options).map_err(|text| Usage::Invalid(text.to_owned()))?;
+fn request_of(spec: &str, directory: PathBuf, mut options: MountOptions) -> anyhow::Result<MountRequest> {
+    check_token_options(spec, &options)?;
     // The source of a remount is not used, and may be an arbitrary `fsname`.
     let parsed = if options.remount {
         Ok(Spec::default())
@@ -267,7 +267,7 @@ fn request_of(spec: &str, directory: PathBuf, mut options: MountOptions) -> Resu
         spec.parse()
     };
     if options.cache_bytes.is_some() && options.cache_directory.is_none() {
-        return Err(Usage::Invalid("cache-size needs cache-dir".to_owned()));
+        bail!("cache-size needs cache-dir");
     }
     // `rw` is not an error, because mount(8) passes it by default.
     if options.snapshot.is_some() {
@@ -275,7 +275,7 @@ fn request_of(spec: &str, directory: PathBuf, mut options: MountOptions) -> Resu
     }
     Ok(MountRequest {
         source: options.source.clone().unwrap_or_else(|| spec.to_owned()),
-        spec: parsed.map_err(|error| Usage::Invalid(error.to_string()))?,
+        spec: parsed?,
         directory,
         mount_timeout: options
             .mount_timeout
@@ -291,39 +291,31 @@ fn request_of(spec: &str, directory: PathBuf, mut options: MountOptions) -> Resu
     })
 }
 
-fn check_token_options(spec: &str, options: &MountOptions) -> Result<(), &'static str> {
+fn check_token_options(spec: &str, options: &MountOptions) -> anyhow::Result<()> {
     match options.token_file {
         _ if spec.starts_with(MountString::PREFIX) => {
-            Err("a mount string is a secret; save it in a file, and give -o token-file=FILE")
+            bail!("a mount string is a secret; save it in a file, and give -o token-file=FILE")
         }
-        Some(_) if options.manages_snapshots => Err("a mount token does not permit manage-snapshots"),
-        Some(_) if options.claims_root => Err("claim-root does not work with a mount token; use chown"),
+        Some(_) if options.manages_snapshots => bail!("a mount token does not permit manage-snapshots"),
+        Some(_) if options.claims_root => bail!("claim-root does not work with a mount token; use chown"),
         None if options.uid.or(options.gid).is_some() && !options.remount => {
-            Err("the options uid and gid need token-file")
+            bail!("the options uid and gid need token-file")
         }
         _ => Ok(()),
     }
 }
 
-fn tls_files(options: &MountOptions) -> Result<Option<TlsFiles>, Usage> {
+fn tls_files(options: &MountOptions) -> anyhow::Result<Option<TlsFiles>> {
     let identity = match (options.tls_cert.clone(), options.tls_key.clone()) {
         (Some(certificate), Some(key)) => Some(IdentityFiles { certificate, key }),
         (None, None) => None,
-        (Some(_), None) => return Err(Usage::Invalid("tls-cert needs tls-key".to_owned())),
-        (None, Some(_)) => return Err(Usage::Invalid("tls-key needs tls-cert".to_owned())),
+        (Some(_), None) => bail!("tls-cert needs tls-key"),
+        (None, Some(_)) => bail!("tls-key needs tls-cert"),
     };
     match (options.tls_ca.clone(), identity) {
         (Some(authority), identity) => Ok(Some(TlsFiles { authority, identity })),
         (None, None) => Ok(None),
-        (None, Some(_)) => Err(Usage::Invalid(
-            "tls-cert needs tls-ca, the CA that signed the nodes' certificates".to_owned(),
-        )),
-    }
-}
-
-impl From<OptionError> for Usage {
-    fn from(error: OptionError) -> Usage {
-        Usage::Invalid(error.to_string())
+        (None, Some(_)) => bail!("tls-cert needs tls-ca, the CA that signed the nodes' certificates"),
     }
 }
 

@@ -13,7 +13,7 @@ pub const ATTRIBUTE: &str = "user.quorumfs.quota";
 
 /// Parses the limits in an attribute value. The error is a message for the user.
 pub fn parse(value: &[u8]) -> Result<QuotaLimits, String> {
-    let text = std::str::from_utf8(value).map_err(|_| String::from("the quota is not text"))?;
+    let text = std::str::from_utf8(value).map_err(|_| "the quota is not text")?;
     let mut limits = QuotaLimits::default();
     let settings = text
         .split([' ', ',', '\n', '\0'])

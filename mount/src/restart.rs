@@ -14,8 +14,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use quorumfs_runtime::mount_table::{self, Mount, topmost};
 
 use crate::guard::Crash;
-use crate::mountpoint::{FILESYSTEM_TYPE, MountPoint};
-use crate::options::{KERNEL_FLAGS, MountRequest, NO_TIMEOUT, Restart};
+use crate::mountpoint::{FILESYSTEM_TYPE, MountPoint, shown_flags};
+use crate::options::{MountRequest, NO_TIMEOUT, Restart};
 
 /// The pause before a restart. It doubles with each crash, until a process has lived for longer than the maximum.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -132,10 +132,7 @@ fn has_inner_mounts(mounts: &[Mount], path: &Path) -> bool {
 fn current_flags(mounts: &[Mount], path: &Path, connection: u32) -> Option<MsFlags> {
     let mount = topmost(mounts, path)
         .filter(|top| top.kind == FILESYSTEM_TYPE && top.device == format!("0:{connection}"))?;
-    let shown = KERNEL_FLAGS
-        .iter()
-        .filter(|(name, ..)| mount.option(name).is_some());
-    let mut flags = MsFlags::from_iter(shown.map(|(.., flag)| *flag));
+    let mut flags = shown_flags(mount);
     // The table has no word for this one.
     flags.set(
         MsFlags::MS_STRICTATIME,

@@ -9,21 +9,19 @@
 //! Invariant: no thread of this process ever waits for its own mount.
 
 mod connect;
-mod error;
 mod startup;
 
-use std::future::Future;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use anyhow::{Context as _, bail};
+use quorumfs_client::with_notice;
 use quorumfs_proto::FsError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-pub use self::error::ServeError;
 use crate::contact::Contact;
 use crate::daemon::Readiness;
 use crate::guard::Guard;
@@ -57,7 +55,7 @@ pub fn serve(
     contact: Contact,
     guard: Guard,
     readiness: &mut Readiness,
-) -> Result<(), ServeError> {
+) -> anyhow::Result<()> {
     // SAFETY: prctl with these arguments touches no memory.
     // The kernel must not wait for this mount when it needs memory for a thread of this process. New threads inherit the flag.
     if unsafe { libc::prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) } != 0 {
@@ -75,7 +73,7 @@ pub fn serve(
             .thread_name("quorumfs")
             .build(),
     };
-    let runtime = runtime.map_err(ServeError::system("start the runtime"))?;
+    let runtime = runtime.context("cannot start the runtime")?;
     let serving = async {
         let mut stop = stop_requests()?;
         let started = match startup::start(request, mount_point, contact, &guard, readiness, &mut stop).await
@@ -98,14 +96,17 @@ pub fn serve(
         if tokio::time::timeout(CLOSE_TIMEOUT, client.close()).await.is_err() {
             tracing::info!("the session was not closed in time; it will expire");
         }
-        let failure = service.failure.take();
-        if failure.is_none() {
-            tracing::info!(directory = %mount_point.path().display(), "unmounted");
+        let directory = mount_point.path().display();
+        if service.failure.is_none() {
+            tracing::info!(%directory, "unmounted");
         }
-        flushed.map_err(ServeError::Unflushed)?;
-        failure.map_or(Ok(()), |error| {
-            Err(ServeError::Disconnected(mount_point.path().into(), error))
-        })
+        flushed.context("data written through this mount did not reach the cluster and is lost")?;
+        if let Some(error) = service.failure {
+            bail!(
+                "the kernel's connection to {directory} has ended: {error}; calls fail until you mount it again"
+            );
+        }
+        Ok(())
     };
     let result = run_beside_tasks(&runtime, workers, serving)?;
     // Any remaining tasks are waiting for an unreachable cluster, so they are abandoned.
@@ -119,7 +120,7 @@ fn run_beside_tasks<T>(
     runtime: &tokio::runtime::Runtime,
     workers: usize,
     work: impl Future<Output = T>,
-) -> Result<T, ServeError> {
+) -> anyhow::Result<T> {
     if workers > 1 {
         return Ok(runtime.block_on(work));
     }
@@ -131,7 +132,7 @@ fn run_beside_tasks<T>(
                 // Ends with an error when the other side is dropped.
                 let _ = runtime.block_on(done);
             })
-            .map_err(ServeError::system("start the thread of the runtime"))?;
+            .context("cannot start the thread of the runtime")?;
         let result = runtime.handle().block_on(work);
         drop(working);
         Ok(result)
@@ -139,7 +140,7 @@ fn run_beside_tasks<T>(
 }
 
 /// Returns a receiver with one item for each SIGTERM, SIGINT or SIGHUP.
-fn stop_requests() -> Result<mpsc::Receiver<()>, ServeError> {
+fn stop_requests() -> anyhow::Result<mpsc::Receiver<()>> {
     // The first signal stops the mount, and the second ends the grace period. Further signals have no effect.
     let (sender, requests) = mpsc::channel(2);
     for kind in [
@@ -147,7 +148,7 @@ fn stop_requests() -> Result<mpsc::Receiver<()>, ServeError> {
         SignalKind::interrupt(),
         SignalKind::hangup(),
     ] {
-        let mut signals = signal(kind).map_err(ServeError::system("listen for signals"))?;
+        let mut signals = signal(kind).context("cannot listen for signals")?;
         let sender = sender.clone();
         quorumfs_runtime::spawn(async move {
             while signals.recv().await.is_some() && sender.send(()).await.is_ok() {}
@@ -212,19 +213,15 @@ impl<C: Cluster> Service<C> {
     /// Commits the remaining changes, because umount(2) does not wait for them. Only a `stop` request ends the wait early.
     async fn commit_after_unmount(&self, stop: &mut mpsc::Receiver<()>) -> Result<(), FsError> {
         let filesystem = Arc::clone(&self.filesystem);
-        let mut committing = spawn_commit(async move {
+        let committing = spawn_commit(async move {
             filesystem.write_back().drain_queue().await;
             filesystem.commit_all().await
         });
-        let mut notice = std::pin::pin!(tokio::time::sleep(FLUSH_TIMEOUT).fuse());
-        loop {
-            tokio::select! {
-                committed = &mut committing => return committed,
-                _ = stop.recv() => return Err(FsError::TimedOut),
-                () = &mut notice => tracing::warn!(
-                    "waiting for the cluster to commit pending writes; SIGTERM abandons them"
-                ),
-            }
+        let notice =
+            || tracing::warn!("waiting for the cluster to commit pending writes; SIGTERM abandons them");
+        tokio::select! {
+            committed = with_notice(FLUSH_TIMEOUT, committing, notice) => committed,
+            _ = stop.recv() => Err(FsError::TimedOut),
         }
     }
 
@@ -237,14 +234,9 @@ impl<C: Cluster> Service<C> {
         let mut flushed = Err(FsError::TimedOut);
         let stopping = async {
             flushed = until(deadline, self.filesystem.flush_all()).await;
-            match unmount(&self.mounted, Urgency::Polite).await {
-                Some(Unmounting::Busy) => {
-                    tracing::info!(
-                        "the mount is busy: it was detached, and is served until its users are done"
-                    );
-                    unmount(&self.mounted, Urgency::Detach).await;
-                }
-                Some(Unmounting::Done) | None => {}
+            if unmount(&self.mounted, Urgency::Polite).await == Some(Unmounting::Busy) {
+                tracing::info!("the mount is busy: it was detached, and is served until its users are done");
+                unmount(&self.mounted, Urgency::Detach).await;
             }
             let ended = (&mut self.ended).await;
             self.released(ended);

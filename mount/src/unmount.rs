@@ -20,8 +20,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags};
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 
-use crate::mountpoint::{FILESYSTEM_TYPE, remove_dead_mounts};
-use crate::options::KERNEL_FLAGS;
+use crate::mountpoint::{FILESYSTEM_TYPE, remove_dead_mounts, shown_flags};
 use quorumfs_runtime::mount_table::{self, topmost};
 
 /// The prefix of the executable name that selects the unmount helper.
@@ -77,7 +76,7 @@ impl UnmountRequest {
         arguments: &[OsString],
         version: &'static str,
     ) -> Option<Result<UnmountRequest, clap::Error>> {
-        let program = std::path::Path::new(arguments.first()?).file_name()?;
+        let program = Path::new(arguments.first()?).file_name()?;
         let is_helper = program.as_encoded_bytes().starts_with(PREFIX);
         is_helper.then(|| crate::options::parse_as(arguments, version))
     }
@@ -105,20 +104,17 @@ impl UnmountRequest {
             Err(Errno::EPERM) => crate::fusermount::unmount(&self.directory, flags),
             result => result.map_err(io::Error::from),
         };
-        if self.read_only
-            && unmounted
-                .as_ref()
-                .is_err_and(|error| error.raw_os_error() == Some(libc::EBUSY))
-        {
-            remount(&self.directory, MsFlags::MS_RDONLY, !MsFlags::MS_RDONLY)?;
-            eprintln!("{path} is in use, and was remounted read-only");
-            return Ok(());
+        match unmounted {
+            Ok(()) => remove_dead_mounts(&self.directory),
+            Err(error) if error.raw_os_error() != Some(libc::EBUSY) => {
+                bail!("cannot unmount {path}: {error}")
+            }
+            Err(_) if self.read_only => {
+                remount(&self.directory, MsFlags::MS_RDONLY, !MsFlags::MS_RDONLY)?;
+                eprintln!("{path} is in use, and was remounted read-only");
+            }
+            Err(_) => bail!("{path} is in use; `fuser -vm {path}` lists the processes"),
         }
-        unmounted.map_err(|error| match error.raw_os_error() {
-            Some(libc::EBUSY) => anyhow!("{path} is in use; `fuser -vm {path}` lists the processes"),
-            _ => anyhow!("cannot unmount {path}: {error}"),
-        })?;
-        remove_dead_mounts(&self.directory);
         Ok(())
     }
 }
@@ -134,11 +130,7 @@ pub fn remount(directory: &Path, mut flags: MsFlags, kept: MsFlags) -> anyhow::R
     let Some(current) = topmost(&mounts, &directory).filter(|top| top.kind == FILESYSTEM_TYPE) else {
         bail!("cannot remount {path}: it is not a QuorumFS mount point");
     };
-    for (name, _, flag) in KERNEL_FLAGS {
-        if kept.contains(flag) && current.option(name).is_some() {
-            flags |= flag;
-        }
-    }
+    flags |= kept & shown_flags(current);
     // The user who runs a mount controls the modes that it reports, and must not gain privileges through them.
     if current.option("user_id") != Some("0") {
         flags |= MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
@@ -149,7 +141,7 @@ pub fn remount(directory: &Path, mut flags: MsFlags, kept: MsFlags) -> anyhow::R
     }
     let read_only = flags.contains(MsFlags::MS_RDONLY);
     if read_only {
-        commit(&directory, &[SYNC, LEAVING]).with_context(|| format!("{path} was not remounted"))?;
+        commit(&directory).with_context(|| format!("{path} was not remounted"))?;
     }
     let unchanged = None::<&str>;
     match nix::mount::mount(
@@ -160,9 +152,7 @@ pub fn remount(directory: &Path, mut flags: MsFlags, kept: MsFlags) -> anyhow::R
         unchanged,
     ) {
         // Applications may have written more between the first commit and the remount.
-        Ok(()) if read_only => {
-            commit(&directory, &[SYNC, LEAVING]).with_context(|| format!("{path} is now read-only"))
-        }
+        Ok(()) if read_only => commit(&directory).with_context(|| format!("{path} is now read-only")),
         Ok(()) => Ok(()),
         Err(Errno::EBUSY) => bail!(
             "{path} has files that are open for writing or deleted but in use; `fuser -vm {path}` lists the processes"
@@ -172,9 +162,9 @@ pub fn remount(directory: &Path, mut flags: MsFlags, kept: MsFlags) -> anyhow::R
     }
 }
 
-/// Makes the mount process commit, by reading `attributes`, and waits for the result.
-fn commit(directory: &Path, attributes: &[&CStr]) -> anyhow::Result<()> {
-    with_notice(|| read_attributes(directory, attributes)).map_err(explain)
+/// Makes the mount process commit everything, and waits for the result.
+fn commit(directory: &Path) -> anyhow::Result<()> {
+    with_notice(|| read_attributes(directory, &[SYNC, LEAVING])).map_err(explain)
 }
 
 /// Runs `committing`, and tells the user what it is waiting for if it takes long.

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use fuser::{Errno, INodeNo, Owner, ReplyWrite, ReplyXattr, Request};
+use fuser::{Errno, INodeNo, ReplyWrite, Request};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, scope};
 use quorumfs_runtime::Tasks;
 
-use super::convert;
+use super::credentials::Credentials;
 use super::full_disks;
 use super::inode_map::InodeMap;
 use super::inode_use::InodeUse;
@@ -28,12 +28,12 @@ use super::notifications::Notifications;
 use super::owner_map::OwnerMap;
 use super::payloads::WaitingPayloads;
 use super::places::Places;
-use super::replies::{View, reply_xattr};
+use super::replies::View;
 use crate::errno::errno;
 use crate::options::Access;
-use crate::statistics::{Statistics, Verb, attribute_value};
+use crate::statistics::{Statistics, Verb};
 use quorumfs_fs::interrupt::{Caller, Callers, InterruptedBy, run_interrupted};
-use quorumfs_fs::{AccessTime, Cluster, Filesystem, NewFile, Opened, Pending};
+use quorumfs_fs::{AccessTime, Cluster, Filesystem, Opened, Pending};
 
 /// A reply that can carry an error. It sends EIO if it is dropped unused.
 pub trait Refuse: Send + 'static {
@@ -95,19 +95,15 @@ impl<C: Cluster> std::ops::Deref for AdapterSlot<C> {
 }
 
 /// The leases of the filesystem's session. The reference is weak because the filesystem refers back to the adapter.
-struct Leases<C: Cluster>(Weak<Filesystem<C>>);
-
-impl<C: Cluster> KernelLeases for Leases<C> {
+impl<C: Cluster> KernelLeases for Weak<Filesystem<C>> {
     fn on_attributes(&self, attributes: &Attributes) -> Duration {
-        let filesystem = self.0.upgrade();
-        filesystem.map_or(Duration::ZERO, |filesystem| {
+        self.upgrade().map_or(Duration::ZERO, |filesystem| {
             filesystem.leases().lease_on(attributes)
         })
     }
 
     fn on_name(&self, parent: InodeNumber, name: &Name, inode: (InodeNumber, FileKind)) -> Duration {
-        let filesystem = self.0.upgrade();
-        filesystem.map_or(Duration::ZERO, |filesystem| {
+        self.upgrade().map_or(Duration::ZERO, |filesystem| {
             filesystem.leases().lease_on_name(parent, name, inode)
         })
     }
@@ -116,7 +112,7 @@ impl<C: Cluster> KernelLeases for Leases<C> {
 /// Passes lease recalls on to the kernel's caches.
 struct KernelHolder<C: Cluster> {
     filesystem: Weak<Filesystem<C>>,
-    view: View,
+    caches: Arc<KernelCaches>,
     kernel: Arc<Notifications>,
 }
 
@@ -124,8 +120,7 @@ impl<C: Cluster> LeaseHolder for KernelHolder<C> {
     fn recall(&self, _index: u64, recalled: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
         let filesystem = self.filesystem.upgrade();
         let content = filesystem.map(|filesystem| filesystem.pages().recall_content(recalled));
-        let (caches, places) = (Arc::clone(&self.view.caches), Arc::clone(&self.view.places));
-        let forgotten = caches.forget(recalled.to_vec(), places, Arc::clone(&self.kernel));
+        let forgotten = Arc::clone(&self.caches).forget(recalled.to_vec(), Arc::clone(&self.kernel));
         async move {
             let released = forgotten.await;
             if let Some(content) = content {
@@ -137,8 +132,9 @@ impl<C: Cluster> LeaseHolder for KernelHolder<C> {
     }
 
     fn forget_all(&self) -> BoxFuture<'static, bool> {
-        let (caches, places) = (Arc::clone(&self.view.caches), Arc::clone(&self.view.places));
-        caches.forget_all(places, Arc::clone(&self.kernel)).boxed()
+        Arc::clone(&self.caches)
+            .forget_all(Arc::clone(&self.kernel))
+            .boxed()
     }
 }
 
@@ -156,17 +152,17 @@ impl<C: Cluster> FuseAdapter<C> {
         runtime: tokio::runtime::Handle,
     ) -> FuseAdapter<C> {
         let inodes = InodeMap::new(root);
-        let leases = Box::new(Leases(Arc::downgrade(&filesystem)));
+        let leases = Box::new(Arc::downgrade(&filesystem));
         let places = Arc::new(Places::new(filesystem.write_back().diverted().clone()));
         FuseAdapter {
             filesystem,
             view: View {
                 inodes,
                 owners: OwnerMap::default(),
-                places,
+                places: places.clone(),
                 dentries: Arc::default(),
                 entrances: Arc::default(),
-                caches: Arc::new(KernelCaches::new(leases, inodes, cache)),
+                caches: Arc::new(KernelCaches::new(leases, inodes, places, cache)),
             },
             callers: Arc::default(),
             lock_owners: Arc::default(),
@@ -185,34 +181,21 @@ impl<C: Cluster> FuseAdapter<C> {
         self.view.owners = OwnerMap::new(owner, uid.or(user.map(u32::from)), gid.or(group));
     }
 
-    pub(super) fn new_file(&self, mode: u32, umask: u32, owner: Owner) -> NewFile {
-        NewFile {
-            mode: convert::permissions(mode),
-            umask: convert::permissions(umask),
-            uid: self.view.owners.users.stored(owner.uid),
-            gid: self.view.owners.groups.stored(owner.gid),
-        }
-    }
-
     /// Lets the filesystem invalidate the kernel's caches and find out which unlinked inodes are still in use.
-    pub(super) fn attach_kernel(filesystem: &Arc<Filesystem<C>>, view: View, notifications: Notifications) {
+    pub(super) fn attach_kernel(&self, notifications: Notifications) {
+        let (filesystem, view) = (&self.filesystem, self.view.clone());
         let kernel = Arc::new(notifications);
         filesystem.leases().share_leases_with(Box::new(KernelHolder {
             filesystem: Arc::downgrade(filesystem),
-            view: view.clone(),
+            caches: view.caches.clone(),
             kernel: Arc::clone(&kernel),
         }));
         filesystem.pages().set_page_cache(kernel.clone());
         filesystem.set_kernel_inodes(Arc::new(InodeUse { view, kernel }));
     }
 
-    /// Replies to a read of [`ATTRIBUTE`](crate::statistics::ATTRIBUTE).
-    pub(super) fn reply_statistics(&self, buffer_bytes: u32, reply: ReplyXattr) {
-        let filesystem = &self.filesystem;
-        let report = self
-            .statistics
-            .report(filesystem.cache_statistics(), filesystem.dirty_bytes());
-        reply_xattr(buffer_bytes)(reply, attribute_value(&report).into());
+    pub(super) fn caller(&self, request: &Request) -> Credentials {
+        Credentials::of(request, self.view.owners)
     }
 
     /// Translates a kernel inode number to the cluster's.
@@ -301,20 +284,21 @@ impl<C: Cluster> FuseAdapter<C> {
     }
 
     /// Like [`FuseAdapter::serve`], for a write of `data`, which first waits for space in memory.
-    pub(super) fn serve_write<Work, Writing>(
+    pub(super) fn serve_write<Work: Pending<u32>>(
         &self,
-        (request, reply): (&Request, ReplyWrite),
+        request: &Request,
+        reply: ReplyWrite,
         data: &[u8],
-        work: Work,
-    ) where
-        Work: FnOnce(Arc<Filesystem<C>>, Bytes) -> Writing + Send + 'static,
-        Writing: Future<Output = Result<u32, FsError>> + Send + 'static,
-    {
+        work: impl FnOnce(Arc<Filesystem<C>>, Bytes) -> Work + Send + 'static,
+    ) {
         let payload = self.payloads.take(data);
         self.serve_moving(
             (Verb::Write, request, reply),
             |written: &u32| u64::from(*written),
-            move |fs| payload.pass_to(move |data| work(fs, data)),
+            move |fs| async move {
+                let (data, _permit) = payload.bytes().await?;
+                work(fs, data).await
+            },
             |reply, written: u32| reply.written(written),
         );
     }

@@ -107,43 +107,20 @@ pub fn permissions(mode: u32) -> u16 {
     (mode & 0o7777) as u16
 }
 
-fn set_time(time: TimeOrNow) -> SetTime {
+pub fn set_time(time: TimeOrNow) -> SetTime {
     match time {
         TimeOrNow::Now => SetTime::Now,
         TimeOrNow::SpecificTime(time) => SetTime::At(time.into()),
     }
 }
 
-/// The fields of a SETATTR that are used.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SetAttrFields {
-    pub mode: Option<u32>,
-    pub uid: Option<u32>,
-    pub gid: Option<u32>,
-    pub size: Option<u64>,
-    pub atime: Option<TimeOrNow>,
-    pub mtime: Option<TimeOrNow>,
-}
-
-/// Converts a SETATTR request.
+/// Returns whether a SETATTR request for `changes` also clears setuid and setgid.
 ///
 /// With FUSE_HANDLE_KILLPRIV_V2 the mount is responsible for clearing setuid and setgid. It does so when the kernel sets
 /// `kill_suid_gid`, on every chown, and on a request without any fields, which the kernel sends for only that purpose.
-pub fn attribute_changes(fields: SetAttrFields, kill_suid_gid: bool) -> AttributeChanges {
-    let chown = fields.uid.is_some() || fields.gid.is_some();
-    let truncate = fields.size.is_some();
-    let nothing =
-        !chown && !truncate && fields.mode.is_none() && fields.atime.is_none() && fields.mtime.is_none();
-    let drop = nothing || chown || kill_suid_gid;
-    AttributeChanges {
-        mode: fields.mode.map(permissions),
-        uid: fields.uid,
-        gid: fields.gid,
-        size: fields.size,
-        atime: fields.atime.map(set_time),
-        mtime: fields.mtime.map(set_time),
-        privileges: drop.then_some(Privileges::Drop),
-    }
+pub fn privileges_after(changes: &AttributeChanges, kill_suid_gid: bool) -> Option<Privileges> {
+    let is_chown = changes.uid.or(changes.gid).is_some();
+    (kill_suid_gid || is_chown || *changes == AttributeChanges::default()).then_some(Privileges::Drop)
 }
 
 /// Returns the position of a WRITE, and whether it clears setuid and setgid. `open_flags` are the file's current flags, which
@@ -167,16 +144,12 @@ pub fn write_terms(offset: u64, open_flags: i32, write_flags: WriteFlags) -> (Wr
 
 /// Converts the flags of renameat2(2). Unknown or combined flags are invalid.
 pub fn rename_mode(flags: RenameFlags) -> Result<RenameMode, FsError> {
-    if flags.is_empty() {
-        Ok(RenameMode::Replace)
-    } else if flags == RenameFlags::RENAME_NOREPLACE {
-        Ok(RenameMode::NoReplace)
-    } else if flags == RenameFlags::RENAME_EXCHANGE {
-        Ok(RenameMode::Exchange)
-    } else if flags == RenameFlags::RENAME_WHITEOUT {
-        Ok(RenameMode::Whiteout)
-    } else {
-        Err(FsError::InvalidArgument)
+    match flags {
+        RenameFlags::RENAME_NOREPLACE => Ok(RenameMode::NoReplace),
+        RenameFlags::RENAME_EXCHANGE => Ok(RenameMode::Exchange),
+        RenameFlags::RENAME_WHITEOUT => Ok(RenameMode::Whiteout),
+        _ if flags.is_empty() => Ok(RenameMode::Replace),
+        _ => Err(FsError::InvalidArgument),
     }
 }
 
@@ -264,33 +237,29 @@ mod tests {
 
     #[test]
     fn privileges_are_dropped_when_the_kernel_would() {
-        let changed = |fields, kill| attribute_changes(fields, kill).privileges;
-        let truncate = SetAttrFields {
+        let changed = privileges_after;
+        let truncate = AttributeChanges {
             size: Some(0),
-            ..SetAttrFields::default()
+            ..AttributeChanges::default()
         };
-        let chown = SetAttrFields {
+        let chown = AttributeChanges {
             gid: Some(1),
-            ..SetAttrFields::default()
+            ..AttributeChanges::default()
         };
-        let chmod = SetAttrFields {
-            mode: Some(0o104755),
-            ..SetAttrFields::default()
+        let chmod = AttributeChanges {
+            mode: Some(permissions(0o104755)),
+            ..AttributeChanges::default()
         };
         assert_eq!(
-            changed(SetAttrFields::default(), false),
+            changed(&AttributeChanges::default(), false),
             Some(Privileges::Drop),
             "the kill request"
         );
-        assert_eq!(changed(truncate, false), None);
-        assert_eq!(changed(truncate, true), Some(Privileges::Drop));
-        assert_eq!(changed(chown, false), Some(Privileges::Drop));
-        assert_eq!(changed(chmod, false), None);
-        assert_eq!(
-            attribute_changes(chmod, false).mode,
-            Some(0o4755),
-            "the kind is not part of the mode"
-        );
+        assert_eq!(changed(&truncate, false), None);
+        assert_eq!(changed(&truncate, true), Some(Privileges::Drop));
+        assert_eq!(changed(&chown, false), Some(Privileges::Drop));
+        assert_eq!(changed(&chmod, false), None);
+        assert_eq!(chmod.mode, Some(0o4755), "the kind is not part of the mode");
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //! invalid name.
 
 use std::collections::HashSet;
-use std::hash::{BuildHasher as _, Hash, Hasher};
+use std::hash::{BuildHasher as _, Hash};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -46,6 +46,7 @@ pub trait KernelLeases: Send + Sync {
 pub struct KernelCaches {
     leases: Box<dyn KernelLeases>,
     inodes: InodeMap,
+    places: Arc<Places>,
     /// Minimum cache time, which applies even without a lease (`cache_ms`).
     least: Duration,
     replying: RwLock<()>,
@@ -63,10 +64,16 @@ pub struct ReplyGuard<'a> {
 }
 
 impl KernelCaches {
-    pub fn new(leases: Box<dyn KernelLeases>, inodes: InodeMap, least: Duration) -> KernelCaches {
+    pub fn new(
+        leases: Box<dyn KernelLeases>,
+        inodes: InodeMap,
+        places: Arc<Places>,
+        least: Duration,
+    ) -> KernelCaches {
         KernelCaches {
             leases,
             inodes,
+            places,
             least,
             replying: RwLock::new(()),
             names: Mutex::new(RecentKeys::new()),
@@ -89,7 +96,6 @@ impl KernelCaches {
     pub async fn forget(
         self: Arc<Self>,
         recalled: Vec<RecalledInode>,
-        places: Arc<Places>,
         kernel: Arc<Notifications>,
     ) -> Vec<InodeNumber> {
         let caches = Arc::clone(&self);
@@ -101,10 +107,10 @@ impl KernelCaches {
             let changed = recalled
                 .iter()
                 .map(|recalled| caches.inodes.to_kernel(recalled.inode));
-            let directories: HashSet<_> = changed.filter_map(|inode| places.place(inode)).collect();
+            let directories: HashSet<_> = changed.filter_map(|inode| caches.places.place(inode)).collect();
             for recalled in recalled {
                 let mut knows_names = false;
-                for number in places.numbers(caches.inodes.to_kernel(recalled.inode)) {
+                for number in caches.places.numbers(caches.inodes.to_kernel(recalled.inode)) {
                     kernel.forget_attributes(number);
                     if !caches.may_be_cached(&number.0) {
                         continue;
@@ -136,7 +142,7 @@ impl KernelCaches {
         }
         let expiry = {
             let parents = names.iter().map(|(parent, ..)| *parent);
-            self.name_times.lock().recalled(parents, Instant::now())
+            self.name_times.lock().recalled(parents, Instant::now()).into()
         };
         let forgotten = quorumfs_runtime::blocking(move || {
             for (parent, name, is_directory) in names {
@@ -148,17 +154,14 @@ impl KernelCaches {
             }
         });
         // Wait for the invalidation or the expiry, whichever comes first. After a panic, only the expiry is left.
-        let _ = tokio::time::timeout_at(expiry.into(), async {
-            if forgotten.await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        })
-        .await;
+        if let Ok(Err(_panic)) = tokio::time::timeout_at(expiry, forgotten).await {
+            tokio::time::sleep_until(expiry).await;
+        }
         released
     }
 
     /// Invalidates all names and attributes. Returns false if some may stay cached until they expire.
-    pub async fn forget_all(self: Arc<Self>, places: Arc<Places>, kernel: Arc<Notifications>) -> bool {
+    pub async fn forget_all(self: Arc<Self>, kernel: Arc<Notifications>) -> bool {
         let caches = Arc::clone(&self);
         let forgotten = quorumfs_runtime::blocking(move || {
             // Wait until earlier replies have been sent.
@@ -167,7 +170,7 @@ impl KernelCaches {
                 return false;
             };
             for inode in told {
-                for number in places.numbers(caches.inodes.to_kernel(InodeNumber(inode))) {
+                for number in caches.places.numbers(caches.inodes.to_kernel(InodeNumber(inode))) {
                     kernel.forget_attributes(number);
                 }
             }
@@ -185,7 +188,7 @@ impl KernelCaches {
     pub fn may_move(&self, parent: INodeNo, name: &Bytes) {
         if let Ok(name) = Name::new(name.clone()) {
             self.told(parent, &name);
-            let hash = self.hasher.hash_one(MovedInto(parent.0));
+            let hash = self.hasher.hash_one(moved_into(parent));
             self.names.lock().insert(hash, Instant::now());
         }
     }
@@ -193,7 +196,7 @@ impl KernelCaches {
     /// Whether the kernel may still use a cached name in `directory`. The directory's lease is needed for that long.
     fn may_keep_names(&self, directory: INodeNo) -> bool {
         !self.least.is_zero()
-            || self.may_be_cached(&MovedInto(directory.0))
+            || self.may_be_cached(&moved_into(directory))
             || self.name_times.lock().keeps_any(directory, Instant::now())
     }
 
@@ -262,13 +265,9 @@ impl ReplyGuard<'_> {
 }
 
 /// The key for a directory that was the target of a rename. The moved entry keeps its expiry, which [`NameTimes`] does not know.
-struct MovedInto(u64);
-
-impl Hash for MovedInto {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        // No name contains a slash, so this differs from the keys of names and from that of the directory.
-        (self.0, "/").hash(state);
-    }
+fn moved_into(directory: INodeNo) -> impl Hash {
+    // No name contains a slash, so this differs from the keys of names and from that of the directory.
+    (directory.0, "/")
 }
 
 /// The name hashes or inode numbers that were sent to the kernel within the last lease period. Older ones have expired there.

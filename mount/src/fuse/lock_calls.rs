@@ -1,4 +1,4 @@
-//! Serves the lock requests of fcntl(2) and flock(2), and the closes that release locks.
+//! Serves the lock requests of fcntl(2) and flock(2).
 
 use std::sync::Arc;
 
@@ -94,43 +94,6 @@ impl<C: Cluster> FuseAdapter<C> {
                     Some(wanted) => fs.locks().lock(lock.handle.0, wanted, waits).await,
                     None => fs.locks().unlock(lock.handle.0, owner, lock.range()?).await,
                 }
-            },
-            reply_ok,
-        );
-    }
-
-    /// Serves close(2). A process loses its locks on a file when it closes any descriptor of that file.
-    pub(super) fn close_descriptor(
-        &self,
-        request: &Request,
-        handle: FileHandle,
-        owner: KernelOwner,
-        reply: ReplyEmpty,
-    ) {
-        self.lock_owners.closed(handle.0, owner.0);
-        let owner = LockOwner::Process(owner.0);
-        self.serve(
-            (Verb::Flush, request, reply),
-            move |fs| async move {
-                let flushed = fs.flush(handle.0).await;
-                let unlocked = fs.locks().unlock(handle.0, owner, LockRange::WHOLE).await;
-                flushed.and(unlocked)
-            },
-            reply_ok,
-        );
-    }
-
-    /// Serves the release of a handle, after its last descriptor was closed.
-    pub(super) fn release_file(&self, request: &Request, handle: FileHandle, reply: ReplyEmpty) {
-        let owners = self.lock_owners.released(handle.0);
-        self.serve(
-            (Verb::Release, request, reply),
-            move |fs| async move {
-                for owner in owners {
-                    // A failed unlock is retried in the background.
-                    let _ = fs.locks().unlock(handle.0, owner, LockRange::WHOLE).await;
-                }
-                fs.release(handle.0).await
             },
             reply_ok,
         );

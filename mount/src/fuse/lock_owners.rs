@@ -7,11 +7,12 @@
 //! description.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_fs::Handle;
 use quorumfs_proto::lock::LockOwner;
+use quorumfs_runtime::Retry;
 
 use super::system_call::{self, SystemCall};
 
@@ -58,13 +59,13 @@ fn is_ofd_lock(call: &SystemCall) -> bool {
 }
 
 async fn blocked_call(thread: u32) -> Option<SystemCall> {
-    let began = Instant::now();
+    let retry = Retry::every(POLL_INTERVAL).within(BLOCK_TIMEOUT);
     let mut polls = 0;
     loop {
         // This read is safe on a serving thread, because it never depends on a reply from this mount.
         match system_call::of_thread(thread).ok()? {
             None if polls < QUICK_POLLS => std::thread::yield_now(),
-            None if began.elapsed() < BLOCK_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
+            None if retry.again().await => {}
             call => return call,
         }
         polls += 1;

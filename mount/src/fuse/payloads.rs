@@ -14,8 +14,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 
 use bytes::Bytes;
 use nix::sys::statfs::{FsType, fstatfs};
@@ -39,13 +38,13 @@ const FUSE: FsType = FsType(0x6573_5546);
 const NFS: FsType = FsType(0x6969);
 const CIFS: FsType = FsType(0xff53_4d42_u32 as _);
 
-/// The payloads that are waiting. Clones share the same state.
-#[derive(Clone, Debug)]
+/// The payloads that are waiting.
+#[derive(Debug)]
 pub struct WaitingPayloads {
     memory: Arc<Semaphore>,
     file: Option<Arc<Slots>>,
     /// Whether the warning about exceeding the memory limit has been logged.
-    reported: Arc<AtomicBool>,
+    reported: Once,
 }
 
 impl WaitingPayloads {
@@ -61,31 +60,30 @@ impl WaitingPayloads {
     fn bounded(memory_bytes_max: usize, file: Option<File>) -> WaitingPayloads {
         WaitingPayloads {
             memory: Arc::new(Semaphore::new(memory_bytes_max)),
-            file: file.map(|file| Arc::new(Slots::new(file))),
-            reported: Arc::default(),
+            file: file.map(|file| {
+                Arc::new(Slots {
+                    file,
+                    state: Mutex::default(),
+                })
+            }),
+            reported: Once::new(),
         }
     }
 
     /// Stores a request's bytes; never waits for other requests.
     pub fn take(&self, data: &[u8]) -> Payload {
         let bytes = data.len() as u32;
-        let memory = Arc::clone(&self.memory);
-        let storage = match Arc::clone(&self.memory).try_acquire_many_owned(bytes) {
-            Ok(permit) => Storage::Memory(Bytes::copy_from_slice(data), Some(permit)),
+        match Arc::clone(&self.memory).try_acquire_many_owned(bytes) {
+            Ok(permit) => Payload::Memory(Bytes::copy_from_slice(data), Some(permit)),
             Err(_) => match self.store_in_file(data) {
-                Ok(slot) => Storage::File(slot),
+                Ok(slot) => Payload::File(slot, bytes, Arc::clone(&self.memory)),
                 Err(error) => {
-                    if !self.reported.swap(true, Ordering::Relaxed) {
+                    self.reported.call_once(|| {
                         tracing::warn!(%error, "pending writes exceed their memory limit because they cannot spill to disk; check /var/tmp");
-                    }
-                    Storage::Memory(Bytes::copy_from_slice(data), None)
+                    });
+                    Payload::Memory(Bytes::copy_from_slice(data), None)
                 }
             },
-        };
-        Payload {
-            storage,
-            bytes,
-            memory,
         }
     }
 
@@ -104,39 +102,23 @@ impl WaitingPayloads {
 
 /// The bytes of one write request.
 #[derive(Debug)]
-pub struct Payload {
-    storage: Storage,
-    bytes: u32,
-    memory: Arc<Semaphore>,
-}
-
-#[derive(Debug)]
-enum Storage {
+pub enum Payload {
     /// In memory. The permit is missing if the payload exceeds the limit because it could not be spilled.
     Memory(Bytes, Option<OwnedSemaphorePermit>),
-    File(Slot),
+    /// In the spill file, with the length for which it needs permits.
+    File(Slot, u32, Arc<Semaphore>),
 }
 
 impl Payload {
-    /// Passes the data to `write` once it fits in memory, in order of arrival. It counts against the limit until `write`
-    /// finishes.
-    pub async fn pass_to<Writing, T>(self, write: impl FnOnce(Bytes) -> Writing) -> Result<T, FsError>
-    where
-        Writing: Future<Output = Result<T, FsError>>,
-    {
-        let (bytes, _permit) = self.bytes().await?;
-        write(bytes).await
-    }
-
-    /// Returns the data with its memory permit. Fails with [`FsError::Io`] if the spill file cannot be read.
-    async fn bytes(self) -> Result<(Bytes, Option<OwnedSemaphorePermit>), FsError> {
-        let slot = match self.storage {
-            Storage::Memory(bytes, permit) => return Ok((bytes, permit)),
-            Storage::File(slot) => slot,
+    /// Returns the data once it fits in memory, in order of arrival. It counts against the limit until the permit is dropped. Fails with
+    /// [`FsError::Io`] if the spill file cannot be read.
+    pub async fn bytes(self) -> Result<(Bytes, Option<OwnedSemaphorePermit>), FsError> {
+        let (slot, length, memory) = match self {
+            Payload::Memory(bytes, permit) => return Ok((bytes, permit)),
+            Payload::File(slot, length, memory) => (slot, length, memory),
         };
-        let permit = self.memory.acquire_many_owned(self.bytes).await.ok();
-        let length = self.bytes as usize;
-        let read = quorumfs_runtime::blocking(move || slot.read(length)).await;
+        let permit = memory.acquire_many_owned(length).await.ok();
+        let read = quorumfs_runtime::blocking(move || slot.read(length as usize)).await;
         match read.map_err(io::Error::other).flatten() {
             Ok(bytes) => Ok((bytes, permit)),
             Err(error) => {
@@ -162,13 +144,6 @@ struct Used {
 }
 
 impl Slots {
-    fn new(file: File) -> Slots {
-        Slots {
-            file,
-            state: Mutex::default(),
-        }
-    }
-
     fn take(slots: &Arc<Slots>) -> io::Result<Slot> {
         let mut used = slots.state.lock();
         let number = match used.free.pop() {
@@ -188,21 +163,11 @@ impl Slots {
             number,
         })
     }
-
-    fn give_back(&self, number: u64) {
-        let mut used = self.state.lock();
-        used.free.push(number);
-        if used.free.len() as u64 == used.end {
-            *used = Used::default();
-            // Under the lock, so no write is in progress. If it fails, the file only keeps its size.
-            let _ = self.file.set_len(0);
-        }
-    }
 }
 
 /// One slot of the file.
 #[derive(Debug)]
-struct Slot {
+pub struct Slot {
     slots: Arc<Slots>,
     number: u64,
 }
@@ -221,7 +186,13 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.slots.give_back(self.number);
+        let mut used = self.slots.state.lock();
+        used.free.push(self.number);
+        if used.free.len() as u64 == used.end {
+            *used = Used::default();
+            // Under the lock, so no write is in progress. If it fails, the file only keeps its size.
+            let _ = self.slots.file.set_len(0);
+        }
     }
 }
 

@@ -66,6 +66,15 @@ struct Known {
 }
 
 impl Known {
+    fn new(parent: INodeNo) -> Known {
+        Known {
+            parent,
+            name: Bytes::new(),
+            left: Vec::new(),
+            tags: Vec::new(),
+        }
+    }
+
     /// Returns the number that the kernel was given last.
     fn number(&self, plain: INodeNo) -> INodeNo {
         self.tags.last().map_or(plain, |tag| tagged(plain, *tag))
@@ -120,31 +129,19 @@ impl Places {
             EntryLocation::In(parent, name) => (parent, name),
         };
         let needs_tag = self.is_displaced(plain) && known.is_none_or(|known| known.tags.is_empty());
-        let mut known = match known {
-            Some(known) if known.parent == parent && known.name == name && !needs_tag => {
-                return known.number(plain);
-            }
-            Some(known) if known.parent == parent => Known {
-                name,
-                ..known.clone()
-            },
-            Some(known) => {
-                let mut known = known.clone();
-                push_bounded(&mut known.left, (known.parent, known.name));
-                push_bounded(&mut known.tags, state.next_tag());
-                Known {
-                    parent,
-                    name,
-                    ..known
-                }
-            }
-            None => Known {
-                parent,
-                name,
-                left: Vec::new(),
-                tags: Vec::new(),
-            },
-        };
+        if let Some(known) = known
+            && known.parent == parent
+            && known.name == name
+            && !needs_tag
+        {
+            return known.number(plain);
+        }
+        let mut known = known.cloned().unwrap_or(Known::new(parent));
+        if known.parent != parent {
+            push_bounded(&mut known.left, (known.parent, known.name));
+            push_bounded(&mut known.tags, state.next_tag());
+        }
+        (known.parent, known.name) = (parent, name);
         if needs_tag && known.tags.is_empty() {
             known.tags.push(state.next_tag());
         }
@@ -161,8 +158,7 @@ impl Places {
         let known = Known {
             parent: to_parent,
             name: Bytes::new(),
-            left: known.map_or_else(Vec::new, |known| known.left.clone()),
-            tags: known.map_or_else(Vec::new, |known| known.tags.clone()),
+            ..known.cloned().unwrap_or(Known::new(to_parent))
         };
         state.directories.insert(plain, known);
     }
@@ -185,14 +181,8 @@ impl Places {
     /// Removes and returns the outdated names under which the kernel may still cache `plain`.
     pub fn take_left(&self, plain: INodeNo) -> Vec<(INodeNo, Bytes)> {
         let mut state = self.state.lock();
-        match state.directories.get(&plain).cloned() {
-            Some(mut known) if !known.left.is_empty() => {
-                let left = std::mem::take(&mut known.left);
-                state.directories.insert(plain, known);
-                left
-            }
-            _ => Vec::new(),
-        }
+        let known = state.directories.get_mut(&plain);
+        known.map_or_else(Vec::new, |mut known| std::mem::take(&mut known.left))
     }
 }
 

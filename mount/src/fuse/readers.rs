@@ -6,9 +6,10 @@
 
 use std::fs;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorumfs_fs::Reader;
+use quorumfs_runtime::Retry;
 
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
@@ -29,7 +30,7 @@ enum Seen {
 
 /// Waits until each of `readers` has run since its reply, for at most `WAIT_MAX`.
 pub(super) fn wait_for_readers(readers: &[Reader]) {
-    let begin = Instant::now();
+    let retry = Retry::every(POLL_INTERVAL).within(WAIT_MAX);
     if readers.contains(&Reader(0)) {
         thread::sleep(UNSEEN_PAUSE);
     }
@@ -37,8 +38,7 @@ pub(super) fn wait_for_readers(readers: &[Reader]) {
     let mut waiting: Vec<_> = first_seen
         .filter(|(_, first)| *first != Seen::NotRunnable)
         .collect();
-    while !waiting.is_empty() && begin.elapsed() < WAIT_MAX {
-        thread::sleep(POLL_INTERVAL);
+    while !waiting.is_empty() && retry.again_blocking() {
         waiting.retain(|(reader, first)| seen(*reader) == *first);
     }
 }
@@ -86,7 +86,7 @@ mod tests {
         // SAFETY: as above.
         let own = Reader(unsafe { libc::gettid() } as u32);
         assert!(matches!(seen(own), Seen::Runnable { ran_ns: Some(_) }));
-        let begin = Instant::now();
+        let begin = std::time::Instant::now();
         wait_for_readers(&[own, asleep, Reader(u32::MAX)]);
         assert!(
             begin.elapsed() < WAIT_MAX,

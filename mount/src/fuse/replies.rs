@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fuser::{
-    FileAttr, FileType, FopenFlags, Generation, INodeNo, RenameFlags, ReplyAttr, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyStatx, ReplyXattr, StatxAttr,
+    FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyStatx, ReplyXattr, StatxAttr,
 };
 use quorumfs_proto::limits::NAME_BYTES_MAX;
 use quorumfs_proto::{Attributes, Timestamp};
@@ -21,7 +21,7 @@ use super::owner_map::OwnerMap;
 use super::places::{EntryLocation, Places, is_tagged};
 use super::snapshot_inodes::{Entrances, entrance_of};
 use crate::errno::errno;
-use quorumfs_fs::{DirectoryItem, FreeSpace, MovedDirectories, Opened};
+use quorumfs_fs::{DirectoryItem, FreeSpace, Opened};
 
 /// The unit of the block counts in statfs(2).
 const STATFS_BLOCK_BYTES: u32 = 4096;
@@ -49,12 +49,10 @@ impl View {
         attributes: &Attributes,
         place: EntryLocation,
     ) -> (FileAttr, Duration, Duration) {
-        let keep_name = match &place {
-            EntryLocation::In(parent, name) => replying.keep_name(*parent, name, attributes),
-            EntryLocation::Itself(_) | EntryLocation::Above(_) => Duration::ZERO,
-        };
         let mut attr = self.attr(attributes);
+        let mut keep_name = Duration::ZERO;
         if let EntryLocation::In(parent, name) = &place {
+            keep_name = replying.keep_name(*parent, name, attributes);
             self.dentries.record(*parent, name, attr.ino);
         }
         if attr.kind == FileType::Directory {
@@ -70,15 +68,6 @@ impl View {
             replying.keep_attributes(attributes)
         };
         (attr, keep_attributes, keep_name)
-    }
-
-    /// Records that this mount moved directories: one to `to_parent`, and the exchanged one, if any, to `from_parent`.
-    pub fn moved(&self, moved: &MovedDirectories, from_parent: INodeNo, to_parent: INodeNo) {
-        for (directory, parent) in [(moved.renamed, to_parent), (moved.exchanged, from_parent)] {
-            if let Some(directory) = directory {
-                self.places.moved(self.inodes.to_kernel(directory), parent);
-            }
-        }
     }
 
     /// Returns `attributes` in the kernel's form.
@@ -121,20 +110,6 @@ pub fn reply_made(view: View, place: EntryLocation) -> impl FnOnce(ReplyEntry, A
     }
 }
 
-/// Replies to RENAME.
-pub fn reply_moved(
-    view: View,
-    from: (INodeNo, Bytes),
-    to: (INodeNo, Bytes),
-    flags: RenameFlags,
-) -> impl FnOnce(ReplyEmpty, MovedDirectories) {
-    move |reply, moved| {
-        view.moved(&moved, from.0, to.0);
-        view.dentries.rename((from.0, &from.1), (to.0, &to.1), flags);
-        reply.ok();
-    }
-}
-
 /// Replies to GETATTR.
 pub fn reply_attr(view: View) -> impl FnOnce(ReplyAttr, Attributes) {
     move |reply, attributes| {
@@ -152,11 +127,6 @@ pub fn reply_statx(view: View) -> impl FnOnce(ReplyStatx, Attributes) {
         statx.btime = (attributes.birth_time != Timestamp::default()).then_some(statx.attr.crtime);
         reply.statx(&replying.keep_attributes(&attributes), &statx);
     }
-}
-
-/// Replies to SETATTR. The attributes are not cached, for the same reason as in [`reply_made`].
-pub fn reply_changed(view: View) -> impl FnOnce(ReplyAttr, Attributes) {
-    move |reply, attributes| reply.attr(&Duration::ZERO, &view.attr(&attributes))
 }
 
 pub fn reply_ok(reply: ReplyEmpty, (): ()) {

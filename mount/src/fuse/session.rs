@@ -64,16 +64,18 @@ impl<C: Cluster> KernelSession<C> {
     /// Starts fuser's threads. The returned receiver resolves when the kernel has released the mount, with an error unless that was
     /// an unmount. If this function fails, nothing serves the mount.
     pub fn serve(self, adapter: FuseAdapter<C>) -> io::Result<oneshot::Receiver<io::Result<()>>> {
-        let (session, device) = (self.session, self.device);
-        let (filesystem, view) = (adapter.filesystem.clone(), adapter.view.clone());
-        self.adapter.get_or_init(|| adapter);
+        let KernelSession {
+            session,
+            adapter: slot,
+            device,
+        } = self;
+        let adapter = slot.get_or_init(|| adapter);
         let ended_device = device.try_clone()?.into();
-        let notifications = Notifications {
+        adapter.attach_kernel(Notifications {
             notifier: session.notifier(),
             device: device.into(),
-            inodes: view.inodes,
-        };
-        FuseAdapter::attach_kernel(&filesystem, view, notifications);
+            inodes: adapter.view.inodes,
+        });
         let (sender, ended) = oneshot::channel();
         std::thread::Builder::new()
             .name("fuse".to_owned())

@@ -14,13 +14,12 @@ use super::credentials::Credentials;
 use super::owner_map::OwnerMap;
 use super::replies::{reply_ok, reply_xattr};
 use crate::quota_text;
-use crate::statistics::{ATTRIBUTE, Verb};
+use crate::statistics::{ATTRIBUTE, Verb, attribute_value};
 use crate::unmount::{LEAVING, LEAVING_UNCHECKED, SYNC};
 
 /// Only root may change quotas.
-fn require_root(request: &Request) -> Result<(), FsError> {
-    let is_root = Credentials::of(request, OwnerMap::default()).is_root();
-    is_root.then_some(()).ok_or(FsError::NotPermitted)
+fn require_root(caller: Credentials) -> Result<(), FsError> {
+    caller.is_root().then_some(()).ok_or(FsError::NotPermitted)
 }
 
 impl<C: Cluster> FuseAdapter<C> {
@@ -34,8 +33,9 @@ impl<C: Cluster> FuseAdapter<C> {
         reply: ReplyEmpty,
     ) {
         let (call, inode) = ((Verb::SetXattr, request, reply), self.cluster_inode(inode));
+        let caller = self.caller(request);
         if name == quota_text::ATTRIBUTE {
-            let limits = require_root(request).and_then(|()| {
+            let limits = require_root(caller).and_then(|()| {
                 quota_text::parse(value).map_err(|reason| {
                     tracing::warn!("rejected a quota: {reason}");
                     FsError::InvalidArgument
@@ -51,7 +51,6 @@ impl<C: Cluster> FuseAdapter<C> {
             convert::xattr_name(name.as_bytes()),
             Bytes::copy_from_slice(value),
         );
-        let caller = Credentials::of(request, self.view.owners);
         self.serve(
             call,
             move |fs| async move {
@@ -76,7 +75,9 @@ impl<C: Cluster> FuseAdapter<C> {
         reply: ReplyXattr,
     ) {
         if inode == INodeNo::ROOT && name == ATTRIBUTE {
-            return self.reply_statistics(buffer_bytes, reply);
+            let fs = &self.filesystem;
+            let report = self.statistics.report(fs.cache_statistics(), fs.dirty_bytes());
+            return reply_xattr(buffer_bytes)(reply, attribute_value(&report).into());
         }
         let (is_root, name) = (inode == INodeNo::ROOT, name.as_bytes());
         if is_root && [LEAVING, LEAVING_UNCHECKED].map(CStr::to_bytes).contains(&name) {
@@ -119,22 +120,20 @@ impl<C: Cluster> FuseAdapter<C> {
         name: &OsStr,
         reply: ReplyEmpty,
     ) {
-        let (call, inode) = ((Verb::RemoveXattr, request, reply), self.cluster_inode(inode));
-        if name == quota_text::ATTRIBUTE {
-            let permitted = require_root(request);
-            return self.serve(
-                call,
-                move |fs| async move {
-                    permitted?;
-                    fs.set_quota(inode?, None).await
-                },
-                reply_ok,
-            );
-        }
-        let name = convert::xattr_name(name.as_bytes());
+        let (caller, inode) = (self.caller(request), self.cluster_inode(inode));
+        let (is_quota, name) = (
+            name == quota_text::ATTRIBUTE,
+            convert::xattr_name(name.as_bytes()),
+        );
         self.serve(
-            call,
-            move |fs| async move { fs.remove_xattr(inode?, name?.as_bytes()).await },
+            (Verb::RemoveXattr, request, reply),
+            move |fs| async move {
+                if is_quota {
+                    require_root(caller)?;
+                    return fs.set_quota(inode?, None).await;
+                }
+                fs.remove_xattr(inode?, name?.as_bytes()).await
+            },
             reply_ok,
         );
     }

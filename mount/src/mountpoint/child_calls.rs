@@ -5,13 +5,14 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::mount::MntFlags;
 use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
+use quorumfs_runtime::Retry;
 
 /// Maximum time to wait for a liveness probe. A dead mount fails immediately, so a mount that takes longer is alive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,9 +27,8 @@ pub(super) fn unmount_in_child(path: &Path, flags: MntFlags) -> io::Result<()> {
     let child = unsafe { call_in_child(|| libc::umount2(path.as_ptr(), flags.bits())) }?;
     loop {
         match waitpid(child, None) {
-            Ok(status) => return outcome_of(status),
             Err(Errno::EINTR) => {}
-            Err(errno) => return Err(errno.into()),
+            status => return outcome_of(status?),
         }
     }
 }
@@ -70,18 +70,17 @@ pub(super) fn is_abandoned(path: &Path) -> io::Result<bool> {
     let mut answer = MaybeUninit::<libc::statfs>::uninit();
     // SAFETY: statfs is a plain system call and touches no memory but `path` and `answer`.
     let child = unsafe { call_in_child(|| libc::statfs(path.as_ptr(), answer.as_mut_ptr())) }?;
-    let begin = Instant::now();
+    let retry = Retry::every(PROBE_POLL).within(PROBE_TIMEOUT);
     loop {
         match waitpid(child, Some(WaitPidFlag::WNOHANG)) {
-            Ok(WaitStatus::StillAlive) if begin.elapsed() < PROBE_TIMEOUT => std::thread::sleep(PROBE_POLL),
+            Ok(WaitStatus::StillAlive) if retry.again_blocking() => {}
             Ok(WaitStatus::StillAlive) => {
                 // The child may not exit until the mount process replies or dies, so do not wait for it.
                 nix::sys::signal::kill(child, Signal::SIGKILL)?;
                 return Ok(false);
             }
-            Ok(status) => return Ok(outcome_of(status).is_err_and(|error| is_dead(&error))),
             Err(Errno::EINTR) => {}
-            Err(errno) => return Err(errno.into()),
+            status => return Ok(outcome_of(status?).is_err_and(|error| is_dead(&error))),
         }
     }
 }

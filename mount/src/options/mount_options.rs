@@ -206,74 +206,62 @@ impl MountOptions {
 
     fn read_own(&mut self, key: &str, value: Option<&str>) -> Result<(), OptionError> {
         let needed = |example| value.ok_or_else(|| OptionError::MissingValue(key.to_owned(), example));
-        let bad = |value: &str, expected| OptionError::BadValue {
+        let bad = |expected| OptionError::BadValue {
             option: key.to_owned(),
-            value: value.to_owned(),
+            value: value.unwrap_or_default().to_owned(),
             expected,
         };
         let path = || match needed("FILE")? {
-            "" => Err(bad("", "a file")),
+            "" => Err(bad("a file")),
             path => Ok(Some(PathBuf::from(path))),
+        };
+        let name = |expected| match Name::new(needed("NAME")?.as_bytes().to_vec()) {
+            Ok(name) => Ok(Some(name)),
+            Err(_) => Err(bad(expected)),
+        };
+        let time = || match needed("SECONDS")?.parse::<u32>() {
+            Ok(seconds @ 1..) => Ok(Some(Duration::from_secs(seconds.into()))),
+            _ => Err(bad("a number of seconds, 1 or more")),
+        };
+        let id = || match needed("1000")?.parse() {
+            Ok(id) if id != u32::MAX => Ok(Some(id)),
+            _ => Err(bad("a numeric ID")),
         };
         let plain = || match value {
             Some(_) => Err(OptionError::UnexpectedValue(key.to_owned())),
             None => Ok(()),
         };
         match key {
-            "durability" => {
-                let text = needed("close")?;
-                self.durability = Some(text.parse().map_err(|expected| bad(text, expected))?);
-            }
+            "durability" => self.durability = Some(needed("close")?.parse().map_err(bad)?),
             "restart" => {
                 self.restart = match needed("safe")? {
                     "never" => Restart::Never,
                     "safe" => Restart::Safe,
                     "always" => Restart::Always,
-                    text => return Err(bad(text, "`never`, `safe` or `always`")),
+                    _ => return Err(bad("`never`, `safe` or `always`")),
                 }
             }
             "mount-timeout" | "mount_timeout" if value == Some("none") => {
                 self.mount_timeout = Some(NO_TIMEOUT)
             }
-            "timeout" | "mount-timeout" | "mount_timeout" => {
-                let text = needed("SECONDS")?;
-                let seconds = text.parse::<u32>().ok().filter(|&seconds| seconds > 0);
-                let seconds = seconds.ok_or_else(|| bad(text, "a number of seconds, 1 or more"))?;
-                let time = Duration::from_secs(u64::from(seconds));
-                match key {
-                    "timeout" => self.call_timeout = Some(time),
-                    _ => self.mount_timeout = Some(time),
-                }
-            }
+            "mount-timeout" | "mount_timeout" => self.mount_timeout = time()?,
+            "timeout" => self.call_timeout = time()?,
             "cache_ms" => {
                 let text = needed("MILLISECONDS")?;
-                let ms = text
-                    .parse::<u32>()
-                    .map_err(|_| bad(text, "a number of milliseconds"))?;
+                let ms = text.parse::<u32>().map_err(|_| bad("a number of milliseconds"))?;
                 self.kernel_cache = Duration::from_millis(u64::from(ms));
             }
             "cache-dir" | "cache_dir" => self.cache_directory = path()?,
-            "cache-size" | "cache_size" => {
-                let text = needed("SIZE")?;
-                let size = text.parse::<ByteSize>().ok().filter(|size| size.0 > 0);
-                let size = size.ok_or_else(|| bad(text, "a size such as `500M`, `20G` or `1T`"))?;
-                self.cache_bytes = Some(size.0);
-            }
+            "cache-size" | "cache_size" => match needed("SIZE")?.parse() {
+                Ok(ByteSize(bytes @ 1..)) => self.cache_bytes = Some(bytes),
+                _ => return Err(bad("a size such as `500M`, `20G` or `1T`")),
+            },
             "allow_other" if self.access == Some(Access::Idmapped) => plain()?,
             "allow_other" => self.access = plain().and(Ok(Some(Access::Everyone)))?,
             "allow_idmap" => self.access = plain().and(Ok(Some(Access::Idmapped)))?,
             "noallow_other" => self.access = plain().and(Ok(Some(Access::Owner)))?,
-            "snapshot" => {
-                let text = needed("NAME")?;
-                let name = Name::new(text.as_bytes().to_vec());
-                self.snapshot = Some(name.map_err(|_| bad(text, "a name from `quorumfs snapshot list`"))?);
-            }
-            "snapdir" => {
-                let text = needed("NAME")?;
-                let name = Name::new(text.as_bytes().to_vec());
-                self.snapshots_name =
-                    Some(name.map_err(|_| bad(text, "a file name without a slash, such as `.history`"))?);
-            }
+            "snapshot" => self.snapshot = name("a name from `quorumfs snapshot list`")?,
+            "snapdir" => self.snapshots_name = name("a file name without a slash, such as `.history`")?,
             "nosnapdir" => self.snapshots_name = plain().and(Ok(None))?,
             "manage-snapshots" | "manage_snapshots" => self.manages_snapshots = plain().and(Ok(true))?,
             "claim-root" | "claim_root" => self.claims_root = plain().and(Ok(true))?,
@@ -283,7 +271,7 @@ impl MountOptions {
             "user_id" | "group_id" if self.remount => {}
             "fsname" => {
                 self.source = match needed("NAME")? {
-                    "" => return Err(bad("", "a name")),
+                    "" => return Err(bad("a name")),
                     name => Some(name.to_owned()),
                 }
             }
@@ -291,15 +279,8 @@ impl MountOptions {
             "tls-cert" | "tls_cert" => self.tls_cert = path()?,
             "tls-key" | "tls_key" => self.tls_key = path()?,
             "token-file" | "token_file" => self.token_file = path()?,
-            "uid" | "gid" => {
-                let text = needed("1000")?;
-                let id = text.parse::<u32>().ok().filter(|id| *id != u32::MAX);
-                let id = Some(id.ok_or_else(|| bad(text, "a numeric ID"))?);
-                match key {
-                    "uid" => self.uid = id,
-                    _ => self.gid = id,
-                }
-            }
+            "uid" => self.uid = id()?,
+            "gid" => self.gid = id()?,
             "log-file" | "log_file" => self.log_file = path()?,
             // The kernel always checks permissions, and the type is always fuse.quorumfs.
             "default_permissions" => plain()?,

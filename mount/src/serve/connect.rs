@@ -1,20 +1,17 @@
 //! Connects to the cluster, resolves the root directory and builds the filesystem. This module never touches the mount point.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::{Context as _, anyhow, bail};
 use quorumfs_client::{Client, ClientOptions, DiskCache};
 use quorumfs_fs::{AtRisk, Cluster as _, Durability, Filesystem, FsOptions, Synchronous};
 use quorumfs_proto::command::AttributeChanges;
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
-use quorumfs_runtime::Tasks;
-use tokio::sync::mpsc;
 
-use super::error::ServeError;
-use crate::contact::Contact;
 use crate::fuse::FuseAdapter;
 use crate::mountpoint::MountPoint;
 use crate::options::{CACHE_BYTES_MAX, MountRequest};
@@ -27,45 +24,25 @@ pub(super) struct Connected {
     pub(super) is_read_only: bool,
 }
 
-pub(super) fn open_disk_cache(directory: &Path, bytes_max: Option<u64>) -> Result<DiskCache, ServeError> {
-    DiskCache::open(directory, bytes_max.unwrap_or(CACHE_BYTES_MAX)).map_err(|error| ServeError::DiskCache {
-        directory: directory.to_owned(),
-        error: match error.kind() {
-            io::ErrorKind::WouldBlock => io::Error::new(error.kind(), "another mount uses it"),
-            _ => error,
-        },
-    })
+pub(super) fn open_disk_cache(directory: &Path, bytes_max: Option<u64>) -> anyhow::Result<DiskCache> {
+    DiskCache::open(directory, bytes_max.unwrap_or(CACHE_BYTES_MAX))
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => anyhow!("another mount uses it"),
+            _ => error.into(),
+        })
+        .with_context(|| format!("cannot use the cache directory {}", directory.display()))
 }
 
-/// `waits` receives the reason if the cluster does not respond promptly.
 pub(super) async fn connect(
     request: &MountRequest,
-    mount_point: &MountPoint,
-    contact: Contact,
-    address_file: Option<PathBuf>,
-    disk_cache: Option<Arc<DiskCache>>,
+    options: ClientOptions,
     at_risk: &'static AtRisk,
-    waits: mpsc::UnboundedSender<String>,
-) -> Result<Connected, ServeError> {
-    let tasks = Arc::new(Tasks::default());
-    if let Some(tls) = &contact.tls {
+) -> anyhow::Result<Connected> {
+    let tasks = options.tasks.clone();
+    if let Some(tls) = &options.tls {
         tls.follow_files(&tasks);
     }
-    let client = Client::connect(ClientOptions {
-        addresses: contact.addresses,
-        address_file,
-        description: description(mount_point),
-        call_timeout: request.options.call_timeout,
-        connect_timeout: request.mount_timeout,
-        waits: Some(waits),
-        tls: contact.tls,
-        token: contact.token,
-        disk_cache,
-        tasks: tasks.clone(),
-        ..ClientOptions::default()
-    })
-    .await
-    .map_err(ServeError::Connect)?;
+    let client = Client::connect(options).await.context("cannot mount")?;
     let scope = client.scope();
     let top = scope.map_or(InodeNumber::ROOT, |scope| scope.root);
     // A deleted directory remains without links until every mount has released it.
@@ -75,7 +52,7 @@ pub(super) async fn connect(
             Ok(0) | Err(FsError::Stale)
         )
     {
-        return Err(ServeError::ScopeDeleted);
+        bail!("the directory of the mount token was deleted; create a new token");
     }
     let top = match &request.options.snapshot {
         Some(name) => resolve_snapshot(&client, top, name).await?,
@@ -87,7 +64,15 @@ pub(super) async fn connect(
         client.clone(),
         FsOptions {
             at_risk: Some(at_risk),
-            ..filesystem_options(request, root, durability)
+            call_timeout: request.options.call_timeout,
+            durability,
+            synchronous: request.synchronous(),
+            // A remount can change `ro` and `noatime`, so the kernel and the adapter apply these options instead.
+            access_times: true,
+            root,
+            snapshots_name: request.options.snapshots_name.clone(),
+            manages_snapshots: request.options.manages_snapshots,
+            ..FsOptions::default()
         },
         &tasks,
     );
@@ -102,17 +87,18 @@ pub(super) async fn connect(
     let (uid, gid) = (request.options.uid, request.options.gid);
     match scope.and_then(|scope| scope.owner) {
         Some(owner) => adapter.map_owner(owner, uid, gid),
-        None if uid.or(gid).is_some() => return Err(ServeError::NoFixedOwner),
+        None if uid.or(gid).is_some() => {
+            bail!("the options uid and gid need a mount token that was created with --owner")
+        }
         None => {}
     }
     let (counted, statistics) = (Arc::downgrade(&filesystem), Arc::clone(&adapter.statistics));
     client.set_statistics_source(move || {
-        let filesystem = counted.upgrade();
-        let filesystem = filesystem.as_ref();
-        statistics.report(
-            filesystem.map_or_else(Default::default, |fs| fs.cache_statistics()),
-            filesystem.map_or(0, |fs| fs.dirty_bytes()),
-        )
+        let held = counted
+            .upgrade()
+            .map(|fs| (fs.cache_statistics(), fs.dirty_bytes()));
+        let (cache, dirty_bytes) = held.unwrap_or_default();
+        statistics.report(cache, dirty_bytes)
     });
     Ok(Connected {
         filesystem,
@@ -145,7 +131,7 @@ pub(super) async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsErr
 }
 
 /// Returns the description of this mount that administrators see in the list of sessions.
-fn description(mount_point: &MountPoint) -> String {
+pub(super) fn description(mount_point: &MountPoint) -> String {
     let host = nix::sys::utsname::uname().map(|names| names.nodename().to_string_lossy().into_owned());
     let host = host.unwrap_or_else(|_| "unknown host".to_owned());
     let process = std::process::id();
@@ -157,16 +143,16 @@ fn description(mount_point: &MountPoint) -> String {
 }
 
 /// Returns the directory `top` as it is in the snapshot `name`.
-async fn resolve_snapshot(client: &Client, top: InodeNumber, name: &Name) -> Result<InodeNumber, ServeError> {
+async fn resolve_snapshot(client: &Client, top: InodeNumber, name: &Name) -> anyhow::Result<InodeNumber> {
     let list = top.in_snapshot(SnapshotId::LIST);
     let found = client.ask(Query::lookup(list, name.clone())).await;
-    found
-        .map(|root| root.inode)
-        .map_err(|error| ServeError::Snapshot(name.clone(), error))
+    found.map(|root| root.inode).map_err(|error| {
+        anyhow!("cannot mount the snapshot `{name}`: {error}; `quorumfs snapshot list` shows the snapshots")
+    })
 }
 
 /// Returns the inode of the mounted subdirectory of `top`.
-async fn resolve_root(client: &Client, top: InodeNumber, path: &[Name]) -> Result<InodeNumber, ServeError> {
+async fn resolve_root(client: &Client, top: InodeNumber, path: &[Name]) -> anyhow::Result<InodeNumber> {
     if path.is_empty() {
         return Ok(top);
     }
@@ -175,10 +161,8 @@ async fn resolve_root(client: &Client, top: InodeNumber, path: &[Name]) -> Resul
         Ok(_) => Err(FsError::NotDirectory),
         Err(error) => Err(error),
     };
-    resolved.map_err(|error| ServeError::Subdirectory {
-        path: path.iter().map(Name::to_string).collect::<Vec<_>>().join("/"),
-        error,
-    })
+    let path = Vec::from_iter(path.iter().map(Name::to_string)).join("/");
+    resolved.with_context(|| format!("cannot mount the subdirectory /{path}"))
 }
 
 /// Returns the durability of the mount and logs it. `sync` and `dirsync` override `durability=fsync`.
@@ -201,18 +185,4 @@ async fn choose_durability(client: &Client, request: &MountRequest) -> Durabilit
     };
     tracing::info!("durability={durability}{reason}");
     durability
-}
-
-fn filesystem_options(request: &MountRequest, root: InodeNumber, durability: Durability) -> FsOptions {
-    FsOptions {
-        call_timeout: request.options.call_timeout,
-        durability,
-        synchronous: request.synchronous(),
-        // A remount can change `ro` and `noatime`, so the kernel and the adapter apply these options instead.
-        access_times: true,
-        root,
-        snapshots_name: request.options.snapshots_name.clone(),
-        manages_snapshots: request.options.manages_snapshots,
-        ..FsOptions::default()
-    }
 }

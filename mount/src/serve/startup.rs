@@ -11,16 +11,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use futures::TryFutureExt as _;
 use nix::mount::MsFlags;
-use quorumfs_client::Client;
+use quorumfs_client::{Client, ClientOptions};
 use quorumfs_fs::{AccessTime, Filesystem};
 use tokio::sync::{mpsc, oneshot};
 
-use super::connect::{Connected, claim_root, connect, open_disk_cache};
-use super::error::ServeError;
+use super::connect::{Connected, claim_root, connect, description, open_disk_cache};
 use crate::contact::Contact;
-use crate::daemon::{Readiness, Report};
+use crate::daemon::Readiness;
 use crate::fuse::KernelSession;
 use crate::guard::Guard;
 use crate::mountpoint::{BareDirectory, MountPoint, Mounted, Urgency};
@@ -28,6 +28,11 @@ use crate::options::{Access, MountRequest, NO_TIMEOUT};
 
 /// With `mount-timeout=none`, the command returns after this time. It is long enough for a running cluster to refuse the mount.
 const FOREGROUND_WAIT: Duration = Duration::from_secs(5);
+
+/// A signal came, or the mount was removed, during the startup.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted before the mount was ready")]
+struct Interrupted;
 
 /// A mount whose requests reach the filesystem.
 pub(super) struct Started {
@@ -54,7 +59,7 @@ pub(super) async fn start(
     guard: &Guard,
     readiness: &mut Readiness,
     stop: &mut mpsc::Receiver<()>,
-) -> Result<Option<Started>, ServeError> {
+) -> anyhow::Result<Option<Started>> {
     let mut startup = Startup {
         request,
         mount_point,
@@ -71,14 +76,14 @@ pub(super) async fn start(
                 // The first poll of `starting` makes the mount that is reported below.
                 biased;
                 result = &mut starting => break result,
-                _ = stop.recv() => break Err(ServeError::Interrupted),
+                _ = stop.recv() => break Err(Interrupted.into()),
                 Some(reason) = waited_for.recv() => {
                     tracing::warn!(reason, "waiting for the cluster");
-                    readiness.report(&Report::Waiting { reason });
+                    readiness.waiting(&reason);
                 }
                 () = &mut patience, if request.mount_timeout == NO_TIMEOUT && !is_reported => {
                     tracing::warn!(directory = %mount_point.path().display(), "applications wait until the cluster responds");
-                    readiness.report(&Report::Ready);
+                    readiness.ready();
                     is_reported = true;
                 }
             }
@@ -88,12 +93,12 @@ pub(super) async fn start(
         Ok(started) => {
             tracing::info!(source = request.source, directory = %mount_point.path().display(), "mounted");
             guard.begin_service();
-            readiness.report(&Report::Ready);
+            readiness.ready();
             return Ok(Some(started));
         }
         Err(error) => error,
     };
-    let is_stopped = matches!(error, ServeError::Interrupted) && request.mount_timeout == NO_TIMEOUT;
+    let is_stopped = error.is::<Interrupted>() && request.mount_timeout == NO_TIMEOUT;
     let must_stay = !is_stopped && (is_reported || mount_point.has_dead_mount());
     if !must_stay
         && let Some(mounted) = startup.mounted
@@ -113,7 +118,7 @@ impl Startup<'_> {
         &mut self,
         contact: Contact,
         waits: mpsc::UnboundedSender<String>,
-    ) -> Result<Started, ServeError> {
+    ) -> anyhow::Result<Started> {
         let (request, mount_point) = (self.request, self.mount_point);
         let is_permanent = request.mount_timeout == NO_TIMEOUT;
         // These three access the local disk, which must happen before the mount can be in the way.
@@ -125,15 +130,19 @@ impl Startup<'_> {
         let bare = is_permanent
             .then(|| BareDirectory::open(mount_point.path()))
             .flatten();
-        let connecting = connect(
-            request,
-            mount_point,
-            contact,
+        let options = ClientOptions {
+            addresses: contact.addresses,
             address_file,
+            description: description(mount_point),
+            call_timeout: request.options.call_timeout,
+            connect_timeout: request.mount_timeout,
+            waits: Some(waits),
+            tls: contact.tls,
+            token: contact.token,
             disk_cache,
-            self.guard.at_risk(),
-            waits,
-        );
+            ..ClientOptions::default()
+        };
+        let connecting = connect(request, options, self.guard.at_risk());
         let (connected, mounted, session);
         if is_permanent || mount_point.has_dead_mount() {
             (mounted, session) = self.mount(request.options.flags)?;
@@ -141,9 +150,7 @@ impl Startup<'_> {
                 self.guard.begin_service();
             }
             let held = session.hold_calls(request.options.call_timeout, connecting).await;
-            connected = held
-                .map_err(ServeError::system("serve the mount"))?
-                .ok_or(ServeError::Interrupted)??;
+            connected = held.context("cannot serve the mount")?.ok_or(Interrupted)??;
             if connected.is_read_only
                 && let Err(error) = mounted.set_flags(self.flags(&connected))
             {
@@ -157,7 +164,7 @@ impl Startup<'_> {
         if request.options.claims_root && !request.options.flags.contains(MsFlags::MS_RDONLY) {
             claim_root(&connected.filesystem)
                 .await
-                .map_err(ServeError::ClaimRoot)?;
+                .context("cannot take ownership of the root directory")?;
         }
         if let Some(Err(error)) = bare.map(BareDirectory::make_immutable) {
             tracing::warn!(%error, "cannot make the directory below the mount immutable; it is writable while nothing is mounted");
@@ -174,7 +181,7 @@ impl Startup<'_> {
     }
 
     /// Mounts. From here on, accesses to the directory wait for this process.
-    fn mount(&mut self, flags: MsFlags) -> Result<(Mounted, KernelSession<Client>), ServeError> {
+    fn mount(&mut self, flags: MsFlags) -> anyhow::Result<(Mounted, KernelSession<Client>)> {
         let default = if nix::unistd::geteuid().is_root() {
             Access::Everyone
         } else {
@@ -189,7 +196,7 @@ impl Startup<'_> {
         {
             tracing::warn!(%error, "the guard process has ended; applications may hang if this process is killed");
         }
-        let session = KernelSession::open(device, access).map_err(ServeError::system("serve the mount"))?;
+        let session = KernelSession::open(device, access).context("cannot serve the mount")?;
         Ok((mounted, session))
     }
 
@@ -198,7 +205,7 @@ impl Startup<'_> {
         connected: Connected,
         mounted: Mounted,
         session: KernelSession<Client>,
-    ) -> Result<Started, ServeError> {
+    ) -> anyhow::Result<Started> {
         let (flags, access_time) = (self.flags(&connected), Arc::clone(&connected.adapter.access_time));
         if flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME) {
             *access_time.lock() = AccessTime::Never;
@@ -207,7 +214,7 @@ impl Startup<'_> {
         }
         let ended = session
             .serve(connected.adapter)
-            .map_err(ServeError::system("serve the mount"))?;
+            .context("cannot serve the mount")?;
         let following = mounted.clone().follow_remounts(access_time);
         quorumfs_runtime::spawn(following.inspect_err(|error| {
             tracing::warn!(%error, "cannot watch the mount table; a remount will not affect access times");
