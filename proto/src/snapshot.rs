@@ -58,6 +58,11 @@ impl InodeNumber {
         self.snapshot().is_some()
     }
 
+    /// Whether the inode is a virtual `.snapshots` directory.
+    pub fn is_list(self) -> bool {
+        self.snapshot() == Some(SnapshotId::LIST)
+    }
+
     /// Returns the number of the corresponding inode in the live filesystem.
     #[must_use]
     pub fn in_present(self) -> InodeNumber {

@@ -1,13 +1,12 @@
 //! The tables: their numbers, keys and records.
 //!
-//! Keys are big-endian, so that they sort like their parts and a scan returns rows in a useful order. Every value is a
+//! Keys sort like their parts ([`Key`]), so that a scan returns rows in a useful order. Every value is a
 //! record in the checked encoding of [`quorumfs_proto::codec`]: its checksum is verified when it is decoded. Table
 //! numbers and record layouts are part of the disk and snapshot format ([`FORMAT`]).
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorumfs_proto::limits::NAME_BYTES_MAX;
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::PathLock;
 use quorumfs_proto::snapshot::Schedule;
@@ -17,11 +16,13 @@ use super::command::SessionKey;
 use super::tokens::{Token, TokenId};
 
 mod hidden;
+mod keys;
 mod records;
 mod sorted_names;
 mod versions;
 
 pub(super) use hidden::HiddenRow;
+pub(super) use keys::{Key, KeyBytes, owner};
 pub use records::{ChunkRecord, Replicas, SessionRecord};
 pub(super) use records::{
     Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NO_CHUNK, NumberBlock, OPEN_END,
@@ -115,250 +116,147 @@ impl Table {
 /// The key and value types of a table.
 pub(super) trait Rows {
     const TABLE: Table;
-    type Key;
+    /// The bytes before each key, which distinguish the kinds of rows in `meta`.
+    const PREFIX: &[u8] = b"";
+    type Key: Key;
     type Value: Record;
-    fn key(key: &Self::Key) -> RowKey;
+
+    fn key(key: &Self::Key) -> RowKey {
+        let mut bytes = KeyBytes::from_slice(Self::PREFIX);
+        key.write(&mut bytes);
+        Arc::from(&bytes[..])
+    }
+
     /// Decodes a key; `None` if the bytes are not a key of this table.
-    fn parse(key: &[u8]) -> Option<Self::Key>;
+    fn parse(key: &[u8]) -> Option<Self::Key> {
+        let mut rest = key.strip_prefix(Self::PREFIX)?;
+        Key::read(&mut rest).filter(|_| rest.is_empty())
+    }
 }
+
+/// Declares the [`Rows`] of the tables with these names.
+macro_rules! rows {
+    ($($(#[$doc:meta])* $rows:ident($key:ty, $value:ty),)+) => {$(
+        $(#[$doc])*
+        pub(crate) struct $rows;
+
+        impl $crate::tables::Rows for $rows {
+            const TABLE: $crate::tables::Table = $crate::tables::Table::$rows;
+            type Key = $key;
+            type Value = $value;
+        }
+    )+};
+}
+
+/// Declares kinds of [`Rows`] in `meta`, each with its own prefix.
+macro_rules! rows_of_meta {
+    ($($(#[$doc:meta])* $rows:ident($prefix:literal, $key:ty, $value:ty),)+) => {$(
+        $(#[$doc])*
+        pub(crate) struct $rows;
+
+        impl $crate::tables::Rows for $rows {
+            const TABLE: $crate::tables::Table = $crate::tables::Table::Meta;
+            const PREFIX: &[u8] = $prefix;
+            type Key = $key;
+            type Value = $value;
+        }
+    )+};
+}
+
+pub(super) use {rows, rows_of_meta};
 
 /// A row of a table.
 pub(super) type RowOf<R> = (<R as Rows>::Key, <R as Rows>::Value);
 
-/// Implements [`Rows`] for a table whose key is one number.
-macro_rules! rows_by_number {
-    ($(#[$doc:meta])* $rows:ident, $key:ident, $value:ty) => {
-        $(#[$doc])*
-        pub(crate) struct $rows;
-        impl Rows for $rows {
-            const TABLE: Table = Table::$rows;
-            type Key = $key;
-            type Value = $value;
-            fn key(key: &$key) -> RowKey {
-                Arc::new(key.0.to_be_bytes())
-            }
-            fn parse(key: &[u8]) -> Option<$key> {
-                Some($key(u64::from_be_bytes(key.try_into().ok()?)))
-            }
-        }
-    };
-}
-
-rows_by_number!(
+rows! {
     /// All inodes, with or without a name.
-    Inodes,
-    InodeNumber,
-    InodeRecord
-);
-rows_by_number!(
+    Inodes(InodeNumber, InodeRecord),
     /// The targets of symbolic links.
-    Symlinks,
-    InodeNumber,
-    SymlinkTarget
-);
-rows_by_number!(
+    Symlinks(InodeNumber, SymlinkTarget),
     /// Inodes unlinked below feature level 3.
-    Orphans,
-    InodeNumber,
-    OrphanRecord
-);
-rows_by_number!(
+    Orphans(InodeNumber, OrphanRecord),
     /// Inodes without a name.
-    Unlinked,
-    InodeNumber,
-    UnlinkedRecord
-);
-rows_by_number!(
+    Unlinked(InodeNumber, UnlinkedRecord),
     /// Inodes with data to free: orphans that no session holds, and files with truncated extents.
-    Reclaimable,
-    InodeNumber,
-    ()
-);
-
-rows_by_number!(
+    Reclaimable(InodeNumber, ()),
     /// Files that may have many small neighbouring extents, with the content version at which that was last noted.
-    Fragmented,
-    InodeNumber,
-    u64
-);
-
-rows_by_number!(
+    Fragmented(InodeNumber, u64),
     /// The locks on files that have any.
-    Locks,
-    InodeNumber,
-    FileLocks
-);
-
-rows_by_number!(
+    Locks(InodeNumber, FileLocks),
     /// The quotas, by directory.
-    Quotas,
-    InodeNumber,
-    QuotaRecord
-);
-
-rows_by_number!(
+    Quotas(InodeNumber, QuotaRecord),
     /// The tokens of the REST interface.
-    Tokens,
-    TokenId,
-    Token
-);
-
-/// Implements [`Rows`] for one row of `meta`, whose rows have different types.
-macro_rules! row_of_meta {
-    ($(#[$doc:meta])* $row:ident, $key:literal, $value:ty) => {
-        $(#[$doc])*
-        pub(crate) struct $row;
-        impl Rows for $row {
-            const TABLE: Table = Table::Meta;
-            type Key = ();
-            type Value = $value;
-            fn key(_: &()) -> RowKey {
-                Arc::from(&$key[..])
-            }
-            fn parse(key: &[u8]) -> Option<()> {
-                (key == $key).then_some(())
-            }
-        }
-    };
+    Tokens(TokenId, Token),
+    /// Sessions, live and ended.
+    Sessions(SessionId, SessionRecord),
+    /// For each live session, the log index up to which it has stated which unlinked inodes it holds; see `unlinked::apply::holds`.
+    Marks(SessionId, u64),
+    /// Ended sessions with more pins or holds than a single command can release.
+    Departed(SessionId, ()),
+    /// The keys of sessions whose clients have a secret.
+    SessionKeys(SessionId, SessionKey),
+    /// How long live sessions were silent at the leader's last check, in milliseconds.
+    Silences(SessionId, u64),
+    /// The number of times that each live session was evicted.
+    Evictions(SessionId, u64),
+    /// The sessions that may hold an orphan open: the inverse of the orphans' `waiting_for`.
+    Pins((SessionId, InodeNumber), ()),
+    /// The sessions that hold an unlinked inode. [`UnlinkedRecord::holds`] counts them.
+    Holds((SessionId, InodeNumber), ()),
+    /// An index of the files on which each session holds, requests or manages locks.
+    LockSessions((SessionId, InodeNumber), ()),
+    /// The sessions that want a lock on a file.
+    LockWaits((SessionId, InodeNumber), ()),
+    /// Path locks, keyed by the absolute path with a trailing slash, so that a path's key is a prefix of its descendants' keys.
+    PathLocks(Vec<Name>, Vec<PathLock>),
+    /// The entries of directories: (directory, cookie, name).
+    Dirents(DirentKey, DirentRecord),
+    /// The extents of files: (inode, offset). Rows of one inode never overlap, and a hole has no row.
+    Extents((InodeNumber, u64), ExtentRecord),
+    /// Extended attributes: (inode, name).
+    Xattrs((InodeNumber, XattrName), Bytes),
+    /// The last mutation of each lane: (session, lane).
+    Lanes((SessionId, Lane), LaneRecord),
+    /// Unlinked inodes about which sessions are still queried, in the order of their unlinking: (log index, inode).
+    UnlinkedQueue((u64, InodeNumber), ()),
+    /// The chunks that extents refer to.
+    Chunks(ChunkId, ChunkRecord),
+    /// The inodes on which a session may hold write leases: (session, log index at which they were recorded). One row has all leases of
+    /// one command, so that a burst of new directories costs one row and not one each.
+    WriteLeases((SessionId, u64), Vec<InodeNumber>),
 }
 
-row_of_meta!(
+rows_of_meta! {
     /// The version of the tables.
-    Format,
-    b"format",
-    u32
-);
-row_of_meta!(
+    Format(b"format", (), u32),
     /// The log position and the global counters.
-    Meta,
-    b"state",
-    MetaRecord
-);
-row_of_meta!(
+    Meta(b"state", (), MetaRecord),
     /// During a quota recount, the key of the last directory entry examined.
-    QuotaCount,
-    b"quota_count",
-    Bytes
-);
-row_of_meta!(
+    QuotaCount(b"quota_count", (), Bytes),
     /// Present in a cluster that predates tokens, until its first token is created. The REST API requires no token meanwhile.
-    OpenUntilToken,
-    b"open_until_token",
-    ()
-);
-row_of_meta!(
+    OpenUntilToken(b"open_until_token", (), ()),
     /// The default durability of mounts. If absent, the cluster predates this setting and uses `close`.
-    DefaultDurability,
-    b"durability",
-    quorumfs_proto::Durability
-);
-row_of_meta!(
+    DefaultDurability(b"durability", (), quorumfs_proto::Durability),
     /// The settings for deferred changes. Absent in an upgraded cluster that has not changed them, which means an eviction
     /// time of 15 s and no deferred appends.
-    WriteBack,
-    b"write_back",
-    quorumfs_proto::durability::WriteBackSettings
-);
-row_of_meta!(
+    WriteBack(b"write_back", (), quorumfs_proto::durability::WriteBackSettings),
     /// The total bytes reserved by fallocate. Absent if space was never reserved.
-    ReservedBytes,
-    b"set_aside",
-    u64
-);
-row_of_meta!(
+    ReservedBytes(b"set_aside", (), u64),
     /// The log index of the last purge, until its data has been freed.
-    PendingPurge,
-    b"purge",
-    u64
-);
-row_of_meta!(
+    PendingPurge(b"purge", (), u64),
     /// The next inode number at the time of the pending purge, which cannot have covered later inodes. From level 17.
-    PurgeHorizon,
-    b"purge_horizon",
-    u64
-);
-row_of_meta!(
+    PurgeHorizon(b"purge_horizon", (), u64),
     /// Absent until the first snapshot is created.
-    SnapshotState,
-    b"snapshots",
-    SnapshotCounter
-);
-row_of_meta!(
+    SnapshotState(b"snapshots", (), SnapshotCounter),
     /// Absent in an upgraded cluster that has not changed the settings: no daily locks, no cap, and mounts may delete
     /// automatic snapshots.
-    SnapshotSettingsRow,
-    b"snapshot_settings",
-    quorumfs_proto::snapshot::SnapshotSettings
-);
-row_of_meta!(
+    SnapshotSettingsRow(b"snapshot_settings", (), quorumfs_proto::snapshot::SnapshotSettings),
     /// Absent while chunks are placed by hashing over the voters.
-    LayoutRow,
-    b"layout",
-    quorumfs_proto::layout::LayoutTable
-);
-row_of_meta!(
+    LayoutRow(b"layout", (), quorumfs_proto::layout::LayoutTable),
     /// The observed time and the state of the schedule.
-    Retention,
-    b"retention",
-    crate::snapshots::retention::RetentionRecord
-);
-row_of_meta!(
+    Retention(b"retention", (), crate::snapshots::retention::RetentionRecord),
     /// Absent until a schedule is set.
-    SnapshotSchedule,
-    b"schedule",
-    Schedule
-);
-
-pub(super) use {row_of_meta, rows_by_number};
-
-/// Path locks, keyed by the absolute path with a trailing slash, so that a path's key is a prefix of its descendants' keys.
-pub(super) struct PathLocks;
-
-impl Rows for PathLocks {
-    const TABLE: Table = Table::PathLocks;
-    type Key = Vec<Name>;
-    type Value = Vec<PathLock>;
-    fn key(path: &Vec<Name>) -> RowKey {
-        let mut bytes = vec![b'/'];
-        bytes.extend(path.iter().flat_map(|name| [name.as_bytes(), b"/"].concat()));
-        Arc::from(bytes)
-    }
-    fn parse(key: &[u8]) -> Option<Vec<Name>> {
-        let names = key.strip_prefix(b"/")?.split(|byte| *byte == b'/');
-        // Nothing follows the trailing slash.
-        let mut names: Vec<&[u8]> = names.collect();
-        names.pop().filter(|rest| rest.is_empty())?;
-        let names = names
-            .into_iter()
-            .map(|name| Name::new(Bytes::copy_from_slice(name)).ok());
-        names.collect()
-    }
-}
-
-/// The entries of directories: (directory, cookie, name).
-pub(super) struct Dirents;
-
-impl Rows for Dirents {
-    const TABLE: Table = Table::Dirents;
-    type Key = DirentKey;
-    type Value = DirentRecord;
-    fn key(key: &DirentKey) -> RowKey {
-        let mut bytes = [0; 16 + NAME_BYTES_MAX];
-        let name = key.name.as_bytes();
-        bytes[..8].copy_from_slice(&key.directory.0.to_be_bytes());
-        bytes[8..16].copy_from_slice(&key.cookie.to_be_bytes());
-        bytes[16..16 + name.len()].copy_from_slice(name);
-        Arc::from(&bytes[..16 + name.len()])
-    }
-    fn parse(key: &[u8]) -> Option<DirentKey> {
-        let (directory, rest) = key.split_first_chunk::<8>()?;
-        let (cookie, name) = rest.split_first_chunk::<8>()?;
-        Some(DirentKey {
-            directory: InodeNumber(u64::from_be_bytes(*directory)),
-            cookie: u64::from_be_bytes(*cookie),
-            name: Name::new(Bytes::copy_from_slice(name)).ok()?,
-        })
-    }
+    SnapshotSchedule(b"schedule", (), Schedule),
 }
 
 /// The key of an entry.
@@ -376,203 +274,6 @@ impl DirentKey {
             name: name.clone(),
         }
     }
-}
-
-/// The extents of files: (inode, offset). Rows of one inode never overlap, and a hole has no row.
-pub(super) struct Extents;
-
-impl Rows for Extents {
-    const TABLE: Table = Table::Extents;
-    type Key = (InodeNumber, u64);
-    type Value = ExtentRecord;
-    fn key((inode, offset): &(InodeNumber, u64)) -> RowKey {
-        Arc::new(pair(inode.0, *offset))
-    }
-    fn parse(key: &[u8]) -> Option<(InodeNumber, u64)> {
-        let (inode, offset) = unpair(key)?;
-        Some((InodeNumber(inode), offset))
-    }
-}
-
-/// Extended attributes: (inode, name).
-pub(super) struct Xattrs;
-
-impl Rows for Xattrs {
-    const TABLE: Table = Table::Xattrs;
-    type Key = (InodeNumber, XattrName);
-    type Value = Bytes;
-    fn key((inode, name): &(InodeNumber, XattrName)) -> RowKey {
-        Arc::from([&inode.0.to_be_bytes()[..], name.as_bytes()].concat())
-    }
-    fn parse(key: &[u8]) -> Option<(InodeNumber, XattrName)> {
-        let (inode, name) = key.split_first_chunk::<8>()?;
-        let name = XattrName::new(Bytes::copy_from_slice(name)).ok()?;
-        Some((InodeNumber(u64::from_be_bytes(*inode)), name))
-    }
-}
-
-rows_by_number!(
-    /// Sessions, live and ended.
-    Sessions,
-    SessionId,
-    SessionRecord
-);
-rows_by_number!(
-    /// For each live session, the log index up to which it has stated which unlinked inodes it holds; see `unlinked::apply::holds`.
-    Marks,
-    SessionId,
-    u64
-);
-rows_by_number!(
-    /// Ended sessions with more pins or holds than a single command can release.
-    Departed,
-    SessionId,
-    ()
-);
-rows_by_number!(
-    /// The keys of sessions whose clients have a secret.
-    SessionKeys,
-    SessionId,
-    SessionKey
-);
-rows_by_number!(
-    /// How long live sessions were silent at the leader's last check, in milliseconds.
-    Silences,
-    SessionId,
-    u64
-);
-
-rows_by_number!(
-    /// The number of times that each live session was evicted.
-    Evictions,
-    SessionId,
-    u64
-);
-
-/// The last mutation of each lane: (session, lane).
-pub(super) struct Lanes;
-
-impl Rows for Lanes {
-    const TABLE: Table = Table::Lanes;
-    type Key = (SessionId, Lane);
-    type Value = LaneRecord;
-    fn key((session, lane): &(SessionId, Lane)) -> RowKey {
-        let mut bytes = [0; 10];
-        bytes[..8].copy_from_slice(&session.0.to_be_bytes());
-        bytes[8..].copy_from_slice(&lane.0.to_be_bytes());
-        Arc::new(bytes)
-    }
-    fn parse(key: &[u8]) -> Option<(SessionId, Lane)> {
-        let (session, lane) = key.split_first_chunk::<8>()?;
-        Some((
-            SessionId(u64::from_be_bytes(*session)),
-            Lane(u16::from_be_bytes(lane.try_into().ok()?)),
-        ))
-    }
-}
-
-/// Implements [`Rows`] for a table without values whose keys are pairs of a session and an inode.
-macro_rules! rows_by_session_and_inode {
-    ($(#[$doc:meta])* $rows:ident) => {
-        $(#[$doc])*
-        pub(super) struct $rows;
-        impl Rows for $rows {
-            const TABLE: Table = Table::$rows;
-            type Key = (SessionId, InodeNumber);
-            type Value = ();
-            fn key((session, inode): &(SessionId, InodeNumber)) -> RowKey {
-                Arc::new(pair(session.0, inode.0))
-            }
-            fn parse(key: &[u8]) -> Option<(SessionId, InodeNumber)> {
-                let (session, inode) = unpair(key)?;
-                Some((SessionId(session), InodeNumber(inode)))
-            }
-        }
-    };
-}
-
-rows_by_session_and_inode!(
-    /// The sessions that may hold an orphan open: the inverse of the orphans' `waiting_for`.
-    Pins
-);
-rows_by_session_and_inode!(
-    /// The sessions that hold an unlinked inode. [`UnlinkedRecord::holds`] counts them.
-    Holds
-);
-rows_by_session_and_inode!(
-    /// An index of the files on which each session holds, requests or manages locks.
-    LockSessions
-);
-rows_by_session_and_inode!(
-    /// The sessions that want a lock on a file.
-    LockWaits
-);
-
-/// Unlinked inodes about which sessions are still queried, in the order of their unlinking: (log index, inode).
-pub(super) struct UnlinkedQueue;
-
-impl Rows for UnlinkedQueue {
-    const TABLE: Table = Table::UnlinkedQueue;
-    type Key = (u64, InodeNumber);
-    type Value = ();
-    fn key((since, inode): &(u64, InodeNumber)) -> RowKey {
-        Arc::new(pair(*since, inode.0))
-    }
-    fn parse(key: &[u8]) -> Option<(u64, InodeNumber)> {
-        let (since, inode) = unpair(key)?;
-        Some((since, InodeNumber(inode)))
-    }
-}
-
-/// The chunks that extents refer to.
-pub(super) struct Chunks;
-
-impl Rows for Chunks {
-    const TABLE: Table = Table::Chunks;
-    type Key = ChunkId;
-    type Value = ChunkRecord;
-    fn key(key: &ChunkId) -> RowKey {
-        Arc::new(pair(key.session.0, key.counter))
-    }
-    fn parse(key: &[u8]) -> Option<ChunkId> {
-        let (session, counter) = unpair(key)?;
-        Some(ChunkId {
-            session: SessionId(session),
-            counter,
-        })
-    }
-}
-
-/// The inodes on which a session may hold write leases: (session, log index at which they were recorded). One row has all leases of
-/// one command, so that a burst of new directories costs one row and not one each.
-pub(super) struct WriteLeases;
-
-impl Rows for WriteLeases {
-    const TABLE: Table = Table::WriteLeases;
-    type Key = (SessionId, u64);
-    type Value = Vec<InodeNumber>;
-    fn key((session, index): &(SessionId, u64)) -> RowKey {
-        Arc::new(pair(session.0, *index))
-    }
-    fn parse(key: &[u8]) -> Option<(SessionId, u64)> {
-        let (session, index) = unpair(key)?;
-        Some((SessionId(session), index))
-    }
-}
-
-pub(super) fn pair(first: u64, second: u64) -> [u8; 16] {
-    let mut bytes = [0; 16];
-    bytes[..8].copy_from_slice(&first.to_be_bytes());
-    bytes[8..].copy_from_slice(&second.to_be_bytes());
-    bytes
-}
-
-pub(super) fn unpair(key: &[u8]) -> Option<(u64, u64)> {
-    let (first, second) = key.split_first_chunk::<8>()?;
-    Some((
-        u64::from_be_bytes(*first),
-        u64::from_be_bytes(second.try_into().ok()?),
-    ))
 }
 
 #[cfg(test)]

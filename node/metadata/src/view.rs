@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, EXTENTS_REPLY_MAX};
 use quorumfs_proto::lock::FileLocks;
-use quorumfs_proto::path_lock::{LockedPath, PathLock};
+use quorumfs_proto::path_lock::LockedPath;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage};
 use quorumfs_proto::{
     Attributes, ChunkId, Durability, FileKind, FsError, InodeNumber, Name, Query, Reply, SessionId,
@@ -16,13 +16,12 @@ use quorumfs_proto::{
 use super::fault::{Failure, StorageFault};
 use super::limits::level;
 use super::tables::{
-    ChunkRecord, Chunks, DefaultDurability, DirentKey, DirentRecord, Dirents, HiddenRow, InodeRecord, Locks,
-    OpenUntilToken, PathLocks, Pins, Reclaimable, Replicas, Rows as _, SessionRecord, Sessions, Symlinks,
-    Tokens, Xattrs,
+    ChunkRecord, Chunks, DefaultDurability, DirentKey, DirentRecord, Dirents, HiddenRow, InodeRecord,
+    LockSessions, Locks, OpenUntilToken, PathLocks, Pins, Reclaimable, RowOf, Rows, SessionRecord, Sessions,
+    Symlinks, Tokens, Xattrs,
 };
 use super::tokens::{Token, TokenId};
-use crate::snapshots::directories::is_list;
-use crate::store::overlay::{Direction, KeyRange, Layers};
+use crate::store::overlay::{KeyRange, Layers};
 use crate::store::summary::{NamedChange, Position, Summary};
 
 /// Bytes of an entry in a reply, without its name and attributes.
@@ -97,25 +96,19 @@ impl View {
     /// Returns the attributes of the inode with this name in the directory.
     pub fn lookup(&self, parent: InodeNumber, name: &Name) -> Result<Attributes, Failure> {
         self.directory(parent)?;
-        if is_list(parent) {
-            let snapshot = self.summary.snapshot_named(name).ok_or(FsError::NotFound)?;
-            return Ok(self
-                .layers
-                .listed(&self.summary, parent, snapshot)?
-                .ok_or(FsError::NotFound)?);
+        if parent.is_list() {
+            let snapshot = self.snapshot_named(name)?;
+            return Ok(self.listed(parent, snapshot)?.ok_or(FsError::NotFound)?);
         }
         let (moment, key) = (
             self.summary.moment_of(parent)?,
             DirentKey::new(parent.in_present(), name),
         );
-        let entry = self
-            .layers
-            .get_at::<Dirents>(moment, &key)?
-            .ok_or(FsError::NotFound)?;
+        let entry = self.get_at::<Dirents>(moment, &key)?.ok_or(FsError::NotFound)?;
         let Some(moment) = moment else {
             return self.attributes(entry.inode);
         };
-        if self.summary.hides_entries(parent) || !self.layers.has_inode(&self.summary, moment, entry.inode)? {
+        if self.summary.hides_entries(parent) || !self.has_inode(moment, entry.inode)? {
             return Err(FsError::NotFound.into());
         }
         self.attributes(entry.inode.in_snapshot(moment.id))
@@ -183,25 +176,20 @@ impl View {
     }
 
     pub(super) fn entries_after(&self, directory: InodeNumber, after: u64) -> Result<Entries<'_>, Failure> {
-        if is_list(directory) {
-            let entries = self.layers.list_entries(&self.summary, directory, after)?;
+        if directory.is_list() {
+            let entries = self.list_entries(directory, after)?;
             return Ok(Box::new(entries.into_iter().map(Ok)));
         }
         if self.summary.hides_entries(directory) {
             return Ok(Box::new(std::iter::empty()));
         }
-        let (moment, number) = (
-            self.summary.moment_of(directory)?,
-            directory.in_present().0.to_be_bytes(),
-        );
+        let (moment, live) = (self.summary.moment_of(directory)?, directory.in_present());
         // Saturating is safe, because no cookie reaches `u64::MAX`.
-        let first = [number, after.saturating_add(1).to_be_bytes()].concat();
-        let rows = self
-            .layers
-            .scan_at::<Dirents>(moment, KeyRange::prefix(&number).starting_at(&first))?;
+        let first = (live, after.saturating_add(1));
+        let rows = self.scan_at::<Dirents>(moment, KeyRange::prefix(&live).starting_at(&first))?;
         let entry = move |(key, record): (DirentKey, Option<DirentRecord>)| {
             if let Some((moment, record)) = moment.zip(record)
-                && !self.layers.has_inode(&self.summary, moment, record.inode)?
+                && !self.has_inode(moment, record.inode)?
             {
                 return Ok(None);
             }
@@ -226,9 +214,7 @@ impl View {
         if self.attributes(inode)?.kind != FileKind::Symlink {
             return Err(FsError::InvalidArgument.into());
         }
-        let target = self
-            .layers
-            .get_at::<Symlinks>(self.summary.moment_of(inode)?, &inode.in_present())?;
+        let target = self.get_at::<Symlinks>(self.summary.moment_of(inode)?, &inode.in_present())?;
         Ok(target
             .ok_or_else(|| StorageFault::inconsistent(format!("symbolic link {inode} has no target")))?)
     }
@@ -239,7 +225,7 @@ impl View {
             return Err(FsError::NoAttribute.into());
         }
         let (moment, key) = (self.summary.moment_of(inode)?, (inode.in_present(), name.clone()));
-        let value = self.layers.get_at::<Xattrs>(moment, &key)?;
+        let value = self.get_at::<Xattrs>(moment, &key)?;
         Ok(value.ok_or(FsError::NoAttribute)?)
     }
 
@@ -248,14 +234,14 @@ impl View {
         if self.attributes(inode)?.xattr_count == 0 {
             return Ok(Vec::new());
         }
-        let range = KeyRange::prefix(&inode.in_present().0.to_be_bytes());
+        let range = KeyRange::prefix(&inode.in_present());
         let mut names: Vec<XattrName> = if let moment @ Some(_) = self.summary.moment_of(inode)? {
-            let rows = self.layers.scan_at::<Xattrs>(moment, range)?;
+            let rows = self.scan_at::<Xattrs>(moment, range)?;
             let names =
                 rows.filter_map(|row| row.map(|((_, name), value)| value.and(Some(name))).transpose());
             names.collect::<Result<_, _>>()?
         } else {
-            let keys = self.layers.scan_keys::<Xattrs>(range, Direction::Up)?;
+            let keys = self.layers.scan_keys::<Xattrs>(range)?;
             keys.map(|key| key.map(|(_, name)| name))
                 .collect::<Result<_, _>>()?
         };
@@ -272,15 +258,10 @@ impl View {
         extents_max: u32,
     ) -> Result<ExtentsPage, Failure> {
         let record = self.inode(inode)?;
-        match record.attributes.kind {
-            FileKind::File => {}
-            FileKind::Directory => return Err(FsError::IsDirectory.into()),
-            _ => return Err(FsError::InvalidArgument.into()),
-        }
+        record.require_file()?;
         let extents_max = extents_max.clamp(1, EXTENTS_REPLY_MAX) as usize;
         let (extents, known_to) =
-            self.layers
-                .content_within(self.summary.moment_of(inode)?, &record, from..to, extents_max)?;
+            self.content_within(self.summary.moment_of(inode)?, &record, from..to, extents_max)?;
         Ok(ExtentsPage {
             attributes: record.reply(),
             extents,
@@ -290,7 +271,7 @@ impl View {
 
     /// Returns the locks on a file, except dormant ones; none if it does not exist.
     pub fn locks(&self, inode: InodeNumber) -> Result<FileLocks, Failure> {
-        let mut file = self.layers.get::<Locks>(&inode)?.unwrap_or_default();
+        let mut file = self.get::<Locks>(&inode)?.unwrap_or_default();
         file.retain_sessions(|session| self.summary.living.contains_key(&session));
         Ok(file)
     }
@@ -301,34 +282,29 @@ impl View {
         let mut rows = Vec::new();
         for above in 0..path.len() {
             let names = path[..above].to_vec();
-            let mut locks = self.layers.get::<PathLocks>(&names)?.unwrap_or_default();
+            let mut locks = self.get::<PathLocks>(&names)?.unwrap_or_default();
             locks.retain(|lock| lock.covers_below);
             rows.push((names, locks));
         }
-        let below = KeyRange::prefix(&PathLocks::key(&path.to_vec()));
-        for row in self.layers.scan::<PathLocks>(below, Direction::Up)? {
+        let below = KeyRange::prefix(&path.to_vec());
+        for row in self.layers.scan::<PathLocks>(below)? {
             rows.push(row?);
         }
-        let is_there = |path: &[Name]| Failure::split(self.resolve(InodeNumber::ROOT, path));
         let mut living = Vec::new();
         for (path, locks) in rows {
-            if !locks.is_empty() && is_there(&path)?.is_ok() {
-                living.push((path, locks));
+            if !locks.is_empty() && Failure::split(self.resolve(InodeNumber::ROOT, &path))?.is_ok() {
+                living.extend(locks.into_iter().map(|lock| LockedPath {
+                    path: path.clone(),
+                    lock,
+                }));
             }
         }
-        let with_path = |(path, locks): (Vec<Name>, Vec<PathLock>)| {
-            let found = locks.into_iter().map(move |lock| LockedPath {
-                path: path.clone(),
-                lock,
-            });
-            found.collect::<Vec<_>>()
-        };
-        Ok(living.into_iter().flat_map(with_path).collect())
+        Ok(living)
     }
 
     /// Returns the record of a chunk that files refer to.
     pub fn chunk(&self, id: ChunkId) -> Result<Option<ChunkRecord>, Failure> {
-        Ok(self.layers.get::<Chunks>(&id)?)
+        Ok(self.get::<Chunks>(&id)?)
     }
 
     /// Returns the chunks that files refer to, in order, after a given one.
@@ -337,23 +313,18 @@ impl View {
         after: Option<ChunkId>,
         max: usize,
     ) -> Result<Vec<(ChunkId, ChunkRecord)>, Failure> {
-        let range = match after {
-            Some(chunk) => KeyRange::prefix(&[]).after(&Chunks::key(&chunk)),
-            None => KeyRange::prefix(&[]),
-        };
-        let rows = self.layers.scan::<Chunks>(range, Direction::Up)?;
-        Ok(rows.take(max).collect::<Result<Vec<_>, _>>()?)
+        Ok(self.collect::<Chunks>(KeyRange::following(after), max)?)
     }
 
     /// Returns a known session, alive or ended.
     pub fn session(&self, session: SessionId) -> Result<Option<SessionRecord>, Failure> {
-        Ok(self.layers.get::<Sessions>(&session)?)
+        Ok(self.get::<Sessions>(&session)?)
     }
 
     /// Returns the number of files with recorded locks. Changes that a session manages locally are not reflected.
     pub fn locked_files(&self) -> Result<usize, Failure> {
         let mut count = 0;
-        for row in self.layers.scan_all::<Locks>()? {
+        for row in self.layers.scan::<Locks>(KeyRange::ALL)? {
             let (_, mut file) = row?;
             file.retain_sessions(|session| self.summary.living.contains_key(&session));
             count += usize::from(file != FileLocks::default());
@@ -363,14 +334,9 @@ impl View {
 
     /// Counts the files on which `session` holds or manages locks, looking at no more than `max` files.
     pub fn files_locked_by(&self, session: SessionId, max: usize) -> Result<usize, Failure> {
-        let range = KeyRange::prefix(&session.0.to_be_bytes());
+        let range = KeyRange::prefix(&session);
         let mut count = 0;
-        for row in self
-            .layers
-            .scan::<super::tables::LockSessions>(range, Direction::Up)?
-            .take(max)
-        {
-            let ((_, inode), ()) = row?;
+        for (_, inode) in self.collect_keys::<LockSessions>(range, max)? {
             let file = self.locks(inode)?;
             count += usize::from(
                 file.decider == Some(session) || file.held.iter().any(|lock| lock.session == session),
@@ -381,25 +347,19 @@ impl View {
 
     /// Returns all known sessions.
     pub fn sessions(&self) -> Result<Vec<(SessionId, SessionRecord)>, Failure> {
-        let rows = self.layers.scan_all::<Sessions>()?;
-        Ok(rows.collect::<Result<Vec<_>, _>>()?)
+        Ok(self.layers.all::<Sessions, _>()?)
     }
 
     /// Returns unlinked inodes that are kept until the session states that it does not have them open.
     pub fn unlinked_waiting_for(&self, session: SessionId, max: usize) -> Result<Vec<InodeNumber>, Failure> {
-        let range = KeyRange::prefix(&session.0.to_be_bytes());
-        let rows = self.layers.scan::<Pins>(range, Direction::Up)?;
-        let inodes = rows.take(max).map(|row| row.map(|((_, inode), ())| inode));
-        Ok(inodes.collect::<Result<Vec<_>, _>>()?)
+        let range = KeyRange::prefix(&session);
+        let pins = self.collect_keys::<Pins>(range, max)?;
+        Ok(pins.into_iter().map(|(_, inode)| inode).collect())
     }
 
     /// Returns inodes for which a [`super::LogBody::ReclaimUnlinked`] has work to do.
     pub fn reclaimable(&self, max: usize) -> Result<Vec<InodeNumber>, Failure> {
-        let rows = self.layers.scan_all::<Reclaimable>()?;
-        let mut inodes = rows
-            .take(max)
-            .map(|row| row.map(|(inode, ())| inode))
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut inodes = self.collect_keys::<Reclaimable>(KeyRange::ALL, max)?;
         // Pins that were too many to drop when their session ended.
         for (session, record) in self.sessions()? {
             if inodes.len() >= max {
@@ -439,27 +399,15 @@ impl View {
         self.summary.feature_level
     }
 
-    /// Returns the parts of `meta` that follow from the log: time, feature level, replicas, inode numbers.
-    pub(super) fn counters(&self) -> (Timestamp, u32, Replicas, u64, u64) {
-        let summary = &self.summary;
-        (
-            summary.last_stamp,
-            summary.feature_level,
-            summary.replicas,
-            summary.next_inode,
-            summary.inode_count,
-        )
-    }
-
     /// Returns a token of the REST interface.
     pub fn token(&self, id: TokenId) -> Result<Option<Token>, Failure> {
-        Ok(self.layers.get::<Tokens>(&id)?)
+        Ok(self.get::<Tokens>(&id)?)
     }
 
     /// Whether the REST API needs no token, because the cluster predates tokens and none has been created yet.
     pub fn is_open_until_token(&self) -> Result<bool, Failure> {
         let is_from_then = (level::AUDITS..level::TOKENS).contains(&self.summary.feature_level);
-        Ok(is_from_then || self.layers.get::<OpenUntilToken>(&())?.is_some())
+        Ok(is_from_then || self.get::<OpenUntilToken>(&())?.is_some())
     }
 
     /// Returns the durability of mounts that do not choose one.
@@ -469,13 +417,12 @@ impl View {
             level::FIRST => Durability::Fsync,
             _ => Durability::Close,
         };
-        Ok(self.layers.get::<DefaultDurability>(&())?.unwrap_or(unset))
+        Ok(self.get::<DefaultDurability>(&())?.unwrap_or(unset))
     }
 
     /// Returns all tokens of the REST interface.
     pub fn tokens(&self) -> Result<Vec<(TokenId, Token)>, Failure> {
-        let rows = self.layers.scan_all::<Tokens>()?;
-        Ok(rows.collect::<Result<Vec<_>, _>>()?)
+        Ok(self.layers.all::<Tokens, _>()?)
     }
 
     /// Returns the number of inodes in use, including those without a name.
@@ -486,6 +433,34 @@ impl View {
     /// Returns the change of the number of chunks that files refer to; see [`NamedChange`].
     pub fn named_change(&self) -> NamedChange {
         self.summary.named_change
+    }
+
+    pub(crate) fn get<R: Rows>(&self, key: &R::Key) -> Result<Option<R::Value>, StorageFault> {
+        self.layers.get::<R>(key)
+    }
+
+    /// Returns the keys and values of at most `max` rows.
+    pub(crate) fn collect<R: Rows>(
+        &self,
+        range: KeyRange,
+        max: usize,
+    ) -> Result<Vec<RowOf<R>>, StorageFault> {
+        self.layers.scan::<R>(range)?.take(max).collect()
+    }
+
+    /// Returns at most `max` keys. Values, which may be large, are not read.
+    pub(crate) fn collect_keys<R: Rows>(
+        &self,
+        range: KeyRange,
+        max: usize,
+    ) -> Result<Vec<R::Key>, StorageFault> {
+        let keys = self.layers.scan_keys::<R>(range)?;
+        keys.take(max).collect()
+    }
+
+    /// Whether there is a row of `key`.
+    pub(crate) fn contains<R: Rows>(&self, key: &R::Key) -> Result<bool, StorageFault> {
+        Ok(self.layers.read(R::TABLE, &R::key(key), |_| ())?.is_some())
     }
 
     pub(super) fn directory(&self, inode: InodeNumber) -> Result<(), Failure> {
@@ -507,11 +482,9 @@ impl View {
     }
 
     pub(super) fn inode(&self, inode: InodeNumber) -> Result<InodeRecord, Failure> {
-        if !is_list(inode) {
-            return self.layers.shown_inode(&self.summary, inode);
+        if !inode.is_list() {
+            return self.shown_inode(inode);
         }
-        Ok(InodeRecord::new(
-            self.layers.list_attributes(&self.summary, inode)?,
-        ))
+        Ok(InodeRecord::new(self.list_attributes(inode)?))
     }
 }

@@ -15,10 +15,10 @@ use crate::quotas::apply::unnamed::count_unnamed;
 use crate::tables::{ChunkRecord, Chunks, Inodes, ReservedBytes};
 
 impl Transaction<'_> {
-    /// Writes the rows that are still in memory. Returns the outcome and the effects.
-    pub(crate) fn finish(mut self, index: u64) -> Result<(Outcome, Effects), Failure> {
-        count_changes(&mut self)?;
-        count_unnamed(&mut self)?;
+    /// Writes the rows that are still in memory. On success, sets the effects of the entry and returns the outcome.
+    pub(crate) fn finish(&mut self) -> Result<Outcome, Failure> {
+        count_changes(self)?;
+        count_unnamed(self)?;
         let mut touched = Vec::with_capacity(self.inodes.len());
         let mut effects = Effects {
             changed_by: self.session,
@@ -57,7 +57,7 @@ impl Transaction<'_> {
             self.writer.summary.reserved_bytes = bytes;
             self.writer.put::<ReservedBytes>(&(), &bytes);
         }
-        for saved in std::mem::take(&mut self.writer.saving.extents) {
+        for saved in std::mem::take(&mut self.writer.saved_extents) {
             self.add_reference(&saved);
         }
         for (chunk, change) in std::mem::take(&mut self.references) {
@@ -75,22 +75,22 @@ impl Transaction<'_> {
                 self.writer.note_reclaimed_chunk(file, chunk)?;
             }
         }
-        let outcome = Outcome {
-            results: self.results,
+        self.writer.effects = effects;
+        Ok(Outcome {
+            results: std::mem::take(&mut self.results),
             touched,
-            index,
-        };
-        Ok((outcome, effects))
+            index: self.writer.index,
+        })
     }
 
     /// Finishes a maintenance step whose work returned `done`. No filesystem rule can reject such a step, so a rejection is
     /// reported as inconsistent metadata, with `name` describing the step.
     pub(crate) fn finish_step(
-        self,
+        mut self,
         done: Result<(), Failure>,
-        index: u64,
+
         name: impl Display,
-    ) -> Result<Effects, StorageFault> {
+    ) -> Result<(), StorageFault> {
         // These changes need no recall: sessions cannot see a directory's quota assignment, and cannot query a freed inode.
         let is_unseen = |loaded: &Loaded| {
             let attributes = &loaded.record.attributes;
@@ -99,13 +99,13 @@ impl Transaction<'_> {
         };
         let unseen = self.inodes.iter().filter(|(_, loaded)| is_unseen(loaded));
         let unseen = BTreeSet::from_iter(unseen.map(|(inode, _)| *inode));
-        match Failure::split(done.and_then(|()| self.finish(index)))? {
-            Ok((_, mut effects)) => {
-                effects.changed.retain(|change| !unseen.contains(&change.inode));
-                Ok(effects)
-            }
-            Err(error) => Err(StorageFault::inconsistent(format!("{name}: {error}"))),
-        }
+        Failure::split(done.and_then(|()| self.finish()))?
+            .map_err(|error| StorageFault::inconsistent(format!("{name}: {error}")))?;
+        self.writer
+            .effects
+            .changed
+            .retain(|change| !unseen.contains(&change.inode));
+        Ok(())
     }
 
     /// Applies the change of a chunk's number of references.

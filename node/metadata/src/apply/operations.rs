@@ -7,7 +7,6 @@ use quorumfs_proto::{FsError, Operation, OperationResult, Outcome, Timestamp};
 
 use super::transaction::{Deferred, Transaction};
 use super::writer::RowWriter;
-use crate::command::Effects;
 use crate::content::apply::ranges::{allocate, copy_range};
 use crate::content::apply::writes::{append, write};
 use crate::fault::{Failure, StorageFault};
@@ -28,25 +27,24 @@ use crate::sessions::apply::deferred::{
 use crate::sessions::apply::write_leases::record_write_leases;
 use crate::tables::DefaultDurability;
 use crate::tokens::apply::confinement::{require_permitted, restrict_privileges};
-use crate::tokens::scope_index::Confinement;
 use crate::unlinked::apply::orphans::release_unlinked;
 
 /// Maximum number of directories that one command walks on the way to the root. A path of PATH_MAX bytes has far fewer components.
 const COMMAND_ANCESTORS_MAX: u64 = if cfg!(test) { 40 } else { 16_384 };
 
-/// Runs the mutation. If it is rejected, the caller must roll back the writer.
+/// Runs a mutation that the leader proposed at `stamp`. If it is rejected, the caller must roll back the writer.
 pub(super) fn run(
     writer: &mut RowWriter,
-    index: u64,
-    now: Timestamp,
     mutation: &Mutation,
     low_water: u64,
-    confinement: Option<Confinement>,
-) -> Result<(Outcome, Effects), Failure> {
+    stamp: Timestamp,
+) -> Result<Outcome, Failure> {
     let session = mutation.request.session;
+    // Tokens expire by the leader's clock, because the effective time stays in the future after a wrong date.
+    let confinement = writer.summary.scopes.of_session(session, stamp)?;
     let command = &mutation.command;
     command.validate(session)?;
-    let mut transaction = Transaction::new(writer, now, COMMAND_FREED_EXTENTS_MAX);
+    let mut transaction = Transaction::new(writer, COMMAND_FREED_EXTENTS_MAX);
     transaction.session = Some(session);
     transaction.confinement = confinement;
     require_permitted(&transaction, command)?;
@@ -85,7 +83,7 @@ pub(super) fn run(
     if let Some(recalled) = recalled {
         assert_recalled(&transaction, command, &recalled);
     }
-    transaction.finish(index)
+    transaction.finish()
 }
 
 fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<OperationResult, Failure> {
@@ -177,11 +175,9 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
         Operation::LockPath { path, action } => change_path_locks(transaction, path, action),
         Operation::Snapshot(action) => {
             transaction.writer.require_allowed_for_mount(action)?;
-            transaction.writer.change_snapshots(transaction.now, action)
+            transaction.writer.change_snapshots(action)
         }
-        Operation::AdministerSnapshots(action) => {
-            transaction.writer.change_snapshots(transaction.now, action)
-        }
+        Operation::AdministerSnapshots(action) => transaction.writer.change_snapshots(action),
         Operation::SortNames(directory) => transaction.writer.sort_names(*directory),
         Operation::SetDurability(durability) => {
             transaction.writer.put::<DefaultDurability>(&(), durability);

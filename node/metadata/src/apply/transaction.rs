@@ -5,6 +5,7 @@
 //! other rows are written immediately, and the writer's undo log rolls them back if the mutation is rejected.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use quorumfs_proto::chunk::NewChunk;
 use quorumfs_proto::command::Target;
@@ -69,12 +70,12 @@ pub(crate) struct Transaction<'w> {
 
 impl<'w> Transaction<'w> {
     /// Creates a transaction without a session, as maintenance steps use it. [`crate::apply::operations::run`] adds the session of a mutation.
-    pub(crate) fn new(writer: &'w mut RowWriter, now: Timestamp, extents_left: u32) -> Transaction<'w> {
+    pub(crate) fn new(writer: &'w mut RowWriter, extents_left: u32) -> Transaction<'w> {
         Transaction {
+            now: writer.now,
             writer,
             session: None,
             confinement: None,
-            now,
             inodes: BTreeMap::new(),
             names: BTreeMap::new(),
             references: BTreeMap::new(),
@@ -212,8 +213,8 @@ impl<'w> Transaction<'w> {
             return Err(FsError::ReadOnly.into());
         }
         let loaded = match self.inodes.entry(inode) {
-            std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
-            std::collections::btree_map::Entry::Vacant(entry) => {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
                 let record = self.writer.load_inode(self.confinement.as_ref(), inode)?;
                 entry.insert(Loaded {
                     ctime_before: record.attributes.ctime,
@@ -237,7 +238,7 @@ impl<'w> Transaction<'w> {
             return Err(FsError::ChunkDead.into());
         }
         // A chunk ID may be introduced only once, so it always identifies the same data.
-        let known = self.writer.layers.contains::<Chunks>(&chunk.id)?;
+        let known = self.writer.contains::<Chunks>(&chunk.id)?;
         if known || self.fresh.insert(chunk.id, chunk).is_some() {
             return Err(FsError::InvalidArgument.into());
         }

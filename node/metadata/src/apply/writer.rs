@@ -1,16 +1,15 @@
 //! Reads and writes rows for a batch, and keeps the undo log that rolls back a rejected mutation.
 
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
-use crate::command::{Applied, ApplyResult, Effects, TooFragmented};
-use crate::fault::StorageFault;
-use crate::snapshots::apply::saving::Saving;
-use crate::snapshots::tables::History;
-use crate::store::overlay::{Cell, Direction, KeyRange, Layers};
-use crate::store::summary::Summary;
-use crate::tables::{Inodes, Record as _, RowKey, RowOf, Rows, Table};
+use crate::command::{Effects, TooFragmented};
+use crate::fault::{Failure, StorageFault};
+use crate::store::overlay::Cell;
+use crate::tables::{ExtentRecord, Record as _, RowKey, Rows, Table};
+use crate::view::View;
 
 /// A row that was written, and its previous cell in the active overlay.
 pub(crate) struct Change {
@@ -19,63 +18,67 @@ pub(crate) struct Change {
     pub(crate) previous: Option<Cell>,
 }
 
-/// A batch's private, writable copy of the state.
+/// The snapshots that must not see a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeptFor {
+    All,
+    /// Only snapshots older than this log index, at which the inode lost its last name. Newer snapshots must not retain its data.
+    Before(u64),
+    /// No snapshot. Used for access times and most quota recounts, since otherwise one `grep -r` would copy every inode.
+    None,
+}
+
+/// A batch's private, writable copy of the state. It dereferences to a view that includes its writes.
 pub(crate) struct RowWriter {
-    pub(crate) layers: Layers,
-    pub(crate) summary: Summary,
+    pub(crate) view: View,
     /// The index of the entry that is being applied.
     pub(crate) index: u64,
+    /// The effective time of that entry.
+    pub(crate) now: Timestamp,
+    /// The side effects of that entry.
+    pub(crate) effects: Effects,
     /// All writes since the batch began, in order.
     pub(crate) undo_log: Vec<Change>,
     /// Set by a mutation that stopped because it would replace too many extents.
     pub(crate) too_fragmented: Option<TooFragmented>,
     /// The sessions to notify about a file's locks, because their request was granted or dropped, or another session wants a lock.
     pub(crate) lock_news: Vec<(SessionId, InodeNumber)>,
-    /// The copy-on-write state of the current entry.
-    pub(crate) saving: Saving,
+    /// The snapshots that must not see the current changes.
+    pub(crate) kept_for: KeptFor,
+    /// The extents that the entry has saved for snapshots: each is one more reference to its chunk.
+    pub(crate) saved_extents: Vec<ExtentRecord>,
+    /// A fault from reading a row. Row writes cannot return errors, so it is reported at the end of the entry.
+    pub(crate) fault: Option<StorageFault>,
 }
 
-/// A savepoint to which a [`RowWriter`] can be rolled back.
-pub(crate) struct Mark {
-    undo_length: usize,
-    lock_news_length: usize,
-    summary: Summary,
+impl Deref for RowWriter {
+    type Target = View;
+
+    fn deref(&self) -> &View {
+        &self.view
+    }
+}
+
+impl DerefMut for RowWriter {
+    fn deref_mut(&mut self) -> &mut View {
+        &mut self.view
+    }
 }
 
 impl RowWriter {
-    pub(crate) fn new(layers: Layers, summary: Summary) -> RowWriter {
+    pub(crate) fn new(view: View) -> RowWriter {
         RowWriter {
-            layers,
-            summary,
+            view,
             index: 0,
+            now: Timestamp::default(),
+            effects: Effects::default(),
             undo_log: Vec::new(),
             too_fragmented: None,
             lock_news: Vec::new(),
-            saving: Saving::default(),
+            kept_for: KeptFor::All,
+            saved_extents: Vec::new(),
+            fault: None,
         }
-    }
-
-    pub(crate) fn get<R: Rows>(&self, key: &R::Key) -> Result<Option<R::Value>, StorageFault> {
-        self.layers.get::<R>(key)
-    }
-
-    /// Returns the keys and values of at most `max` rows.
-    pub(crate) fn collect<R: Rows>(
-        &self,
-        range: KeyRange,
-        max: usize,
-    ) -> Result<Vec<RowOf<R>>, StorageFault> {
-        self.layers.scan::<R>(range, Direction::Up)?.take(max).collect()
-    }
-
-    /// Returns at most `max` keys. Values, which may be large, are not read.
-    pub(crate) fn collect_keys<R: Rows>(
-        &self,
-        range: KeyRange,
-        max: usize,
-    ) -> Result<Vec<R::Key>, StorageFault> {
-        let keys = self.layers.scan_keys::<R>(range, Direction::Up)?;
-        keys.take(max).collect()
     }
 
     pub(crate) fn put<R: Rows>(&mut self, key: &R::Key, value: &R::Value) {
@@ -87,70 +90,52 @@ impl RowWriter {
         self.set(R::TABLE, R::key(key), None);
     }
 
-    pub(crate) fn set(&mut self, table: Table, key: RowKey, cell: Cell) {
+    /// Like [`RowWriter::remove`], but writes no tombstone for an absent row. Returns whether the row existed.
+    pub(crate) fn remove_existing<R: Rows>(&mut self, key: &R::Key) -> Result<bool, StorageFault> {
+        let exists = self.contains::<R>(key)?;
+        if exists {
+            self.remove::<R>(key);
+        }
+        Ok(exists)
+    }
+
+    fn set(&mut self, table: Table, key: RowKey, cell: Cell) {
         if table.has_history()
             && !self.summary.snapshots.is_empty()
-            && let Some((key, before)) =
-                self.saving
-                    .entry_for(&self.layers, &self.summary, (table, &key), &cell)
+            && let Err(fault) = self.save_for_snapshots(table, &key, &cell)
         {
-            self.put::<History>(&key, &before);
+            self.fault = Some(fault);
         }
         if matches!(table, Table::Dirents | Table::Inodes)
             && let Err(fault) = self.keep_sorted(table, &key, &cell)
         {
-            self.saving.fault = Some(fault);
+            self.fault = Some(fault);
         }
         let previous = Arc::make_mut(&mut self.layers.active).set(table, key.clone(), cell);
         if matches!(table, Table::Inodes | Table::Xattrs)
             && let Err(fault) = self.keep_summarized(&key)
         {
-            self.saving.fault = Some(fault);
+            self.fault = Some(fault);
         }
         self.undo_log.push(Change { table, key, previous });
     }
 
-    /// Sets the root directory's timestamps that are still unset. The root is created before any time is known, so this happens
-    /// when the feature level first allows it.
-    pub(crate) fn initialize_root_times(&mut self, now: Timestamp) -> Result<(), StorageFault> {
-        let Some(mut root) = self.get::<Inodes>(&InodeNumber::ROOT)? else {
-            return Err(StorageFault::inconsistent("there is no root directory"));
-        };
-        let times = [
-            &mut root.attributes.atime,
-            &mut root.attributes.mtime,
-            &mut root.attributes.ctime,
-            &mut root.attributes.birth_time,
-        ];
-        for time in times.into_iter().filter(|time| **time == Timestamp::default()) {
-            *time = now;
+    /// Runs `work`, and rolls back its writes if it fails.
+    pub(crate) fn atomically<T>(
+        &mut self,
+        work: impl FnOnce(&mut RowWriter) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (undo_length, lock_news_length) = (self.undo_log.len(), self.lock_news.len());
+        let summary = self.summary.clone();
+        let result = work(self);
+        if result.is_err() {
+            let active = Arc::make_mut(&mut self.view.layers.active);
+            for change in self.undo_log.drain(undo_length..).rev() {
+                active.restore(change.table, change.key, change.previous);
+            }
+            self.lock_news.truncate(lock_news_length);
+            self.summary = summary;
         }
-        self.put::<Inodes>(&InodeNumber::ROOT, &root);
-        Ok(())
-    }
-
-    pub(crate) fn mark(&self) -> Mark {
-        Mark {
-            undo_length: self.undo_log.len(),
-            lock_news_length: self.lock_news.len(),
-            summary: self.summary.clone(),
-        }
-    }
-
-    pub(crate) fn roll_back(&mut self, mark: Mark) {
-        let active = Arc::make_mut(&mut self.layers.active);
-        for change in self.undo_log.drain(mark.undo_length..).rev() {
-            active.restore(change.table, change.key, change.previous);
-        }
-        self.lock_news.truncate(mark.lock_news_length);
-        self.summary = mark.summary;
-    }
-}
-
-/// Returns a result without side effects on the chunk store or on leases.
-pub(crate) fn without_effects(result: ApplyResult) -> Applied {
-    Applied {
-        result,
-        effects: Effects::default(),
+        result
     }
 }

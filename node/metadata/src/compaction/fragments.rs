@@ -11,8 +11,8 @@ use quorumfs_proto::{InodeNumber, Sha256, codec};
 
 use crate::fault::Failure;
 use crate::limits::COMMAND_FREED_EXTENTS_MAX;
-use crate::store::overlay::{Direction, KeyRange};
-use crate::tables::{ExtentRecord, Extents, Fragmented, RowOf, Rows as _};
+use crate::store::overlay::KeyRange;
+use crate::tables::{ExtentRecord, Extents, Fragmented, RowOf};
 use crate::view::View;
 
 /// Extents up to this length are combined with their neighbours: two of them fit one chunk.
@@ -34,6 +34,22 @@ pub struct Run {
 }
 
 impl Run {
+    /// Returns `None` if there are too few extents to merge.
+    fn of(rows: &[RowOf<Extents>]) -> Option<Run> {
+        let [((_, from), _), .., last] = rows else {
+            return None;
+        };
+        let with_content = rows.iter().filter(|(_, extent)| !extent.is_reserved());
+        Some(Run {
+            extents: with_content
+                .map(|((_, offset), extent)| extent.at(*offset))
+                .collect(),
+            replaced: rows.len() as u32,
+            range: *from..end_of(last),
+            digest: run_digest(rows),
+        })
+    }
+
     /// Returns the start of the run in the file.
     pub fn from(&self) -> u64 {
         self.range.start
@@ -65,12 +81,7 @@ impl View {
         after: Option<InodeNumber>,
         max: usize,
     ) -> Result<Vec<(InodeNumber, u64)>, Failure> {
-        let range = match after {
-            Some(inode) => KeyRange::prefix(&[]).after(&Fragmented::key(&inode)),
-            None => KeyRange::prefix(&[]),
-        };
-        let rows = self.layers.scan::<Fragmented>(range, Direction::Up)?;
-        Ok(rows.take(max).collect::<Result<Vec<_>, _>>()?)
+        Ok(self.collect::<Fragmented>(KeyRange::following(after), max)?)
     }
 
     /// Returns the runs of extents of a file that begin in `from..to`.
@@ -88,24 +99,28 @@ impl View {
         if found.has_cuts || from >= to {
             return Ok(found);
         }
-        let range = KeyRange::prefix(&inode.0.to_be_bytes())
-            .starting_at(&Extents::key(&(inode, from)))
-            .before(&Extents::key(&(inode, to)));
-        let mut gathered = Gathered::default();
-        for row in self.layers.scan::<Extents>(range, Direction::Up)? {
+        let range = KeyRange::prefix(&inode)
+            .starting_at(&(inode, from))
+            .before(&(inode, to));
+        let mut gathered: Vec<RowOf<Extents>> = Vec::new();
+        for row in self.layers.scan::<Extents>(range)? {
             let row = row?;
+            let ((_, start), _) = *gathered.first().unwrap_or(&row);
             if found.extents == EXAMINED_EXTENTS_MAX {
                 // A run has fewer extents than one search examines, so this always makes progress.
-                found.goes_on_at = Some(gathered.first_offset().unwrap_or(row.0.1));
+                found.goes_on_at = Some(start);
                 return Ok(found);
             }
             found.extents += 1;
-            if !gathered.takes(&row) {
-                found.runs.extend(gathered.close());
+            if gathered.len() >= COMMAND_FREED_EXTENTS_MAX as usize
+                || end_of(&row) - start > u64::from(CHUNK_BYTES_MAX)
+            {
+                found.runs.extend(Run::of(&gathered));
+                gathered.clear();
             }
-            gathered.rows.push(row);
+            gathered.push(row);
         }
-        found.runs.extend(gathered.close());
+        found.runs.extend(Run::of(&gathered));
         Ok(found)
     }
 }
@@ -117,50 +132,6 @@ pub(crate) fn run_digest(rows: &[RowOf<Extents>]) -> Sha256 {
         .map(|((_, offset), extent)| (*offset, extent))
         .collect();
     Sha256::of(&codec::encode(&told))
-}
-
-/// Extents that may become a run.
-#[derive(Default)]
-struct Gathered {
-    rows: Vec<RowOf<Extents>>,
-}
-
-impl Gathered {
-    fn first_offset(&self) -> Option<u64> {
-        self.rows.first().map(|((_, offset), _)| *offset)
-    }
-
-    /// Whether the run can be extended by `row`.
-    fn takes(&self, row: &RowOf<Extents>) -> bool {
-        let Some(first) = self.first_offset() else {
-            return true;
-        };
-        self.rows.len() < COMMAND_FREED_EXTENTS_MAX as usize
-            && end_of(row) - first <= u64::from(CHUNK_BYTES_MAX)
-    }
-
-    /// Clears the gathered extents, and returns them as a run if they qualify.
-    fn close(&mut self) -> Option<Run> {
-        let rows = std::mem::take(&mut self.rows);
-        if rows.len() < 2 {
-            return None;
-        }
-        let (digest, replaced) = (run_digest(&rows), rows.len() as u32);
-        let range = rows.first()?.0.1..end_of(rows.last()?);
-        let with_content = rows.into_iter().filter(|(_, extent)| !extent.is_reserved());
-        let extents = with_content.map(|((_, offset), extent)| Extent {
-            file_offset: offset,
-            length: extent.length,
-            chunk: extent.chunk,
-            chunk_offset: extent.chunk_offset,
-        });
-        Some(Run {
-            extents: extents.collect(),
-            replaced,
-            range,
-            digest,
-        })
-    }
 }
 
 fn end_of(row: &RowOf<Extents>) -> u64 {

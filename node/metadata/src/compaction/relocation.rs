@@ -17,10 +17,8 @@ use super::tables::CopySources;
 use crate::command::{Place, Relocation};
 use crate::fault::{Failure, StorageFault};
 use crate::snapshots::past::Moment;
-use crate::store::overlay::{Direction, KeyRange, parse_key};
-use crate::tables::{
-    Cut, ExtentRecord, Extents, InodeRecord, Inodes, NO_CHUNK, PendingPurge, Rows as _, Table, decode,
-};
+use crate::store::overlay::{KeyRange, parse_key};
+use crate::tables::{Cut, ExtentRecord, Extents, InodeRecord, Inodes, NO_CHUNK, PendingPurge, Table, decode};
 use crate::view::View;
 
 /// Stands for the live filesystem in a sequence of snapshots, all of which are older.
@@ -85,7 +83,7 @@ impl View {
             target,
             pieces: relocation.pieces.iter().map(by_end).collect(),
             work: 0,
-            is_purging: self.layers.contains::<PendingPurge>(&())?,
+            is_purging: self.contains::<PendingPurge>(&())?,
             edits: Vec::new(),
             used: BTreeSet::new(),
         };
@@ -93,7 +91,7 @@ impl View {
         for places in relocation.places.chunk_by(|one, next| one.inode == next.inode) {
             let inode = places[0].inode;
             for bucket in [CopySources::bucket(inode), CopySources::ALL] {
-                if self.layers.get::<CopySources>(&bucket)? > Some(relocation.surveyed_at) {
+                if self.get::<CopySources>(&bucket)? > Some(relocation.surveyed_at) {
                     return Err(FsError::Stale.into());
                 }
             }
@@ -135,25 +133,25 @@ impl Redirection<'_> {
     }
 
     fn file(&mut self, inode: InodeNumber) -> Result<File, Failure> {
-        let (View { layers, summary }, key) = (self.view, Inodes::key(&inode));
-        let mut cuts = layers
+        let view = self.view;
+        let mut cuts = view
             .get::<Inodes>(&inode)?
             .map_or(Vec::new(), |record| record.cuts);
-        for history in layers.histories(KeyRange::prefix(&key).in_history(Table::Inodes))? {
+        for history in view.histories(KeyRange::prefix(&inode).in_history(Table::Inodes))? {
             for value in history?.entries.into_iter().filter_map(|(_, value)| value) {
                 self.spend(READ_COST)?;
                 cuts.extend(decode::<InodeRecord>(&value).map_err(StorageFault::from)?.cuts);
             }
         }
         let mut readers = Vec::new();
-        for snapshot in summary.snapshots.values() {
+        for snapshot in view.snapshots() {
             let moment = Moment::of(snapshot);
-            self.spend(if moment.id > summary.omissions.through {
+            self.spend(if moment.id > view.summary.omissions.through {
                 1
             } else {
                 READ_COST
             })?;
-            if moment.knows_owner(&key) && layers.has_inode(summary, moment, inode)? {
+            if inode.0 < snapshot.next_inode && view.has_inode(moment, inode)? {
                 readers.push(snapshot.id);
             }
         }
@@ -163,11 +161,11 @@ impl Redirection<'_> {
 
     /// Reads the rows of a place, by offset.
     fn timelines(&mut self, place: &Place) -> Result<BTreeMap<u64, Timeline>, Failure> {
-        let (layers, mut rows) = (&self.view.layers, BTreeMap::<u64, Timeline>::new());
-        let range = KeyRange::prefix(&[])
-            .starting_at(&Extents::key(&(place.inode, place.from)))
-            .before(&Extents::key(&(place.inode, place.to)));
-        for history in layers.histories(range.in_history(Table::Extents))? {
+        let (view, mut rows) = (self.view, BTreeMap::<u64, Timeline>::new());
+        let range = KeyRange::ALL
+            .starting_at(&(place.inode, place.from))
+            .before(&(place.inode, place.to));
+        for history in view.histories(range.in_history(Table::Extents))? {
             let history = history?;
             self.spend(history.entries.len() * READ_COST)?;
             let timeline = rows.entry(parse_key::<Extents>(&history.row)?.1).or_default();
@@ -176,7 +174,7 @@ impl Redirection<'_> {
                 timeline.insert(until, extent.map_err(StorageFault::from)?);
             }
         }
-        for row in layers.scan::<Extents>(range, Direction::Up)? {
+        for row in view.layers.scan::<Extents>(range)? {
             let ((_, offset), extent) = row?;
             self.spend(READ_COST)?;
             rows.entry(offset).or_default().insert(LIVE, Some(extent));

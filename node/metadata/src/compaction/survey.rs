@@ -26,8 +26,8 @@ use crate::command::Place;
 use crate::fault::StorageFault;
 use crate::snapshots::pruning::kept_extent;
 use crate::snapshots::tables::History;
-use crate::store::overlay::{Direction, KeyRange, parse_key};
-use crate::tables::{Chunks, ExtentRecord, Extents, Rows as _, Table};
+use crate::store::overlay::{KeyRange, parse_key};
+use crate::tables::{Chunks, ExtentRecord, Extents, Table};
 use crate::view::View;
 
 pub use self::moves::{Move, Prepared};
@@ -88,9 +88,7 @@ impl View {
     /// Begins a survey of one file or of all. The plan needs about `spare_bytes` of free space, or one chunk if that is more. Without
     /// spare bytes, it only frees space and does not defragment.
     pub fn survey(self, file: Option<InodeNumber>, from: SurveyCursor, spare_bytes: u64) -> Survey {
-        let scope = file.map_or(KeyRange::prefix(&[]), |file| {
-            KeyRange::prefix(&file.0.to_be_bytes())
-        });
+        let scope = file.map_or(KeyRange::ALL, |file| KeyRange::prefix(&file));
         Survey {
             view: self,
             scan: (Table::Extents, scope.clone()),
@@ -132,10 +130,10 @@ impl Survey {
     pub fn step(&mut self) -> Result<Option<Plan>, StorageFault> {
         let (layers, (table, range)) = (self.view.layers.clone(), self.scan.clone());
         if table == Table::Extents {
-            for (count, row) in layers.scan::<Extents>(range.clone(), Direction::Up)?.enumerate() {
+            for (count, row) in layers.scan::<Extents>(range.clone())?.enumerate() {
                 let (key, extent) = row?;
                 if count == STEP_ROWS {
-                    self.scan.1 = range.starting_at(&Extents::key(&key));
+                    self.scan.1 = range.starting_at(&key);
                     return Ok(None);
                 }
                 if !extent.is_reserved() {
@@ -145,10 +143,10 @@ impl Survey {
             self.scan = (Table::History, self.scope.in_history(Table::Extents));
             return Ok(None);
         }
-        for (count, row) in layers.scan::<History>(range.clone(), Direction::Up)?.enumerate() {
+        for (count, row) in layers.scan::<History>(range.clone())?.enumerate() {
             let (key, value) = row?;
             if count == STEP_ROWS {
-                self.scan.1 = range.starting_at(&History::key(&key));
+                self.scan.1 = range.starting_at(&key);
                 return Ok(None);
             }
             if let Some(extent) = kept_extent(key.table, value.as_deref())? {
@@ -174,12 +172,7 @@ impl Survey {
         if self.ignored.contains(&record.chunk) {
             return Ok(());
         }
-        let extent = Extent {
-            file_offset: offset,
-            length: record.length,
-            chunk: record.chunk,
-            chunk_offset: record.chunk_offset,
-        };
+        let extent = record.at(offset);
         if !self.sources.is_empty() {
             self.locate(inode, until, extent);
             return Ok(());
@@ -271,7 +264,6 @@ impl Survey {
         for (id, source) in std::mem::take(&mut self.sources) {
             if self
                 .view
-                .layers
                 .get::<Chunks>(&id)?
                 .is_none_or(|chunk| chunk.references != source.references_seen)
             {
@@ -309,7 +301,6 @@ impl Survey {
             let live_bytes: u32 = parts.iter().map(|part| part.extent.length).sum();
             if self
                 .view
-                .layers
                 .get::<Chunks>(&id)?
                 .is_none_or(|chunk| chunk.length == live_bytes)
             {
@@ -339,12 +330,8 @@ impl Survey {
     }
 
     fn take_parts(&mut self, chunk: ChunkId) -> Vec<Part> {
-        let keys = Vec::from_iter(
-            self.parts
-                .range((chunk, 0)..=(chunk, u32::MAX))
-                .map(|(key, _)| *key),
-        );
-        keys.iter().filter_map(|key| self.parts.remove(key)).collect()
+        let parts = self.parts.extract_if((chunk, 0)..=(chunk, u32::MAX), |_, _| true);
+        parts.map(|(_, part)| part).collect()
     }
 
     /// Distributes `parts` over new chunks, in file order.

@@ -8,14 +8,14 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
 use crate::fault::{Failure, StorageFault};
 use crate::snapshots::past::Moment;
-use crate::store::overlay::{Direction, KeyRange, Layers};
-use crate::tables::{Extents, InodeRecord, NO_CHUNK, Rows as _};
+use crate::store::overlay::KeyRange;
+use crate::tables::{Extents, InodeRecord, NO_CHUNK};
 use crate::view::View;
 
 /// Maximum number of extents that one call skips because they are truncated or not part of the snapshot being read.
 const CUT_OFF_EXTENTS_PASSED_MAX: usize = 100_000;
 
-impl Layers {
+impl View {
     /// Returns up to `max` data extents of the file that overlap `range`, and the offset up to which the list is complete.
     pub(crate) fn content_within(
         &self,
@@ -29,7 +29,7 @@ impl Layers {
         Ok((extents, known_to))
     }
 
-    /// Like [`Layers::content_within`], but includes extents that only reserve space.
+    /// Like [`View::content_within`], but includes extents that only reserve space.
     pub(crate) fn extents_within(
         &self,
         moment: Option<Moment>,
@@ -42,10 +42,10 @@ impl Layers {
             return Ok((extents, range.end));
         }
         let inode = record.attributes.inode.in_present();
-        let below = |offset| KeyRange::prefix(&inode.0.to_be_bytes()).before(&Extents::key(&(inode, offset)));
+        let below = |offset| KeyRange::prefix(&inode).before(&(inode, offset));
         let (before, from, to) = match moment {
             None => (
-                self.scan::<Extents>(below(range.start), Direction::Down)?.next(),
+                self.layers.last::<Extents>(below(range.start))?,
                 range.start,
                 range.end,
             ),
@@ -56,8 +56,8 @@ impl Layers {
                 range.end.min(record.attributes.size),
             ),
         };
-        let before = before.map(|row| row.map(|(key, extent)| (key, Some(extent))));
-        let within = below(to).starting_at(&Extents::key(&(inode, from)));
+        let before = before.map(|(key, extent)| Ok((key, Some(extent))));
+        let within = below(to).starting_at(&(inode, from));
         let mut passed_over = 0;
         for row in before.into_iter().chain(self.scan_at::<Extents>(moment, within)?) {
             let ((_, offset), row) = row?;
@@ -68,12 +68,7 @@ impl Layers {
                 passed_over += usize::from(offset >= range.start);
                 continue;
             };
-            let extent = Extent {
-                file_offset: offset,
-                length: row.length,
-                chunk: row.chunk,
-                chunk_offset: row.chunk_offset,
-            };
+            let extent = row.at(offset);
             if extent.file_end() <= range.start {
                 continue;
             }
@@ -87,9 +82,7 @@ impl Layers {
         }
         Ok((extents, range.end))
     }
-}
 
-impl View {
     /// Returns the total bytes that fallocate has reserved and that have not been written yet.
     pub fn reserved_bytes(&self) -> u64 {
         self.summary.reserved_bytes
@@ -100,7 +93,7 @@ impl View {
     pub fn is_reserved(&self, inode: InodeNumber, range: Range<u64>) -> Result<bool, Failure> {
         /// A range with more extents than this is treated as not reserved.
         const EXTENTS_MAX: usize = 64;
-        let (extents, known_to) = self.layers.extents_within(
+        let (extents, known_to) = self.extents_within(
             self.summary.moment_of(inode)?,
             &self.inode(inode)?,
             range.clone(),

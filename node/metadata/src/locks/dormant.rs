@@ -11,7 +11,6 @@ use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::COMMAND_FREED_EXTENTS_MAX;
-use crate::sessions::apply::life_cycle::Left;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Departed, LockSessions, Locks};
 use crate::tokens::apply::confinement::is_outside;
@@ -26,17 +25,12 @@ pub(crate) fn reclaim_locks(
     // With another token, the sender might get an exclusive lock that it could not have taken.
     if summary.living.contains_key(&from)
         || summary.scopes.sessions.get(&from) != summary.scopes.sessions.get(&session)
-        || transaction.writer.layers.contains::<Departed>(&from)?
+        || transaction.writer.contains::<Departed>(&from)?
     {
         return Err(FsError::Stale.into());
     }
     for &inode in inodes {
-        if is_outside(transaction, inode)?
-            || !transaction
-                .writer
-                .layers
-                .contains::<LockSessions>(&(from, inode))?
-        {
+        if is_outside(transaction, inode)? || !transaction.writer.contains::<LockSessions>(&(from, inode))? {
             return Err(FsError::Stale.into());
         }
         let before = transaction.writer.get::<Locks>(&inode)?.unwrap_or_default();
@@ -51,14 +45,14 @@ pub(crate) fn reclaim_locks(
 }
 
 impl RowWriter {
-    /// Leaves the locks of a session that has just expired dormant, except on files with a waiter. Returns whether locks may be left
-    /// that must still be dropped.
-    pub(crate) fn make_locks_dormant(&mut self, session: SessionId) -> Result<Left, StorageFault> {
+    /// Leaves the locks of a session that has just expired dormant, except on files with a waiter. If they are too many for one
+    /// step, it drops them instead, and returns the result of [`RowWriter::drop_locks`]. Otherwise it returns 0.
+    pub(crate) fn make_locks_dormant(&mut self, session: SessionId) -> Result<u32, StorageFault> {
         let max = COMMAND_FREED_EXTENTS_MAX;
-        let files = KeyRange::prefix(&session.0.to_be_bytes());
+        let files = KeyRange::prefix(&session);
         let locked = self.collect_keys::<LockSessions>(files, max as usize)?;
         if locked.len() == max as usize {
-            return Ok(self.drop_locks(session, max)?.0);
+            return self.drop_locks(session, max);
         }
         for (_, inode) in locked {
             let before = self.get::<Locks>(&inode)?.unwrap_or_default();
@@ -70,7 +64,7 @@ impl RowWriter {
                 self.drop_session_locks(session, inode)?;
             }
         }
-        Ok(Left::None)
+        Ok(0)
     }
 
     /// Removes the dormant locks from `file`.

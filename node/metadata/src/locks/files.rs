@@ -21,7 +21,6 @@ use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId, level};
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
-use crate::sessions::apply::life_cycle::Left;
 use crate::store::overlay::KeyRange;
 use crate::tables::{LockSessions, LockWaits, Locks, Rows};
 use crate::tokens::apply::confinement::is_outside;
@@ -195,7 +194,7 @@ impl RowWriter {
             {
                 continue;
             }
-            let waits = KeyRange::prefix(&blocker.session.0.to_be_bytes());
+            let waits = KeyRange::prefix(&blocker.session);
             for (_, other) in self.collect_keys::<LockWaits>(waits, DEADLOCK_OWNERS_MAX)? {
                 let stored;
                 let there = match other == inode {
@@ -251,15 +250,15 @@ impl RowWriter {
         }
     }
 
-    /// Releases the locks of `session` on at most `max` files. Returns whether any may be left, and the number of files processed.
-    pub(crate) fn drop_locks(&mut self, session: SessionId, max: u32) -> Result<(Left, u32), StorageFault> {
-        let prefix = KeyRange::prefix(&session.0.to_be_bytes());
+    /// Releases the locks of `session` on at most `max` files. Returns the number of files processed.
+    pub(crate) fn drop_locks(&mut self, session: SessionId, max: u32) -> Result<u32, StorageFault> {
+        let prefix = KeyRange::prefix(&session);
         let locked = self.collect_keys::<LockSessions>(prefix, max as usize)?;
         let dropped = locked.len() as u32;
         for (_, inode) in locked {
             self.drop_session_locks(session, inode)?;
         }
-        Ok((Left::after(dropped, max), dropped))
+        Ok(dropped)
     }
 
     /// Releases the locks and requests of `session` on one file.

@@ -11,7 +11,7 @@ use crate::apply::transaction::Transaction;
 use crate::fault::Failure;
 use crate::limits::PATH_LOCKS_MAX;
 use crate::store::overlay::KeyRange;
-use crate::tables::{DirentKey, Dirents, PathLocks, RowOf, Rows as _};
+use crate::tables::{DirentKey, Dirents, PathLocks, RowOf};
 
 /// Selects which of the locks on a path are relevant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +140,7 @@ fn only_living(
 
 /// Returns the active locks below a path, and deletes those that have ended.
 fn locks_below(transaction: &mut Transaction, path: &Vec<Name>) -> Result<Vec<RowOf<PathLocks>>, Failure> {
-    let within = KeyRange::prefix(&PathLocks::key(path));
+    let within = KeyRange::prefix(path);
     let mut living = Vec::new();
     for (below, locks) in transaction.writer.collect::<PathLocks>(within, usize::MAX)? {
         if below == *path {

@@ -61,7 +61,7 @@ impl View {
         let (mut inodes, mut unseen) = (BTreeSet::new(), chunks.clone());
         let mut complete = true;
         if !chunks.is_empty() {
-            for row in self.layers.scan_all::<Extents>()? {
+            for row in self.layers.scan::<Extents>(KeyRange::ALL)? {
                 let ((inode, _), extent) = row?;
                 unseen.remove(&extent.chunk);
                 let wanted = chunks.contains(&extent.chunk) && !inodes.contains(&inode);
@@ -98,10 +98,7 @@ impl View {
         (inodes, files_max): (&mut BTreeSet<InodeNumber>, usize),
         budget: &mut Budget,
     ) -> Result<bool, StorageFault> {
-        for history in self
-            .layers
-            .histories(KeyRange::prefix(&[]).in_history(Table::Extents))?
-        {
+        for history in self.histories(KeyRange::ALL.in_history(Table::Extents))? {
             let (history, mut after) = (history?, SnapshotId(0));
             for (until, value) in history.entries {
                 if !budget.take() || inodes.len() == files_max {
@@ -134,7 +131,7 @@ impl View {
         let inodes: BTreeMap<_, _> = own.map(|inode| (inode.in_present(), *inode)).collect();
         let mut entries: BTreeMap<InodeNumber, (InodeNumber, Name)> = BTreeMap::new();
         if !inodes.is_empty() {
-            for row in self.layers.scan_at::<Dirents>(moment, KeyRange::prefix(&[]))? {
+            for row in self.scan_at::<Dirents>(moment, KeyRange::ALL)? {
                 if entries.len() == inodes.len() || !budget.take() {
                     break;
                 }
@@ -192,14 +189,11 @@ impl View {
         directory: InodeNumber,
         budget: &mut Budget,
     ) -> Result<Option<(InodeNumber, Name)>, StorageFault> {
-        let Some(record) = self.layers.get_at::<Inodes>(moment, &directory)? else {
+        let Some(record) = self.get_at::<Inodes>(moment, &directory)? else {
             return Ok(None);
         };
         let parent = record.attributes.parent;
-        for row in self
-            .layers
-            .scan_at::<Dirents>(moment, KeyRange::prefix(&parent.0.to_be_bytes()))?
-        {
+        for row in self.scan_at::<Dirents>(moment, KeyRange::prefix(&parent))? {
             if !budget.take() {
                 return Ok(None);
             }

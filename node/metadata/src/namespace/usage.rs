@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 
 use crate::fault::Failure;
-use crate::store::overlay::{Direction, KeyRange};
+use crate::store::overlay::KeyRange;
 use crate::tables::Dirents;
 use crate::view::View;
 
@@ -107,10 +107,7 @@ impl View {
         mut found: impl FnMut(Name, InodeNumber) -> Result<(), Failure>,
     ) -> Result<Usage, Failure> {
         let mut usage = Usage::default();
-        for row in self
-            .layers
-            .scan::<Dirents>(KeyRange::prefix(&directory.0.to_be_bytes()), Direction::Up)?
-        {
+        for row in self.layers.scan::<Dirents>(KeyRange::prefix(&directory))? {
             let (key, entry) = row?;
             if entry.kind == FileKind::Directory {
                 usage.directories += 1;

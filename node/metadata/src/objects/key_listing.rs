@@ -17,8 +17,8 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
 use crate::fault::Failure;
 use crate::limits::UNSORTED_ENTRIES_MAX;
-use crate::store::overlay::{Direction, KeyRange};
-use crate::tables::{Rows as _, SortedEntry, SortedNames, key_segment};
+use crate::store::overlay::KeyRange;
+use crate::tables::{SortedEntry, SortedNames, key_segment};
 use crate::view::View;
 
 /// The number of rows after which a query ends: some tens of milliseconds of work.
@@ -239,13 +239,8 @@ impl Level {
         let directory = self.directory.inode;
         let mut rows = 1;
         if view.summary.sorted_directories.get(&directory) == Some(&None) {
-            let range = KeyRange::prefix(&directory.0.to_be_bytes())
-                .starting_at(&SortedNames::key(&(directory, first.to_vec())));
-            for row in view
-                .layers
-                .scan::<SortedNames>(range, Direction::Up)?
-                .take(INDEX_BATCH_ROWS)
-            {
+            let range = KeyRange::prefix(&directory).starting_at(&(directory, first.to_vec()));
+            for row in view.layers.scan::<SortedNames>(range)?.take(INDEX_BATCH_ROWS) {
                 let ((_, segment), entry) = row?;
                 self.pending.push((segment, entry));
             }

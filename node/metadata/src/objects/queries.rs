@@ -17,10 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use super::tables::UploadBuckets;
 use crate::fault::Failure;
-use crate::snapshots::directories::is_list;
-use crate::store::overlay::{Direction, KeyRange, Layers};
+use crate::store::overlay::KeyRange;
 use crate::store::summary::Summary;
-use crate::tables::{HiddenRow, OPEN_END, Xattrs};
+use crate::tables::{HiddenRow, OPEN_END, Rows as _, Xattrs};
 use crate::view::View;
 
 /// Maximum number of components of a path, which bounds the reply. A path of PATH_MAX bytes has no more.
@@ -48,14 +47,14 @@ impl Summary {
     }
 }
 
-impl Layers {
-    /// Returns the inode, which may be in a snapshot, with the record of its current data.
-    pub(crate) fn object(&self, summary: &Summary, attributes: Attributes) -> Result<Object, Failure> {
-        let row = self.hidden(summary, attributes.inode, HiddenRow::Object)?;
+impl View {
+    /// Returns the inode, which may be in a snapshot, with the record of its current data. This reads one row.
+    pub fn object(&self, attributes: Attributes) -> Result<Object, Failure> {
+        let row = self.hidden(attributes.inode, HiddenRow::Object)?;
         let is_current =
             |version| attributes.kind == FileKind::Directory || version == attributes.content_version;
         let (record, is_implicit) = match row {
-            Some(ObjectRow::Implicit) => (None, !summary.has_settings(attributes.inode)),
+            Some(ObjectRow::Implicit) => (None, !self.summary.has_settings(attributes.inode)),
             Some(ObjectRow::Record { version, record }) if is_current(version) => (Some(*record), false),
             Some(ObjectRow::ExplicitMarker(record)) => (Some(*record), false),
             _ => (None, false),
@@ -68,41 +67,32 @@ impl Layers {
     }
 
     /// Returns the parts that belong to the object's record.
-    pub(crate) fn parts(&self, summary: &Summary, object: &Object) -> Result<Vec<Part>, Failure> {
+    pub(crate) fn parts(&self, object: &Object) -> Result<Vec<Part>, Failure> {
         if object.record.is_none() {
             return Ok(Vec::new());
         }
         Ok(self
-            .hidden(summary, object.attributes.inode, HiddenRow::Parts)?
+            .hidden(object.attributes.inode, HiddenRow::Parts)?
             .unwrap_or_default())
     }
 
     pub(crate) fn hidden<T: DeserializeOwned>(
         &self,
-        summary: &Summary,
         inode: InodeNumber,
         row: HiddenRow,
     ) -> Result<Option<T>, Failure> {
-        if is_list(inode) {
+        if inode.is_list() {
             return Ok(None);
         }
-        let value = self.get_at::<Xattrs>(summary.moment_of(inode)?, &row.key(inode.in_present())?)?;
+        let value = self.get_at::<Xattrs>(self.summary.moment_of(inode)?, &row.key(inode.in_present())?)?;
         // The checksum of the row is correct. Below feature level 3, however, clients could store anything under any name.
         Ok(value.and_then(|value| codec::decode(&value).ok()))
     }
-}
 
-impl View {
     /// Returns the directories that may have unfinished multipart uploads.
     pub fn upload_buckets(&self) -> Result<Vec<InodeNumber>, Failure> {
         let range = KeyRange::prefix(UploadBuckets::PREFIX);
-        let keys = self.layers.scan_keys::<UploadBuckets>(range, Direction::Up)?;
-        Ok(keys.collect::<Result<_, _>>()?)
-    }
-
-    /// Returns the inode with the record of its current data. This reads one row.
-    pub fn object(&self, attributes: Attributes) -> Result<Object, Failure> {
-        self.layers.object(&self.summary, attributes)
+        Ok(self.collect_keys::<UploadBuckets>(range, usize::MAX)?)
     }
 
     /// Executes [`quorumfs_proto::Query::Object`].
@@ -143,7 +133,7 @@ impl View {
         lookup.has_settings = self.summary.has_settings(at.inode);
         let found = self.object(at)?;
         if detail.parts {
-            lookup.parts = self.layers.parts(&self.summary, &found)?;
+            lookup.parts = self.parts(&found)?;
         }
         lookup.found = Some(found);
         Ok(lookup)

@@ -13,10 +13,8 @@ use crate::namespace::names::Budget;
 use crate::snapshots::past::Moment;
 use crate::snapshots::presence::{Occurrences, ancestors};
 use crate::snapshots::tables::History;
-use crate::store::overlay::{Direction, KeyRange, parse_key};
-use crate::tables::{
-    DirentKey, DirentRecord, Dirents, Inodes, OPEN_END, PendingPurge, Rows as _, Table, decode,
-};
+use crate::store::overlay::{KeyRange, parse_key};
+use crate::tables::{DirentKey, DirentRecord, Dirents, Inodes, OPEN_END, PendingPurge, Table, decode};
 use crate::view::View;
 
 /// Maximum number of other names in a preview.
@@ -31,19 +29,14 @@ impl View {
     }
 
     fn is_walking(&self, kind: WalkKind) -> Result<bool, StorageFault> {
-        let range = KeyRange::prefix(&(kind as u64).to_be_bytes());
+        let range = KeyRange::prefix(&kind);
         // Walks are completed in ascending order, so a descending scan skips fewer tombstones.
-        Ok(self
-            .layers
-            .scan_keys::<Walks>(range, Direction::Down)?
-            .next()
-            .transpose()?
-            .is_some())
+        Ok(self.layers.last::<Walks>(range)?.is_some())
     }
 
     /// Returns the log index of the last purge if its walk is complete but its data has not been freed yet.
     pub fn purge_to_finish(&self) -> Result<Option<u64>, StorageFault> {
-        match self.layers.get::<PendingPurge>(&())? {
+        match self.get::<PendingPurge>(&())? {
             Some(index) if !self.is_walking(WalkKind::Purge)? => Ok(Some(index)),
             _ => Ok(None),
         }
@@ -51,14 +44,7 @@ impl View {
 
     /// Returns up to `max` chunks that may still hold purged bytes, in order, beginning after `after`.
     pub fn purged_chunks(&self, after: Option<ChunkId>, max: usize) -> Result<Vec<ChunkId>, StorageFault> {
-        let mut range = KeyRange::prefix(&[]);
-        if let Some(id) = after {
-            range = range.after(&PurgedChunks::key(&id));
-        }
-        self.layers
-            .scan_keys::<PurgedChunks>(range, Direction::Up)?
-            .take(max)
-            .collect()
+        self.collect_keys::<PurgedChunks>(KeyRange::following(after), max)
     }
 
     /// Returns the omissions of a snapshot, or the exclusions that are in force if `id` is `None`.
@@ -67,7 +53,7 @@ impl View {
         let moment = snapshot.transpose()?.map(Moment::of);
         let mut list = OmissionList {
             is_marking: self.is_walking(WalkKind::Mark)?,
-            is_purging: self.layers.contains::<PendingPurge>(&())?,
+            is_purging: self.contains::<PendingPurge>(&())?,
             ..OmissionList::default()
         };
         let (mut paths, mut budget) = (
@@ -81,8 +67,7 @@ impl View {
             }
             if let Some(name) = &record.name {
                 list.purged.push((inode, name.clone()));
-            } else if let Some(ancestors) =
-                ancestors(inode, |inode| self.layers.get_at::<Inodes>(moment, &inode))?
+            } else if let Some(ancestors) = ancestors(inode, |inode| self.get_at::<Inodes>(moment, &inode))?
                 && let Some(mut path) = self.path_of_directory(moment, inode, &mut paths, &mut budget)?
             {
                 path.pop();
@@ -100,7 +85,7 @@ impl View {
 
     pub(crate) fn preview_purge(&self, path: &[Name]) -> Result<PurgePreview, Failure> {
         let (name, above) = path.split_last().ok_or(FsError::InvalidArgument)?;
-        let places = self.layers.places_of(&self.summary, path)?;
+        let places = self.places_of(path)?;
         let mut preview = PurgePreview {
             is_live: Failure::split(self.resolve(InodeNumber::ROOT, path))?.is_ok(),
             is_complete: true,
@@ -113,7 +98,7 @@ impl View {
             .snapshots()
             .filter(|snapshot| places.values().any(|set| set.contains(snapshot.id)))
         {
-            match self.summary.locked_until(snapshot.id) {
+            match self.locked_until(snapshot.id) {
                 Some(_) => preview.locked.push(snapshot.name.clone()),
                 None => preview.snapshots.push(snapshot.name.clone()),
             }
@@ -131,14 +116,13 @@ impl View {
             let rest = self
                 .summary
                 .snapshots_where(|id| purged.is_none_or(|set| !set.contains(id)));
-            let kept = self.layers.occupants(&self.summary, &key, &rest)?;
+            let kept = self.occupants(&key, &rest)?;
             let newest = kept
                 .iter()
                 .filter(|(inode, _)| inodes.contains(inode))
                 .map(|(_, set)| set.end())
                 .max();
             let is_live = self
-                .layers
                 .get::<Dirents>(&key)?
                 .is_some_and(|entry| inodes.contains(&entry.inode))
                 && !(is_same && live_parent == Some(directory));
@@ -169,14 +153,10 @@ impl View {
         let (mut left, mut inodes) = (Vec::from_iter(tops), BTreeSet::new());
         let mut entries_left = SEARCHED_ROWS_MAX / (32 + self.summary.snapshots.len());
         while let Some((key, among)) = left.pop() {
-            for (inode, set) in self.layers.occupants(&self.summary, &key, &among)? {
+            for (inode, set) in self.occupants(&key, &among)? {
                 inodes.insert(inode);
-                let entries = KeyRange::prefix(&inode.0.to_be_bytes());
-                for key in self
-                    .layers
-                    .entries_ever(&self.summary, entries)?
-                    .take(entries_left)
-                {
+                let entries = KeyRange::prefix(&inode);
+                for key in self.entries_ever(entries)?.take(entries_left) {
                     left.push((key?, set.clone()));
                     entries_left -= 1;
                 }
@@ -194,7 +174,7 @@ impl View {
     ) -> Result<BTreeSet<(InodeNumber, Name)>, StorageFault> {
         let saved = self
             .layers
-            .scan::<History>(KeyRange::prefix(&[]).in_history(Table::Dirents), Direction::Up)?;
+            .scan::<History>(KeyRange::ALL.in_history(Table::Dirents))?;
         let saved = saved.map(|row| -> Result<_, StorageFault> {
             let (key, value) = row?;
             Ok((
@@ -204,7 +184,7 @@ impl View {
         });
         let mut found = BTreeSet::new();
         for (count, row) in saved
-            .chain(self.layers.scan_at::<Dirents>(None, KeyRange::prefix(&[]))?)
+            .chain(self.scan_at::<Dirents>(None, KeyRange::ALL)?)
             .enumerate()
         {
             if count == SEARCHED_ROWS_MAX || found.len() == OTHER_NAMES_MAX {

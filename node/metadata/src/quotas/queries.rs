@@ -107,7 +107,7 @@ impl View {
         let innermost = match record.attributes.kind {
             FileKind::Directory => self
                 .summary
-                .quota_within(inode, |inode| self.layers.get::<Inodes>(&inode))?,
+                .quota_within(inode, |inode| self.get::<Inodes>(&inode))?,
             _ => record.quota_directory,
         };
         let is_unnamed = record.attributes.kind == FileKind::File
@@ -115,7 +115,7 @@ impl View {
             && self.summary.feature_level >= level::UNNAMED_QUOTAS;
         let mut boundaries = Vec::from_iter(self.summary.chain(innermost));
         if is_unnamed
-            && let Some(unlinked) = self.layers.get::<Unlinked>(&inode)?
+            && let Some(unlinked) = self.get::<Unlinked>(&inode)?
             && !unlinked.quotas.is_empty()
         {
             boundaries = unlinked.quotas;
@@ -152,7 +152,7 @@ impl View {
     }
 
     fn unnamed_bytes(&self, directory: InodeNumber) -> Result<u64, StorageFault> {
-        Ok(self.layers.get::<UnnamedBytes>(&directory)?.unwrap_or(0))
+        Ok(self.get::<UnnamedBytes>(&directory)?.unwrap_or(0))
     }
 
     /// Whether there are any quotas.

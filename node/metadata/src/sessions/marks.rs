@@ -57,9 +57,9 @@ impl MarkTable {
         self.unmarked.clone()
     }
 
-    /// Returns the sessions that have not replied up to `index`, with their marks.
-    pub(crate) fn below(&self, index: u64) -> impl Iterator<Item = (SessionId, u64)> + '_ {
+    /// Returns the sessions that have not replied up to `index`.
+    pub(crate) fn below(&self, index: u64) -> impl Iterator<Item = SessionId> {
         let behind = self.in_order.iter().take_while(move |(mark, _)| *mark < index);
-        behind.map(|(mark, session)| (*session, *mark))
+        behind.map(|(_, session)| *session)
     }
 }

@@ -5,30 +5,17 @@ use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{InodeNumber, SessionId};
 
 use crate::fault::StorageFault;
-use crate::store::overlay::Layers;
 use crate::tables::{Evictions, WriteBack, WriteLeases};
 use crate::view::View;
 
 /// Inodes on which a session may hold write leases.
 pub type RecordedLeases = (SessionId, Vec<InodeNumber>);
 
-impl Layers {
-    pub(crate) fn tenure(&self, session: SessionId) -> Result<Tenure, StorageFault> {
-        let evictions = self.get::<Evictions>(&session)?.unwrap_or(0);
-        Ok(Tenure { session, evictions })
-    }
-
-    pub(crate) fn write_back(&self) -> Result<WriteBackSettings, StorageFault> {
-        Ok(self.get::<WriteBack>(&())?.unwrap_or(WriteBackSettings::UPGRADED))
-    }
-}
-
 impl View {
     /// Returns the recorded write leases, oldest first. If several sessions are recorded for an inode, only the last can hold its
     /// lease.
     pub fn write_leases(&self) -> Result<Vec<RecordedLeases>, StorageFault> {
-        let rows = self.layers.scan_all::<WriteLeases>()?;
-        let mut rows = rows.collect::<Result<Vec<_>, _>>()?;
+        let mut rows = self.layers.all::<WriteLeases, Vec<_>>()?;
         rows.sort_by_key(|((_, index), _)| *index);
         Ok(Vec::from_iter(
             rows.into_iter().map(|((session, _), inodes)| (session, inodes)),
@@ -37,19 +24,17 @@ impl View {
 
     /// Returns the inodes that the log entry at `index` has recorded for `session`, unless they were replaced since.
     pub fn write_leases_at(&self, session: SessionId, index: u64) -> Result<Vec<InodeNumber>, StorageFault> {
-        Ok(self
-            .layers
-            .get::<WriteLeases>(&(session, index))?
-            .unwrap_or_default())
+        Ok(self.get::<WriteLeases>(&(session, index))?.unwrap_or_default())
     }
 
     /// Returns the current tenure of a live session: its ID and the number of times that it was evicted.
     pub fn tenure(&self, session: SessionId) -> Result<Tenure, StorageFault> {
-        self.layers.tenure(session)
+        let evictions = self.get::<Evictions>(&session)?.unwrap_or(0);
+        Ok(Tenure { session, evictions })
     }
 
     /// Returns the settings for deferred changes.
     pub fn write_back(&self) -> Result<WriteBackSettings, StorageFault> {
-        self.layers.write_back()
+        Ok(self.get::<WriteBack>(&())?.unwrap_or(WriteBackSettings::UPGRADED))
     }
 }

@@ -6,14 +6,13 @@
 
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::query::DirectoryEntry;
-use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot, SnapshotId};
+use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
 use super::past::Moment;
 use crate::fault::Failure;
 use crate::limits::level;
-use crate::store::overlay::Layers;
-use crate::store::summary::Summary;
+use crate::view::View;
 
 /// Only root may create and delete snapshots. Read access is governed by the permissions inside each snapshot.
 const LIST: NewInode = NewInode {
@@ -23,34 +22,25 @@ const LIST: NewInode = NewInode {
     gid: 0,
 };
 
-/// Whether `inode` is a virtual `.snapshots` directory.
-pub(crate) fn is_list(inode: InodeNumber) -> bool {
-    inode.snapshot() == Some(SnapshotId::LIST)
-}
-
-impl Summary {
-    pub(crate) fn snapshot_named(&self, name: &Name) -> Option<&Snapshot> {
-        self.snapshots.values().find(|snapshot| snapshot.name == *name)
+impl View {
+    pub(crate) fn snapshot_named(&self, name: &Name) -> Result<&Snapshot, FsError> {
+        self.snapshots()
+            .find(|snapshot| snapshot.name == *name)
+            .ok_or(FsError::NotFound)
     }
-}
 
-impl Layers {
-    pub(crate) fn list_attributes(
-        &self,
-        summary: &Summary,
-        list: InodeNumber,
-    ) -> Result<Attributes, Failure> {
-        if summary.feature_level < level::SNAPSHOTS {
+    pub(crate) fn list_attributes(&self, list: InodeNumber) -> Result<Attributes, Failure> {
+        if self.summary.feature_level < level::SNAPSHOTS {
             return Err(FsError::Stale.into());
         }
-        let newest = summary.snapshots.get_max().map(|(_, newest)| newest);
+        let newest = self.summary.snapshots.get_max().map(|(_, newest)| newest);
         let mut listed = None;
         // Inode numbers are never reused, so a live directory that is missing from a snapshot without omissions is missing from all
         // older ones.
-        let candidates = summary.snapshots.values().rev();
+        let candidates = self.snapshots().rev();
         for snapshot in candidates.take_while(|snapshot| list.in_present().0 < snapshot.next_inode) {
-            listed = self.listed(summary, list, snapshot)?;
-            if listed.is_some() || snapshot.id > summary.omissions.through {
+            listed = self.listed(list, snapshot)?;
+            if listed.is_some() || snapshot.id > self.summary.omissions.through {
                 break;
             }
         }
@@ -58,7 +48,8 @@ impl Layers {
         Ok(Attributes {
             parent: list.in_present(),
             links: if listed.is_some() { 1 } else { EMPTY_LIST_LINKS },
-            content_version: 2 * u64::from(summary.snapshot_counter.last.0) - summary.snapshots.len() as u64,
+            content_version: 2 * u64::from(self.summary.snapshot_counter.last.0)
+                - self.summary.snapshots.len() as u64,
             ..LIST.attributes(list, None, time)
         })
     }
@@ -66,14 +57,13 @@ impl Layers {
     /// Returns the attributes that the parent directory of `list` has in `snapshot`, if it exists there.
     pub(crate) fn listed(
         &self,
-        summary: &Summary,
         list: InodeNumber,
         snapshot: &Snapshot,
     ) -> Result<Option<Attributes>, Failure> {
-        if self.is_hidden(summary, Moment::of(snapshot), list.in_present())? {
+        if self.is_hidden(Moment::of(snapshot), list.in_present())? {
             return Ok(None);
         }
-        let found = Failure::split(self.shown_inode(summary, list.in_snapshot(snapshot.id)))?;
+        let found = Failure::split(self.shown_inode(list.in_snapshot(snapshot.id)))?;
         Ok(found
             .ok()
             .map(|record| record.attributes)
@@ -81,19 +71,10 @@ impl Layers {
     }
 
     /// Returns the entries of `list` after a cookie, in order, without attributes.
-    pub(crate) fn list_entries(
-        &self,
-        summary: &Summary,
-        list: InodeNumber,
-        after: u64,
-    ) -> Result<Vec<DirectoryEntry>, Failure> {
+    pub(crate) fn list_entries(&self, list: InodeNumber, after: u64) -> Result<Vec<DirectoryEntry>, Failure> {
         let mut entries = Vec::new();
-        for snapshot in summary
-            .snapshots
-            .values()
-            .filter(|snapshot| snapshot.name.cookie() > after)
-        {
-            entries.extend(self.listed(summary, list, snapshot)?.map(|found| DirectoryEntry {
+        for snapshot in self.snapshots().filter(|snapshot| snapshot.name.cookie() > after) {
+            entries.extend(self.listed(list, snapshot)?.map(|found| DirectoryEntry {
                 name: snapshot.name.clone(),
                 inode: found.inode,
                 kind: found.kind,

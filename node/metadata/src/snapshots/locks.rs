@@ -6,28 +6,23 @@
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::snapshot::{SnapshotDetails, SnapshotId, SnapshotSettings, SnapshotStatus};
 
-use crate::store::summary::Summary;
 use crate::view::View;
 
-impl Summary {
+impl View {
     /// Returns the end of a snapshot's lock, if it is locked. Only a record of the observed time ends a lock, because the time between
     /// records follows small jumps of the date. The leader logs a record as soon as the returned date has come.
-    pub(crate) fn locked_until(&self, id: SnapshotId) -> Option<Timestamp> {
-        let (ends_s, clock) = (self.snapshot_locks.get(&id)?.ends_s, self.retention.clock);
+    pub fn locked_until(&self, id: SnapshotId) -> Option<Timestamp> {
+        let (ends_s, clock) = (
+            self.summary.snapshot_locks.get(&id)?.ends_s,
+            self.summary.retention.clock,
+        );
         let has_ended = clock
             .recorded
             .is_some_and(|recorded| recorded.observed_s >= ends_s);
         (!has_ended).then(|| Timestamp {
-            seconds: ends_s.saturating_add(clock.skew_s(self.last_stamp)),
+            seconds: ends_s.saturating_add(clock.skew_s(self.last_stamp())),
             nanoseconds: 0,
         })
-    }
-}
-
-impl View {
-    /// Returns the end of a snapshot's lock, if it is locked.
-    pub fn locked_until(&self, id: SnapshotId) -> Option<Timestamp> {
-        self.summary.locked_until(id)
     }
 
     /// Returns the snapshot settings.

@@ -11,13 +11,14 @@ use std::iter::Peekable;
 
 use bytes::Bytes;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
-use quorumfs_proto::{FileKind, FsError, InodeNumber};
+use quorumfs_proto::{FsError, InodeNumber};
 
 use super::tables::{History, HistoryKey};
-use crate::fault::{Failure, StorageFault};
-use crate::store::overlay::{Direction, KeyRange, Layers, parse_key};
+use crate::fault::StorageFault;
+use crate::store::overlay::{Direction, KeyRange, parse_key};
 use crate::store::summary::Summary;
-use crate::tables::{DirentRecord, InodeRecord, Inodes, RowKey, RowOf, Rows, Table, decode};
+use crate::tables::{DirentRecord, RowKey, RowOf, Rows, Table, decode, owner};
+use crate::view::View;
 
 /// The properties of a snapshot that are needed to read from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,8 +37,7 @@ impl Moment {
 
     /// Whether the inode to which the row of `key` belongs was created before the snapshot.
     pub(crate) fn knows_owner(self, key: &[u8]) -> bool {
-        key.first_chunk()
-            .is_some_and(|inode| u64::from_be_bytes(*inode) < self.next_inode)
+        owner(key).is_some_and(|inode| inode.0 < self.next_inode)
     }
 
     /// Whether a row with this value is visible in the snapshot.
@@ -88,13 +88,11 @@ pub(crate) struct RowHistory {
     pub(crate) entries: Vec<(SnapshotId, Option<Bytes>)>,
 }
 
-impl Layers {
+impl View {
     /// Returns the row's first history entry whose snapshot ID is at least `from.until`.
     pub(crate) fn saved(&self, from: &HistoryKey) -> Result<Option<RowOf<History>>, StorageFault> {
         let of_row = KeyRange::prefix(&HistoryKey::beginning(from.table, &from.row));
-        self.scan::<History>(of_row.starting_at(&History::key(from)), Direction::Up)?
-            .next()
-            .transpose()
+        self.layers.first::<History>(of_row.starting_at(from))
     }
 
     /// Returns the row with `key` from a snapshot, or from the live table if `moment` is `None`.
@@ -113,38 +111,9 @@ impl Layers {
         };
         let value = match self.saved(&key)? {
             Some((_, saved)) => saved,
-            None => self.encoded(R::TABLE, &key.row)?,
+            None => self.layers.encoded(R::TABLE, &key.row)?,
         };
         moment.decoded::<R>(&key.row, value)
-    }
-
-    /// Returns an inode's record. In a snapshot, its inode numbers are translated to those of the snapshot.
-    ///
-    /// # Errors
-    /// [`FsError::Stale`] if the inode does not exist.
-    pub(crate) fn inode_at(
-        &self,
-        moment: Option<Moment>,
-        inode: InodeNumber,
-    ) -> Result<InodeRecord, Failure> {
-        let mut record = self
-            .get_at::<Inodes>(moment, &inode.in_present())?
-            .ok_or(FsError::Stale)?;
-        if let Some(Moment { id, .. }) = moment {
-            let attributes = &mut record.attributes;
-            // Snapshots do not preserve all rows of an unlinked inode.
-            if attributes.links == 0 {
-                return Err(FsError::Stale.into());
-            }
-            attributes.inode = inode.in_snapshot(id);
-            if attributes.kind == FileKind::Directory {
-                attributes.parent = attributes.parent.in_snapshot(id);
-            } else {
-                // Files in snapshots count towards no quota.
-                record.quota_directory = InodeNumber(0);
-            }
-        }
-        Ok(record)
     }
 
     /// Returns a range of the history, row by row.
@@ -152,7 +121,7 @@ impl Layers {
         &self,
         range: KeyRange,
     ) -> Result<impl Iterator<Item = Result<RowHistory, StorageFault>> + use<'_>, StorageFault> {
-        let mut all = self.scan::<History>(range, Direction::Up)?.peekable();
+        let mut all = self.layers.scan::<History>(range)?.peekable();
         let mut next = move || {
             let Some((HistoryKey { table, row, until }, value)) = all.next().transpose()? else {
                 return Ok(None);
@@ -174,14 +143,17 @@ impl Layers {
         range: KeyRange,
     ) -> Result<RowsAt<'_, R>, StorageFault> {
         let Some(moment) = moment else {
-            let rows = self.scan::<R>(range, Direction::Up)?;
+            let rows = self.layers.scan::<R>(range)?;
             return Ok(Box::new(
                 rows.map(|row| row.map(|(key, value)| (key, Some(value)))),
             ));
         };
         let mut changed = self.histories(range.in_history(R::TABLE))?.peekable();
         let copied = |key: &[u8], value: &[u8]| Ok((RowKey::from(key), Bytes::copy_from_slice(value)));
-        let mut present = self.scan_with(R::TABLE, range, Direction::Up, copied)?.peekable();
+        let mut present = self
+            .layers
+            .scan_with(R::TABLE, range, Direction::Up, copied)?
+            .peekable();
         let mut next = move || {
             let is_due =
                 |history: &RowHistory| !matches!(present.peek(), Some(Ok((key, _))) if *key < history.row);

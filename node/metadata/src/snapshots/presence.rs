@@ -20,11 +20,12 @@ use quorumfs_proto::{FileKind, FsError, InodeNumber, Name};
 use super::past::Moment;
 use super::tables::{History, HistoryKey};
 use crate::fault::{Failure, StorageFault};
-use crate::store::overlay::{Direction, KeyRange, Layers};
+use crate::store::overlay::KeyRange;
 use crate::store::summary::Summary;
 use crate::tables::{
-    DirentKey, DirentRecord, Dirents, InodeRecord, Inodes, Rows as _, SnapshotSet, Table, decode,
+    DirentKey, DirentRecord, Dirents, InodeRecord, Inodes, Rows as _, SnapshotSet, Table, decode, owner,
 };
+use crate::view::View;
 
 /// Maximum number of ancestors visited. A path of PATH_MAX bytes has far fewer components.
 const ANCESTORS_MAX: usize = 16_384;
@@ -98,32 +99,26 @@ impl RowVersions {
     }
 }
 
-impl Layers {
+impl View {
     /// Whether a snapshot contains an inode to which one of its rows refers.
-    pub(crate) fn has_inode(
-        &self,
-        summary: &Summary,
-        moment: Moment,
-        inode: InodeNumber,
-    ) -> Result<bool, StorageFault> {
-        if moment.id > summary.omissions.through {
+    pub(crate) fn has_inode(&self, moment: Moment, inode: InodeNumber) -> Result<bool, StorageFault> {
+        if moment.id > self.summary.omissions.through {
             return Ok(true);
         }
         let record = self.get_at::<Inodes>(Some(moment), &inode)?;
-        Ok(record.is_some_and(|record| summary.is_present(&record, moment.id)))
+        Ok(record.is_some_and(|record| self.summary.is_present(&record, moment.id)))
     }
 
-    /// Returns the newest snapshot after `after` and up to `until` for which [`Layers::has_inode`] is true.
-    pub(crate) fn newest_with<'s>(
+    /// Returns the newest snapshot after `after` and up to `until` for which [`View::has_inode`] is true.
+    pub(crate) fn newest_with(
         &self,
-        summary: &'s Summary,
         inode: InodeNumber,
         after: SnapshotId,
         mut until: SnapshotId,
-    ) -> Result<Option<&'s Snapshot>, StorageFault> {
+    ) -> Result<Option<&Snapshot>, StorageFault> {
         let exists = |snapshot: &&Snapshot| inode.0 < snapshot.next_inode;
-        while let Some(snapshot) = summary.newest_between(after, until).filter(exists) {
-            if self.has_inode(summary, Moment::of(snapshot), inode)? {
+        while let Some(snapshot) = self.summary.newest_between(after, until).filter(exists) {
+            if self.has_inode(Moment::of(snapshot), inode)? {
                 return Ok(Some(snapshot));
             }
             // The inode is also absent from the older snapshots that read the same record, so continue with the previous record.
@@ -132,10 +127,9 @@ impl Layers {
                 row: Inodes::key(&inode),
                 until: snapshot.id,
             };
-            let earlier =
-                KeyRange::prefix(&HistoryKey::beginning(key.table, &key.row)).before(&History::key(&key));
-            match self.scan_keys::<History>(earlier, Direction::Down)?.next() {
-                Some(previous) => until = previous?.until,
+            let earlier = KeyRange::prefix(&HistoryKey::beginning(key.table, &key.row)).before(&key);
+            match self.layers.last::<History>(earlier)? {
+                Some((previous, _)) => until = previous.until,
                 None => break,
             }
         }
@@ -143,26 +137,26 @@ impl Layers {
     }
 
     /// Returns the newest snapshot after `after` and up to `until` that would show `value` if it read that value from the row.
-    pub(crate) fn newest_showing<'s>(
+    pub(crate) fn newest_showing(
         &self,
-        summary: &'s Summary,
         (table, row): (Table, &[u8]),
         value: Option<&[u8]>,
         after: SnapshotId,
         until: SnapshotId,
-    ) -> Result<Option<&'s Snapshot>, StorageFault> {
+    ) -> Result<Option<&Snapshot>, StorageFault> {
         let (Some(newest), Some(value), Some(owner)) =
-            (summary.newest_between(after, until), value, row.first_chunk())
+            (self.summary.newest_between(after, until), value, owner(row))
         else {
             return Ok(None);
         };
         let found = match table {
-            _ if newest.id > summary.omissions.through => Some(newest),
-            Table::Inodes => summary.is_present(&decode(value)?, newest.id).then_some(newest),
-            Table::Dirents => {
-                self.newest_with(summary, decode::<DirentRecord>(value)?.inode, after, until)?
-            }
-            _ => self.newest_with(summary, InodeNumber(u64::from_be_bytes(*owner)), after, until)?,
+            _ if newest.id > self.summary.omissions.through => Some(newest),
+            Table::Inodes => self
+                .summary
+                .is_present(&decode(value)?, newest.id)
+                .then_some(newest),
+            Table::Dirents => self.newest_with(decode::<DirentRecord>(value)?.inode, after, until)?,
+            _ => self.newest_with(owner, after, until)?,
         };
         // An inode that is too new for this snapshot is too new for older ones.
         Ok(match found {
@@ -171,36 +165,42 @@ impl Layers {
         })
     }
 
-    /// Returns the record of a live inode or of one in a snapshot, as clients see it.
+    /// Returns the record of a live inode or of one in a snapshot, as clients see it: with the inode numbers of the snapshot.
     ///
     /// # Errors
     /// [`FsError::Stale`] if the inode does not exist or is absent.
-    pub(crate) fn shown_inode(&self, summary: &Summary, inode: InodeNumber) -> Result<InodeRecord, Failure> {
-        let mut record = self.inode_at(summary.moment_of(inode)?, inode)?;
-        if inode
-            .snapshot()
-            .is_some_and(|id| !summary.is_present(&record, id))
-        {
+    pub(crate) fn shown_inode(&self, inode: InodeNumber) -> Result<InodeRecord, Failure> {
+        let moment = self.summary.moment_of(inode)?;
+        let mut record = self
+            .get_at::<Inodes>(moment, &inode.in_present())?
+            .ok_or(FsError::Stale)?;
+        let Some(Moment { id, .. }) = moment else {
+            return Ok(record);
+        };
+        // Snapshots do not preserve all rows of an absent inode.
+        if !self.summary.is_present(&record, id) {
             return Err(FsError::Stale.into());
         }
-        if summary.hides_entries(inode) {
+        record.attributes.inode = inode;
+        if record.attributes.kind == FileKind::Directory {
+            record.attributes.parent = record.attributes.parent.in_snapshot(id);
+        } else {
+            // Files in snapshots count towards no quota.
+            record.quota_directory = InodeNumber(0);
+        }
+        if self.summary.hides_entries(inode) {
             (record.attributes.size, record.attributes.links) = (0, 2);
         }
         Ok(record)
     }
 
     /// Whether a snapshot hides `directory`, because it was below an excluded directory or is in a tree that is being purged.
-    pub(crate) fn is_hidden(
-        &self,
-        summary: &Summary,
-        moment: Moment,
-        directory: InodeNumber,
-    ) -> Result<bool, StorageFault> {
-        if moment.id > summary.omissions.through {
+    pub(crate) fn is_hidden(&self, moment: Moment, directory: InodeNumber) -> Result<bool, StorageFault> {
+        if moment.id > self.summary.omissions.through {
             return Ok(false);
         }
         let above = ancestors(directory, |inode| self.get_at::<Inodes>(Some(moment), &inode))?;
-        let is_excluded = |inode: &InodeNumber| summary.hides_entries(inode.in_snapshot(moment.id));
+        let is_excluded = |inode: &InodeNumber| self.summary.hides_entries(inode.in_snapshot(moment.id));
         Ok(above.is_none_or(|above| above.iter().any(is_excluded)))
     }
 
@@ -212,20 +212,19 @@ impl Layers {
                 .transpose()?
                 .map(|history| history.entries)
                 .unwrap_or_default(),
-            live: self.encoded(table, row)?,
+            live: self.layers.encoded(table, row)?,
         })
     }
 
     /// Returns the inodes that a directory entry refers to in the snapshots `among`, including hidden ones.
     pub(crate) fn occupants(
         &self,
-        summary: &Summary,
         key: &DirentKey,
         among: &SnapshotSet,
     ) -> Result<Occurrences, StorageFault> {
         let entries = self.versions_of(Table::Dirents, &Dirents::key(key))?;
         let (mut found, mut records, mut last) = (Occurrences::new(), BTreeMap::new(), SnapshotId(0));
-        for (&id, snapshot) in &summary.snapshots {
+        for (&id, snapshot) in &self.summary.snapshots {
             let previous = std::mem::replace(&mut last, id);
             let Some(entry) = entries.at(id).as_ref().filter(|_| among.contains(id)) else {
                 continue;
@@ -236,7 +235,7 @@ impl Layers {
             }
             if inode.max(key.directory).0 < snapshot.next_inode
                 && let Some(record) = records[&inode].at(id)
-                && summary.is_present(&decode(record)?, id)
+                && self.summary.is_present(&decode(record)?, id)
             {
                 append(found.entry(inode).or_default(), previous, id);
             }
@@ -246,25 +245,21 @@ impl Layers {
 
     /// Returns the directories that contain the last component of `path` in any snapshot. An ancestor may have been renamed, so the
     /// path is resolved from the root and from each live directory along it, like the paths through their `.snapshots`.
-    pub(crate) fn places_of(&self, summary: &Summary, path: &[Name]) -> Result<Occurrences, StorageFault> {
+    pub(crate) fn places_of(&self, path: &[Name]) -> Result<Occurrences, StorageFault> {
         let (mut places, mut reached, mut live) =
             (Occurrences::new(), Occurrences::new(), Some(InodeNumber::ROOT));
         for name in path {
             if let Some(directory) = live {
-                reached.insert(directory, summary.snapshots_where(|_| true));
+                reached.insert(directory, self.summary.snapshots_where(|_| true));
                 live = self
                     .get::<Dirents>(&DirentKey::new(directory, name))?
                     .map(|entry| entry.inode);
             }
             places.clear();
             for (directory, among) in std::mem::take(&mut reached) {
-                for (inode, found) in self.occupants(summary, &DirentKey::new(directory, name), &among)? {
-                    for set in [
-                        places.entry(directory).or_default(),
-                        reached.entry(inode).or_default(),
-                    ] {
-                        set.add(&found);
-                    }
+                for (inode, found) in self.occupants(&DirentKey::new(directory, name), &among)? {
+                    places.entry(directory).or_default().add(&found);
+                    reached.entry(inode).or_default().add(&found);
                 }
             }
         }
@@ -274,11 +269,10 @@ impl Layers {
     /// Returns the keys of the directory entries in `range` that exist now or have a history.
     pub(crate) fn entries_ever(
         &self,
-        summary: &Summary,
         range: KeyRange,
     ) -> Result<impl Iterator<Item = Result<DirentKey, StorageFault>> + use<'_>, StorageFault> {
         // A scan of any snapshot also yields the keys that it lacks.
-        let any = summary.snapshots.values().next().map(Moment::of);
+        let any = self.snapshots().next().map(Moment::of);
         Ok(self
             .scan_at::<Dirents>(any, range)?
             .map(|row| row.map(|(key, _)| key)))

@@ -9,8 +9,7 @@ use quorumfs_proto::snapshot::SnapshotId;
 use super::past::RowHistory;
 use super::tables::HistoryKey;
 use crate::fault::StorageFault;
-use crate::store::overlay::{KeyRange, Layers};
-use crate::store::summary::Summary;
+use crate::store::overlay::KeyRange;
 use crate::tables::{ExtentRecord, Table, decode};
 use crate::view::View;
 
@@ -32,11 +31,7 @@ pub struct Garbage {
 
 impl RowHistory {
     /// Returns the entries that can be removed without changing any snapshot.
-    pub(crate) fn garbage(
-        &self,
-        layers: &Layers,
-        summary: &Summary,
-    ) -> Result<Vec<&(SnapshotId, Option<Bytes>)>, StorageFault> {
+    pub(crate) fn garbage(&self, view: &View) -> Result<Vec<&(SnapshotId, Option<Bytes>)>, StorageFault> {
         let mut garbage = Vec::new();
         // Go from newest to oldest. Once an entry is removed, snapshots read the next remaining entry or the live row instead.
         let mut later: Option<&Option<Bytes>> = None;
@@ -45,17 +40,16 @@ impl RowHistory {
                 .checked_sub(1)
                 .map_or(SnapshotId(0), |before| self.entries[before].0);
             let shows = |value: &Option<Bytes>| {
-                let newest =
-                    layers.newest_showing(summary, (self.table, &self.row), value.as_deref(), after, entry.0);
+                let newest = view.newest_showing((self.table, &self.row), value.as_deref(), after, entry.0);
                 newest.map(|newest| newest.is_some())
             };
-            if summary.newest_between(after, entry.0).is_none() {
+            if view.summary.newest_between(after, entry.0).is_none() {
                 garbage.push(entry);
                 continue;
             }
             let hides_later = || match later {
                 Some(later) => shows(later),
-                None => shows(&layers.encoded(self.table, &self.row)?),
+                None => shows(&view.layers.encoded(self.table, &self.row)?),
             };
             match shows(&entry.1)? || hides_later()? {
                 true => later = Some(&entry.1),
@@ -78,7 +72,7 @@ impl View {
     /// Searches a bounded part of the history. Pass an empty `from` to start at the beginning.
     pub fn garbage(&self, from: &[u8]) -> Result<Garbage, StorageFault> {
         let (mut found, mut searched, mut pruned) = (Garbage::default(), 0, 0);
-        for history in self.layers.histories(KeyRange::prefix(&[]).starting_at(from))? {
+        for history in self.histories(KeyRange::ALL.starting_at(from))? {
             let history = history?;
             let beginning = || Bytes::from(HistoryKey::beginning(history.table, &history.row));
             if searched >= SEARCHED_ENTRIES_MAX || pruned >= PRUNED_ENTRIES_MAX {
@@ -86,7 +80,7 @@ impl View {
                 break;
             }
             searched += history.entries.len();
-            if !history.garbage(&self.layers, &self.summary)?.is_empty() {
+            if !history.garbage(self)?.is_empty() {
                 pruned += history.entries.len();
                 found.rows.push(beginning());
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 
-use crate::tables::{RowKey, Rows, SnapshotLock, Table};
+use crate::tables::{Key, KeyBytes, RowKey, SnapshotLock, Table, rows};
 
 impl Table {
     /// Whether snapshots preserve this table, in which case its keys start with an inode number. Bookkeeping tables have no
@@ -18,38 +18,14 @@ impl Table {
     }
 }
 
-/// The snapshots, by number.
-pub(crate) struct Snapshots;
-
-impl Rows for Snapshots {
-    const TABLE: Table = Table::Snapshots;
-    type Key = SnapshotId;
-    type Value = Snapshot;
-    fn key(id: &SnapshotId) -> RowKey {
-        Arc::new(id.0.to_be_bytes())
-    }
-    fn parse(key: &[u8]) -> Option<SnapshotId> {
-        Some(SnapshotId(u32::from_be_bytes(key.try_into().ok()?)))
-    }
+rows! {
+    /// The snapshots, by number.
+    Snapshots(SnapshotId, Snapshot),
+    /// The locks on snapshots. An expired lock stays until its snapshot is deleted.
+    SnapshotLocks(SnapshotId, SnapshotLock),
+    /// Earlier values of rows, as they were encoded; `None` if there was no row.
+    History(HistoryKey, Option<Bytes>),
 }
-
-/// The locks on snapshots. An expired lock stays until its snapshot is deleted.
-pub(crate) struct SnapshotLocks;
-
-impl Rows for SnapshotLocks {
-    const TABLE: Table = Table::SnapshotLocks;
-    type Key = SnapshotId;
-    type Value = SnapshotLock;
-    fn key(id: &SnapshotId) -> RowKey {
-        Snapshots::key(id)
-    }
-    fn parse(key: &[u8]) -> Option<SnapshotId> {
-        Snapshots::parse(key)
-    }
-}
-
-/// Earlier values of rows, as they were encoded; `None` if there was no row.
-pub(crate) struct History;
 
 /// The key of an entry of the history.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,23 +43,16 @@ impl HistoryKey {
     }
 }
 
-impl Rows for History {
-    const TABLE: Table = Table::History;
-    type Key = HistoryKey;
-    type Value = Option<Bytes>;
-    fn key(key: &HistoryKey) -> RowKey {
-        Arc::from(
-            [
-                &[key.table.number()],
-                &key.row[..],
-                &[0],
-                &key.until.0.to_be_bytes(),
-            ]
-            .concat(),
-        )
+impl Key for HistoryKey {
+    fn write(&self, out: &mut KeyBytes) {
+        out.push(self.table.number());
+        out.extend_from_slice(&self.row);
+        out.push(0);
+        self.until.write(out);
     }
-    fn parse(key: &[u8]) -> Option<HistoryKey> {
-        let (table, rest) = key.split_first()?;
+
+    fn read(rest: &mut &[u8]) -> Option<Self> {
+        let (table, rest) = std::mem::take(rest).split_first()?;
         let (row, until) = rest.split_last_chunk::<4>()?;
         Some(HistoryKey {
             table: Table::from_number(*table).filter(|table| table.has_history())?,

@@ -44,7 +44,7 @@ impl View {
 
     /// Returns the schedule of automatic snapshots, if one was ever set.
     pub fn schedule(&self) -> Result<Option<Schedule>, Failure> {
-        Ok(self.layers.get::<SnapshotSchedule>(&())?)
+        Ok(self.get::<SnapshotSchedule>(&())?)
     }
 
     /// Whether an automatic snapshot would show something that the last one does not.
@@ -66,9 +66,7 @@ impl View {
             for (depth, directory) in &above {
                 let then = self.resolve(directory.in_snapshot(snapshot.id), &path[*depth..]);
                 if let Ok(found) = Failure::split(then)?
-                    && !self
-                        .layers
-                        .is_hidden(&self.summary, Moment::of(snapshot), *directory)?
+                    && !self.is_hidden(Moment::of(snapshot), *directory)?
                 {
                     (version.found, version.depth) = (Some(found), *depth as u16);
                     break;
@@ -102,28 +100,21 @@ impl View {
         let mut open = BTreeSet::new();
         for snapshot in self.snapshots() {
             if !self.summary.hides_entries(directory.in_snapshot(snapshot.id))
-                && !self
-                    .layers
-                    .is_hidden(&self.summary, Moment::of(snapshot), directory)?
+                && !self.is_hidden(Moment::of(snapshot), directory)?
             {
                 open.insert(snapshot.id);
             }
         }
         let (mut latest, mut total) = (BTreeMap::new(), 0);
-        let entries = KeyRange::prefix(&directory.0.to_be_bytes());
-        for history in self.layers.histories(entries.in_history(Table::Dirents))? {
+        let entries = KeyRange::prefix(&directory);
+        for history in self.histories(entries.in_history(Table::Dirents))? {
             let history = history?;
             let (mut after, mut last) = (SnapshotId(0), None);
             for (until, value) in &history.entries {
                 let (after, mut until) = (std::mem::replace(&mut after, *until), *until);
                 while let Some(newest) = open.range(..=until).next_back()
-                    && let Some(snapshot) = self.layers.newest_showing(
-                        &self.summary,
-                        (Table::Dirents, &history.row),
-                        value.as_deref(),
-                        after,
-                        *newest,
-                    )?
+                    && let Some(snapshot) =
+                        self.newest_showing((Table::Dirents, &history.row), value.as_deref(), after, *newest)?
                 {
                     if open.contains(&snapshot.id) {
                         last = Some(snapshot);

@@ -26,7 +26,15 @@ impl View {
     /// Returns the SHA-256 of the state. It reads all rows; `pause` is called repeatedly, and may block.
     pub fn digest(&self, mut pause: impl FnMut()) -> Result<Sha256, StorageFault> {
         let mut hasher = sha2::Sha256::new();
-        hasher.update(codec::encode(&self.counters()));
+        let summary = &self.summary;
+        let counters = (
+            summary.last_stamp,
+            summary.feature_level,
+            summary.replicas,
+            summary.next_inode,
+            summary.inode_count,
+        );
+        hasher.update(codec::encode(&counters));
         let mut rows = 0u64;
         for table in Table::ALL {
             self.layers.for_each_row(table, |key, value| {

@@ -134,31 +134,31 @@ impl MetadataStore {
     /// # Errors
     /// Currently none. Corruption is reported by the reads on the view.
     pub fn view(&self) -> Result<View, StorageFault> {
-        Ok(self.state.lock().view())
+        Ok(self.state.lock().view.clone())
     }
 
     /// Returns the log position that views see.
     pub fn position(&self) -> Position {
-        self.state.lock().summary.position.clone()
+        self.state.lock().view.summary.position.clone()
     }
 
     /// Returns the timestamp of the last command that views see.
     pub fn last_stamp(&self) -> Timestamp {
-        self.state.lock().summary.last_stamp
+        self.state.lock().view.summary.last_stamp
     }
 
     /// Returns the layout table, if the cluster has one.
     pub fn layout(&self) -> Option<Arc<LayoutTable>> {
-        self.state.lock().summary.layout.clone()
+        self.state.lock().view.summary.layout.clone()
     }
 
     /// Returns [`MetadataStore::position`] with the number of replicas and the layout table that apply there.
     pub fn position_and_replicas(&self) -> (Position, Replicas, Option<Arc<LayoutTable>>) {
         let state = self.state.lock();
         (
-            state.summary.position.clone(),
-            state.summary.replicas,
-            state.summary.layout.clone(),
+            state.view.summary.position.clone(),
+            state.view.summary.replicas,
+            state.view.summary.layout.clone(),
         )
     }
 
@@ -170,7 +170,7 @@ impl MetadataStore {
     /// Begins a batch. Only one thread may apply: of two concurrent batches, the first to be published would be lost.
     pub fn begin(&self) -> Batch<'_> {
         let state = self.state.lock();
-        let writer = RowWriter::new(state.layers.clone(), state.summary.clone());
+        let writer = RowWriter::new(state.view.clone());
         Batch {
             store: self,
             writer,
@@ -180,12 +180,12 @@ impl MetadataStore {
 
     /// Returns the approximate size of the active overlay, in bytes. The frozen overlay, if any, is not included.
     pub fn overlay_bytes(&self) -> u64 {
-        self.state.lock().layers.active.bytes()
+        self.state.lock().view.layers.active.bytes()
     }
 
     /// Returns the most that a flush of the active overlay can copy in a large database: one page for each row.
     pub fn overlay_page_bytes(&self) -> u64 {
-        self.state.lock().layers.active.row_count() * PAGE_BYTES
+        self.state.lock().view.layers.active.row_count() * PAGE_BYTES
     }
 
     /// Returns the bytes of the database's pages in memory.
@@ -202,17 +202,17 @@ impl MetadataStore {
     /// flush. While a frozen overlay still waits for its flush, its position is returned.
     pub fn freeze(&self) -> Option<Position> {
         let mut state = self.state.lock();
-        if state.layers.frozen.is_some() {
+        if state.view.layers.frozen.is_some() {
             return Some(state.frozen_position.clone());
         }
-        if state.layers.active.is_empty() {
+        if state.view.layers.active.is_empty() {
             return None;
         }
-        state.layers.frozen = Some(std::mem::replace(
-            &mut state.layers.active,
+        state.view.layers.frozen = Some(std::mem::replace(
+            &mut state.view.layers.active,
             Arc::new(Overlay::new()),
         ));
-        state.frozen_position = state.summary.position.clone();
+        state.frozen_position = state.view.summary.position.clone();
         state.freezes += 1;
         Some(state.frozen_position.clone())
     }
@@ -225,13 +225,13 @@ impl MetadataStore {
         let _one_at_a_time = self.flushing.lock();
         let (frozen, position, database) = {
             let state = self.state.lock();
-            let Some(frozen) = state.layers.frozen.clone() else {
+            let Some(frozen) = state.view.layers.frozen.clone() else {
                 return Ok(state.durable_position.clone());
             };
             (
                 frozen,
                 state.frozen_position.clone(),
-                state.layers.base.database().clone(),
+                state.view.layers.base.database().clone(),
             )
         };
         self.check_space(&frozen)?;
@@ -242,8 +242,8 @@ impl MetadataStore {
             state.durable_position = position.clone();
             // The old overlay is dropped after the lock is released: freeing a large one takes a while.
             (
-                state.layers.frozen.take(),
-                std::mem::replace(&mut state.layers.base, base),
+                state.view.layers.frozen.take(),
+                std::mem::replace(&mut state.view.layers.base, base),
             )
         };
         drop(replaced);
@@ -254,7 +254,7 @@ impl MetadataStore {
     /// corruption in it. If there is no space for a commit, the next flush with space detects the corruption.
     pub(super) fn commit_nothing(&self) -> Result<(), StorageFault> {
         let _one_at_a_time = self.flushing.lock();
-        let database = self.state.lock().layers.base.database().clone();
+        let database = self.state.lock().view.layers.base.database().clone();
         match self.check_space(&Overlay::new()) {
             Err(StorageFault::NoSpace { .. }) => return Ok(()),
             room => room?,
@@ -266,14 +266,14 @@ impl MetadataStore {
     pub fn snapshot(&self) -> Result<RaftSnapshot, StorageFault> {
         let state = self.state.lock();
         Ok(RaftSnapshot::new(
-            state.layers.base.clone(),
+            state.view.layers.base.clone(),
             state.durable_position.clone(),
         ))
     }
 
     /// Returns the durable state of the database.
     pub(super) fn base(&self) -> Arc<Base> {
-        self.state.lock().layers.base.clone()
+        self.state.lock().view.layers.base.clone()
     }
 
     /// Begins to receive a Raft snapshot into a new file beside the database.
@@ -300,7 +300,8 @@ impl MetadataStore {
             .map_err(StorageFault::io("put the snapshot in place"))?;
         sync_directory_of(&self.path)?;
         let position = next.durable_position.clone();
-        next.layers
+        next.view
+            .layers
             .base
             .database()
             .corruption()
@@ -309,7 +310,7 @@ impl MetadataStore {
             let mut state = self.state.lock();
             let mut next = next;
             next.freezes = state.freezes + 1;
-            next.summary.named_change.generation = state.summary.named_change.generation + 1;
+            next.view.summary.named_change.generation = state.view.summary.named_change.generation + 1;
             std::mem::replace(&mut *state, next)
         };
         drop(replaced);
@@ -320,19 +321,19 @@ impl MetadataStore {
     fn publish(&self, writer: RowWriter, freezes_at_begin: u64) {
         let mut state = self.state.lock();
         let replaced = if state.freezes == freezes_at_begin {
-            std::mem::replace(&mut state.layers.active, writer.layers.active)
+            std::mem::replace(&mut state.view.layers.active, writer.view.layers.active)
         } else {
             // The rows that existed when the batch began are in the frozen overlay (or the database) by now: only the
             // rows that the batch wrote belong in the new active overlay.
-            let mut active = Overlay::clone(&state.layers.active);
+            let mut active = Overlay::clone(&state.view.layers.active);
             for change in &writer.undo_log {
                 if let Some(cell) = writer.layers.active.get(change.table, &change.key) {
                     active.set(change.table, change.key.clone(), cell.clone());
                 }
             }
-            std::mem::replace(&mut state.layers.active, Arc::new(active))
+            std::mem::replace(&mut state.view.layers.active, Arc::new(active))
         };
-        state.summary = writer.summary;
+        state.view.summary = writer.view.summary;
         drop(state);
         drop(replaced);
     }
@@ -347,7 +348,7 @@ impl MetadataStore {
     /// Returns the free space that is needed to flush everything that has been applied.
     pub fn unflushed_bytes_max(&self) -> Result<u64, StorageFault> {
         let (rows, bytes) = {
-            let layers = &self.state.lock().layers;
+            let layers = &self.state.lock().view.layers;
             let overlays = layers.frozen.iter().chain([&layers.active]);
             overlays.fold((0, 0), |(rows, bytes), overlay| {
                 (rows + overlay.row_count(), bytes + overlay.bytes())

@@ -17,7 +17,7 @@ use redb::{AccessGuard, ReadOnlyTable, ReadableTable as _};
 
 use super::database::Database;
 use crate::fault::StorageFault;
-use crate::tables::{RowKey, RowOf, Rows, Table, decode};
+use crate::tables::{Key, RowKey, RowOf, Rows, Table, decode};
 
 /// Memory of a row besides its key and value: two reference-counted allocations, their pointers, its share of tree
 /// nodes.
@@ -138,9 +138,20 @@ pub(crate) struct KeyRange {
 }
 
 impl KeyRange {
+    /// All keys of a table.
+    pub(crate) const ALL: KeyRange = KeyRange {
+        from: Bound::Included(Vec::new()),
+        to: Bound::Unbounded,
+    };
+
+    /// Returns the keys after `key`, or all keys if there is none.
+    pub(crate) fn following(key: Option<impl Key>) -> KeyRange {
+        key.map_or(KeyRange::ALL, |key| KeyRange::ALL.after(&key))
+    }
+
     /// Returns the range of all keys that begin with `prefix`.
-    pub(crate) fn prefix(prefix: &[u8]) -> KeyRange {
-        let mut end = prefix.to_vec();
+    pub(crate) fn prefix(prefix: &(impl Key + ?Sized)) -> KeyRange {
+        let mut end = prefix.to_key();
         while end.pop_if(|byte| *byte == u8::MAX).is_some() {}
         let to = match end.last_mut() {
             Some(byte) => {
@@ -150,31 +161,31 @@ impl KeyRange {
             None => Bound::Unbounded,
         };
         KeyRange {
-            from: Bound::Included(prefix.to_vec()),
+            from: Bound::Included(prefix.to_key()),
             to,
         }
     }
 
     /// Replaces the lower bound with `key`, inclusive.
-    pub(crate) fn starting_at(self, key: &[u8]) -> KeyRange {
+    pub(crate) fn starting_at(self, key: &(impl Key + ?Sized)) -> KeyRange {
         KeyRange {
-            from: Bound::Included(key.to_vec()),
+            from: Bound::Included(key.to_key()),
             ..self
         }
     }
 
     /// Replaces the lower bound with `key`, exclusive.
-    pub(crate) fn after(self, key: &[u8]) -> KeyRange {
+    pub(crate) fn after(self, key: &(impl Key + ?Sized)) -> KeyRange {
         KeyRange {
-            from: Bound::Excluded(key.to_vec()),
+            from: Bound::Excluded(key.to_key()),
             ..self
         }
     }
 
     /// Replaces the upper bound with `key`, exclusive.
-    pub(crate) fn before(self, key: &[u8]) -> KeyRange {
+    pub(crate) fn before(self, key: &(impl Key + ?Sized)) -> KeyRange {
         KeyRange {
-            to: Bound::Excluded(key.to_vec()),
+            to: Bound::Excluded(key.to_key()),
             ..self
         }
     }
@@ -202,8 +213,7 @@ impl KeyRange {
     /// Whether the range can contain no key; the maps would panic for such a range.
     fn is_void(&self) -> bool {
         match (&self.from, &self.to) {
-            (Bound::Included(from), Bound::Excluded(to)) => from >= to,
-            (Bound::Excluded(from), Bound::Excluded(to)) => from >= to,
+            (Bound::Included(from) | Bound::Excluded(from), Bound::Excluded(to)) => from >= to,
             _ => false,
         }
     }
@@ -240,17 +250,12 @@ impl Layers {
             .map_err(|error| self.base.database.corruption().report(error.into()))
     }
 
-    /// Whether there is a row of `key`.
-    pub(crate) fn contains<R: Rows>(&self, key: &R::Key) -> Result<bool, StorageFault> {
-        Ok(self.read(R::TABLE, &R::key(key), |_| ())?.is_some())
-    }
-
     /// Returns the value of a row as it is encoded.
     pub(crate) fn encoded(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFault> {
         self.read(table, key, Bytes::copy_from_slice)
     }
 
-    fn read<T>(
+    pub(crate) fn read<T>(
         &self,
         table: Table,
         key: &[u8],
@@ -271,25 +276,33 @@ impl Layers {
     pub(crate) fn scan<R: Rows>(
         &self,
         range: KeyRange,
-        direction: Direction,
     ) -> Result<impl Iterator<Item = Result<RowOf<R>, StorageFault>> + use<'_, R>, StorageFault> {
-        self.scan_with(R::TABLE, range, direction, decode_row::<R>)
+        self.scan_with(R::TABLE, range, Direction::Up, decode_row::<R>)
     }
 
     /// Returns all rows of a table in key order.
-    pub(crate) fn scan_all<R: Rows>(
-        &self,
-    ) -> Result<impl Iterator<Item = Result<RowOf<R>, StorageFault>> + use<'_, R>, StorageFault> {
-        self.scan::<R>(KeyRange::prefix(&[]), Direction::Up)
+    pub(crate) fn all<R: Rows, C: FromIterator<RowOf<R>>>(&self) -> Result<C, StorageFault> {
+        self.scan::<R>(KeyRange::ALL)?.collect()
+    }
+
+    /// Returns the row with the lowest key in `range`.
+    pub(crate) fn first<R: Rows>(&self, range: KeyRange) -> Result<Option<RowOf<R>>, StorageFault> {
+        self.scan::<R>(range)?.next().transpose()
+    }
+
+    /// Returns the row with the highest key in `range`.
+    pub(crate) fn last<R: Rows>(&self, range: KeyRange) -> Result<Option<RowOf<R>>, StorageFault> {
+        self.scan_with(R::TABLE, range, Direction::Down, decode_row::<R>)?
+            .next()
+            .transpose()
     }
 
     /// Returns the keys of `range` in order. Values, which may be large, are not decoded.
     pub(crate) fn scan_keys<R: Rows>(
         &self,
         range: KeyRange,
-        direction: Direction,
     ) -> Result<impl Iterator<Item = Result<R::Key, StorageFault>> + use<'_, R>, StorageFault> {
-        self.scan_with(R::TABLE, range, direction, |key, _| parse_key::<R>(key))
+        self.scan_with(R::TABLE, range, Direction::Up, |key, _| parse_key::<R>(key))
     }
 
     pub(crate) fn scan_with<T>(
@@ -325,7 +338,7 @@ impl Layers {
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageFault>,
     ) -> Result<(), StorageFault> {
         self.base.database.guarded(|| {
-            let mut scan = Scan::new(self, table, &KeyRange::prefix(&[]), Direction::Up)?;
+            let mut scan = Scan::new(self, table, &KeyRange::ALL, Direction::Up)?;
             while scan.next_row(&mut visit)?.is_some() {}
             Ok(())
         })

@@ -106,7 +106,7 @@ pub struct Received {
 impl Received {
     /// Returns a view of the state after installation.
     pub fn view(&self) -> View {
-        self.state.view()
+        self.state.view.clone()
     }
 }
 

@@ -10,8 +10,7 @@ use crate::view::View;
 
 /// The published state. All its fields change together, under one lock.
 pub(super) struct StoreState {
-    pub(super) layers: Layers,
-    pub(super) summary: Summary,
+    pub(super) view: View,
     /// The position of the frozen overlay, if there is one.
     pub(super) frozen_position: Position,
     pub(super) durable_position: Position,
@@ -31,18 +30,10 @@ impl StoreState {
         let summary = Summary::load(&layers)?;
         let position = summary.position.clone();
         Ok(StoreState {
-            layers,
-            summary,
+            view: View { layers, summary },
             frozen_position: position.clone(),
             durable_position: position,
             freezes: 0,
         })
-    }
-
-    pub(super) fn view(&self) -> View {
-        View {
-            layers: self.layers.clone(),
-            summary: self.summary.clone(),
-        }
     }
 }

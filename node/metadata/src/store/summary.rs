@@ -8,7 +8,7 @@ use quorumfs_proto::layout::LayoutTable;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotId, SnapshotSettings};
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
-use super::overlay::Layers;
+use super::overlay::{KeyRange, Layers};
 use crate::fault::StorageFault;
 use crate::limits::check_feature_level;
 use crate::omissions::index::OmissionIndex;
@@ -93,18 +93,13 @@ impl Summary {
         let meta = read_meta(layers)?;
         check_feature_level(meta.feature_level)?;
         let (mut living, mut marks) = (OrdMap::new(), MarkTable::default());
-        for row in layers.scan_all::<Sessions>()? {
+        for row in layers.scan::<Sessions>(KeyRange::ALL)? {
             let (session, record) = row?;
             if record.ended.is_none() {
                 living.insert(session, record.chunk_low_water);
                 marks.opened(session, layers.get::<Marks>(&session)?);
             }
         }
-        let silences = layers.scan_all::<Silences>()?;
-        let silences = silences.collect::<Result<OrdMap<_, _>, _>>()?;
-        let quotas = layers.scan_all::<Quotas>()?;
-        let quotas = quotas.collect::<Result<OrdMap<_, _>, _>>()?;
-        let snapshots = layers.scan_all::<Snapshots>()?;
         Ok(Summary {
             position: position_of(&meta),
             last_stamp: meta.last_stamp,
@@ -115,25 +110,21 @@ impl Summary {
             inode_count: meta.inode_count,
             living,
             marks,
-            silences,
+            silences: layers.all::<Silences, _>()?,
             named_change: NamedChange::default(),
             partial_releases: 0,
             reserved_bytes: layers.get::<ReservedBytes>(&())?.unwrap_or(0),
-            quotas,
+            quotas: layers.all::<Quotas, _>()?,
             scopes: Arc::new(ScopeIndex::load(layers)?),
-            sorted_directories: layers
-                .scan_all::<SortedDirectories>()?
-                .collect::<Result<_, _>>()?,
+            sorted_directories: layers.all::<SortedDirectories, _>()?,
             retention: Arc::new(layers.get::<Retention>(&())?.unwrap_or_default()),
-            omissions: OmissionIndex::new(layers.scan_all::<Omissions>()?.collect::<Result<_, _>>()?),
-            counts_for_quotas: layers.contains::<QuotaCount>(&())?,
-            snapshot_locks: layers
-                .scan_all::<SnapshotLocks>()?
-                .collect::<Result<OrdMap<_, _>, _>>()?,
+            omissions: OmissionIndex::new(layers.all::<Omissions, _>()?),
+            counts_for_quotas: layers.get::<QuotaCount>(&())?.is_some(),
+            snapshot_locks: layers.all::<SnapshotLocks, _>()?,
             snapshot_settings: layers
                 .get::<SnapshotSettingsRow>(&())?
                 .unwrap_or(SnapshotSettings::UPGRADED),
-            snapshots: snapshots.collect::<Result<OrdMap<_, _>, _>>()?,
+            snapshots: layers.all::<Snapshots, _>()?,
             snapshot_counter: layers.get::<SnapshotState>(&())?.unwrap_or_default(),
             queue_from: (0, InodeNumber(0)),
             reclaimable_from: InodeNumber(0),

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
-    Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, Outcome, SessionId, Sha256, Timestamp,
+    Attributes, ChunkId, Extent, FileKind, FsError, InodeNumber, Name, Outcome, SessionId, Sha256, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -86,6 +86,15 @@ impl InodeRecord {
         }
     }
 
+    /// Rejects an inode that is not a regular file.
+    pub(crate) fn require_file(&self) -> Result<(), FsError> {
+        match self.attributes.kind {
+            FileKind::File => Ok(()),
+            FileKind::Directory => Err(FsError::IsDirectory),
+            _ => Err(FsError::InvalidArgument),
+        }
+    }
+
     /// Whether the extent at `offset` was truncated and is only waiting to be freed.
     pub(crate) fn is_cut_off(&self, offset: u64, extent: &ExtentRecord) -> bool {
         self.cuts.iter().any(|cut| cut.hides(offset, extent))
@@ -129,6 +138,16 @@ impl ExtentRecord {
             chunk: NO_CHUNK,
             chunk_offset: 0,
             version,
+        }
+    }
+
+    /// Returns the extent, given the offset in the key of its row.
+    pub(crate) fn at(&self, file_offset: u64) -> Extent {
+        Extent {
+            file_offset,
+            length: self.length,
+            chunk: self.chunk,
+            chunk_offset: self.chunk_offset,
         }
     }
 

@@ -1,27 +1,20 @@
 //! The tables that index large directories by name. They are empty below feature level 19, and snapshots do not preserve them.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use quorumfs_proto::object::ObjectSummary;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 use serde::{Deserialize, Serialize};
 
-use super::{RowKey, Rows, Table, rows_by_number};
+use super::rows;
 
-rows_by_number!(
+rows! {
     /// The directories that have an index. While it is being filled, the value is the key of the last entry that was copied.
-    SortedDirectories,
-    InodeNumber,
-    Option<Bytes>
-);
-
-rows_by_number!(
+    SortedDirectories(InodeNumber, Option<Bytes>),
     /// The key of the row of [`SortedNames`] that contains the summary of a file.
-    SummarizedFiles,
-    InodeNumber,
-    (InodeNumber, Vec<u8>)
-);
+    SummarizedFiles(InodeNumber, (InodeNumber, Vec<u8>)),
+    /// The entries of the directories that have an index: (directory, [`key_segment`]).
+    SortedNames((InodeNumber, Vec<u8>), SortedEntry),
+}
 
 /// A directory entry in an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,22 +32,6 @@ impl SortedEntry {
             kind,
             summary: None,
         }
-    }
-}
-
-/// The entries of the directories that have an index: (directory, [`key_segment`]).
-pub(crate) struct SortedNames;
-
-impl Rows for SortedNames {
-    const TABLE: Table = Table::SortedNames;
-    type Key = (InodeNumber, Vec<u8>);
-    type Value = SortedEntry;
-    fn key((directory, segment): &(InodeNumber, Vec<u8>)) -> RowKey {
-        Arc::from([&directory.0.to_be_bytes()[..], segment].concat())
-    }
-    fn parse(key: &[u8]) -> Option<(InodeNumber, Vec<u8>)> {
-        let (directory, segment) = key.split_first_chunk::<8>()?;
-        Some((InodeNumber(u64::from_be_bytes(*directory)), segment.to_vec()))
     }
 }
 

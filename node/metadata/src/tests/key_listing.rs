@@ -15,7 +15,7 @@ use super::snapshots::rename;
 use super::support::{Node, create, name, truncate};
 use crate::View;
 use crate::objects::key_listing::ROWS_MAX;
-use crate::store::overlay::visited;
+use crate::store::overlay::{KeyRange, visited};
 use crate::store::summary::Summary;
 use crate::tables::{SortedNames, SummarizedFiles, key_segment};
 
@@ -125,10 +125,15 @@ fn list(node: &mut Node, mut query: KeyQuery) -> Listed {
 fn check_indexes(view: &View) {
     let indexed = &view.summary.sorted_directories;
     assert_eq!(*indexed, Summary::load(&view.layers).unwrap().sorted_directories);
-    let mut rows = BTreeMap::from_iter(view.layers.scan_all::<SortedNames>().unwrap().map(Result::unwrap));
+    let mut rows = BTreeMap::from_iter(
+        view.layers
+            .scan::<SortedNames>(KeyRange::ALL)
+            .unwrap()
+            .map(Result::unwrap),
+    );
     let mut summarized = BTreeMap::from_iter(
         view.layers
-            .scan_all::<SummarizedFiles>()
+            .scan::<SummarizedFiles>(KeyRange::ALL)
             .unwrap()
             .map(Result::unwrap),
     );
@@ -271,7 +276,7 @@ fn a_page_scans_as_many_rows_in_a_directory_of_ten_times_the_size() {
         assert!(
             node.view()
                 .layers
-                .scan_all::<SortedNames>()
+                .scan::<SortedNames>(KeyRange::ALL)
                 .unwrap()
                 .all(|row| row.unwrap().1.summary.is_some())
         );

@@ -9,7 +9,7 @@ use quorumfs_proto::lock::{
 use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId, Timestamp, limits};
 
 use super::support::{Node, at, create};
-use crate::store::overlay::{Direction, KeyRange};
+use crate::store::overlay::KeyRange;
 use crate::tables::{LockSessions, LockWaits, Locks};
 use crate::{LogBody, LogCommand};
 
@@ -72,9 +72,9 @@ impl Files {
     /// Checks that the per-session tables are consistent with the locks.
     fn check(&self) {
         let view = self.node.view();
-        let all = || KeyRange::prefix(&[]);
+        let all = || KeyRange::ALL;
         let (mut named, mut waiting) = (BTreeSet::new(), BTreeSet::new());
-        for row in view.layers.scan::<Locks>(all(), Direction::Up).unwrap() {
+        for row in view.layers.scan::<Locks>(all()).unwrap() {
             let (inode, file) = row.unwrap();
             let queued = file.queue.iter().map(|queued| (queued.lock.session, inode));
             waiting.extend(queued.clone());
@@ -82,12 +82,9 @@ impl Files {
             named.extend(file.held.iter().map(|lock| (lock.session, inode)));
             named.extend(file.decider.map(|decider| (decider, inode)));
         }
-        let sessions = view
-            .layers
-            .scan_keys::<LockSessions>(all(), Direction::Up)
-            .unwrap();
+        let sessions = view.layers.scan_keys::<LockSessions>(all()).unwrap();
         assert_eq!(sessions.map(Result::unwrap).collect::<BTreeSet<_>>(), named);
-        let waits = view.layers.scan_keys::<LockWaits>(all(), Direction::Up).unwrap();
+        let waits = view.layers.scan_keys::<LockWaits>(all()).unwrap();
         assert_eq!(waits.map(Result::unwrap).collect::<BTreeSet<_>>(), waiting);
     }
 }

@@ -9,6 +9,7 @@ use quorumfs_proto::*;
 
 use super::quotas::{directory, limits, link, set_quota};
 use super::support::*;
+use crate::store::overlay::KeyRange;
 use crate::tables::{HiddenRow, Xattrs};
 use crate::{ClusterKey, LogBody};
 
@@ -150,7 +151,7 @@ fn the_rows_are_hidden_have_a_fixed_layout_and_are_freed_with_the_file() {
         (HiddenRow::Parts, vec![1, 1, 7, 9, 1, b'p']),
     ] {
         let key = row.key(file).unwrap();
-        assert_eq!(node.view().layers.get::<Xattrs>(&key).unwrap().unwrap(), bytes);
+        assert_eq!(node.view().get::<Xattrs>(&key).unwrap().unwrap(), bytes);
         let name = key.1;
         for version in [file, past] {
             assert_eq!(node.view().xattr_names(version).unwrap(), visible);
@@ -167,7 +168,10 @@ fn the_rows_are_hidden_have_a_fixed_layout_and_are_freed_with_the_file() {
         node.apply(LogBody::Reclaim { work_max: 2 });
         check_invariants(&node.view());
     }
-    assert_eq!(node.view().layers.scan_all::<Xattrs>().unwrap().count(), 0);
+    assert_eq!(
+        node.view().layers.scan::<Xattrs>(KeyRange::ALL).unwrap().count(),
+        0
+    );
 
     let copy = node.entry(create(ROOT, "copy", NewKind::File));
     node.entry(set_object(copy, ObjectChange::Restore { from: past }));

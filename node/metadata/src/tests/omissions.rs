@@ -12,6 +12,7 @@ use quorumfs_proto::*;
 use super::snapshots::{change, picture, rename};
 use super::support::*;
 use crate::snapshots::tables::History;
+use crate::store::overlay::KeyRange;
 use crate::*;
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
@@ -62,7 +63,7 @@ impl Node {
     }
 
     fn history_entries(&self) -> usize {
-        self.view().layers.scan_all::<History>().unwrap().count()
+        self.view().layers.scan::<History>(KeyRange::ALL).unwrap().count()
     }
 }
 

@@ -10,7 +10,7 @@ use quorumfs_proto::*;
 use super::support::*;
 use crate::LogBody;
 use crate::quotas::queries::NO_DIRECTORY;
-use crate::store::overlay::{Direction, KeyRange};
+use crate::store::overlay::KeyRange;
 use crate::tables::{Dirents, Inodes};
 use crate::view::View;
 
@@ -66,10 +66,10 @@ fn used(node: &Node, directory: InodeNumber) -> QuotaUse {
 /// inode is charged to the innermost directory with a quota. The files in `linked` have had several names, and may be charged to the
 /// location of any one of them.
 pub(super) fn check_quotas(view: &View, linked: &BTreeSet<InodeNumber>) {
-    let all = || KeyRange::prefix(&[]);
+    let all = || KeyRange::ALL;
     let quotas = &view.summary.quotas;
     let mut counted: BTreeMap<InodeNumber, QuotaUse> = BTreeMap::new();
-    for row in view.layers.scan::<Inodes>(all(), Direction::Up).unwrap() {
+    for row in view.layers.scan::<Inodes>(all()).unwrap() {
         let (_, record) = row.unwrap();
         if record.attributes.links == 0 {
             continue;
@@ -90,7 +90,7 @@ pub(super) fn check_quotas(view: &View, linked: &BTreeSet<InodeNumber>) {
     if view.counts_for_quotas() {
         return;
     }
-    for row in view.layers.scan::<Dirents>(all(), Direction::Up).unwrap() {
+    for row in view.layers.scan::<Dirents>(all()).unwrap() {
         let (key, entry) = row.unwrap();
         let mut at = key.directory;
         while at != ROOT && !view.summary.is_boundary(at) {

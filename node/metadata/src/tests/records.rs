@@ -13,7 +13,7 @@ use quorumfs_proto::*;
 
 use super::support::*;
 use crate::snapshots::tables::History;
-use crate::store::overlay::{Direction, KeyRange};
+use crate::store::overlay::KeyRange;
 use crate::tables::*;
 use crate::tokens::tables::Reservations;
 use crate::{ClusterKey, LogBody, MountToken, Row, SessionKey, TokenId, View};
@@ -295,10 +295,7 @@ fn the_digest_depends_on_the_content_of_a_record_and_not_on_its_layout() {
     record.quota_directory = InodeNumber(0);
     assert_ne!(digest_with::<Inodes>(&view, &file, &record), digest);
 
-    let mut history = view
-        .layers
-        .scan::<History>(KeyRange::prefix(&[]), Direction::Up)
-        .unwrap();
+    let mut history = view.layers.scan::<History>(KeyRange::ALL).unwrap();
     let (key, saved): (_, Option<Bytes>) = history.next().unwrap().unwrap();
     let mut saved: InodeRecord = decode(&saved.unwrap()).unwrap();
     assert_eq!(

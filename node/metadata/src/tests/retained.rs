@@ -13,6 +13,7 @@ use super::snapshots::{change, rename};
 use super::support::*;
 use crate::snapshots::pruning::kept_extent;
 use crate::snapshots::tables::History;
+use crate::store::overlay::KeyRange;
 use crate::tables::{Chunks, Extents};
 use crate::*;
 
@@ -21,9 +22,9 @@ const ROOT: InodeNumber = InodeNumber::ROOT;
 /// Returns the bytes of all chunks, and the number of history entries.
 fn stored(node: &Node) -> (u64, u64) {
     let view = node.view();
-    let chunks = view.layers.scan_all::<Chunks>().unwrap();
+    let chunks = view.layers.scan::<Chunks>(KeyRange::ALL).unwrap();
     let bytes = chunks.map(|row| u64::from(row.unwrap().1.length)).sum();
-    let rows = view.layers.scan_all::<History>().unwrap().count();
+    let rows = view.layers.scan::<History>(KeyRange::ALL).unwrap().count();
     (bytes, rows as u64)
 }
 
@@ -31,10 +32,14 @@ fn stored(node: &Node) -> (u64, u64) {
 fn referenced(view: &View) -> BTreeMap<ChunkId, BTreeSet<u32>> {
     let live = view
         .layers
-        .scan_all::<Extents>()
+        .scan::<Extents>(KeyRange::ALL)
         .unwrap()
         .map(|row| row.unwrap().1);
-    let saved = view.layers.scan_all::<History>().unwrap().map(Result::unwrap);
+    let saved = view
+        .layers
+        .scan::<History>(KeyRange::ALL)
+        .unwrap()
+        .map(Result::unwrap);
     let saved = saved.filter_map(|(key, value)| kept_extent(key.table, value.as_deref()).unwrap());
     let mut all = BTreeMap::<_, BTreeSet<_>>::new();
     for extent in live.filter(|extent| !extent.is_reserved()).chain(saved) {

@@ -15,6 +15,7 @@ use quorumfs_proto::*;
 
 use super::quotas::{check_quotas, count_all, directory, limits, link, rename, set_quota};
 use super::support::*;
+use crate::store::overlay::KeyRange;
 use crate::tokens::scope_index::ScopeIndex;
 use crate::tokens::tables::Reservations;
 use crate::{ApplyResult, ClusterKey, Failure, LogBody, MountToken, TokenId, View};
@@ -339,7 +340,14 @@ fn a_reserved_number_works_once_and_only_with_its_token() {
     assert_eq!(node.call(2, deferred(own)).0, Err(FsError::Stale));
     node.apply(LogBody::RemoveMountToken { id: TOKEN });
     node.reclaim(1);
-    assert_eq!(node.view().layers.scan_all::<Reservations>().unwrap().count(), 0);
+    assert_eq!(
+        node.view()
+            .layers
+            .scan::<Reservations>(KeyRange::ALL)
+            .unwrap()
+            .count(),
+        0
+    );
 }
 
 #[test]

@@ -9,7 +9,7 @@ use quorumfs_proto::command::*;
 use quorumfs_proto::*;
 
 use crate::snapshots::tables::{History, Snapshots};
-use crate::store::overlay::{Direction, KeyRange};
+use crate::store::overlay::KeyRange;
 use crate::tables::*;
 use crate::tokens::tables::{MountTokens, Reservations, Scopes, SessionTokens};
 use crate::*;
@@ -337,7 +337,7 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
 
 fn dump_table<R: Rows>(view: &View, prefix: &[u8], into: &mut Vec<(u8, Vec<u8>, Vec<u8>)>) {
     let range = KeyRange::prefix(prefix);
-    for row in view.layers.scan::<R>(range, Direction::Up).unwrap() {
+    for row in view.layers.scan::<R>(range).unwrap() {
         let (key, value) = row.unwrap();
         into.push((
             R::TABLE.number(),
@@ -349,12 +349,12 @@ fn dump_table<R: Rows>(view: &View, prefix: &[u8], into: &mut Vec<(u8, Vec<u8>, 
 
 /// Checks the invariants of a state.
 pub fn check_invariants(view: &View) {
-    let all = || KeyRange::prefix(&[]);
+    let all = || KeyRange::ALL;
     let mut references: BTreeMap<ChunkId, u32> = BTreeMap::new();
     let mut set_aside = 0;
     let mut allocated: BTreeMap<InodeNumber, u64> = BTreeMap::new();
     let mut last: Option<(InodeNumber, u64)> = None;
-    for row in view.layers.scan::<Extents>(all(), Direction::Up).unwrap() {
+    for row in view.layers.scan::<Extents>(all()).unwrap() {
         let ((inode, offset), extent) = row.unwrap();
         if let Some((last_inode, end)) = last {
             assert!(
@@ -370,7 +370,7 @@ pub fn check_invariants(view: &View) {
         *allocated.entry(inode).or_default() += u64::from(extent.length);
     }
     assert_eq!(view.reserved_bytes(), set_aside);
-    for entry in view.layers.scan::<History>(all(), Direction::Up).unwrap() {
+    for entry in view.layers.scan::<History>(all()).unwrap() {
         let (key, value) = entry.unwrap();
         if let Some(extent) = crate::snapshots::pruning::kept_extent(key.table, value.as_deref()).unwrap() {
             *references.entry(extent.chunk).or_default() += 1;
@@ -383,7 +383,7 @@ pub fn check_invariants(view: &View) {
     let mut names: BTreeMap<InodeNumber, u32> = BTreeMap::new();
     let mut subdirectories: BTreeMap<InodeNumber, u32> = BTreeMap::new();
     let mut entries: BTreeMap<InodeNumber, u64> = BTreeMap::new();
-    for row in view.layers.scan::<Dirents>(all(), Direction::Up).unwrap() {
+    for row in view.layers.scan::<Dirents>(all()).unwrap() {
         let (key, entry) = row.unwrap();
         *names.entry(entry.inode).or_default() += 1;
         *entries.entry(key.directory).or_default() += 1;
@@ -392,12 +392,12 @@ pub fn check_invariants(view: &View) {
         }
     }
     let mut held: BTreeMap<InodeNumber, u32> = BTreeMap::new();
-    for row in view.layers.scan::<Holds>(all(), Direction::Up).unwrap() {
+    for row in view.layers.scan::<Holds>(all()).unwrap() {
         let ((_, inode), ()) = row.unwrap();
         *held.entry(inode).or_default() += 1;
     }
     let mut charged: BTreeMap<InodeNumber, u64> = BTreeMap::new();
-    for row in view.layers.scan::<Unlinked>(all(), Direction::Up).unwrap() {
+    for row in view.layers.scan::<Unlinked>(all()).unwrap() {
         let (inode, record) = row.unwrap();
         for directory in record.quotas.iter().filter(|_| record.charged_bytes > 0) {
             *charged.entry(*directory).or_default() += allocated[&inode];
@@ -405,20 +405,20 @@ pub fn check_invariants(view: &View) {
     }
     let totals = view
         .layers
-        .scan::<crate::quotas::tables::UnnamedBytes>(KeyRange::prefix(b"unnamed"), Direction::Up);
+        .scan::<crate::quotas::tables::UnnamedBytes>(KeyRange::prefix(&b"unnamed"[..]));
     assert_eq!(
         BTreeMap::from_iter(totals.unwrap().map(Result::unwrap)),
         charged,
         "bytes without a name"
     );
     let mut inodes = 0;
-    for row in view.layers.scan::<Inodes>(all(), Direction::Up).unwrap() {
+    for row in view.layers.scan::<Inodes>(all()).unwrap() {
         let (inode, record) = row.unwrap();
         let attributes = record.attributes;
         inodes += 1;
         let named = names.remove(&inode).unwrap_or(0);
-        let orphan = view.layers.get::<Orphans>(&inode).unwrap();
-        let unlinked = view.layers.get::<Unlinked>(&inode).unwrap();
+        let orphan = view.get::<Orphans>(&inode).unwrap();
+        let unlinked = view.get::<Unlinked>(&inode).unwrap();
         let is_detached = attributes.kind == FileKind::Directory
             && attributes.links > 0
             && unlinked
@@ -444,27 +444,27 @@ pub fn check_invariants(view: &View) {
         assert_eq!(has_no_name, links == 0 || is_detached, "orphanhood of {inode}");
         let queued = unlinked.as_ref().is_some_and(|record| {
             let place = (record.since, inode);
-            view.layers.contains::<UnlinkedQueue>(&place).unwrap()
+            view.contains::<UnlinkedQueue>(&place).unwrap()
         });
         let holds = unlinked.map_or(0, |record| record.holds);
         assert_eq!(holds, held.remove(&inode).unwrap_or(0), "holds of {inode}");
         let is_kept = queued || holds > 0;
         let waiting = orphan.map(|orphan| orphan.waiting_for).unwrap_or_default();
         for session in &waiting {
-            assert!(view.layers.contains::<Pins>(&(*session, inode)).unwrap());
+            assert!(view.contains::<Pins>(&(*session, inode)).unwrap());
         }
         let is_removed_tree = attributes.kind == FileKind::Directory && links == 0 && attributes.size > 0;
         if (links == 0 && waiting.is_empty() && !is_kept) || !record.cuts.is_empty() || is_removed_tree {
-            assert!(view.layers.contains::<Reclaimable>(&inode).unwrap());
+            assert!(view.contains::<Reclaimable>(&inode).unwrap());
         }
     }
     assert!(held.is_empty(), "holds of inodes without a row: {held:?}");
     assert!(names.is_empty(), "entries name missing inodes: {names:?}");
     assert!(allocated.is_empty(), "extents of missing inodes: {allocated:?}");
     assert_eq!(view.inode_count(), inodes);
-    for row in view.layers.scan::<Pins>(all(), Direction::Up).unwrap() {
+    for row in view.layers.scan::<Pins>(all()).unwrap() {
         let ((session, inode), ()) = row.unwrap();
-        let orphan = view.layers.get::<Orphans>(&inode).unwrap().unwrap();
+        let orphan = view.get::<Orphans>(&inode).unwrap().unwrap();
         assert!(orphan.waiting_for.contains(&session));
     }
 }

@@ -34,7 +34,7 @@ impl Confinement {
     /// Makes the scope's root its own parent, like the root of any filesystem.
     pub(crate) fn hide_parent(&self, attributes: &mut Attributes) {
         let inode = attributes.inode;
-        if inode.in_present() == self.scope.root && inode.snapshot() != Some(SnapshotId::LIST) {
+        if inode.in_present() == self.scope.root && !inode.is_list() {
             attributes.parent = inode;
         }
     }
@@ -43,9 +43,9 @@ impl Confinement {
 impl ScopeIndex {
     pub(crate) fn load(layers: &Layers) -> Result<ScopeIndex, StorageFault> {
         Ok(ScopeIndex {
-            tokens: layers.scan_all::<MountTokens>()?.collect::<Result<_, _>>()?,
-            roots: layers.scan_all::<Scopes>()?.collect::<Result<_, _>>()?,
-            sessions: layers.scan_all::<SessionTokens>()?.collect::<Result<_, _>>()?,
+            tokens: layers.all::<MountTokens, _>()?,
+            roots: layers.all::<Scopes, _>()?,
+            sessions: layers.all::<SessionTokens, _>()?,
             cluster_key: layers.get::<ClusterKeyRow>(&())?,
         })
     }

@@ -20,18 +20,14 @@ use super::{ClusterKey, MountToken, TokenId};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::QUOTAS_MAX;
 use crate::quotas::queries::NO_DIRECTORY;
-use crate::snapshots::directories::is_list;
 use crate::snapshots::past::Moment;
-use crate::store::overlay::Layers;
-use crate::store::summary::Summary;
 use crate::tables::Inodes;
 use crate::view::View;
 
-impl Layers {
+impl View {
     /// Whether the chain of boundaries that begins with `boundary` reaches `root`.
     pub(crate) fn reaches(
         &self,
-        summary: &Summary,
         moment: Option<Moment>,
         mut boundary: InodeNumber,
         root: InodeNumber,
@@ -43,7 +39,7 @@ impl Layers {
             if boundary == NO_DIRECTORY {
                 break;
             }
-            boundary = match summary.quotas.get(&boundary).filter(|_| moment.is_none()) {
+            boundary = match self.summary.quotas.get(&boundary).filter(|_| moment.is_none()) {
                 Some(quota) => quota.around,
                 // Quotas have no history, and an unlinked inode may record a directory that is no longer a boundary.
                 None => self
@@ -57,12 +53,11 @@ impl Layers {
     /// Whether `inode` exists and is inside the scope. A `.snapshots` directory is inside if its parent is.
     pub(crate) fn is_inside(
         &self,
-        summary: &Summary,
         confinement: &Confinement,
         inode: InodeNumber,
     ) -> Result<bool, StorageFault> {
         let (live, root) = (inode.in_present(), confinement.scope.root);
-        let Ok(moment) = summary.moment_of(if is_list(inode) { live } else { inode }) else {
+        let Ok(moment) = self.summary.moment_of(if inode.is_list() { live } else { inode }) else {
             return Ok(false);
         };
         if moment.is_some_and(|moment| moment.id <= confinement.hidden_through) {
@@ -71,11 +66,9 @@ impl Layers {
         let Some(record) = self.get_at::<Inodes>(moment, &live)? else {
             return Ok(false);
         };
-        Ok(live == root || self.reaches(summary, moment, record.quota_directory, root)?)
+        Ok(live == root || self.reaches(moment, record.quota_directory, root)?)
     }
-}
 
-impl View {
     /// Returns a mount token, even if it has expired or is not ready.
     pub fn mount_token(&self, id: TokenId) -> Option<&MountToken> {
         self.summary.scopes.tokens.get(&id)
@@ -113,7 +106,7 @@ impl View {
     /// Whether the token is ready, and `inode` exists inside its scope.
     pub fn is_in_scope(&self, token: TokenId, inode: InodeNumber) -> Result<bool, StorageFault> {
         match self.summary.scopes.confinement(token) {
-            Ok(confinement) => self.layers.is_inside(&self.summary, &confinement, inode),
+            Ok(confinement) => self.is_inside(&confinement, inode),
             Err(_) => Ok(false),
         }
     }
@@ -131,9 +124,8 @@ impl View {
         // Names in a directory that is inside need no lookup: the mount may recall their leases by listing it anyway.
         for inode in command.concerned_inodes(|_, _| None) {
             // To the lease table, the number 0 means every inode.
-            let may_be_new =
-                inode != NO_DIRECTORY && !inode.is_past() && !self.layers.contains::<Inodes>(&inode)?;
-            if !may_be_new && !self.layers.is_inside(&self.summary, &confinement, inode)? {
+            let may_be_new = inode != NO_DIRECTORY && !inode.is_past() && !self.contains::<Inodes>(&inode)?;
+            if !may_be_new && !self.is_inside(&confinement, inode)? {
                 return Err(FsError::Stale.into());
             }
         }
@@ -144,9 +136,7 @@ impl View {
     pub fn check_query(&self, token: TokenId, query: &Query) -> Result<(), Failure> {
         let confinement = self.summary.scopes.confinement(token)?;
         match Scope::inode_required_by(query)? {
-            Some(inode) if !self.layers.is_inside(&self.summary, &confinement, inode)? => {
-                Err(FsError::Stale.into())
-            }
+            Some(inode) if !self.is_inside(&confinement, inode)? => Err(FsError::Stale.into()),
             _ => Ok(()),
         }
     }
@@ -189,7 +179,7 @@ impl View {
         for name in path {
             let found = self.lookup(at, name)?;
             if !self.is_found_inside(confinement, &found)? {
-                let error = if is_list(at) {
+                let error = if at.is_list() {
                     FsError::NotFound
                 } else {
                     FsError::AccessDenied
@@ -208,13 +198,10 @@ impl View {
     /// another scope.
     fn is_found_inside(&self, confinement: &Confinement, found: &Attributes) -> Result<bool, StorageFault> {
         if found.inode.is_past() {
-            return self.layers.is_inside(&self.summary, confinement, found.inode);
+            return self.is_inside(confinement, found.inode);
         }
         // A reply has the boundary of a file in `parent`, which saves a second read for each entry of a listing.
-        Ok(found.kind == FileKind::Directory
-            || self
-                .layers
-                .reaches(&self.summary, None, found.parent, confinement.scope.root)?)
+        Ok(found.kind == FileKind::Directory || self.reaches(None, found.parent, confinement.scope.root)?)
     }
 
     fn list_inside(
@@ -232,7 +219,7 @@ impl View {
             shown.end = page.end;
             for mut entry in page.entries {
                 after = entry.cookie;
-                if is_list(directory) && !self.layers.is_inside(&self.summary, confinement, entry.inode)? {
+                if directory.is_list() && !self.is_inside(confinement, entry.inode)? {
                     continue;
                 }
                 if let Some(mut found) = entry.attributes.take()

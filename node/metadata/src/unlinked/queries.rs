@@ -3,10 +3,10 @@
 
 use quorumfs_proto::{FileKind, InodeNumber, SessionId};
 
-use crate::fault::Failure;
-use crate::store::overlay::{Direction, KeyRange};
+use crate::fault::{Failure, StorageFault};
+use crate::store::overlay::KeyRange;
 use crate::store::summary::Summary;
-use crate::tables::{Departed, Holds, Inodes, Orphans, Pins, Reclaimable, Rows, UnlinkedQueue};
+use crate::tables::{Departed, Holds, Inodes, Orphans, Pins, Reclaimable, UnlinkedQueue};
 use crate::tokens::tables::RemovedTokens;
 use crate::view::View;
 
@@ -27,12 +27,12 @@ pub struct UnlinkedPage {
 impl Summary {
     /// Returns the key range of `UnlinkedQueue` that may still contain rows.
     pub(crate) fn queued(&self) -> KeyRange {
-        KeyRange::prefix(&[]).starting_at(&UnlinkedQueue::key(&self.queue_from))
+        KeyRange::ALL.starting_at(&self.queue_from)
     }
 
     /// Returns the key range of `Reclaimable` that may still contain rows.
     pub(crate) fn reclaimable(&self) -> KeyRange {
-        KeyRange::prefix(&[]).starting_at(&Reclaimable::key(&self.reclaimable_from))
+        KeyRange::ALL.starting_at(&self.reclaimable_from)
     }
 }
 
@@ -59,8 +59,8 @@ impl View {
             through: mark,
             inodes: Vec::new(),
         };
-        let beyond = KeyRange::prefix(&[]).after(&UnlinkedQueue::key(&(mark, InodeNumber(u64::MAX))));
-        for row in self.layers.scan::<UnlinkedQueue>(beyond, Direction::Up)? {
+        let beyond = KeyRange::ALL.after(&(mark, InodeNumber(u64::MAX)));
+        for row in self.layers.scan::<UnlinkedQueue>(beyond)? {
             let ((since, inode), ()) = row?;
             if page.inodes.len() >= max && since != page.through {
                 break;
@@ -73,20 +73,11 @@ impl View {
 
     /// Returns the live sessions that have not replied about all inodes unlinked so far.
     pub fn sessions_to_ask(&self) -> Result<Vec<SessionId>, Failure> {
-        let last = self
-            .layers
-            .scan::<UnlinkedQueue>(self.summary.queued(), Direction::Down)?
-            .next()
-            .transpose()?;
+        let last = self.layers.last::<UnlinkedQueue>(self.summary.queued())?;
         let Some(((newest, _), ())) = last else {
             return Ok(Vec::new());
         };
-        Ok(self
-            .summary
-            .marks
-            .below(newest)
-            .map(|(session, _)| session)
-            .collect())
+        Ok(self.summary.marks.below(newest).collect())
     }
 
     /// Returns up to `max` unlinked inodes above `after` that this session pins or holds, in order. The leader keeps polling the
@@ -97,50 +88,39 @@ impl View {
         after: InodeNumber,
         max: usize,
     ) -> Result<Vec<InodeNumber>, Failure> {
-        let mut inodes = self.rows_of_session::<Pins>(session, after, max)?;
-        inodes.extend(self.rows_of_session::<Holds>(session, after, max)?);
+        let range = KeyRange::prefix(&session).after(&(session, after));
+        let mut keys = self.collect_keys::<Pins>(range.clone(), max)?;
+        keys.extend(self.collect_keys::<Holds>(range, max)?);
+        let mut inodes = Vec::from_iter(keys.into_iter().map(|(_, inode)| inode));
         inodes.sort_unstable();
         inodes.truncate(max);
         Ok(inodes)
     }
 
-    fn rows_of_session<R: Rows<Key = (SessionId, InodeNumber), Value = ()>>(
-        &self,
-        session: SessionId,
-        after: InodeNumber,
-        max: usize,
-    ) -> Result<Vec<InodeNumber>, Failure> {
-        let range = KeyRange::prefix(&session.0.to_be_bytes()).after(&R::key(&(session, after)));
-        let rows = self.layers.scan::<R>(range, Direction::Up)?;
-        let inodes = rows.take(max).map(|row| row.map(|((_, inode), ())| inode));
-        Ok(inodes.collect::<Result<Vec<_>, _>>()?)
-    }
-
     /// Whether a [`crate::LogBody::Reclaim`] has work to do.
     pub fn has_reclaimable(&self) -> Result<bool, Failure> {
-        let answered_by_all = self.summary.marks.lowest();
-        let queued = self.summary.queued();
-        let oldest = self.layers.scan::<UnlinkedQueue>(queued, Direction::Up)?.next();
-        Ok(oldest
-            .transpose()?
-            .is_some_and(|((since, _), ())| since <= answered_by_all)
+        Ok(self.has_queued(self.summary.marks.lowest())?
             || self
                 .layers
-                .scan::<Reclaimable>(self.summary.reclaimable(), Direction::Up)?
+                .scan::<Reclaimable>(self.summary.reclaimable())?
                 .next()
                 .is_some()
-            || self.layers.contains::<RemovedTokens>(&())?
-            || self.layers.scan_all::<Departed>()?.next().is_some())
+            || self.contains::<RemovedTokens>(&())?
+            || self.layers.scan::<Departed>(KeyRange::ALL)?.next().is_some())
+    }
+
+    /// Whether the queue has an inode that was unlinked up to the log index `through`.
+    fn has_queued(&self, through: u64) -> Result<bool, StorageFault> {
+        let oldest = self.layers.first::<UnlinkedQueue>(self.summary.queued())?;
+        Ok(oldest.is_some_and(|((since, _), ())| since <= through))
     }
 
     /// Whether a removed tree is being freed, which keeps producing unlinked inodes. Checks only the first
     /// `REMOVED_TREES_SOUGHT_MAX` reclaimable inodes.
     pub fn is_removing_tree(&self) -> Result<bool, Failure> {
-        let reclaimable = self
-            .layers
-            .scan_keys::<Reclaimable>(self.summary.reclaimable(), Direction::Up)?;
+        let reclaimable = self.layers.scan_keys::<Reclaimable>(self.summary.reclaimable())?;
         for inode in reclaimable.take(REMOVED_TREES_SOUGHT_MAX) {
-            let record = self.layers.get::<Inodes>(&inode?)?;
+            let record = self.get::<Inodes>(&inode?)?;
             let attributes = record.map(|record| record.attributes);
             if attributes.is_some_and(|found| found.kind == FileKind::Directory && found.size > 0) {
                 return Ok(true);
@@ -151,16 +131,10 @@ impl View {
 
     /// Returns the progress of freeing the inodes that were unlinked up to the log index `through`.
     pub fn freeing(&self, through: u64) -> Result<Freeing, Failure> {
-        let queued = self.summary.queued();
-        let oldest = self.layers.scan::<UnlinkedQueue>(queued, Direction::Up)?.next();
-        let is_asked = oldest
-            .transpose()?
-            .is_some_and(|((since, _), ())| since <= through);
-        if is_asked || self.has_reclaimable()? {
+        if self.has_queued(through)? || self.has_reclaimable()? {
             return Ok(Freeing::InFlight);
         }
-        let held = self.layers.scan_all::<Holds>()?.next();
-        Ok(match held.transpose()? {
+        Ok(match self.layers.first::<Holds>(KeyRange::ALL)? {
             Some(_) => Freeing::WhenClosed,
             None => Freeing::Complete,
         })
@@ -168,8 +142,7 @@ impl View {
 
     /// Whether there are inodes that were unlinked below feature level 3.
     pub fn has_orphans(&self) -> Result<bool, Failure> {
-        let first = self.layers.scan_all::<Orphans>()?.next();
-        Ok(first.transpose()?.is_some())
+        Ok(self.layers.first::<Orphans>(KeyRange::ALL)?.is_some())
     }
 
     /// Returns the live sessions.
@@ -199,6 +172,6 @@ impl View {
 
     /// Returns the key of a session; `None` if its ID alone identifies it.
     pub fn session_key(&self, session: SessionId) -> Result<Option<crate::SessionKey>, Failure> {
-        Ok(self.layers.get::<crate::tables::SessionKeys>(&session)?)
+        Ok(self.get::<crate::tables::SessionKeys>(&session)?)
     }
 }

@@ -2,20 +2,17 @@
 //!
 //! Invariant: no inode changes, and no old value is saved for snapshots, because their own extents move in the same step.
 
-use bytes::Bytes;
 use quorumfs_proto::lease::ChangedInode;
-use quorumfs_proto::{FsError, InodeNumber, NewChunk};
+use quorumfs_proto::{FsError, NewChunk};
 
 use crate::apply::transaction::Transaction;
+use crate::apply::writer::KeptFor;
 use crate::command::Relocation;
 use crate::compaction::relocation::{Edit, LIVE};
-use crate::compaction::tables::CopySources;
 use crate::fault::Failure;
 use crate::limits::level;
-use crate::snapshots::apply::saving::KeptFor;
 use crate::snapshots::tables::{History, HistoryKey};
 use crate::tables::{ExtentRecord, Extents, Record as _, Rows as _, Table};
-use crate::view::View;
 
 /// Applies [`crate::LogBody::Relocate`]. Returns the live files whose extents have changed.
 pub(crate) fn relocate(
@@ -28,16 +25,11 @@ pub(crate) fn relocate(
     }
     chunk.validate()?;
     relocation.validate(chunk.length)?;
-    let view = View {
-        layers: transaction.writer.layers.clone(),
-        summary: transaction.writer.summary.clone(),
-    };
-    let edits = view.redirection(relocation, chunk.id)?.edits;
-    drop(view);
+    let edits = transaction.writer.redirection(relocation, chunk.id)?.edits;
     if edits.is_empty() {
         return Err(FsError::Stale.into());
     }
-    transaction.writer.saving.kept_for = KeptFor::None;
+    transaction.writer.kept_for = KeptFor::None;
     edits.iter().for_each(|edit| apply_edit(transaction, edit));
     let live = edits
         .iter()
@@ -72,20 +64,8 @@ fn apply_edit(transaction: &mut Transaction, Edit { key, before, after }: &Edit)
             transaction.writer.put::<Extents>(key, extent);
         } else {
             let level = transaction.writer.summary.feature_level;
-            let value = new
-                .as_ref()
-                .map(|extent| Bytes::copy_from_slice(&extent.encode(level)));
+            let value = new.as_ref().map(|extent| extent.encode(level));
             transaction.writer.put::<History>(&entry(until), &value);
         }
-    }
-}
-
-/// Records that extents of `source` were cloned, which outdates the relocations that have been planned for it.
-pub(crate) fn note_copy_source(transaction: &mut Transaction, source: InodeNumber) {
-    if transaction.writer.summary.feature_level >= level::SPACE {
-        let index = transaction.writer.index;
-        transaction
-            .writer
-            .put::<CopySources>(&CopySources::bucket(source), &index);
     }
 }

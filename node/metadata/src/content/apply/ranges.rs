@@ -7,9 +7,9 @@ use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::command::{FileRange, Privileges, Target};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult};
 
-use super::writes::{add_extent, clear_range, cut_extent_across, free_extents, note_fragments, require_file};
+use super::writes::{add_extent, clear_range, cut_extent_across, free_extents, note_fragments, regular_file};
 use crate::apply::transaction::Transaction;
-use crate::compaction::apply::relocation::note_copy_source;
+use crate::compaction::tables::CopySources;
 use crate::fault::Failure;
 use crate::limits::level;
 use crate::namespace::apply::attributes::lose_privileges;
@@ -31,7 +31,7 @@ pub(crate) fn allocate(
     extends: bool,
     privileges: Privileges,
 ) -> Result<OperationResult, Failure> {
-    let inode = file_with_ranges(transaction, target)?;
+    let inode = regular_file(transaction, target)?;
     let (offset, end) = (range.offset, range.end()?);
     let done = match clears {
         true => clear_some(transaction, inode, offset, end)?,
@@ -55,8 +55,11 @@ pub(crate) fn allocate(
 fn reserve(transaction: &mut Transaction, inode: InodeNumber, from: u64, to: u64) -> Result<u64, Failure> {
     let record = transaction.inode(inode)?.clone();
     let version = record.attributes.content_version;
-    let layers = &transaction.writer.layers;
-    let (extents, known_to) = layers.extents_within(None, &record, from..to, COPIED_EXTENTS_MAX)?;
+
+    let (extents, known_to) =
+        transaction
+            .writer
+            .extents_within(None, &record, from..to, COPIED_EXTENTS_MAX)?;
     let known = extents
         .iter()
         .map(|extent| (extent.file_offset, extent.file_end()));
@@ -86,7 +89,7 @@ pub(crate) fn copy_range(
     privileges: Privileges,
 ) -> Result<OperationResult, Failure> {
     let (moment, source_record) = source(transaction, from)?;
-    let (source, copy) = (source_record.attributes.inode, file_with_ranges(transaction, to)?);
+    let (source, copy) = (source_record.attributes.inode, regular_file(transaction, to)?);
     let source_end = range.end()?.min(source_record.attributes.size);
     let length = source_end.saturating_sub(range.offset);
     if length == 0 {
@@ -100,8 +103,8 @@ pub(crate) fn copy_range(
     if source == copy && to_offset < source_end && range.offset < copy_end {
         return Err(FsError::InvalidArgument.into());
     }
-    let layers = &transaction.writer.layers;
-    let (extents, known_to) = layers.content_within(
+
+    let (extents, known_to) = transaction.writer.content_within(
         moment,
         &source_record,
         range.offset..source_end,
@@ -129,7 +132,13 @@ pub(crate) fn copy_range(
             &extent,
         )?;
     }
-    note_copy_source(transaction, source);
+    if transaction.writer.summary.feature_level >= level::SPACE {
+        // This outdates the relocations that have been planned for the source.
+        let index = transaction.writer.index;
+        transaction
+            .writer
+            .put::<CopySources>(&CopySources::bucket(source), &index);
+    }
     note_fragments(transaction, copy, &parts, version);
     Ok(OperationResult::Processed { bytes: length })
 }
@@ -137,27 +146,18 @@ pub(crate) fn copy_range(
 /// Returns the source file of a copy, and its snapshot if it is in one.
 fn source(transaction: &mut Transaction, from: Target) -> Result<(Option<Moment>, InodeRecord), Failure> {
     let Some(past) = from.number().filter(|inode| inode.is_past()) else {
-        let source = file_with_ranges(transaction, from)?;
+        let source = regular_file(transaction, from)?;
         return Ok((None, transaction.inode(source)?.clone()));
     };
     if is_outside(transaction, past)? {
         return Err(FsError::Stale.into());
     }
     let moment = transaction.writer.summary.moment_of(past)?;
-    let record = transaction
-        .writer
-        .layers
-        .shown_inode(&transaction.writer.summary, past)?;
+    let record = transaction.writer.shown_inode(past)?;
     match record.attributes.kind {
         FileKind::File => Ok((moment, record)),
         _ => Err(FsError::InvalidArgument.into()),
     }
-}
-
-fn file_with_ranges(transaction: &mut Transaction, target: Target) -> Result<InodeNumber, Failure> {
-    let inode = transaction.resolve(target)?;
-    require_file(transaction, inode)?;
-    Ok(inode)
 }
 
 /// Punches a hole in `from..to`, within this command's budget. Returns the offset reached.

@@ -9,7 +9,7 @@ use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::command::{Privileges, Target};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::rules::attributes::valid_time;
-use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Timestamp};
+use quorumfs_proto::{FsError, InodeNumber, OperationResult, Timestamp};
 
 use crate::apply::transaction::Transaction;
 use crate::command::TooFragmented;
@@ -17,8 +17,8 @@ use crate::compaction::fragments::SMALL_EXTENT_BYTES_MAX;
 use crate::fault::Failure;
 use crate::limits::{CUTS_MAX, level};
 use crate::namespace::apply::attributes::lose_privileges;
-use crate::store::overlay::{Direction, KeyRange};
-use crate::tables::{Cut, ExtentRecord, Extents, Fragmented, Rows as _};
+use crate::store::overlay::KeyRange;
+use crate::tables::{Cut, ExtentRecord, Extents, Fragmented};
 
 /// A small write marks its file as fragmented if the content version is a multiple of this number. That finds fragmented files soon
 /// at negligible cost. The number is prime, so that regular write patterns do not miss it.
@@ -31,8 +31,7 @@ pub(crate) fn write(
     mtime: Option<Timestamp>,
     privileges: Privileges,
 ) -> Result<OperationResult, Failure> {
-    let inode = transaction.resolve(target)?;
-    require_file(transaction, inode)?;
+    let inode = regular_file(transaction, target)?;
     let now = transaction.now;
     // The client only estimates the leader's clock. Cap its time, so that later changes cannot appear to be older than this
     // one.
@@ -64,19 +63,17 @@ pub(crate) fn append(
     extents: &[Extent],
     privileges: Privileges,
 ) -> Result<OperationResult, Failure> {
-    let inode = transaction.resolve(target)?;
-    require_file(transaction, inode)?;
+    let inode = regular_file(transaction, target)?;
     let offset = transaction.inode(inode)?.attributes.size;
     put_extents(transaction, inode, extents, offset)?;
-    let now = transaction.now;
-    transaction.change(inode)?.mtime = now;
+    transaction.change(inode)?.mtime = transaction.now;
     lose_privileges(transaction, inode, privileges)?;
     Ok(OperationResult::Appended { offset })
 }
 
 /// Sets a file's size, like truncate(2). The work is bounded regardless of the size of the file.
 pub(crate) fn truncate(transaction: &mut Transaction, inode: InodeNumber, size: u64) -> Result<(), Failure> {
-    require_file(transaction, inode)?;
+    transaction.inode(inode)?.require_file()?;
     let attributes = &mut transaction.inode_mut(inode)?.attributes;
     let old_size = std::mem::replace(&mut attributes.size, size);
     if size == old_size {
@@ -140,9 +137,9 @@ fn remove_extents(
     to: u64,
     max: usize,
 ) -> Result<(usize, Option<u64>), Failure> {
-    let within = KeyRange::prefix(&inode.0.to_be_bytes())
-        .starting_at(&Extents::key(&(inode, from)))
-        .before(&Extents::key(&(inode, to)));
+    let within = KeyRange::prefix(&inode)
+        .starting_at(&(inode, from))
+        .before(&(inode, to));
     let mut rows = transaction
         .writer
         .collect::<Extents>(within, max.saturating_add(1))?;
@@ -156,12 +153,10 @@ fn remove_extents(
     Ok((removed, next))
 }
 
-pub(super) fn require_file(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
-    match transaction.inode(inode)?.attributes.kind {
-        FileKind::File => Ok(()),
-        FileKind::Directory => Err(FsError::IsDirectory.into()),
-        _ => Err(FsError::InvalidArgument.into()),
-    }
+pub(super) fn regular_file(transaction: &mut Transaction, target: Target) -> Result<InodeNumber, Failure> {
+    let inode = transaction.resolve(target)?;
+    transaction.inode(inode)?.require_file()?;
+    Ok(inode)
 }
 
 /// Writes `extents` at offsets relative to `base`, extending the file if necessary.
@@ -228,13 +223,8 @@ pub(super) fn cut_extent_across(
     from: u64,
     to: u64,
 ) -> Result<(), Failure> {
-    let below = KeyRange::prefix(&inode.0.to_be_bytes()).before(&Extents::key(&(inode, from)));
-    let nearest = transaction
-        .writer
-        .layers
-        .scan::<Extents>(below, Direction::Down)?
-        .next()
-        .transpose()?;
+    let below = KeyRange::prefix(&inode).before(&(inode, from));
+    let nearest = transaction.writer.layers.last::<Extents>(below)?;
     let Some(((_, offset), extent)) = nearest else {
         return Ok(());
     };

@@ -8,9 +8,9 @@ use quorumfs_proto::{AclKind, FsError, InodeNumber, OperationResult, Timestamp, 
 use super::acl::{has_acls, set_acl};
 use super::xattr_rows::{put_xattr, take_xattr};
 use crate::apply::transaction::Transaction;
+use crate::apply::writer::KeptFor;
 use crate::fault::{Failure, StorageFault};
 use crate::namespace::apply::xattr_rows::CAPABILITY;
-use crate::snapshots::apply::saving::KeptFor;
 use crate::tables::{HiddenRow, Inodes, Xattrs};
 use crate::tokens::apply::confinement::{has_fixed_owner, is_outside};
 
@@ -20,7 +20,7 @@ pub(crate) fn note_accesses(
     transaction: &mut Transaction,
     files: &[(InodeNumber, Timestamp)],
 ) -> Result<OperationResult, Failure> {
-    transaction.writer.saving.kept_for = KeptFor::None;
+    transaction.writer.kept_for = KeptFor::None;
     for (inode, time) in files {
         let time = valid_time(*time)?.min(transaction.now);
         if is_outside(transaction, *inode)? {
@@ -56,7 +56,7 @@ pub(crate) fn drop_capability(transaction: &mut Transaction, inode: InodeNumber)
     }
     let key = (inode, capability_name()?);
     // An inode that is being freed may have lost the attribute already.
-    let exists = !transaction.bounded_work() || transaction.writer.layers.contains::<Xattrs>(&key)?;
+    let exists = !transaction.bounded_work() || transaction.writer.contains::<Xattrs>(&key)?;
     transaction.writer.remove::<Xattrs>(&key);
     let attributes = transaction.change(inode)?;
     attributes.has_capability = false;
@@ -89,10 +89,7 @@ pub(crate) fn set_xattr(
     if transaction.bounded_work() {
         name.require_known_namespace()?;
     }
-    let exists = transaction
-        .writer
-        .layers
-        .contains::<Xattrs>(&(inode, name.clone()))?;
+    let exists = transaction.writer.contains::<Xattrs>(&(inode, name.clone()))?;
     match (mode, exists) {
         (XattrMode::Create, true) => return Err(FsError::Exists.into()),
         (XattrMode::Replace, false) => return Err(FsError::NoAttribute.into()),

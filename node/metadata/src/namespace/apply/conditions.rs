@@ -42,22 +42,14 @@ pub(crate) fn require(
         }
         Condition::Implicit { directory } => {
             let attributes = transaction.inode(*directory)?.attributes.clone();
-            if !transaction
-                .writer
-                .layers
-                .object(&transaction.writer.summary, attributes)?
-                .is_implicit
-            {
+            if !transaction.writer.object(attributes)?.is_implicit {
                 return Err(FsError::Stale.into());
             }
             Ok(OperationResult::Done)
         }
         Condition::Plain { directory } => {
             let attributes = transaction.inode(*directory)?.attributes.clone();
-            let object = transaction
-                .writer
-                .layers
-                .object(&transaction.writer.summary, attributes)?;
+            let object = transaction.writer.object(attributes)?;
             if object.record.is_some() || transaction.writer.summary.has_settings(*directory) {
                 return Err(FsError::Stale.into());
             }

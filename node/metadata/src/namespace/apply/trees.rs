@@ -68,10 +68,10 @@ pub(crate) fn empty(transaction: &mut Transaction, directory: InodeNumber) -> Re
     let record = transaction.inode_mut(directory)?;
     // This prevents new entries.
     record.attributes.links = 0;
-    let mut range = KeyRange::prefix(&directory.0.to_be_bytes());
+    let mut range = KeyRange::prefix(&directory);
     // Resume at the cursor, because a scan from the start would have to skip every unflushed tombstone.
     if let Some(first) = record.removal_cursor {
-        range = range.starting_at(&[directory.0.to_be_bytes(), first.to_be_bytes()].concat());
+        range = range.starting_at(&(directory, first));
     }
     let rows = transaction
         .writer

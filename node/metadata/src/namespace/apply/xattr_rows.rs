@@ -6,7 +6,7 @@ use quorumfs_proto::{FsError, InodeNumber, XattrName};
 
 use crate::apply::transaction::Transaction;
 use crate::fault::Failure;
-use crate::store::overlay::{Direction, KeyRange};
+use crate::store::overlay::KeyRange;
 use crate::tables::Xattrs;
 
 /// File capabilities (capabilities(7)); the kernel reads them before it executes a file.
@@ -23,7 +23,7 @@ pub(super) fn put_xattr(
     value: &Bytes,
 ) -> Result<(), Failure> {
     let key = (inode, name.clone());
-    let exists = transaction.writer.layers.contains::<Xattrs>(&key)?;
+    let exists = transaction.writer.contains::<Xattrs>(&key)?;
     if !exists {
         let count = transaction.inode(inode)?.attributes.xattr_count;
         if count >= XATTRS_MAX && transaction.bounded_work() {
@@ -45,7 +45,7 @@ pub(super) fn take_xattr(
     name: &XattrName,
 ) -> Result<bool, Failure> {
     let key = (inode, name.clone());
-    if !transaction.writer.layers.contains::<Xattrs>(&key)? {
+    if !transaction.writer.contains::<Xattrs>(&key)? {
         return Ok(false);
     }
     transaction.writer.remove::<Xattrs>(&key);
@@ -67,12 +67,8 @@ fn require_space_for(
         return Ok(());
     }
     let mut list_bytes = name.as_bytes().len() + 1;
-    let range = KeyRange::prefix(&inode.0.to_be_bytes());
-    for key in transaction
-        .writer
-        .layers
-        .scan_keys::<Xattrs>(range, Direction::Up)?
-    {
+    let range = KeyRange::prefix(&inode);
+    for key in transaction.writer.layers.scan_keys::<Xattrs>(range)? {
         let (_, name) = key?;
         list_bytes += name.as_bytes().len() + 1;
     }

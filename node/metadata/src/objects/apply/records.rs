@@ -10,10 +10,10 @@
 //! that it is empty and still implicit. A directory with a quota, a mount token or an exclusion from snapshots is never implicit. The
 //! command that names an object also stores its record. Mounts, WebDAV and archives neither show nor copy a record.
 
-use bytes::Bytes;
 use quorumfs_proto::command::Target;
 use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Operation, OperationResult, codec, level};
+use serde::Serialize;
 
 use crate::apply::transaction::Transaction;
 use crate::fault::Failure;
@@ -62,7 +62,7 @@ pub(crate) fn set_object(
             } else {
                 ObjectRow::Record { version, record }
             };
-            (Some(row), (!parts.is_empty()).then(|| codec::encode(parts)))
+            (Some(row), (!parts.is_empty()).then_some(parts))
         }
         ObjectChange::Implicit | ObjectChange::ImplicitIfNew if kind != FileKind::Directory => {
             return Err(FsError::NotDirectory.into());
@@ -73,12 +73,7 @@ pub(crate) fn set_object(
         }
         _ => (None, None),
     };
-    set_hidden(
-        transaction,
-        inode,
-        HiddenRow::Object,
-        row.as_ref().map(codec::encode),
-    )?;
+    set_hidden(transaction, inode, HiddenRow::Object, row)?;
     set_hidden(transaction, inode, HiddenRow::Parts, parts)?;
     Ok(result)
 }
@@ -103,7 +98,7 @@ pub(crate) fn keep_customized_directory(
         return Ok(());
     }
     let after = permissions(&loaded.record.attributes);
-    let row = match object_row(transaction, inode)? {
+    let row = match transaction.writer.hidden(inode, HiddenRow::Object)? {
         Some(ObjectRow::Implicit) => None,
         Some(ObjectRow::Record { record, .. }) => Some(ObjectRow::ExplicitMarker(record)),
         Some(ObjectRow::ExplicitMarker(_)) | None => return Ok(()),
@@ -111,28 +106,16 @@ pub(crate) fn keep_customized_directory(
     // The table still has the inode as it was before this command.
     let before = transaction.writer.get::<Inodes>(&inode)?;
     if is_xattr || before.is_some_and(|before| permissions(&before.attributes) != after) {
-        set_hidden(
-            transaction,
-            inode,
-            HiddenRow::Object,
-            row.as_ref().map(codec::encode),
-        )?;
+        set_hidden(transaction, inode, HiddenRow::Object, row)?;
     }
     Ok(())
 }
 
 fn is_explicit(transaction: &Transaction, directory: InodeNumber) -> Result<bool, Failure> {
     Ok(matches!(
-        object_row(transaction, directory)?,
+        transaction.writer.hidden(directory, HiddenRow::Object)?,
         None | Some(ObjectRow::ExplicitMarker(_))
     ))
-}
-
-fn object_row(transaction: &Transaction, inode: InodeNumber) -> Result<Option<ObjectRow>, Failure> {
-    transaction
-        .writer
-        .layers
-        .hidden(&transaction.writer.summary, inode, HiddenRow::Object)
 }
 
 /// Returns the change that records what is recorded about `source`.
@@ -140,9 +123,11 @@ fn recorded_in_snapshot(transaction: &Transaction, source: InodeNumber) -> Resul
     if !source.is_past() {
         return Err(FsError::InvalidArgument.into());
     }
-    let (layers, summary) = (&transaction.writer.layers, &transaction.writer.summary);
-    let object = layers.object(summary, layers.shown_inode(summary, source)?.attributes)?;
-    let parts = layers.parts(summary, &object)?;
+
+    let object = transaction
+        .writer
+        .object(transaction.writer.shown_inode(source)?.attributes)?;
+    let parts = transaction.writer.parts(&object)?;
     Ok(match object.record.map(Box::new) {
         Some(record) => ObjectChange::Record { record, parts },
         None if object.is_implicit => ObjectChange::Implicit,
@@ -154,14 +139,12 @@ fn set_hidden(
     transaction: &mut Transaction,
     inode: InodeNumber,
     row: HiddenRow,
-    value: Option<Bytes>,
+    value: Option<impl Serialize>,
 ) -> Result<(), Failure> {
     let key = row.key(inode)?;
     match value {
-        Some(value) => transaction.writer.put::<Xattrs>(&key, &value),
-        None if transaction.writer.layers.contains::<Xattrs>(&key)? => {
-            transaction.writer.remove::<Xattrs>(&key)
-        }
+        Some(value) => transaction.writer.put::<Xattrs>(&key, &codec::encode(&value)),
+        None if transaction.writer.remove_existing::<Xattrs>(&key)? => {}
         None => return Ok(()),
     }
     transaction.change(inode)?;

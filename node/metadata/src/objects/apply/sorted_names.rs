@@ -16,8 +16,9 @@ use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{SORTED_PER_STEP, UNSORTED_ENTRIES_MAX};
 use crate::store::overlay::{Cell, KeyRange, parse_key};
+use crate::tables::owner;
 use crate::tables::{
-    DirentRecord, Dirents, Inodes, Rows as _, SortedDirectories, SortedEntry, SortedNames, SummarizedFiles,
+    DirentRecord, Dirents, Inodes, Key as _, SortedDirectories, SortedEntry, SortedNames, SummarizedFiles,
     Table, decode, key_segment,
 };
 
@@ -28,9 +29,9 @@ impl RowWriter {
             record.attributes.kind == FileKind::Directory
                 && record.attributes.size > UNSORTED_ENTRIES_MAX as u64
         });
-        let entries = KeyRange::prefix(&directory.0.to_be_bytes());
+        let entries = KeyRange::prefix(&directory);
         let remaining = match self.summary.sorted_directories.get(&directory) {
-            Some(Some(cursor)) => entries.after(cursor),
+            Some(Some(cursor)) => entries.after(&cursor[..]),
             None if is_large => entries,
             _ => return Ok(OperationResult::Done),
         };
@@ -39,7 +40,7 @@ impl RowWriter {
             self.add_sorted(directory, &key.name, entry)?;
         }
         let last = rows.last().filter(|_| rows.len() == SORTED_PER_STEP);
-        let cursor = last.map(|(key, _)| Bytes::copy_from_slice(&Dirents::key(key)));
+        let cursor = last.map(|(key, _)| Bytes::from(key.to_key()));
         self.put::<SortedDirectories>(&directory, &cursor);
         self.summary.sorted_directories.insert(directory, cursor);
         Ok(OperationResult::Done)
@@ -105,15 +106,9 @@ impl RowWriter {
         let mut entry = SortedEntry::new(file, FileKind::File);
         // A command writes the entry of a new file before its inode.
         if let Some(record) = self.get::<Inodes>(&file)? {
-            let object = Failure::split(self.layers.object(&self.summary, record.reply()))?;
+            let object = Failure::split(self.object(record.reply()))?;
             entry.summary = object.ok().map(|object| object.summary());
         }
         Ok(entry)
     }
-}
-
-/// Returns the inode with which the key of a row begins.
-fn owner(key: &[u8]) -> Option<InodeNumber> {
-    key.first_chunk()
-        .map(|inode| InodeNumber(u64::from_be_bytes(*inode)))
 }

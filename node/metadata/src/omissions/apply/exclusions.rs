@@ -9,7 +9,7 @@
 
 use quorumfs_proto::omission::OMISSIONS_MAX;
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{FileKind, FsError, InodeNumber, Timestamp};
+use quorumfs_proto::{FileKind, FsError, InodeNumber};
 
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
@@ -23,7 +23,7 @@ use crate::tables::{
 
 impl RowWriter {
     /// Excludes a directory. Repeating this marks the files that had several names during the previous walk.
-    pub(crate) fn exclude(&mut self, now: Timestamp, directory: InodeNumber) -> Result<(), Failure> {
+    pub(crate) fn exclude(&mut self, directory: InodeNumber) -> Result<(), Failure> {
         if directory == InodeNumber::ROOT || directory.is_past() {
             return Err(FsError::InvalidArgument.into());
         }
@@ -40,7 +40,7 @@ impl RowWriter {
             let record = OmissionRecord {
                 name: None,
                 snapshots: SnapshotSet(vec![(next, OPEN_END)]),
-                time: now,
+                time: self.now,
             };
             self.put_omission(
                 OmissionKey {

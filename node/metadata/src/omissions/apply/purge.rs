@@ -9,10 +9,9 @@
 use bytes::Bytes;
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{ChunkId, FileKind, FsError, InodeNumber, Name, OperationResult, Timestamp};
+use quorumfs_proto::{ChunkId, FileKind, FsError, InodeNumber, Name, OperationResult};
 
 use crate::apply::writer::RowWriter;
-use crate::command::Effects;
 use crate::compaction::tables::CopySources;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::level;
@@ -32,15 +31,10 @@ struct Unlinked {
 }
 
 impl RowWriter {
-    pub(crate) fn purge(
-        &mut self,
-        now: Timestamp,
-        path: &[Name],
-        skips_locked: bool,
-    ) -> Result<OperationResult, Failure> {
+    pub(crate) fn purge(&mut self, path: &[Name], skips_locked: bool) -> Result<OperationResult, Failure> {
         let name = path.last().ok_or(FsError::InvalidArgument)?;
-        let mut places = self.layers.places_of(&self.summary, path)?;
-        let is_locked = |id| self.summary.locked_until(id).is_some();
+        let mut places = self.places_of(path)?;
+        let is_locked = |id| self.locked_until(id).is_some();
         let found = self
             .summary
             .snapshots
@@ -61,7 +55,7 @@ impl RowWriter {
         for (directory, snapshots) in places {
             let key = DirentKey::new(directory, name);
             let (mut entries, mut subdirectories) = (SnapshotSet::default(), SnapshotSet::default());
-            for (inode, set) in self.layers.occupants(&self.summary, &key, &snapshots)? {
+            for (inode, set) in self.occupants(&key, &snapshots)? {
                 entries.add(&set);
                 if self.unlink_in_past(inode, &set)?.is_directory {
                     subdirectories.add(&set);
@@ -79,7 +73,7 @@ impl RowWriter {
             let record = OmissionRecord {
                 name: Some(name.clone()),
                 snapshots,
-                time: now,
+                time: self.now,
             };
             self.put_omission(OmissionKey { directory, index }, record);
             self.put::<PendingPurge>(&(), &index);
@@ -94,7 +88,7 @@ impl RowWriter {
 
     /// Purges an entry of a directory that has itself been purged from the snapshots `among`.
     pub(crate) fn purge_entry(&mut self, key: &DirentKey, among: &SnapshotSet) -> Result<(), StorageFault> {
-        for (inode, set) in self.layers.occupants(&self.summary, key, among)? {
+        for (inode, set) in self.occupants(key, among)? {
             // The names of an absent inode are ignored anyway.
             if self.unlink_in_past(inode, &set)?.has_other_names {
                 self.edit_past::<Dirents>(key, &set, |_, _| None)?;
@@ -138,7 +132,7 @@ impl RowWriter {
         mut edit: impl FnMut(SnapshotId, R::Value) -> Option<R::Value>,
     ) -> Result<(), StorageFault> {
         let (row, level) = (R::key(key), self.summary.feature_level);
-        let before = self.layers.versions_of(R::TABLE, &row)?;
+        let before = self.versions_of(R::TABLE, &row)?;
         let mut after: Vec<(SnapshotId, Option<Bytes>)> = Vec::new();
         for &id in self.summary.snapshots.keys() {
             let value = match before.at(id) {
@@ -169,15 +163,15 @@ impl RowWriter {
         released: &[ChunkId],
         dead: &[ChunkId],
     ) -> Result<(), StorageFault> {
-        if self.layers.contains::<PendingPurge>(&())? {
+        if self.contains::<PendingPurge>(&())? {
             for chunk in released {
                 if !dead.contains(chunk) {
                     self.put::<PurgedChunks>(chunk, &());
                     // An earlier plan of compaction might carry the purged bytes into a chunk that is not listed.
                     let index = self.index;
                     self.put::<CopySources>(&CopySources::ALL, &index);
-                } else if self.layers.contains::<PurgedChunks>(chunk)? {
-                    self.remove::<PurgedChunks>(chunk);
+                } else {
+                    self.remove_existing::<PurgedChunks>(chunk)?;
                 }
             }
         }
@@ -202,28 +196,22 @@ impl RowWriter {
     }
 
     /// Applies [`crate::LogBody::FinishPurge`].
-    pub(crate) fn finish_purge(&mut self, index: u64, chunks: &[ChunkId]) -> Result<Effects, StorageFault> {
-        let mut effects = Effects::default();
+    pub(crate) fn finish_purge(&mut self, index: u64, chunks: &[ChunkId]) -> Result<(), StorageFault> {
         if self.get::<PendingPurge>(&())? != Some(index) {
-            return Ok(effects);
+            return Ok(());
         }
         for chunk in chunks {
             self.remove::<PurgedChunks>(chunk);
         }
-        if self
-            .collect_keys::<PurgedChunks>(KeyRange::prefix(&[]), 1)?
-            .is_empty()
-        {
+        if self.collect_keys::<PurgedChunks>(KeyRange::ALL, 1)?.is_empty() {
             self.remove::<PendingPurge>(&());
-            if self.layers.contains::<PurgeHorizon>(&())? {
-                self.remove::<PurgeHorizon>(&());
-            }
+            self.remove_existing::<PurgeHorizon>(&())?;
             // The walk has changed link counts, and a process inside the tree may have cached parts of it again.
-            let leased = self.summary.snapshots.keys().chain([&SnapshotId::LIST]);
-            effects
+            let leased = self.view.summary.snapshots.keys().chain([&SnapshotId::LIST]);
+            self.effects
                 .changed
                 .extend(leased.map(|id| ChangedInode::without_names(id.leased_as())));
         }
-        Ok(effects)
+        Ok(())
     }
 }

@@ -8,7 +8,7 @@ use crate::apply::writer::RowWriter;
 use crate::fault::StorageFault;
 use crate::omissions::tables::{WalkKind, Walks};
 use crate::store::overlay::KeyRange;
-use crate::tables::{Dirents, Inodes, Rows as _};
+use crate::tables::{Dirents, Inodes, Key as _};
 
 /// Examining an entry in this many snapshots takes about as long as writing a row.
 const SNAPSHOTS_PER_UNIT: usize = 16;
@@ -17,7 +17,7 @@ impl RowWriter {
     /// Applies [`crate::LogBody::WalkOmissions`].
     pub(crate) fn walk_omissions(&mut self, work_max: u32) -> Result<(), StorageFault> {
         let mut work_left = work_max.max(1) as usize;
-        for key in self.collect_keys::<Walks>(KeyRange::prefix(&[]), work_left)? {
+        for key in self.collect_keys::<Walks>(KeyRange::ALL, work_left)? {
             if work_left == 0 {
                 break;
             }
@@ -34,12 +34,12 @@ impl RowWriter {
     ) -> Result<usize, StorageFault> {
         let (kind, directory) = key;
         let mut walk = self.get::<Walks>(&key)?.unwrap_or_default();
-        let mut range = KeyRange::prefix(&directory.0.to_be_bytes());
+        let mut range = KeyRange::prefix(&directory);
         if let Some(after) = &walk.after {
-            range = range.after(after);
+            range = range.after(&after[..]);
         }
         let (entries, mark) = if kind == WalkKind::Purge {
-            let entries = self.layers.entries_ever(&self.summary, range)?;
+            let entries = self.entries_ever(range)?;
             (entries.take(work_max).collect::<Result<_, _>>()?, None)
         } else if let Some(mark) = self
             .get::<Inodes>(&directory)?
@@ -60,7 +60,7 @@ impl RowWriter {
             }
             work += 1 + self.undo_log.len() - written;
             if work >= work_max {
-                walk.after = Some(Bytes::copy_from_slice(&Dirents::key(&entry)));
+                walk.after = Some(Bytes::from(entry.to_key()));
                 self.put::<Walks>(&key, &walk);
                 return Ok(work);
             }

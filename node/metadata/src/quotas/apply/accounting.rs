@@ -24,17 +24,15 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use quorumfs_proto::command::Target;
 use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
-use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Timestamp};
+use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult};
 
 use crate::apply::transaction::Transaction;
-use crate::apply::writer::RowWriter;
-use crate::command::Effects;
+use crate::apply::writer::{KeptFor, RowWriter};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{COUNTED_ANCESTORS_MAX, OVERDRAFT_BYTES_MAX, OVERDRAFT_INODES_MAX, QUOTAS_MAX, level};
 use crate::quotas::queries::Counted;
-use crate::snapshots::apply::saving::KeptFor;
 use crate::store::overlay::KeyRange;
-use crate::tables::{Dirents, Inodes, QuotaCount, QuotaRecord, Quotas, Rows as _};
+use crate::tables::{Dirents, Inodes, Key as _, QuotaCount, QuotaRecord, Quotas};
 
 /// Whether usage is added to a quota or subtracted from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -287,37 +285,32 @@ pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure
 }
 
 /// Applies [`crate::LogBody::CountForQuotas`].
-pub(crate) fn count_for_quotas(
-    writer: &mut RowWriter,
-    index: u64,
-    now: Timestamp,
-    entries_max: u32,
-) -> Result<Effects, StorageFault> {
+pub(crate) fn count_for_quotas(writer: &mut RowWriter, entries_max: u32) -> Result<(), StorageFault> {
     let Some(after) = writer.get::<QuotaCount>(&())? else {
-        return Ok(Effects::default());
+        return Ok(());
     };
     // Directories may have moved since a snapshot, so today's boundaries would put its files into the wrong scopes.
     let newest = writer.summary.snapshots.get_max();
     if !newest.is_some_and(|(id, _)| writer.summary.scopes.depends_on(*id)) {
-        writer.saving.kept_for = KeptFor::None;
+        writer.kept_for = KeptFor::None;
     }
-    let mut step = Transaction::new(writer, now, 0);
+    let mut step = Transaction::new(writer, 0);
     let done = count_some(&mut step, &after, entries_max.max(1) as usize);
-    step.finish_step(done, index, "counting for quotas")
+    step.finish_step(done, "counting for quotas")
 }
 
 fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -> Result<(), Failure> {
-    let all = KeyRange::prefix(&[]);
+    let all = KeyRange::ALL;
     let rest = if after.is_empty() { all } else { all.after(after) };
     let rows = transaction.writer.collect::<Dirents>(rest, entries_max)?;
     let last = rows.last().filter(|_| rows.len() == entries_max);
-    let mut last = last.map(|(key, _)| Bytes::copy_from_slice(&Dirents::key(key)));
+    let mut last = last.map(|(key, _)| Bytes::from(key.to_key()));
     let mut known = None;
     let ancestors = Cell::new(0u32);
     let is_bounded = transaction.writer.summary.feature_level >= level::MOUNT_TOKENS;
     for (at, (key, entry)) in rows.iter().enumerate() {
         if is_bounded && ancestors.get() >= COUNTED_ANCESTORS_MAX {
-            last = Some(Bytes::copy_from_slice(&Dirents::key(&rows[at - 1].0)));
+            last = Some(Bytes::from(rows[at - 1].0.to_key()));
             break;
         }
         let towards = match known {

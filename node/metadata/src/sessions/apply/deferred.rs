@@ -101,7 +101,7 @@ pub(crate) fn require_unwritten(
 /// Whether the sender has lost the write leases of `tenure`.
 pub(crate) fn is_late(transaction: &mut Transaction, tenure: Tenure) -> Result<bool, Failure> {
     if transaction.tenure.is_none() {
-        transaction.tenure = Some(transaction.writer.layers.tenure(transaction.session()?)?);
+        transaction.tenure = Some(transaction.writer.tenure(transaction.session()?)?);
     }
     Ok(transaction.tenure != Some(tenure))
 }

@@ -24,7 +24,7 @@ impl RowWriter {
         &mut self,
         session: SessionId,
         change: &LeaseRecordChange,
-    ) -> Result<ApplyResult, StorageFault> {
+    ) -> Result<ApplyResult, Failure> {
         if !self.summary.living.contains_key(&session) {
             return Ok(ApplyResult::UnknownSession);
         }
@@ -42,7 +42,7 @@ impl RowWriter {
             }
             LeaseRecordChange::Evict => {
                 self.remove_write_leases(session, u64::MAX)?;
-                let evictions = self.layers.tenure(session)?.evictions + 1;
+                let evictions = self.tenure(session)?.evictions + 1;
                 self.put::<Evictions>(&session, &evictions);
             }
         }
@@ -51,9 +51,7 @@ impl RowWriter {
 
     /// Removes the recorded write leases and the eviction count of a session that ends.
     pub(crate) fn end_write_leases(&mut self, session: SessionId) -> Result<(), StorageFault> {
-        if self.layers.contains::<Evictions>(&session)? {
-            self.remove::<Evictions>(&session);
-        }
+        self.remove_existing::<Evictions>(&session)?;
         self.remove_write_leases(session, u64::MAX)
     }
 
@@ -63,7 +61,7 @@ impl RowWriter {
         eviction_s: Option<u32>,
         defers_appends: Option<bool>,
     ) -> Result<(), StorageFault> {
-        let mut settings = self.layers.write_back()?;
+        let mut settings = self.write_back()?;
         settings.eviction_s = eviction_s.unwrap_or(settings.eviction_s);
         settings.defers_appends = defers_appends.unwrap_or(settings.defers_appends);
         self.put::<WriteBack>(&(), &settings);
@@ -78,8 +76,7 @@ impl RowWriter {
 
     fn remove_write_leases(&mut self, session: SessionId, through: u64) -> Result<(), StorageFault> {
         // There are few rows, because the leader merges each session's rows twice a second.
-        let keys =
-            self.collect_keys::<WriteLeases>(KeyRange::prefix(&session.0.to_be_bytes()), usize::MAX)?;
+        let keys = self.collect_keys::<WriteLeases>(KeyRange::prefix(&session), usize::MAX)?;
         for key in keys.iter().filter(|(_, index)| *index <= through) {
             self.remove::<WriteLeases>(key);
         }

@@ -6,11 +6,10 @@ use quorumfs_proto::snapshot::{
     LOCK_DAYS_MAX, MOUNT_SNAPSHOTS_MAX, SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotAction, SnapshotId,
     SnapshotKind, SnapshotSettings,
 };
-use quorumfs_proto::{ChunkId, FsError, Name, OperationResult, Timestamp};
+use quorumfs_proto::{FsError, Name, OperationResult, Timestamp};
 
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
-use crate::command::Effects;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::level;
 use crate::snapshots::pruning::kept_extent;
@@ -24,9 +23,7 @@ impl RowWriter {
     pub(crate) fn require_allowed_for_mount(&self, action: &SnapshotAction) -> Result<(), FsError> {
         let is_manual = match action {
             SnapshotAction::Create(_, kind) => *kind == SnapshotKind::Manual,
-            SnapshotAction::Delete(name) => {
-                self.summary.snapshot_named(name).ok_or(FsError::NotFound)?.kind == SnapshotKind::Manual
-            }
+            SnapshotAction::Delete(name) => self.snapshot_named(name)?.kind == SnapshotKind::Manual,
             SnapshotAction::SetSchedule(_) | SnapshotAction::BeginSchedule(_) => false,
             _ => return Err(FsError::NotPermitted),
         };
@@ -37,9 +34,7 @@ impl RowWriter {
             return Err(FsError::NotPermitted);
         }
         let manual = self
-            .summary
-            .snapshots
-            .values()
+            .snapshots()
             .filter(|snapshot| snapshot.kind == SnapshotKind::Manual);
         if matches!(action, SnapshotAction::Create(..))
             && (manual.count() >= MOUNT_SNAPSHOTS_MAX
@@ -51,57 +46,39 @@ impl RowWriter {
     }
 
     /// Applies a snapshot action. A rejected action changes nothing.
-    pub(crate) fn change_snapshots(
-        &mut self,
-        now: Timestamp,
-        action: &SnapshotAction,
-    ) -> Result<OperationResult, Failure> {
+    pub(crate) fn change_snapshots(&mut self, action: &SnapshotAction) -> Result<OperationResult, Failure> {
         if self.summary.feature_level < action.level() {
             return Err(FsError::NotSupported.into());
         }
-        let snapshot = match action {
-            SnapshotAction::Create(name, kind) => self.create_snapshot(now, name, *kind)?,
-            SnapshotAction::Delete(name) => self.delete_snapshot(name)?,
-            SnapshotAction::Lock { name, until } => {
-                self.lock_snapshot(now, name, *until)?;
-                return Ok(OperationResult::Done);
-            }
+        let described = |snapshot| Ok(OperationResult::Snapshot(Box::new(snapshot)));
+        match action {
+            SnapshotAction::Create(name, kind) => return described(self.create_snapshot(name, *kind)?),
+            SnapshotAction::Delete(name) => return described(self.delete_snapshot(name)?),
+            SnapshotAction::Lock { name, until } => self.lock_snapshot(name, *until)?,
             SnapshotAction::ChangeSettings(change) => {
-                self.put_snapshot_settings(self.summary.snapshot_settings.changed_by(*change)?);
-                return Ok(OperationResult::Done);
+                self.put_snapshot_settings(self.summary.snapshot_settings.changed_by(*change)?)
             }
-            SnapshotAction::Omit(action) => {
-                match action {
-                    OmitAction::Exclude(directory) => self.exclude(now, *directory)?,
-                    OmitAction::Include(directory) => self.include(*directory)?,
-                    OmitAction::Purge { path, skips_locked } => return self.purge(now, path, *skips_locked),
-                }
-                return Ok(OperationResult::Done);
-            }
-            SnapshotAction::BeginSchedule(_) if self.layers.contains::<SnapshotSchedule>(&())? => {
-                return Ok(OperationResult::Done);
-            }
+            SnapshotAction::Omit(action) => match action {
+                OmitAction::Exclude(directory) => self.exclude(*directory)?,
+                OmitAction::Include(directory) => self.include(*directory)?,
+                OmitAction::Purge { path, skips_locked } => return self.purge(path, *skips_locked),
+            },
+            SnapshotAction::BeginSchedule(_) if self.contains::<SnapshotSchedule>(&())? => {}
             SnapshotAction::SetSchedule(schedule) | SnapshotAction::BeginSchedule(schedule) => {
                 if schedule.count() > Schedule::COUNT_MAX {
                     return Err(FsError::Range.into());
                 }
                 self.put::<SnapshotSchedule>(&(), schedule);
-                return Ok(OperationResult::Done);
             }
-        };
-        Ok(OperationResult::Snapshot(Box::new(snapshot)))
+        }
+        Ok(OperationResult::Done)
     }
 
-    fn create_snapshot(
-        &mut self,
-        now: Timestamp,
-        name: &Name,
-        kind: SnapshotKind,
-    ) -> Result<Snapshot, FsError> {
+    fn create_snapshot(&mut self, name: &Name, kind: SnapshotKind) -> Result<Snapshot, FsError> {
         name.require_fit_for_snapshot()?;
         let counter = self.summary.snapshot_counter;
         let id = SnapshotId(counter.last.0 + 1);
-        if self.summary.snapshot_named(name).is_some() {
+        if self.snapshot_named(name).is_ok() {
             return Err(FsError::Exists);
         }
         if self.summary.snapshots.len() >= SNAPSHOTS_MAX || id == SnapshotId::LIST {
@@ -111,11 +88,11 @@ impl RowWriter {
             id,
             name: name.clone(),
             kind,
-            time: now,
+            time: self.now,
             index: self.index,
             next_inode: self.summary.next_inode,
         };
-        self.note_snapshot_time(id, now);
+        self.note_snapshot_time(id);
         self.put::<Snapshots>(&id, &snapshot);
         self.summary.snapshots.insert(id, snapshot.clone());
         self.put_counter(SnapshotCounter {
@@ -128,12 +105,8 @@ impl RowWriter {
     }
 
     fn delete_snapshot(&mut self, name: &Name) -> Result<Snapshot, FsError> {
-        let snapshot = self
-            .summary
-            .snapshot_named(name)
-            .ok_or(FsError::NotFound)?
-            .clone();
-        if self.summary.locked_until(snapshot.id).is_some() {
+        let snapshot = self.snapshot_named(name)?.clone();
+        if self.locked_until(snapshot.id).is_some() {
             return Err(FsError::NotPermitted);
         }
         if self.summary.snapshot_locks.remove(&snapshot.id).is_some() {
@@ -148,20 +121,21 @@ impl RowWriter {
         Ok(snapshot)
     }
 
-    fn lock_snapshot(&mut self, now: Timestamp, name: &Name, until: Timestamp) -> Result<(), FsError> {
-        let id = self.summary.snapshot_named(name).ok_or(FsError::NotFound)?.id;
-        let duration_s = until.seconds.saturating_sub(now.seconds);
+    fn lock_snapshot(&mut self, name: &Name, until: Timestamp) -> Result<(), FsError> {
+        let id = self.snapshot_named(name)?.id;
+        let duration_s = until.seconds.saturating_sub(self.now.seconds);
         if !(1..=i64::from(LOCK_DAYS_MAX) * 86_400).contains(&duration_s) {
             return Err(FsError::Range);
         }
-        if self
-            .summary
-            .locked_until(id)
-            .is_some_and(|current| until < current)
-        {
+        if self.locked_until(id).is_some_and(|current| until < current) {
             return Err(FsError::NotPermitted);
         }
-        let ends_s = self.summary.retention.clock.at(now).saturating_add(duration_s);
+        let ends_s = self
+            .summary
+            .retention
+            .clock
+            .at(self.now)
+            .saturating_add(duration_s);
         let lock = SnapshotLock { ends_s };
         self.put::<SnapshotLocks>(&id, &lock);
         self.summary.snapshot_locks.insert(id, lock);
@@ -201,45 +175,30 @@ pub(crate) fn require_unreserved(transaction: &Transaction, name: &Name) -> Resu
 }
 
 /// Applies [`crate::LogBody::PruneHistory`].
-pub(crate) fn prune_history(
-    writer: &mut RowWriter,
-    index: u64,
-    now: Timestamp,
-    rows: &[Bytes],
-) -> Result<Effects, StorageFault> {
-    let mut step = Transaction::new(writer, now, 0);
+pub(crate) fn prune_history(writer: &mut RowWriter, rows: &[Bytes]) -> Result<(), StorageFault> {
+    let mut step = Transaction::new(writer, 0);
     let mut released = Vec::new();
-    rows.iter()
-        .try_for_each(|row| prune(&mut step, row, &mut released))?;
-    let effects = step.finish_step(Ok(()), index, "pruning the history")?;
-    writer.note_purged_chunks(&released, &effects.dead)?;
-    Ok(effects)
-}
-
-fn prune(
-    transaction: &mut Transaction,
-    beginning: &[u8],
-    released: &mut Vec<ChunkId>,
-) -> Result<(), StorageFault> {
-    let Some(history) = transaction
-        .writer
-        .layers
-        .histories(KeyRange::prefix(beginning))?
-        .next()
-        .transpose()?
-    else {
-        return Ok(());
-    };
-    for (until, value) in history.garbage(&transaction.writer.layers, &transaction.writer.summary)? {
-        transaction.writer.remove::<History>(&HistoryKey {
-            table: history.table,
-            row: history.row.clone(),
-            until: *until,
-        });
-        if let Some(extent) = kept_extent(history.table, value.as_deref())? {
-            transaction.drop_reference(&extent);
-            released.push(extent.chunk);
+    for beginning in rows {
+        let Some(history) = step
+            .writer
+            .histories(KeyRange::prefix(&beginning[..]))?
+            .next()
+            .transpose()?
+        else {
+            continue;
+        };
+        for (until, value) in history.garbage(step.writer)? {
+            step.writer.remove::<History>(&HistoryKey {
+                table: history.table,
+                row: history.row.clone(),
+                until: *until,
+            });
+            if let Some(extent) = kept_extent(history.table, value.as_deref())? {
+                step.drop_reference(&extent);
+                released.push(extent.chunk);
+            }
         }
     }
-    Ok(())
+    step.finish_step(Ok(()), "pruning the history")?;
+    writer.note_purged_chunks(&released, &writer.effects.dead.clone())
 }

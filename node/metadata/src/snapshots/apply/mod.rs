@@ -2,4 +2,4 @@
 
 pub(crate) mod catalog;
 mod retention;
-pub(crate) mod saving;
+mod saving;

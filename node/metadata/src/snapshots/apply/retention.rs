@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorumfs_proto::Timestamp;
 use quorumfs_proto::snapshot::SnapshotId;
 
 use crate::apply::writer::RowWriter;
@@ -19,16 +18,9 @@ impl RowWriter {
         });
     }
 
-    /// Applies [`crate::LogBody::SetTimeBack`].
-    pub(crate) fn set_time_back(&mut self, stamp: Timestamp) {
-        if self.summary.feature_level >= level::SPACE {
-            self.summary.last_stamp = stamp;
-        }
-    }
-
     /// Records the observed time of a snapshot that is about to be created.
-    pub(crate) fn note_snapshot_time(&mut self, id: SnapshotId, now: Timestamp) {
-        let skew_s = self.summary.retention.clock.skew_s(now);
+    pub(crate) fn note_snapshot_time(&mut self, id: SnapshotId) {
+        let skew_s = self.summary.retention.clock.skew_s(self.now);
         if skew_s != self.summary.retention.skew_of(id) {
             let older = self.summary.snapshots.clone();
             self.change_retention(|record| record.note_snapshot(older.keys().copied(), id, skew_s));

@@ -56,10 +56,7 @@ struct Sums {
 
 impl Sums {
     fn move_files_to_directories(&mut self, view: &View, moment: Moment) -> Result<(), StorageFault> {
-        for row in view
-            .layers
-            .scan_at::<Dirents>(Some(moment), KeyRange::prefix(&[]))?
-        {
+        for row in view.scan_at::<Dirents>(Some(moment), KeyRange::ALL)? {
             if self.files.is_empty() {
                 break;
             }

@@ -11,6 +11,7 @@ use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 use super::ranges::Ranges;
 use crate::fault::StorageFault;
 use crate::snapshots::past::RowHistory;
+use crate::tables::owner;
 use crate::tables::{DirentRecord, InodeRecord, Inodes, Rows as _, Table, decode};
 use crate::view::View;
 
@@ -46,7 +47,7 @@ impl HolderSearch<'_> {
             if holders.size() == 0 && !readers.is_empty() {
                 // The entry may still hide a value further on, or mark its inode as absent.
                 if garbage.is_none() {
-                    garbage = Some(history.garbage(&view.layers, &view.summary)?);
+                    garbage = Some(history.garbage(view)?);
                 }
                 if garbage.iter().flatten().all(|entry| entry.0 != *until) {
                     holders.insert(readers.clone());
@@ -68,10 +69,10 @@ impl HolderSearch<'_> {
         value: Option<Bytes>,
         readers: Range<u32>,
     ) -> Result<Ranges, StorageFault> {
-        let (Some(value), Some(owner)) = (value, history.row.first_chunk::<8>()) else {
+        let (Some(value), Some(owner)) = (value, owner(&history.row)) else {
             return Ok(Ranges::default());
         };
-        let owner = InodeNumber(u64::from_be_bytes(*owner));
+
         let inode = match history.table {
             Table::Dirents => decode::<DirentRecord>(&value)?.inode,
             _ => owner,
@@ -98,10 +99,7 @@ impl HolderSearch<'_> {
         let summary = &self.view.summary;
         let through = summary.omissions.through;
         let mut found = Ranges::from(self.count_through(through)..self.snapshots.len() as u32);
-        let versions = self
-            .view
-            .layers
-            .versions_of(Table::Inodes, &Inodes::key(&inode))?;
+        let versions = self.view.versions_of(Table::Inodes, &Inodes::key(&inode))?;
         let mut readers = 0..0;
         for (until, value) in versions.saved.into_iter().chain([(through, versions.live)]) {
             readers = readers.end..self.count_through(until.min(through));

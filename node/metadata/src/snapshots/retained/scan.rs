@@ -19,7 +19,7 @@ use super::ranges::Ranges;
 use super::tally::Tally;
 use crate::fault::StorageFault;
 use crate::snapshots::pruning::kept_extent;
-use crate::store::overlay::{Direction, KeyRange, parse_key};
+use crate::store::overlay::{KeyRange, parse_key};
 use crate::tables::{Chunks, ExtentRecord, Extents, Table};
 use crate::view::View;
 
@@ -53,7 +53,7 @@ impl Scan<'_> {
 
     /// Reports all entries and all data.
     pub(super) fn everything(self, mut report: impl FnMut(&Ranges, Retained)) -> Result<(), StorageFault> {
-        self.run(KeyRange::prefix(&[]), &mut |holders, retained, _| {
+        self.run(KeyRange::ALL, &mut |holders, retained, _| {
             report(holders, retained)
         })
     }
@@ -66,7 +66,7 @@ impl Scan<'_> {
     ) -> Result<(), StorageFault> {
         let watched = self.view.snapshots().take_while(|older| older.id < id).count() as u32;
         self.watched = Some(watched);
-        let extents = KeyRange::prefix(&[]).in_history(Table::Extents);
+        let extents = KeyRange::ALL.in_history(Table::Extents);
         self.run(extents, &mut |holders, retained, file| {
             if let Some(file) = file.filter(|_| holders.contains(watched)) {
                 report(file, retained.data_bytes(), holders.size());
@@ -77,7 +77,7 @@ impl Scan<'_> {
     fn run(mut self, range: KeyRange, report: Report<'_>) -> Result<(), StorageFault> {
         let (view, mut open_file) = (self.view, None::<InodeNumber>);
         let mut search = HolderSearch::new(view);
-        for history in view.layers.histories(range)? {
+        for history in view.histories(range)? {
             let history = history?;
             for ((_, value), holders) in history.entries.iter().zip(search.holders(&history)?) {
                 report(&holders, Retained::ONE_ROW, None);
@@ -86,7 +86,7 @@ impl Scan<'_> {
                 };
                 let (file, _) = parse_key::<Extents>(&history.row)?;
                 if let Some(done) = open_file.take_if(|open| *open != file) {
-                    self.count_live_extents(&done.0.to_be_bytes(), report)?;
+                    self.count_live_extents(KeyRange::prefix(&done), report)?;
                 }
                 self.count_saved_extent(file, &extent, &holders, report)?;
                 if self.tracked.contains_key(&extent.chunk) {
@@ -95,13 +95,13 @@ impl Scan<'_> {
             }
         }
         if let Some(done) = open_file {
-            self.count_live_extents(&done.0.to_be_bytes(), report)?;
+            self.count_live_extents(KeyRange::prefix(&done), report)?;
         }
         if self.tracked.is_empty() {
             return Ok(());
         }
         self.tracked.values_mut().for_each(Tally::restart_live_count);
-        self.count_live_extents(&[], report)
+        self.count_live_extents(KeyRange::ALL, report)
     }
 
     fn count_saved_extent(
@@ -116,7 +116,7 @@ impl Scan<'_> {
             Some(tally) => tally,
             None => {
                 let missing = || StorageFault::inconsistent(format!("chunk {id} has a history but no row"));
-                Tally::new(&self.view.layers.get::<Chunks>(&id)?.ok_or_else(missing)?)
+                Tally::new(&self.view.get::<Chunks>(&id)?.ok_or_else(missing)?)
             }
         };
         if self.watched.is_some_and(|watched| holders.contains(watched)) {
@@ -127,12 +127,8 @@ impl Scan<'_> {
         Ok(())
     }
 
-    fn count_live_extents(&mut self, key_prefix: &[u8], report: Report<'_>) -> Result<(), StorageFault> {
-        let view = self.view;
-        for row in view
-            .layers
-            .scan::<Extents>(KeyRange::prefix(key_prefix), Direction::Up)?
-        {
+    fn count_live_extents(&mut self, range: KeyRange, report: Report<'_>) -> Result<(), StorageFault> {
+        for row in self.view.layers.scan::<Extents>(range)? {
             if self.tracked.is_empty() {
                 break;
             }

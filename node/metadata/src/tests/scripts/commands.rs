@@ -233,7 +233,7 @@ impl<'a> Reader<'a> {
         for name in names.filter(|name| !name.is_empty()) {
             let directory = found.number().ok_or("a new directory has no names yet")?;
             let key = DirentKey::new(directory, &name_of(name)?);
-            let entry = self.view.layers.get::<Dirents>(&key).unwrap();
+            let entry = self.view.get::<Dirents>(&key).unwrap();
             found = Target::Inode(
                 entry
                     .ok_or(format!(

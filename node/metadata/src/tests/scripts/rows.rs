@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorumfs_proto::{Attributes, Timestamp};
 
 use crate::View;
-use crate::store::overlay::{Direction, KeyRange};
+use crate::store::overlay::KeyRange;
 use crate::tables::{Chunks, Dirents, Extents, Holds, Inodes, RowOf, Rows, Symlinks, Unlinked, Xattrs};
 
 type Fields = Vec<(&'static str, String)>;
@@ -57,11 +57,7 @@ impl Listing {
     }
 
     fn add<R: Rows>(&mut self, view: &View, print: impl Fn(RowOf<R>) -> (String, Fields)) {
-        for row in view
-            .layers
-            .scan::<R>(KeyRange::prefix(&[]), Direction::Up)
-            .unwrap()
-        {
+        for row in view.layers.scan::<R>(KeyRange::ALL).unwrap() {
             let row = row.unwrap();
             let bytes = R::key(&row.0).to_vec();
             let (key, fields) = print(row);

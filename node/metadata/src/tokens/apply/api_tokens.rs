@@ -1,10 +1,9 @@
 //! Applies changes to API tokens.
 
-use quorumfs_proto::{FsError, Timestamp};
+use quorumfs_proto::FsError;
 
 use crate::apply::writer::RowWriter;
-use crate::command::ApplyResult;
-use crate::fault::StorageFault;
+use crate::fault::Failure;
 use crate::limits::{TOKENS_MAX, level};
 use crate::store::overlay::KeyRange;
 use crate::tables::{OpenUntilToken, Tokens};
@@ -13,32 +12,27 @@ use crate::tokens::{Token, TokenId};
 impl RowWriter {
     /// Creates, replaces or removes a token. The result is [`FsError::NoSpace`] if there are too many tokens. From feature level
     /// `CONDITIONS` on, storing a token also enables authentication in a cluster that was open until its first token.
-    pub(crate) fn set_token(
-        &mut self,
-        now: Timestamp,
-        id: TokenId,
-        token: Option<&Token>,
-    ) -> Result<ApplyResult, StorageFault> {
+    pub(crate) fn set_token(&mut self, id: TokenId, token: Option<&Token>) -> Result<(), Failure> {
         // Below this level some nodes may not support tokens, so all nodes ignore the entry.
         if self.summary.feature_level < level::TOKENS {
-            return Ok(ApplyResult::Done);
+            return Ok(());
         }
         let Some(token) = token else {
             self.remove::<Tokens>(&id);
-            return Ok(ApplyResult::Done);
+            return Ok(());
         };
-        let others = self.collect_keys::<Tokens>(KeyRange::prefix(&[]), TOKENS_MAX)?;
+        let others = self.collect_keys::<Tokens>(KeyRange::ALL, TOKENS_MAX)?;
         if others.len() == TOKENS_MAX && !others.contains(&id) {
-            return Ok(ApplyResult::Outcome(Err(FsError::NoSpace)));
+            return Err(FsError::NoSpace.into());
         }
-        if self.summary.feature_level >= level::CONDITIONS && self.get::<OpenUntilToken>(&())?.is_some() {
-            self.remove::<OpenUntilToken>(&());
+        if self.summary.feature_level >= level::CONDITIONS {
+            self.remove_existing::<OpenUntilToken>(&())?;
         }
         let token = Token {
-            created: now,
+            created: self.now,
             ..token.clone()
         };
         self.put::<Tokens>(&id, &token);
-        Ok(ApplyResult::Done)
+        Ok(())
     }
 }

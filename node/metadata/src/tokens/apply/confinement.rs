@@ -29,9 +29,7 @@ impl RowWriter {
         let record = self.get::<Inodes>(&inode)?.ok_or(FsError::Stale)?;
         if let Some(Confinement { scope, .. }) = confinement
             && inode != scope.root
-            && !self
-                .layers
-                .reaches(&self.summary, None, record.quota_directory, scope.root)?
+            && !self.reaches(None, record.quota_directory, scope.root)?
         {
             return Err(FsError::Stale.into());
         }
@@ -63,10 +61,9 @@ pub(crate) fn require_permitted(transaction: &Transaction, command: &Command) ->
 /// Whether the session is confined, and `inode` is outside its scope or does not exist.
 pub(crate) fn is_outside(transaction: &Transaction, inode: InodeNumber) -> Result<bool, StorageFault> {
     match &transaction.confinement {
-        Some(confinement) if !transaction.inodes.contains_key(&inode) => Ok(!transaction
-            .writer
-            .layers
-            .is_inside(&transaction.writer.summary, confinement, inode)?),
+        Some(confinement) if !transaction.inodes.contains_key(&inode) => {
+            Ok(!transaction.writer.is_inside(confinement, inode)?)
+        }
         _ => Ok(false),
     }
 }
@@ -139,7 +136,7 @@ pub(crate) fn record_reservation(
         return Ok(());
     };
     // Old numbers cannot be dropped instead, because a mount may have given them to files that it has yet to commit.
-    let blocks = KeyRange::prefix(&token.0.to_be_bytes());
+    let blocks = KeyRange::prefix(&token);
     let blocks = transaction
         .writer
         .collect_keys::<Reservations>(blocks, RESERVED_BLOCKS_MAX)?;

@@ -16,7 +16,7 @@ use quorumfs_proto::{FsError, InodeNumber, SessionId, Timestamp};
 
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
-use crate::command::{ApplyResult, SessionKey};
+use crate::command::{ApplyResult, Effects, SessionKey};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{CONFINED_SESSIONS_MAX, TOKEN_SESSIONS_MAX, TOKENS_MAX, level};
 use crate::quotas::apply::accounting::put_boundary;
@@ -30,43 +30,40 @@ impl RowWriter {
     /// Applies [`crate::LogBody::CreateMountToken`].
     pub(crate) fn create_mount_token(
         &mut self,
-        now: Timestamp,
         id: TokenId,
         token: &MountToken,
         cluster_key: ClusterKey,
-    ) -> Result<ApplyResult, StorageFault> {
-        let rejected = |error: FsError| Ok(ApplyResult::Outcome(Err(error)));
+    ) -> Result<(), Failure> {
         if self.summary.feature_level < level::MOUNT_TOKENS {
-            return rejected(FsError::NotSupported);
+            return Err(FsError::NotSupported.into());
         }
         let known = self.summary.scopes.tokens.get(&id);
         if known.is_some_and(|known| (known.secret, known.scope) == (token.secret, token.scope)) {
-            return Ok(ApplyResult::Done);
+            return Ok(());
         }
-        if known.is_some() || self.layers.contains::<Tokens>(&id)? {
-            return rejected(FsError::Exists);
+        if known.is_some() || self.contains::<Tokens>(&id)? {
+            return Err(FsError::Exists.into());
         }
         if self.summary.scopes.tokens.len() >= TOKENS_MAX {
-            return rejected(FsError::NoSpace);
+            return Err(FsError::NoSpace.into());
         }
         if token.scope.root != InodeNumber::ROOT {
-            let (index, mark) = (self.index, self.mark());
-            let mut step = Transaction::new(self, now, 0);
+            self.atomically(|writer| {
+                let mut step = Transaction::new(writer, 0);
+                add_scope(&mut step, token.scope.root)?;
+                step.finish()
+            })?;
             // Sessions cannot see the boundary that a directory records, so there are no leases to recall.
-            let added = add_scope(&mut step, token.scope.root).and_then(|()| step.finish(index));
-            if let Err(error) = Failure::split(added)? {
-                self.roll_back(mark);
-                return rejected(error);
-            }
+            self.effects = Effects::default();
         }
         self.ensure_cluster_key(cluster_key);
         let token = MountToken {
-            created: now,
+            created: self.now,
             ..token.clone()
         };
         self.put::<MountTokens>(&id, &token);
         self.scopes_mut().tokens.insert(id, token);
-        Ok(ApplyResult::Done)
+        Ok(())
     }
 
     /// Stores the key unless the cluster has one. Replacing it would invalidate every secret that is derived from it.
@@ -119,8 +116,7 @@ impl RowWriter {
         let Some(token) = removed.pop() else {
             return Ok(work_max);
         };
-        let keys =
-            self.collect_keys::<Reservations>(KeyRange::prefix(&token.0.to_be_bytes()), work_max as usize)?;
+        let keys = self.collect_keys::<Reservations>(KeyRange::prefix(&token), work_max as usize)?;
         for key in &keys {
             self.remove::<Reservations>(key);
         }
@@ -148,24 +144,24 @@ impl RowWriter {
     /// Applies [`crate::LogBody::OpenScopedSession`]. `stamp` is the leader's clock.
     pub(crate) fn open_scoped_session(
         &mut self,
-        (now, stamp): (Timestamp, Timestamp),
+        stamp: Timestamp,
         session: SessionId,
         description: &str,
         key: &SessionKey,
         token: TokenId,
-    ) -> Result<ApplyResult, StorageFault> {
+    ) -> Result<ApplyResult, Failure> {
         let scopes = &self.summary.scopes;
         // The ID 0 stands for "no session" in extents and leases.
         if session == SessionId(0) || scopes.is_revoked(token, stamp) || scopes.confinement(token).is_err() {
             return Ok(ApplyResult::UnknownSession);
         }
-        let is_foreign = if self.layers.contains::<Sessions>(&session)? {
+        let is_foreign = if self.contains::<Sessions>(&session)? {
             scopes.sessions.get(&session) != Some(&token)
                 || self.get::<SessionKeys>(&session)?.as_ref() != Some(key)
         } else {
             // A session may read its own chunks, so it must not take the ID of a forgotten session whose chunks still exist.
             !self
-                .collect_keys::<Chunks>(KeyRange::prefix(&session.0.to_be_bytes()), 1)?
+                .collect_keys::<Chunks>(KeyRange::prefix(&session), 1)?
                 .is_empty()
         };
         if is_foreign {
@@ -176,12 +172,12 @@ impl RowWriter {
             let tokens = Vec::from_iter(living.filter_map(|other| scopes.sessions.get(other).copied()));
             let own = tokens.iter().filter(|other| **other == token).count();
             if own >= TOKEN_SESSIONS_MAX || tokens.len() >= CONFINED_SESSIONS_MAX {
-                return Ok(ApplyResult::Outcome(Err(FsError::NoSpace)));
+                return Err(FsError::NoSpace.into());
             }
         }
         self.put::<SessionTokens>(&session, &token);
         self.scopes_mut().sessions.insert(session, token);
-        self.open_session_with_key(now, session, description, key)
+        self.open_session_with_key(session, description, key)
     }
 
     /// Removes the binding of a session that is being forgotten.

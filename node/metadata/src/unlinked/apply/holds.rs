@@ -14,14 +14,13 @@
 //! neither queued nor held is in `Reclaimable`.
 
 use quorumfs_proto::command::Held;
-use quorumfs_proto::{FsError, InodeNumber, SessionId};
+use quorumfs_proto::{InodeNumber, SessionId};
 
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::command::UnlinkedReply;
 use crate::fault::{Failure, StorageFault};
 use crate::quotas::apply::unnamed::quotas_for_unnamed;
-use crate::sessions::apply::life_cycle::Left;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Departed, Holds, Marks, Reclaimable, Silences, Unlinked, UnlinkedQueue, UnlinkedRecord};
 use crate::tokens::apply::confinement::keep_in_scope;
@@ -74,71 +73,30 @@ pub(crate) fn hold_unnamed(
     transaction.writer.put::<Holds>(&(maker, inode), &());
 }
 
-/// Stops tracking an unnamed inode, which only its creator may link; see [`super::orphans::prepare_first_link`].
-pub(super) fn link_unnamed(
-    transaction: &mut Transaction,
-    inode: InodeNumber,
-    record: &UnlinkedRecord,
-) -> Result<(), Failure> {
-    let maker = transaction.session()?;
-    if record.maker != Some(maker) {
-        return Err(FsError::NotFound.into());
-    }
-    if transaction.writer.layers.contains::<Holds>(&(maker, inode))? {
-        transaction.writer.remove::<Holds>(&(maker, inode));
-    }
-    transaction.writer.refund_unnamed(inode)?;
-    transaction.writer.remove::<Unlinked>(&inode);
-    if transaction.inode(inode)?.cuts.is_empty() {
-        transaction.writer.remove::<Reclaimable>(&inode);
-    }
-    Ok(())
-}
-
-/// Whether a session holds the inode, or may still report that it does.
-pub(super) fn is_kept(
-    transaction: &Transaction,
-    inode: InodeNumber,
-    record: &UnlinkedRecord,
-) -> Result<bool, StorageFault> {
-    Ok(record.holds > 0
-        || transaction
-            .writer
-            .layers
-            .contains::<UnlinkedQueue>(&(record.since, inode))?)
-}
-
-/// Whether a session holds an inode after another has dropped its hold.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Holding {
-    /// A session holds the inode, or may still report that it does.
-    Somebody,
-    Nobody,
-}
-
 impl RowWriter {
     pub(crate) fn unlinked(&self, inode: InodeNumber) -> Result<UnlinkedRecord, StorageFault> {
         let record = self.get::<Unlinked>(&inode)?;
         record.ok_or_else(|| StorageFault::inconsistent(format!("held inode {inode} has a name")))
     }
 
-    /// Drops the session's hold on the inode. The hold must exist.
-    pub(super) fn drop_hold(
-        &mut self,
-        session: SessionId,
-        inode: InodeNumber,
-    ) -> Result<Holding, StorageFault> {
+    /// Drops the session's hold on the inode. The hold must exist. Returns whether the inode can be freed now.
+    pub(super) fn drop_hold(&mut self, session: SessionId, inode: InodeNumber) -> Result<bool, StorageFault> {
         self.remove::<Holds>(&(session, inode));
         let mut record = self.unlinked(inode)?;
         record.holds = record.holds.checked_sub(1).ok_or_else(|| {
             StorageFault::inconsistent(format!("inode {inode} has more holds than it counts"))
         })?;
         self.put::<Unlinked>(&inode, &record);
-        if record.holds > 0 || self.layers.contains::<UnlinkedQueue>(&(record.since, inode))? {
-            return Ok(Holding::Somebody);
+        let is_free = !self.is_kept(inode, &record)?;
+        if is_free {
+            self.put_reclaimable(inode);
         }
-        self.put_reclaimable(inode);
-        Ok(Holding::Nobody)
+        Ok(is_free)
+    }
+
+    /// Whether a session holds the inode, or may still report that it does.
+    pub(super) fn is_kept(&self, inode: InodeNumber, record: &UnlinkedRecord) -> Result<bool, StorageFault> {
+        Ok(record.holds > 0 || self.contains::<UnlinkedQueue>(&(record.since, inode))?)
     }
 
     pub(crate) fn put_reclaimable(&mut self, inode: InodeNumber) {
@@ -147,43 +105,29 @@ impl RowWriter {
         *from = inode.min(*from);
     }
 
-    /// Drops at most `max` holds of this session. Returns whether any may be left, and how many were dropped.
-    pub(crate) fn drop_holds(&mut self, session: SessionId, max: u32) -> Result<(Left, u32), StorageFault> {
-        let prefix = KeyRange::prefix(&session.0.to_be_bytes());
+    /// Drops at most `max` holds of this session. Returns how many were dropped.
+    pub(crate) fn drop_holds(&mut self, session: SessionId, max: u32) -> Result<u32, StorageFault> {
+        let prefix = KeyRange::prefix(&session);
         let holds = self.collect::<Holds>(prefix, max as usize)?;
         let dropped = holds.len() as u32;
         for ((session, inode), ()) in holds {
             self.drop_hold(session, inode)?;
         }
-        Ok((Left::after(dropped, max), dropped))
+        Ok(dropped)
     }
 
     /// Continues to drop the pins, holds and locks of ended sessions; returns the remaining budget of work.
     pub(super) fn drop_departed(&mut self, mut work_left: u32) -> Result<u32, StorageFault> {
-        while work_left > 0 {
-            let Some((session, ())) = self
-                .collect::<Departed>(KeyRange::prefix(&[]), 1)?
-                .into_iter()
-                .next()
-            else {
-                break;
-            };
-            let (pins, dropped) = self.drop_pins(session, work_left)?;
-            work_left -= dropped;
-            if pins == Left::Some {
-                break;
+        while work_left > 0
+            && let Some((session, ())) = self.layers.first::<Departed>(KeyRange::ALL)?
+        {
+            work_left -= self.drop_pins(session, work_left)?;
+            work_left -= self.drop_holds(session, work_left)?;
+            work_left -= self.drop_locks(session, work_left)?;
+            // If the budget is used up, the session may have more rows.
+            if work_left > 0 {
+                self.remove::<Departed>(&session);
             }
-            let (holds, dropped) = self.drop_holds(session, work_left)?;
-            work_left -= dropped;
-            if holds == Left::Some {
-                break;
-            }
-            let (locks, dropped) = self.drop_locks(session, work_left)?;
-            work_left -= dropped;
-            if locks == Left::Some {
-                break;
-            }
-            self.remove::<Departed>(&session);
         }
         Ok(work_left)
     }
@@ -199,7 +143,7 @@ impl RowWriter {
             let is_due = self.summary.marks.of(session) == Some(answer.from);
             if is_due && answer.through > answer.from {
                 for inode in &answer.held {
-                    self.hold(session, *inode, answer.from, answer.through)?;
+                    self.hold(answer, *inode)?;
                 }
                 self.put_mark(session, answer.through);
             }
@@ -208,23 +152,17 @@ impl RowWriter {
     }
 
     /// Adds a hold of the session, if the inode lost its last name within the range of the reply.
-    fn hold(
-        &mut self,
-        session: SessionId,
-        inode: InodeNumber,
-        from: u64,
-        through: u64,
-    ) -> Result<(), StorageFault> {
-        let Some(mut record) = self.get::<Unlinked>(&inode)? else {
-            return Ok(());
-        };
-        let is_asked = record.since > from
-            && record.since <= through
-            && self.layers.contains::<UnlinkedQueue>(&(record.since, inode))?;
-        if is_asked && !self.layers.contains::<Holds>(&(session, inode))? {
+    fn hold(&mut self, answer: &UnlinkedReply, inode: InodeNumber) -> Result<(), StorageFault> {
+        let key = (answer.session, inode);
+        if let Some(mut record) = self.get::<Unlinked>(&inode)?
+            && record.since > answer.from
+            && record.since <= answer.through
+            && self.contains::<UnlinkedQueue>(&(record.since, inode))?
+            && !self.contains::<Holds>(&key)?
+        {
             record.holds += 1;
             self.put::<Unlinked>(&inode, &record);
-            self.put::<Holds>(&(session, inode), &());
+            self.put::<Holds>(&key, &());
         }
         Ok(())
     }

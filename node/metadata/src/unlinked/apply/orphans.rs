@@ -9,35 +9,30 @@
 //! every file with cuts. It may also contain stale entries, which the next step removes.
 
 use quorumfs_proto::command::Held;
-use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId, Timestamp};
+use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId};
 
-use super::holds::{Holding, is_kept, link_unnamed, make_unlinked};
+use super::holds::make_unlinked;
 use crate::apply::transaction::Transaction;
-use crate::apply::writer::RowWriter;
-use crate::command::Effects;
-use crate::content::apply::writes::free_extents;
+use crate::apply::writer::{KeptFor, RowWriter};
+use crate::content::apply::writes::{free_extents, remove_extent};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::level;
 use crate::namespace::apply::trees::empty;
-use crate::snapshots::apply::saving::KeptFor;
 use crate::store::overlay::KeyRange;
 use crate::tables::{
-    Extents, Holds, InodeRecord, OrphanRecord, Orphans, Pins, Reclaimable, Rows as _, Symlinks, Unlinked,
-    UnlinkedQueue, Xattrs,
+    Extents, Holds, OrphanRecord, Orphans, Pins, Reclaimable, Symlinks, Unlinked, UnlinkedQueue, Xattrs,
 };
 use crate::tokens::apply::confinement::is_outside;
 
 /// Applies [`crate::LogBody::ReclaimUnlinked`].
 pub(crate) fn reclaim_step(
     writer: &mut RowWriter,
-    index: u64,
-    now: Timestamp,
     inode: InodeNumber,
     extents_max: u32,
-) -> Result<Effects, StorageFault> {
-    let mut step = Transaction::new(writer, now, extents_max.max(1));
+) -> Result<(), StorageFault> {
+    let mut step = Transaction::new(writer, extents_max.max(1));
     let done = reclaim(&mut step, inode);
-    step.finish_step(done, index, format_args!("reclaiming {inode}"))
+    step.finish_step(done, format_args!("reclaiming {inode}"))
 }
 
 /// Starts tracking an inode that has lost its last name.
@@ -51,14 +46,7 @@ pub(crate) fn make_orphan(
     }
     let sender = transaction.session()?;
     let may_hold = |session: &SessionId| held == Held::Open || *session != sender;
-    let waiting_for = transaction
-        .writer
-        .summary
-        .living
-        .keys()
-        .copied()
-        .filter(may_hold)
-        .collect();
+    let waiting_for = transaction.writer.living_sessions().filter(may_hold).collect();
     put_orphan(
         transaction,
         inode,
@@ -77,18 +65,25 @@ pub(crate) fn make_orphan(
 /// not exist.
 pub(crate) fn prepare_first_link(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
     if let Some(record) = transaction.writer.get::<Unlinked>(&inode)? {
-        return link_unnamed(transaction, inode, &record);
+        let maker = transaction.session()?;
+        if record.maker != Some(maker) {
+            return Err(FsError::NotFound.into());
+        }
+        transaction.writer.remove_existing::<Holds>(&(maker, inode))?;
+        transaction.writer.refund_unnamed(inode)?;
+        transaction.writer.remove::<Unlinked>(&inode);
+    } else {
+        let orphan = transaction.writer.get::<Orphans>(&inode)?.ok_or_else(|| {
+            StorageFault::inconsistent(format!("inode {inode} has no name but is not an orphan"))
+        })?;
+        if orphan.maker != Some(transaction.session()?) {
+            return Err(FsError::NotFound.into());
+        }
+        for session in orphan.waiting_for {
+            transaction.writer.remove::<Pins>(&(session, inode));
+        }
+        transaction.writer.remove::<Orphans>(&inode);
     }
-    let orphan = transaction.writer.get::<Orphans>(&inode)?.ok_or_else(|| {
-        StorageFault::inconsistent(format!("inode {inode} has no name but is not an orphan"))
-    })?;
-    if orphan.maker != Some(transaction.session()?) {
-        return Err(FsError::NotFound.into());
-    }
-    for session in orphan.waiting_for {
-        transaction.writer.remove::<Pins>(&(session, inode));
-    }
-    transaction.writer.remove::<Orphans>(&inode);
     if transaction.inode(inode)?.cuts.is_empty() {
         transaction.writer.remove::<Reclaimable>(&inode);
     }
@@ -101,18 +96,11 @@ pub(crate) fn release_unlinked(
 ) -> Result<OperationResult, Failure> {
     let session = transaction.session()?;
     for &inode in inodes {
-        let Some(mut orphan) = transaction.writer.get::<Orphans>(&inode)? else {
+        let Some(orphan) = transaction.writer.get::<Orphans>(&inode)? else {
             release_hold(transaction, inode)?;
             continue;
         };
-        if !orphan.waiting_for.contains(&session) {
-            continue;
-        }
-        orphan.waiting_for.retain(|waiting| *waiting != session);
-        transaction.writer.remove::<Pins>(&(session, inode));
-        transaction.writer.put::<Orphans>(&inode, &orphan);
-        if orphan.waiting_for.is_empty() {
-            transaction.writer.put_reclaimable(inode);
+        if orphan.waiting_for.contains(&session) && transaction.writer.drop_pin(session, inode, orphan) {
             reclaim(transaction, inode)?;
         }
     }
@@ -136,7 +124,7 @@ fn reclaim(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Fail
         None => match transaction.writer.get::<Unlinked>(&inode)? {
             Some(record) => {
                 kept_for = KeptFor::Before(record.since);
-                let is_kept = is_kept(transaction, inode, &record)?;
+                let is_kept = transaction.writer.is_kept(inode, &record)?;
                 // A process inside a removed directory keeps only the directory itself, and not its entries.
                 let is_removed = transaction.inode(inode)?.attributes.links == 0;
                 if (is_removed || !is_kept) && !empty(transaction, inode)? {
@@ -150,9 +138,9 @@ fn reclaim(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Fail
     if held {
         return trim(transaction, inode);
     }
-    transaction.writer.saving.kept_for = kept_for;
+    transaction.writer.kept_for = kept_for;
     let dissolved = free_inode(transaction, inode);
-    transaction.writer.saving.kept_for = KeptFor::All;
+    transaction.writer.kept_for = KeptFor::All;
     dissolved
 }
 
@@ -183,7 +171,7 @@ fn free_inode(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), F
     if !free_all_extents(transaction, inode)? {
         return Ok(());
     }
-    let range = KeyRange::prefix(&inode.0.to_be_bytes());
+    let range = KeyRange::prefix(&inode);
     let xattrs = transaction
         .writer
         .collect_keys::<Xattrs>(range, transaction.extents_left as usize)?;
@@ -199,9 +187,8 @@ fn free_inode(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), F
         return Ok(());
     }
     transaction.writer.remove::<Symlinks>(&inode);
-    match transaction.writer.layers.contains::<Unlinked>(&inode)? {
-        true => transaction.writer.remove::<Unlinked>(&inode),
-        false => transaction.writer.remove::<Orphans>(&inode),
+    if !transaction.writer.remove_existing::<Unlinked>(&inode)? {
+        transaction.writer.remove::<Orphans>(&inode);
     }
     transaction.writer.remove::<Reclaimable>(&inode);
     transaction.writer.drop_locks_on(inode)?;
@@ -242,23 +229,21 @@ fn trim(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure
         return Ok(());
     }
     let max = transaction.extents_left as usize;
-    let from = Extents::key(&(inode, record.trim_cursor));
-    let rest = KeyRange::prefix(&inode.0.to_be_bytes()).starting_at(&from);
+
+    let rest = KeyRange::prefix(&inode).starting_at(&(inode, record.trim_cursor));
     let rows = transaction.writer.collect::<Extents>(rest, max)?;
     transaction.extents_left -= rows.len() as u32;
     let seen_all = rows.len() < max;
-    let mut freed_bytes = 0;
+
     let mut cursor = record.trim_cursor;
     for ((inode, offset), extent) in rows {
         cursor = offset + 1;
         if record.is_cut_off(offset, &extent) {
-            transaction.writer.remove::<Extents>(&(inode, offset));
-            transaction.drop_reference(&extent);
-            freed_bytes += u64::from(extent.length);
+            remove_extent(transaction, inode, offset, &extent)?;
         }
     }
-    let record: &mut InodeRecord = transaction.inode_mut(inode)?;
-    record.attributes.allocated_bytes -= freed_bytes;
+    let record = transaction.inode_mut(inode)?;
+
     record.trim_cursor = cursor;
     if seen_all {
         record.cuts.clear();
@@ -280,17 +265,12 @@ pub(crate) fn put_orphan(transaction: &mut Transaction, inode: InodeNumber, orph
 }
 
 /// Applies [`crate::LogBody::Reclaim`].
-pub(crate) fn reclaim_some(
-    writer: &mut RowWriter,
-    index: u64,
-    now: Timestamp,
-    work_max: u32,
-) -> Result<Effects, StorageFault> {
+pub(crate) fn reclaim_some(writer: &mut RowWriter, work_max: u32) -> Result<(), StorageFault> {
     let work_left = writer.drop_departed(work_max.max(1))?;
     let work_left = writer.drop_reservations(work_left)?;
-    let mut step = Transaction::new(writer, now, work_left);
+    let mut step = Transaction::new(writer, work_left);
     let done = reclaim_ready(&mut step).and_then(|()| reclaim_answered(&mut step));
-    step.finish_step(done, index, "reclaiming")
+    step.finish_step(done, "reclaiming")
 }
 
 /// Frees inodes in `Reclaimable`.
@@ -319,7 +299,7 @@ fn reclaim_answered(transaction: &mut Transaction) -> Result<(), Failure> {
     let lowest = transaction.writer.summary.marks.lowest();
     let mut answered = transaction.writer.summary.queued();
     if let Some(next) = lowest.checked_add(1) {
-        answered = answered.before(&UnlinkedQueue::key(&(next, InodeNumber(0))));
+        answered = answered.before(&(next, InodeNumber(0)));
     }
     let max = transaction.extents_left as usize;
     for ((since, inode), ()) in transaction.writer.collect::<UnlinkedQueue>(answered, max)? {
@@ -346,12 +326,42 @@ fn release_hold(transaction: &mut Transaction, inode: InodeNumber) -> Result<(),
     if !is_outside(transaction, inode)? {
         transaction.writer.refund_unnamed(inode)?;
     }
-    if transaction.writer.layers.contains::<Holds>(&(session, inode))?
-        && transaction.writer.drop_hold(session, inode)? == Holding::Nobody
+    if transaction.writer.contains::<Holds>(&(session, inode))?
+        && transaction.writer.drop_hold(session, inode)?
         // Freeing may touch inodes that have left the scope, so it is left to the leader.
         && transaction.confinement.is_none()
     {
         reclaim(transaction, inode)?;
     }
     Ok(())
+}
+
+impl RowWriter {
+    /// Drops at most `max` pins of this session. Returns how many were dropped.
+    pub(crate) fn drop_pins(&mut self, session: SessionId, max: u32) -> Result<u32, StorageFault> {
+        let prefix = KeyRange::prefix(&session);
+        let pins = self.collect::<Pins>(prefix, max as usize)?;
+        let dropped = pins.len() as u32;
+        for ((session, inode), ()) in pins {
+            let Some(orphan) = self.get::<Orphans>(&inode)? else {
+                return Err(StorageFault::inconsistent(format!(
+                    "pinned inode {inode} is not an orphan"
+                )));
+            };
+            self.drop_pin(session, inode, orphan);
+        }
+        Ok(dropped)
+    }
+
+    /// Drops the session's pin on an orphan. Returns whether the inode can be freed now.
+    fn drop_pin(&mut self, session: SessionId, inode: InodeNumber, mut orphan: OrphanRecord) -> bool {
+        orphan.waiting_for.retain(|waiting| *waiting != session);
+        self.remove::<Pins>(&(session, inode));
+        self.put::<Orphans>(&inode, &orphan);
+        let is_free = orphan.waiting_for.is_empty();
+        if is_free {
+            self.put_reclaimable(inode);
+        }
+        is_free
+    }
 }
