@@ -48,14 +48,20 @@ impl AclKind {
 }
 
 /// The subject of an ACL entry. The variants are in the order that a valid ACL requires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 enum Tag {
+    #[display("user:")]
     Owner,
+    #[display("user:{_0}")]
     User(u32),
+    #[display("group:")]
     OwningGroup,
+    #[display("group:{_0}")]
     Group(u32),
     /// The upper bound on the permissions of `User`, `OwningGroup` and `Group`.
+    #[display("mask:")]
     Mask,
+    #[display("other:")]
     Other,
 }
 
@@ -103,14 +109,7 @@ pub struct Acl(Vec<Entry>);
 impl std::fmt::Display for Acl {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let text = |entry: &Entry| {
-            let tag = match entry.tag {
-                Tag::Owner => "user:".to_string(),
-                Tag::User(id) => format!("user:{id}"),
-                Tag::OwningGroup => "group:".to_string(),
-                Tag::Group(id) => format!("group:{id}"),
-                Tag::Mask => "mask:".to_string(),
-                Tag::Other => "other:".to_string(),
-            };
+            let tag = entry.tag;
             let letter = |bit: u16, letter| if entry.permissions & bit != 0 { letter } else { '-' };
             format!("{tag}:{}{}{}", letter(4, 'r'), letter(2, 'w'), letter(1, 'x'))
         };

@@ -1,6 +1,6 @@
 //! Inode attributes and timestamps.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
@@ -55,13 +55,10 @@ impl Timestamp {
     }
 }
 
-impl From<std::time::SystemTime> for Timestamp {
-    fn from(time: std::time::SystemTime) -> Timestamp {
-        match time.duration_since(std::time::UNIX_EPOCH) {
-            Ok(after) => Timestamp {
-                seconds: after.as_secs() as i64,
-                nanoseconds: after.subsec_nanos(),
-            },
+impl From<SystemTime> for Timestamp {
+    fn from(time: SystemTime) -> Timestamp {
+        match time.duration_since(UNIX_EPOCH) {
+            Ok(after) => Timestamp::default().plus(after),
             Err(before) => {
                 let before = before.duration();
                 match before.subsec_nanos() {
@@ -79,9 +76,8 @@ impl From<std::time::SystemTime> for Timestamp {
     }
 }
 
-impl From<Timestamp> for std::time::SystemTime {
-    fn from(t: Timestamp) -> std::time::SystemTime {
-        use std::time::UNIX_EPOCH;
+impl From<Timestamp> for SystemTime {
+    fn from(t: Timestamp) -> SystemTime {
         let whole = Duration::from_secs(t.seconds.unsigned_abs());
         let whole = if t.seconds < 0 {
             UNIX_EPOCH.checked_sub(whole)

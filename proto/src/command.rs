@@ -80,15 +80,16 @@ impl Command {
         if self.operations.len() > 1 && self.operations.iter().any(stands_alone) {
             return Err(FsError::InvalidArgument);
         }
-        let mut extents = 0;
+
         for operation in &self.operations {
             operation.validate()?;
-            extents += operation.extents().len();
+
             if operation.locks().iter().any(|lock| lock.session != session) {
                 return Err(FsError::InvalidArgument);
             }
         }
-        if extents > limits::COMMAND_EXTENTS_MAX {
+        let extents = || self.operations.iter().flat_map(Operation::extents);
+        if extents().count() > limits::COMMAND_EXTENTS_MAX {
             return Err(FsError::InvalidArgument);
         }
         for chunk in &self.chunks {
@@ -102,20 +103,10 @@ impl Command {
                 && u64::from(extent.chunk_offset) + u64::from(extent.length) <= u64::from(chunk.length)
         };
         // An extent may reference only a chunk of the same command, because its bounds are not checked anywhere else.
-        for extent in self.operations.iter().flat_map(|operation| operation.extents()) {
-            if !self.chunks.iter().any(|chunk| covers(chunk, extent)) {
-                return Err(FsError::InvalidArgument);
-            }
-        }
-        for chunk in &self.chunks {
-            let named = self
-                .operations
-                .iter()
-                .flat_map(|o| o.extents())
-                .any(|extent| extent.chunk == chunk.id);
-            if !named {
-                return Err(FsError::InvalidArgument);
-            }
+        let is_covered = |extent| self.chunks.iter().any(|chunk| covers(chunk, extent));
+        let is_used = |chunk: &NewChunk| extents().any(|extent| extent.chunk == chunk.id);
+        if !extents().all(is_covered) || !self.chunks.iter().all(is_used) {
+            return Err(FsError::InvalidArgument);
         }
         Ok(())
     }

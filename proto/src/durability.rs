@@ -1,28 +1,21 @@
 //! The settings that determine when an application's changes become durable.
 
-use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 /// The point at which a change is on the disks of a quorum. The order of the variants is part of the encoding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
     /// Writes are durable when the file is closed, and other changes when their system call returns.
+    #[display("close")]
     Close,
     /// Changes are durable after fsync, or within a second. Closes and namespace changes return early, and are committed in order.
+    #[display("fsync")]
     Fsync,
-}
-
-impl fmt::Display for Durability {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Durability::Close => "close",
-            Durability::Fsync => "fsync",
-        })
-    }
 }
 
 impl FromStr for Durability {

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 /// The number of an inode. Never reused; the root directory is [`InodeNumber::ROOT`].
@@ -20,14 +21,9 @@ impl fmt::Display for InodeNumber {
 }
 
 /// The ID of a session: 64 random bits that the client generates when it starts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
+#[display("{_0:016x}")]
 pub struct SessionId(pub u64);
-
-impl fmt::Display for SessionId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
 
 /// The secret that proves that a session belongs to a client. Chosen at random together with the session's ID. The cluster keeps
 /// only its digest.
@@ -41,18 +37,13 @@ impl fmt::Debug for SessionSecret {
 }
 
 /// The ID of a chunk: the session that created it and that session's counter. Never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
+#[display("{session}.{counter}")]
 pub struct ChunkId {
     /// The session that created the chunk. Only this session may add the first reference to it.
     pub session: SessionId,
     /// Counts up from 1 within the session.
     pub counter: u64,
-}
-
-impl fmt::Display for ChunkId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.session, self.counter)
-    }
 }
 
 /// One of a session's lanes (the slots of NFSv4.1, RFC 8881 section 2.10.6). A lane carries one mutation at a time, and
@@ -61,7 +52,8 @@ impl fmt::Display for ChunkId {
 pub struct Lane(pub u16);
 
 /// Identifies a mutation, so that it takes effect once however often it is sent (P4).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
+#[display("{session}/{}/{sequence}", lane.0)]
 pub struct RequestId {
     /// The session of the sender.
     pub session: SessionId,
@@ -69,11 +61,4 @@ pub struct RequestId {
     pub lane: Lane,
     /// Starts at 1 and grows by one with each new mutation of the lane.
     pub sequence: u64,
-}
-
-/// The format used in the logs of mounts and nodes.
-impl fmt::Display for RequestId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}/{}", self.session, self.lane.0, self.sequence)
-    }
 }

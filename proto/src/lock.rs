@@ -168,9 +168,10 @@ impl Locks {
     pub fn take(&mut self, lock: Lock) {
         self.release(lock.session, lock.owner, lock.range);
         let mut taken = lock;
-        let (session, owner, mode) = (lock.session, lock.owner, lock.mode);
+
         self.0.retain(|held| {
-            let joins = (held.session, held.owner, held.mode) == (session, owner, mode)
+            let joins = held.has_owner_of(&lock)
+                && held.mode == lock.mode
                 && (held.range.ends_at(&taken.range) || taken.range.ends_at(&held.range));
             if joins {
                 taken.range.first = taken.range.first.min(held.range.first);

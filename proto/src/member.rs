@@ -2,23 +2,21 @@
 
 use std::fmt;
 
+use derive_more::Display;
 use hex::FromHex as _;
 use serde::{Deserialize, Serialize};
 
 /// A node's identity in Raft: its configured slot, and a random incarnation number chosen when its data directory was created. A
 /// node that loses its data gets a new incarnation, so it never votes under an identity whose earlier votes it has forgotten.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display,
+)]
+#[display("{slot}@{incarnation:016x}")]
 pub struct NodeId {
     /// The configured slot: 1 to 255, unique in the cluster.
     pub slot: u16,
     /// Random number chosen when the data directory was created; never 0.
     pub incarnation: u64,
-}
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{:016x}", self.slot, self.incarnation)
-    }
 }
 
 /// The ID of a cluster: 16 bytes, derived from its initial members. Disaster recovery replaces it with a random ID.

@@ -30,11 +30,7 @@ impl Name {
         if bytes.len() > NAME_BYTES_MAX {
             return Err(FsError::NameTooLong);
         }
-        if bytes.is_empty()
-            || bytes.as_ref() == b"."
-            || bytes.as_ref() == b".."
-            || bytes.iter().any(|&b| b == b'/' || b == 0)
-        {
+        if matches!(&bytes[..], b"" | b"." | b"..") || bytes.iter().any(|&b| b == b'/' || b == 0) {
             return Err(FsError::InvalidArgument);
         }
         Ok(Name(bytes))

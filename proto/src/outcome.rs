@@ -108,3 +108,13 @@ pub enum OperationResult {
     /// A path was purged from these snapshots.
     Purged(Vec<SnapshotId>),
 }
+
+impl OperationResult {
+    /// Returns the result of an operation on an inode that existed.
+    pub fn found(inode: InodeNumber) -> OperationResult {
+        OperationResult::Entry {
+            inode,
+            created: false,
+        }
+    }
+}

@@ -5,9 +5,9 @@
 //!
 //! Invariant: the matches on operations and queries have no wildcard, so a new variant does not compile until it is classified.
 
-use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::acl::AclKind;
@@ -22,7 +22,8 @@ const SET_USER_ID: u16 = 0o4000;
 const SET_GROUP_ID: u16 = 0o2000;
 
 /// The only user and group to which a mount may assign files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[display("{uid}:{gid}")]
 pub struct Owner {
     /// The user ID.
     pub uid: u32,
@@ -41,12 +42,6 @@ impl Owner {
             }
         };
         (new.uid, new.gid) == (self.uid, self.gid) && new.mode & forbidden == 0
-    }
-}
-
-impl fmt::Display for Owner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.uid, self.gid)
     }
 }
 

@@ -6,6 +6,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use derive_more::Display;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::layout::LayoutChange;
 use quorumfs_proto::lease::ChangedInode;
@@ -19,7 +20,8 @@ use super::tokens::{ClusterKey, MountToken, Token, TokenId};
 use crate::snapshots::retention::{ClockReading, ScheduleState};
 
 /// The payload of one log entry.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[display("{body}")]
 pub struct LogCommand {
     /// The leader's clock at the time of the proposal.
     pub stamp: Timestamp,
@@ -69,12 +71,14 @@ impl LogCommand {
 }
 
 /// The action of an entry. The order of the variants is part of the encoding: append, never reorder.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
 pub enum LogBody {
     /// A client's mutation.
+    #[display("call {}", _0.request)]
     Call(Mutation),
     /// Registers a session. Has no effect on a session that is known or has ended; the latter returns
     /// [`ApplyResult::UnknownSession`].
+    #[display("open session {session}")]
     OpenSession {
         /// Random ID chosen by the client.
         session: SessionId,
@@ -82,18 +86,21 @@ pub enum LogBody {
         description: String,
     },
     /// Ends the session and releases its pins, holds and locks. Its stored results are kept until [`LogBody::ForgetSession`].
+    #[display("end session {session}")]
     EndSession {
         /// ID of the session.
         session: SessionId,
     },
     /// Removes a session's remaining rows a day after it ended. Has no effect on a live session. If more pins, holds or locks
     /// are left than one step drops, the session stays known and the leader proposes this again.
+    #[display("forget session {session}")]
     ForgetSession {
         /// ID of the session.
         session: SessionId,
     },
     /// One step of freeing unreachable data: the extents of an unlinked inode that no session holds, or extents left over from a
     /// truncation. The leader repeats it while [`super::View::reclaimable`] returns the inode.
+    #[display("reclaim inode {inode}")]
     ReclaimUnlinked {
         /// The inode number.
         inode: InodeNumber,
@@ -102,6 +109,7 @@ pub enum LogBody {
     },
     /// Rejects a mutation for which the leader had no space, unless its lane already has a result. A retry of an applied mutation
     /// therefore gets the original result, and never this rejection (P4).
+    #[display("call {request}")]
     Refuse {
         /// The ID of the mutation.
         request: RequestId,
@@ -109,20 +117,24 @@ pub enum LogBody {
         verdict: FsError,
     },
     /// Sets the number of nodes that hold each chunk, from now on.
+    #[display("keep {replicas} replicas")]
     SetReplicas {
         /// The number of replicas. A majority of the voters is used if that is larger.
         replicas: u8,
     },
     /// Raises the feature level once all members support it. A node that does not support the level stops at this entry with an
     /// error, so that it cannot diverge from the others.
+    #[display("raise the feature level to {level}")]
     RaiseFeatureLevel {
         /// A level up to [`level::NEWEST`](crate::level::NEWEST).
         level: u32,
     },
     /// Makes every node keep a view of the state at this entry, so that the states can be compared.
+    #[display("compare the state")]
     Audit,
     /// Replaces small extents of a file by one with the same bytes. Clients see no change, not even of the content version. Fails
     /// with [`FsError::Stale`] if the extents are not exactly those that the proposer read.
+    #[display("rewrite extents of inode {inode}")]
     Rewrite {
         /// Inode number of the file.
         inode: InodeNumber,
@@ -137,6 +149,7 @@ pub enum LogBody {
         chunk: NewChunk,
     },
     /// Clears the fragmentation mark of a file that would not benefit from a rewrite, unless it has been marked again since.
+    #[display("inode {inode} is not fragmented")]
     Settle {
         /// Inode number of the file.
         inode: InodeNumber,
@@ -146,6 +159,7 @@ pub enum LogBody {
     /// Like [`LogBody::OpenSession`], for a client that proves its identity and replies to queries about unlinked inodes in order.
     /// A live session without a key gets this key. If the session has another key, nothing changes, and the result is
     /// [`ApplyResult::WrongKey`].
+    #[display("open session {session}")]
     OpenSessionWithKey {
         /// Random ID chosen by the client.
         session: SessionId,
@@ -156,6 +170,7 @@ pub enum LogBody {
     },
     /// Like [`LogBody::OpenSessionWithKey`], for the internal session in which the leader creates chunks. This session opens no
     /// files, so it is never queried about unlinked inodes and holds none.
+    #[display("open session {session}")]
     OpenContentSession {
         /// Random ID chosen by the leader.
         session: SessionId,
@@ -165,28 +180,33 @@ pub enum LogBody {
         key: SessionKey,
     },
     /// Records which unlinked inodes sessions hold.
+    #[display("{} replies about unlinked inodes", answers.len())]
     UnlinkedReplies {
         /// The replies of the sessions; outdated ones are ignored.
         answers: Vec<UnlinkedReply>,
     },
     /// One step of freeing unreachable data of many inodes. The leader repeats it while
     /// [`super::View::has_reclaimable`] returns true.
+    #[display("reclaim {work_max} rows")]
     Reclaim {
         /// Maximum number of rows (extents, extended attributes, inodes, holds) that this step frees.
         work_max: u32,
     },
     /// Records how long sessions have been silent, so that the next leader continues the count.
+    #[display("{} sessions are silent", silences.len())]
     NoteSilences {
         /// The duration of each silence in milliseconds. 0 means that the session is active again.
         silences: Vec<(SessionId, u64)>,
     },
     /// One step of the recount after a quota was set or removed. The leader repeats it while [`super::View::counts_for_quotas`] is
     /// true.
+    #[display("count for quotas")]
     CountForQuotas {
         /// Maximum number of directory entries that this step examines.
         entries_max: u32,
     },
     /// Creates, replaces or removes a token. The result is [`FsError::NoSpace`] if there are too many.
+    #[display("{} token {:016x}", if token.is_some() { "set" } else { "remove" }, id.0)]
     SetToken {
         /// ID of the token.
         id: TokenId,
@@ -194,13 +214,16 @@ pub enum LogBody {
         token: Option<Token>,
     },
     /// A snapshot action initiated by the leader. The result is an outcome, as for a client's command.
+    #[display("snapshots: {_0:?}")]
     Snapshot(SnapshotAction),
     /// Removes the earlier values of rows that no snapshot needs.
+    #[display("prune the history of {} rows", rows.len())]
     PruneHistory {
         /// The rows, from [`super::View::garbage`].
         rows: Vec<Bytes>,
     },
     /// Changes the record of a session's write leases. Has no effect on a session that has ended.
+    #[display("record the write leases of session {session}")]
     WriteLeases {
         /// The holder.
         session: SessionId,
@@ -208,6 +231,7 @@ pub enum LogBody {
         change: LeaseRecordChange,
     },
     /// Records the observed time, by which snapshots and their locks age, and the state of the schedule.
+    #[display("record the observed time")]
     ObserveTime {
         /// The leader's clocks.
         reading: ClockReading,
@@ -215,13 +239,16 @@ pub enum LogBody {
         state: ScheduleState,
     },
     /// Sets the command time back to the timestamp of this entry, after a date in the future was corrected.
+    #[display("set the time back")]
     SetTimeBack,
     /// One step of purging trees or marking them as excluded. The leader repeats it while [`super::View::has_walks`] is true.
+    #[display("continue exclusions and purges")]
     WalkOmissions {
         /// The approximate number of rows that this step reads or writes.
         work_max: u32,
     },
     /// Records that the history has been pruned after a purge. The purge ends once none of its chunks is left to compact.
+    #[display("finish the purge of entry {index}")]
     FinishPurge {
         /// The result of [`super::View::purge_to_finish`] before pruning began. The entry has no effect after a later purge.
         index: u64,
@@ -230,6 +257,7 @@ pub enum LogBody {
     },
     /// Redirects extents, live and in snapshots, to a new chunk with the same bytes. Clients see no change. Fails with
     /// [`FsError::Stale`] if no extent is left to redirect, or if one may have been cloned since the survey.
+    #[display("move data to chunk {}", chunk.id)]
     Relocate {
         /// The bytes and their extents.
         relocation: Relocation,
@@ -237,6 +265,7 @@ pub enum LogBody {
         chunk: NewChunk,
     },
     /// Changes the layout table. Fails with [`FsError::Stale`] if the table has changed since the proposer read it.
+    #[display("change the layout table")]
     ChangeLayout {
         /// The epoch of the table that the proposer read, or 0 if there was none.
         based_on: u64,
@@ -245,6 +274,7 @@ pub enum LogBody {
     },
     /// Creates a mount token, which works once [`super::View::is_mount_token_ready`] is true. Repeating the entry has no effect. The
     /// result is [`FsError::Exists`] if the ID is in use, and [`FsError::NoSpace`] if there are too many tokens or quotas.
+    #[display("create mount token {:016x}", id.0)]
     CreateMountToken {
         /// ID of the token.
         id: TokenId,
@@ -254,6 +284,7 @@ pub enum LogBody {
         cluster_key: ClusterKey,
     },
     /// Removes a mount token, if it exists. Its sessions can change nothing more, and the leader ends them.
+    #[display("remove mount token {:016x}", id.0)]
     RemoveMountToken {
         /// ID of the token.
         id: TokenId,
@@ -261,6 +292,7 @@ pub enum LogBody {
     /// Like [`LogBody::OpenSessionWithKey`], for a session that is confined to the scope of a mount token. The result is
     /// [`ApplyResult::WrongKey`] if the ID was used without this token, and [`ApplyResult::UnknownSession`] if the token does not work.
     /// It is [`FsError::NoSpace`] if there are too many confined sessions.
+    #[display("open session {session}")]
     OpenScopedSession {
         /// Random ID chosen by the client.
         session: SessionId,
@@ -272,9 +304,11 @@ pub enum LogBody {
         token: TokenId,
     },
     /// Stores a random key if the cluster has none yet, from [`level::OBJECTS`](crate::level::OBJECTS) on.
+    #[display("set the cluster key")]
     SetClusterKey(ClusterKey),
     /// Like `EndSession`, for a session whose mount may return: its locks stay dormant. From
     /// [`level::ABSENCES`](crate::level::ABSENCES) on.
+    #[display("expire session {session}")]
     ExpireSession {
         /// The session.
         session: SessionId,
@@ -413,51 +447,6 @@ pub struct Applied {
     pub result: ApplyResult,
     /// The work for the chunk store, and the changes for which leases are recalled.
     pub effects: Effects,
-}
-
-impl fmt::Display for LogCommand {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.body {
-            LogBody::Call(Mutation { request, .. }) | LogBody::Refuse { request, .. } => {
-                write!(f, "call {request}")
-            }
-            LogBody::OpenSession { session, .. }
-            | LogBody::OpenSessionWithKey { session, .. }
-            | LogBody::OpenScopedSession { session, .. }
-            | LogBody::OpenContentSession { session, .. } => {
-                write!(f, "open session {session}")
-            }
-            LogBody::EndSession { session } => write!(f, "end session {session}"),
-            LogBody::ExpireSession { session } => write!(f, "expire session {session}"),
-            LogBody::ForgetSession { session } => write!(f, "forget session {session}"),
-            LogBody::ReclaimUnlinked { inode, .. } => write!(f, "reclaim inode {inode}"),
-            LogBody::SetReplicas { replicas } => write!(f, "keep {replicas} replicas"),
-            LogBody::RaiseFeatureLevel { level } => write!(f, "raise the feature level to {level}"),
-            LogBody::Audit => f.write_str("compare the state"),
-            LogBody::Rewrite { inode, .. } => write!(f, "rewrite extents of inode {inode}"),
-            LogBody::Relocate { chunk, .. } => write!(f, "move data to chunk {}", chunk.id),
-            LogBody::Settle { inode, .. } => write!(f, "inode {inode} is not fragmented"),
-            LogBody::UnlinkedReplies { answers } => {
-                write!(f, "{} replies about unlinked inodes", answers.len())
-            }
-            LogBody::Reclaim { work_max } => write!(f, "reclaim {work_max} rows"),
-            LogBody::NoteSilences { silences } => write!(f, "{} sessions are silent", silences.len()),
-            LogBody::WalkOmissions { .. } => f.write_str("continue exclusions and purges"),
-            LogBody::FinishPurge { index, .. } => write!(f, "finish the purge of entry {index}"),
-            LogBody::CountForQuotas { .. } => f.write_str("count for quotas"),
-            LogBody::Snapshot(action) => write!(f, "snapshots: {action:?}"),
-            LogBody::ChangeLayout { .. } => f.write_str("change the layout table"),
-            LogBody::ObserveTime { .. } => f.write_str("record the observed time"),
-            LogBody::SetClusterKey(_) => f.write_str("set the cluster key"),
-            LogBody::SetTimeBack => f.write_str("set the time back"),
-            LogBody::PruneHistory { rows } => write!(f, "prune the history of {} rows", rows.len()),
-            LogBody::WriteLeases { session, .. } => write!(f, "record the write leases of session {session}"),
-            LogBody::CreateMountToken { id, .. } => write!(f, "create mount token {:016x}", id.0),
-            LogBody::RemoveMountToken { id } => write!(f, "remove mount token {:016x}", id.0),
-            LogBody::SetToken { id, token: None } => write!(f, "remove token {:016x}", id.0),
-            LogBody::SetToken { id, .. } => write!(f, "set token {:016x}", id.0),
-        }
-    }
 }
 
 impl fmt::Display for ApplyResult {

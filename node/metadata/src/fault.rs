@@ -130,11 +130,6 @@ macro_rules! from_redb {
                 StorageFault::Database(Box::new(error.into()))
             }
         }
-        impl From<$error> for Failure {
-            fn from(error: $error) -> Failure {
-                Failure::Fault(error.into())
-            }
-        }
     )+};
 }
 

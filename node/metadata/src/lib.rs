@@ -69,9 +69,9 @@ pub use snapshots::retention::{ClockReading, ObservedClock, RetentionRecord, Sch
 pub use store::check::{CheckCursor, Checked};
 pub use store::options::MetadataOptions;
 pub use store::raft_snapshot::{Installation, RaftSnapshot, Received, Row};
-pub use store::summary::{NamedChange, Position};
+pub use store::summary::NamedChange;
 pub use store::{Batch, MetadataStore};
-pub use tables::{ChunkRecord, Replicas, SessionRecord};
+pub use tables::{ChunkRecord, Position, Replicas, SessionRecord};
 pub use tokens::{ClusterKey, MountToken, Token, TokenId, TokenScope};
 pub use unlinked::queries::{Freeing, UnlinkedPage};
 pub use view::View;

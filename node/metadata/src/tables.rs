@@ -23,7 +23,7 @@ mod versions;
 
 pub(super) use hidden::HiddenRow;
 pub(super) use keys::{Key, KeyBytes, owner};
-pub use records::{ChunkRecord, Replicas, SessionRecord};
+pub use records::{ChunkRecord, Position, Replicas, SessionRecord};
 pub(super) use records::{
     Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NO_CHUNK, NumberBlock, OPEN_END,
     OmissionKey, OmissionRecord, OrphanRecord, QuotaRecord, ScopeRecord, SnapshotCounter, SnapshotLock,

@@ -17,12 +17,12 @@ use super::fault::{Failure, StorageFault};
 use super::limits::level;
 use super::tables::{
     ChunkRecord, Chunks, DefaultDurability, DirentKey, DirentRecord, Dirents, HiddenRow, InodeRecord,
-    LockSessions, Locks, OpenUntilToken, PathLocks, Pins, Reclaimable, RowOf, Rows, SessionRecord, Sessions,
-    Symlinks, Tokens, Xattrs,
+    LockSessions, Locks, OpenUntilToken, PathLocks, Pins, Position, Reclaimable, RowOf, Rows, SessionRecord,
+    Sessions, Symlinks, Tokens, Xattrs,
 };
 use super::tokens::{Token, TokenId};
 use crate::store::overlay::{KeyRange, Layers};
-use crate::store::summary::{NamedChange, Position, Summary};
+use crate::store::summary::{NamedChange, Summary};
 
 /// Bytes of an entry in a reply, without its name and attributes.
 const ENTRY_BYTES: usize = 24;

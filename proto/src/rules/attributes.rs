@@ -1,10 +1,8 @@
 //! The rules of setattr: chmod, chown, truncate and utimens.
 
 use crate::command::{AttributeChanges, Privileges, SetTime, Target};
-use crate::{Attributes, FileKind, FsError, InodeNumber, OperationResult, Timestamp};
-
-use crate::rules::names::found;
 use crate::rules::{Accounting, Rows};
+use crate::{Attributes, FileKind, FsError, InodeNumber, OperationResult, Timestamp};
 
 const SET_USER_ID: u16 = 0o4000;
 const SET_GROUP_ID: u16 = 0o2000;
@@ -53,7 +51,7 @@ pub(crate) fn set<R: Rows>(
     if let Some(mtime) = changes.mtime {
         rows.change(inode)?.mtime = time(mtime)?;
     }
-    Ok(found(inode))
+    Ok(OperationResult::found(inode))
 }
 
 /// Clears the setuid and setgid bits and the file capabilities, as a write, truncation or chown requires. Directories are left

@@ -30,7 +30,7 @@ pub(crate) fn create<R: Rows>(
             }
             (IfExists::Open, ..) => {
                 rows.attributes(entry.inode)?;
-                Ok(found(entry.inode))
+                Ok(OperationResult::found(entry.inode))
             }
         };
     }
@@ -68,7 +68,7 @@ pub(crate) fn link<R: Rows>(
     let entry = rows.entry(parent, name)?;
     match (entry, existing) {
         (Some(_), IfExists::Refuse) => return Err(FsError::Exists.into()),
-        (Some(entry), IfExists::Open) if entry.inode == inode => return Ok(found(inode)),
+        (Some(entry), IfExists::Open) if entry.inode == inode => return Ok(OperationResult::found(inode)),
         (Some(entry), IfExists::Open) if entry.kind == FileKind::Directory => {
             return Err(FsError::IsDirectory.into());
         }
@@ -97,7 +97,7 @@ pub(crate) fn link<R: Rows>(
         _ => attributes.links += 1,
     }
     add_entry(rows, (parent, name), Entry { inode, kind })?;
-    Ok(found(inode))
+    Ok(OperationResult::found(inode))
 }
 
 pub(crate) fn unlink<R: Rows>(
@@ -129,14 +129,6 @@ pub(crate) fn remove_directory<R: Rows>(
     // The directory may be the working directory of a process, so all sessions are queried, as for files.
     let (inode, last) = (entry.inode, drop_link(rows, entry, Held::Open)?);
     Ok(OperationResult::Removed { inode, last })
-}
-
-/// Returns the result of an operation on an inode that existed.
-pub(crate) fn found(inode: InodeNumber) -> OperationResult {
-    OperationResult::Entry {
-        inode,
-        created: false,
-    }
 }
 
 /// Returns a directory whose entries can be looked up and changed.

@@ -29,22 +29,21 @@ pub(crate) fn change_path_locks(
     let mut here = living_locks(transaction, path, Concerning::All)?;
     match action {
         PathLockAction::Take(lock) => {
-            let is_free = |others: &[PathLock]| {
-                let is_shared = |other: &PathLock| other.mode == LockMode::Shared;
-                others.is_empty() || lock.mode == LockMode::Shared && others.iter().all(is_shared)
-            };
-            let mut others = vec![here.clone()];
+            let mut others = here.clone();
             for names in 0..path.len() {
-                others.push(living_locks(transaction, &path[..names], Concerning::Covering)?);
+                others.extend(living_locks(transaction, &path[..names], Concerning::Covering)?);
             }
             if lock.covers_below {
                 others.extend(
                     locks_below(transaction, path)?
                         .into_iter()
-                        .map(|(_, locks)| locks),
+                        .flat_map(|(_, locks)| locks),
                 );
             }
-            if !others.iter().all(|others| is_free(others)) {
+            if others
+                .iter()
+                .any(|other| lock.mode == LockMode::Exclusive || other.mode == LockMode::Exclusive)
+            {
                 return Err(FsError::WouldBlock.into());
             }
             forget_ended_locks(transaction)?;

@@ -11,7 +11,7 @@ use quorumfs_proto::{ChunkId, FileKind, InodeNumber, Name};
 use crate::fault::StorageFault;
 use crate::snapshots::past::Moment;
 use crate::store::overlay::{KeyRange, parse_key};
-use crate::tables::{Dirents, Extents, Inodes, Rows, Table, decode};
+use crate::tables::{Dirents, ExtentRecord, Extents, Inodes, Table, decode};
 use crate::view::View;
 
 /// Maximum directory depth: the most components that a path of 4,096 bytes can have.
@@ -75,7 +75,7 @@ impl View {
             }
         }
         if complete && !unseen.is_empty() {
-            complete = self.find_in_snapshots(&unseen, (&mut inodes, files_max), &mut budget)?;
+            complete = self.find_in_snapshots(&unseen, &mut inodes, files_max, &mut budget)?;
         }
         let mut names = self.names_of(None, &inodes, &mut budget)?;
         for snapshot in self.snapshots() {
@@ -95,7 +95,8 @@ impl View {
     fn find_in_snapshots(
         &self,
         chunks: &BTreeSet<ChunkId>,
-        (inodes, files_max): (&mut BTreeSet<InodeNumber>, usize),
+        inodes: &mut BTreeSet<InodeNumber>,
+        files_max: usize,
         budget: &mut Budget,
     ) -> Result<bool, StorageFault> {
         for history in self.histories(KeyRange::ALL.in_history(Table::Extents))? {
@@ -108,7 +109,7 @@ impl View {
                     .summary
                     .newest_between(std::mem::replace(&mut after, until), until)
                     && let Some(value) = value
-                    && chunks.contains(&decode::<<Extents as Rows>::Value>(&value)?.chunk)
+                    && chunks.contains(&decode::<ExtentRecord>(&value)?.chunk)
                 {
                     inodes.insert(parse_key::<Extents>(&history.row)?.0.in_snapshot(snapshot.id));
                 }
@@ -164,13 +165,13 @@ impl View {
         let mut names = Vec::new();
         let mut at = directory;
         while !known.contains_key(&at) {
-            let Some(name) = self.name_of_directory(moment, at, budget)? else {
+            let Some((parent, name)) = self.name_of_directory(moment, at, budget)? else {
                 return Ok(None);
             };
             if names.len() == DEPTH_MAX {
                 return Ok(None);
             }
-            let (parent, name) = name;
+
             names.push((at, name));
             at = parent;
         }

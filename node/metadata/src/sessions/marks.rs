@@ -27,15 +27,13 @@ impl MarkTable {
 
     /// Records that the session has reported the unlinked inodes that it holds, up to the log index `mark`.
     pub(crate) fn set(&mut self, session: SessionId, mark: u64) {
-        self.unmarked.remove(&session);
-        if let Some(before) = self.by_session.insert(session, mark) {
-            self.in_order.remove(&(before, session));
-        }
+        self.remove(session);
+        self.by_session.insert(session, mark);
         self.in_order.insert((mark, session));
     }
 
-    /// Removes a session that has ended.
-    pub(crate) fn ended(&mut self, session: SessionId) {
+    /// Removes a session.
+    pub(crate) fn remove(&mut self, session: SessionId) {
         self.unmarked.remove(&session);
         if let Some(mark) = self.by_session.remove(&session) {
             self.in_order.remove(&(mark, session));

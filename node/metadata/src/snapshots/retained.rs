@@ -13,6 +13,7 @@ use std::ops::{AddAssign, Range};
 use quorumfs_proto::snapshot::SnapshotId;
 
 use crate::fault::StorageFault;
+use crate::store::overlay::KeyRange;
 use crate::view::View;
 use ranges::Ranges;
 use scan::Scan;
@@ -160,7 +161,9 @@ impl View {
             ids: self.snapshots().map(|snapshot| snapshot.id).collect(),
             ..SnapshotSpace::default()
         };
-        Scan::new(self).everything(|holders, retained| space.add(holders, retained))?;
+        Scan::new(self).run(KeyRange::ALL, &mut |holders, retained, _| {
+            space.add(holders, retained)
+        })?;
         Ok(space)
     }
 }

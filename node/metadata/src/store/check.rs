@@ -35,14 +35,11 @@ impl MetadataStore {
     /// The first [`StorageFault`] encountered.
     pub fn check(&self, from: Option<CheckCursor>, bytes_max: u64) -> Result<Checked, StorageFault> {
         let base = self.base();
-        let (mut at, mut after) = from.map_or((0, None), |cursor| (cursor.table, Some(cursor.after)));
+        let (first, mut after) = from.map_or((0, None), |cursor| (cursor.table, Some(cursor.after)));
         let mut checked = Checked::default();
-        while let Some(table) = Table::ALL.get(at) {
-            let ended = base.database().guarded(|| {
-                let begin = match &after {
-                    Some(after) => Bound::Excluded(&after[..]),
-                    None => Bound::Unbounded,
-                };
+        for (at, table) in Table::ALL.iter().enumerate().skip(first) {
+            base.database().guarded(|| {
+                let begin = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 let rows = base.table(*table).range_owned((begin, Bound::Unbounded))?;
                 for row in rows {
                     let (key, value) = row?;
@@ -56,19 +53,17 @@ impl MetadataStore {
                             table: at,
                             after: key.value().to_vec(),
                         });
-                        return Ok(false);
+                        break;
                     }
                 }
-                Ok(true)
+                Ok(())
             })?;
-            if !ended {
-                break;
+            if checked.next.is_some() {
+                return Ok(checked);
             }
-            (at, after) = (at + 1, None);
+            after = None;
         }
-        if checked.next.is_none() {
-            self.commit_nothing()?;
-        }
+        self.commit_nothing()?;
         Ok(checked)
     }
 }

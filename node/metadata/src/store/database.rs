@@ -25,14 +25,14 @@ use parking_lot::Mutex;
 use quorumfs_blocks::{BlockFile, Kind, OnCorruption, UnchangedFile, convert, is_medium_error, kind_of};
 use redb::ReadableDatabase as _;
 
-use super::files::{available_bytes, path_beside, remove_leftover, sync_directory_of};
+use super::files::{available_bytes, remove_leftover, sync_directory_of};
 use crate::fault::StorageFault;
 use crate::tables::Table;
 
 /// Suffix of the temporary file used to convert a *plain* database, which is one without checksummed blocks.
 const CONVERSION: &str = "converted";
 
-type Hook = Box<dyn Fn(StorageFault) + Send + Sync>;
+type Hook = Arc<dyn Fn(StorageFault) + Send + Sync>;
 
 /// Calls a hook when any reader first finds corruption.
 #[derive(Clone, Default)]
@@ -42,7 +42,7 @@ pub(crate) struct CorruptionSignal(Arc<Mutex<Corruption>>);
 struct Corruption {
     /// The first corruption found.
     found: Option<String>,
-    hook: Option<Arc<Hook>>,
+    hook: Option<Hook>,
 }
 
 impl CorruptionSignal {
@@ -63,7 +63,7 @@ impl CorruptionSignal {
 
     /// Sets the hook. If corruption was found before, the hook is called immediately.
     pub(crate) fn listen(&self, hook: impl Fn(StorageFault) + Send + Sync + 'static) {
-        let hook: Arc<Hook> = Arc::new(Box::new(hook));
+        let hook: Hook = Arc::new(hook);
         let found = {
             let mut corruption = self.0.lock();
             corruption.hook = Some(hook.clone());
@@ -90,11 +90,6 @@ impl CorruptionSignal {
         }
         fault
     }
-
-    fn for_blocks(&self) -> OnCorruption {
-        let signal = self.clone();
-        Arc::new(move |what| signal.raise(what))
-    }
 }
 
 /// An open database.
@@ -105,19 +100,13 @@ pub(crate) struct Database {
 
 impl Database {
     /// Opens the file at `path`. A file created by an earlier version is converted first.
-    pub(crate) fn open(
-        path: &Path,
-        cache_bytes: usize,
-        corruption: CorruptionSignal,
-    ) -> Result<Database, StorageFault> {
+    pub(crate) fn open(path: &Path, cache_bytes: usize) -> Result<Database, StorageFault> {
         let file = OpenOptions::new().read(true).write(true).open(path);
         let file = file.map_err(cannot_open("open the metadata database"))?;
         let kind = kind_of(&file).map_err(cannot_open("read the beginning of the metadata database"))?;
         let plain = kind == Kind::Plain && !convert_plain_file(path, &file, cache_bytes)?;
         drop(file);
-        let redb = guarded(&corruption, || {
-            let mut builder = redb::Builder::new();
-            builder.set_cache_size(cache_bytes);
+        Database::with(cache_bytes, |builder, on_corruption| {
             if plain {
                 return Ok(builder.open(path)?);
             }
@@ -126,48 +115,42 @@ impl Database {
                 .write(true)
                 .open(path)
                 .map_err(StorageFault::io("open the metadata database"))?;
-            let blocks = BlockFile::open(file, corruption.for_blocks()).map_err(redb::StorageError::Io)?;
+            let blocks = BlockFile::open(file, on_corruption).map_err(redb::StorageError::Io)?;
             Ok(builder.create_with_backend(blocks)?)
-        })?;
-        let database = Database { redb, corruption };
-        database.create_missing_tables()?;
-        Ok(database)
+        })
     }
 
     /// Opens the file at `path` so that nothing is ever written to it.
-    pub(crate) fn inspect(
-        path: &Path,
-        cache_bytes: usize,
-        corruption: CorruptionSignal,
-    ) -> Result<Database, StorageFault> {
+    pub(crate) fn inspect(path: &Path, cache_bytes: usize) -> Result<Database, StorageFault> {
         let file = File::open(path).map_err(cannot_open("open the metadata database"))?;
-        let redb = guarded(&corruption, || {
+        Database::with(cache_bytes, |builder, _| {
             let file = UnchangedFile::open(file).map_err(redb::StorageError::Io)?;
-            Ok(redb::Builder::new()
-                .set_cache_size(cache_bytes)
-                .create_with_backend(file)?)
-        })?;
-        let database = Database { redb, corruption };
-        database.create_missing_tables()?;
-        Ok(database)
+            Ok(builder.create_with_backend(file)?)
+        })
     }
 
     /// Creates an empty database in a new file.
-    pub(crate) fn create(
-        path: &Path,
-        cache_bytes: usize,
-        corruption: CorruptionSignal,
-    ) -> Result<Database, StorageFault> {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create_new(true);
-        let file = quorumfs_blocks::disk::within_quota(|| options.open(path))
+    pub(crate) fn create(path: &Path, cache_bytes: usize) -> Result<Database, StorageFault> {
+        let file = quorumfs_blocks::disk::within_quota(|| File::create_new(path))
             .map_err(StorageFault::io("create a metadata database"))?;
+        Database::with(cache_bytes, |builder, on_corruption| {
+            let blocks = BlockFile::create(file, on_corruption);
+            Ok(builder.create_with_backend(blocks)?)
+        })
+    }
+
+    /// Calls `open` with a builder and the hook of a new corruption signal, and completes the database that it returns.
+    fn with(
+        cache_bytes: usize,
+        open: impl FnOnce(&redb::Builder, OnCorruption) -> Result<redb::Database, StorageFault>,
+    ) -> Result<Database, StorageFault> {
+        let corruption = CorruptionSignal::default();
+        let signal = corruption.clone();
         let redb = guarded(&corruption, || {
-            let blocks = BlockFile::create(file, corruption.for_blocks());
-            redb::Builder::new()
-                .set_cache_size(cache_bytes)
-                .create_with_backend(blocks)
-                .map_err(StorageFault::from)
+            open(
+                redb::Builder::new().set_cache_size(cache_bytes),
+                Arc::new(move |what| signal.raise(what)),
+            )
         })?;
         let database = Database { redb, corruption };
         database.create_missing_tables()?;
@@ -258,7 +241,7 @@ fn cannot_open(doing: &'static str) -> impl FnOnce(std::io::Error) -> StorageFau
 /// yet.
 fn convert_plain_file(path: &Path, plain: &File, cache_bytes: usize) -> Result<bool, StorageFault> {
     const DOING: &str = "convert the metadata database of an earlier version";
-    let beside = path_beside(path, CONVERSION);
+    let beside = path.with_added_extension(CONVERSION);
     remove_leftover(&beside)?;
     let bytes = plain.metadata().map_err(StorageFault::io(DOING))?.len();
     if available_bytes(path, bytes, bytes + bytes / 8)? < bytes + bytes / 8 {
@@ -280,12 +263,8 @@ fn convert_plain_file(path: &Path, plain: &File, cache_bytes: usize) -> Result<b
             "the metadata database of an earlier version does not match its checksums",
         ));
     }
-    let into = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .open(&beside);
-    into.and_then(|into| convert(plain, into))
+    File::create_new(&beside)
+        .and_then(|into| convert(plain, into))
         .and_then(|()| std::fs::rename(&beside, path))
         .map_err(StorageFault::io(DOING))?;
     sync_directory_of(path)?;

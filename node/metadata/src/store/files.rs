@@ -31,23 +31,14 @@ impl Drop for TemporaryFile {
     }
 }
 
-pub(crate) fn path_beside(path: &Path, purpose: &str) -> PathBuf {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".");
-    beside.push(purpose);
-    PathBuf::from(beside)
-}
-
 pub(crate) fn remove_unfinished_installations(path: &Path) -> Result<(), StorageFault> {
-    let prefix = path_beside(path, INSTALLATION);
+    let prefix = path.with_added_extension(INSTALLATION);
     let doing = "list the metadata directory";
     for entry in std::fs::read_dir(directory_of(path)).map_err(StorageFault::io(doing))? {
-        let found = directory_of(path).join(entry.map_err(StorageFault::io(doing))?.file_name());
-        let is_one = match (found.file_name(), prefix.file_name()) {
-            (Some(found), Some(prefix)) => found.as_encoded_bytes().starts_with(prefix.as_encoded_bytes()),
-            _ => false,
-        };
-        if is_one {
+        let found = entry.map_err(StorageFault::io(doing))?.path();
+        if let (Some(name), Some(prefix)) = (found.file_name(), prefix.file_name())
+            && name.as_encoded_bytes().starts_with(prefix.as_encoded_bytes())
+        {
             remove_leftover(&found)?;
         }
     }
@@ -89,7 +80,19 @@ pub(crate) fn available_bytes(
         .map_err(StorageFault::io("get the free space of the metadata disk"))
 }
 
-pub(crate) fn directory_of(path: &Path) -> &Path {
+/// Fails with [`StorageFault::NoSpace`] unless the [`available_bytes`] suffice.
+pub(crate) fn require_space(path: &Path, growth_bytes: u64, needed_bytes: u64) -> Result<(), StorageFault> {
+    let available_bytes = available_bytes(path, growth_bytes, needed_bytes)?;
+    if available_bytes < needed_bytes {
+        return Err(StorageFault::NoSpace {
+            needed_bytes,
+            available_bytes,
+        });
+    }
+    Ok(())
+}
+
+fn directory_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),

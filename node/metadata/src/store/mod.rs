@@ -34,19 +34,18 @@ use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use self::database::{CorruptionSignal, Database};
 use self::files::{
-    INSTALLATION, available_bytes, path_beside, remove_leftover, remove_unfinished_installations,
-    sync_directory_of, sync_file,
+    INSTALLATION, remove_leftover, remove_unfinished_installations, require_space, sync_directory_of,
+    sync_file,
 };
 use self::options::MetadataOptions;
 use self::overlay::{Base, Overlay};
 use self::raft_snapshot::{Installation, RaftSnapshot, Received};
 use self::state::StoreState;
-use self::summary::Position;
 use super::command::{Applied, LogCommand};
 use super::fault::StorageFault;
 use super::limits::level;
 use super::tables::{
-    FORMAT, Format, InodeRecord, Inodes, Meta, MetaRecord, Record as _, Replicas, Rows, Table,
+    FORMAT, Format, InodeRecord, Inodes, Meta, MetaRecord, Position, Record as _, Replicas, Rows, Table,
 };
 use super::view::View;
 use crate::apply::writer::RowWriter;
@@ -81,7 +80,7 @@ impl MetadataStore {
         {
             create_empty(path, options)?;
         }
-        let database = Database::open(path, options.cache_bytes, CorruptionSignal::default())?;
+        let database = Database::open(path, options.cache_bytes)?;
         MetadataStore::with(database, path, options)
     }
 
@@ -91,7 +90,7 @@ impl MetadataStore {
     /// As [`MetadataStore::open`].
     pub fn inspect(path: &Path) -> Result<MetadataStore, StorageFault> {
         let options = MetadataOptions::default();
-        let database = Database::inspect(path, options.cache_bytes, CorruptionSignal::default())?;
+        let database = Database::inspect(path, options.cache_bytes)?;
         MetadataStore::with(database, path, options)
     }
 
@@ -154,12 +153,8 @@ impl MetadataStore {
 
     /// Returns [`MetadataStore::position`] with the number of replicas and the layout table that apply there.
     pub fn position_and_replicas(&self) -> (Position, Replicas, Option<Arc<LayoutTable>>) {
-        let state = self.state.lock();
-        (
-            state.view.summary.position.clone(),
-            state.view.summary.replicas,
-            state.view.summary.layout.clone(),
-        )
+        let summary = &self.state.lock().view.summary;
+        (summary.position.clone(), summary.replicas, summary.layout.clone())
     }
 
     /// Returns the position up to which the database is durable.
@@ -254,7 +249,7 @@ impl MetadataStore {
     /// corruption in it. If there is no space for a commit, the next flush with space detects the corruption.
     pub(super) fn commit_nothing(&self) -> Result<(), StorageFault> {
         let _one_at_a_time = self.flushing.lock();
-        let database = self.state.lock().view.layers.base.database().clone();
+        let database = self.base().database().clone();
         match self.check_space(&Overlay::new()) {
             Err(StorageFault::NoSpace { .. }) => return Ok(()),
             room => room?,
@@ -281,13 +276,7 @@ impl MetadataStore {
         let number = self.installations.fetch_add(1, Ordering::Relaxed);
         let purpose = format!("{INSTALLATION}{number}");
         // Corruption in that file does not concern this state until it is installed.
-        let installation = Installation::begin(
-            path_beside(&self.path, &purpose),
-            self.options,
-            CorruptionSignal::default(),
-        )?;
-        installation.check_space()?;
-        Ok(installation)
+        Installation::begin(self.path.with_added_extension(purpose), self.options)
     }
 
     /// Replaces the state with a received snapshot. The caller must be the one that applies entries, and must have no batch open.
@@ -295,7 +284,10 @@ impl MetadataStore {
     /// Existing views keep the old state.
     pub fn install(&self, received: Received) -> Result<Position, StorageFault> {
         let _no_flush = self.flushing.lock();
-        let Received { state: next, file } = received;
+        let Received {
+            state: mut next,
+            file,
+        } = received;
         within_quota(|| std::fs::rename(file.path(), &self.path))
             .map_err(StorageFault::io("put the snapshot in place"))?;
         sync_directory_of(&self.path)?;
@@ -308,7 +300,7 @@ impl MetadataStore {
             .forward_to(&self.corruption);
         let replaced = {
             let mut state = self.state.lock();
-            let mut next = next;
+
             next.freezes = state.freezes + 1;
             next.view.summary.named_change.generation = state.view.summary.named_change.generation + 1;
             std::mem::replace(&mut *state, next)
@@ -367,14 +359,7 @@ impl MetadataStore {
     /// Checks the free space: redb does not survive a full disk in the middle of a commit.
     fn check_space(&self, frozen: &Overlay) -> Result<(), StorageFault> {
         let needed_bytes = self.flush_bytes_max(frozen.row_count(), frozen.bytes())?;
-        let available_bytes = available_bytes(&self.path, frozen.bytes(), needed_bytes)?;
-        if available_bytes < needed_bytes {
-            return Err(StorageFault::NoSpace {
-                needed_bytes,
-                available_bytes,
-            });
-        }
-        Ok(())
+        require_space(&self.path, frozen.bytes(), needed_bytes)
     }
 }
 
@@ -435,9 +420,9 @@ fn write_rows(database: &Database, overlay: &Overlay) -> Result<(), StorageFault
 
 /// Creates the database under another name and renames it when it is complete: a crash leaves all of it or nothing.
 fn create_empty(path: &Path, options: MetadataOptions) -> Result<(), StorageFault> {
-    let beside = path_beside(path, "new");
+    let beside = path.with_added_extension("new");
     remove_leftover(&beside)?;
-    let database = Database::create(&beside, options.cache_bytes, CorruptionSignal::default())?;
+    let database = Database::create(&beside, options.cache_bytes)?;
     write_rows(&database, &first_rows())?;
     drop(database);
     sync_file(&beside)?;
@@ -456,9 +441,7 @@ fn first_rows() -> Overlay {
     let mut root = InodeRecord::new(directory.attributes(InodeNumber::ROOT, None, Timestamp::default()));
     root.attributes.parent = InodeNumber::ROOT;
     let meta = MetaRecord {
-        index: 0,
-        log_id: None,
-        membership: None,
+        position: Position::default(),
         last_stamp: Timestamp::default(),
         feature_level: level::FIRST,
         replicas: Replicas::DEFAULT,

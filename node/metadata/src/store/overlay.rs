@@ -64,11 +64,11 @@ impl Overlay {
 
     /// Sets a cell and returns the previous one; `None` if the overlay had none.
     pub(crate) fn set(&mut self, table: Table, key: RowKey, cell: Cell) -> Option<Cell> {
-        self.bytes += row_bytes(&key, &cell);
-        let key_bytes = key.len() as u64;
+        self.bytes += row_bytes(key.len(), &cell);
+        let key_bytes = key.len();
         let previous = self.maps[usize::from(table.number())].insert(key, cell);
         if let Some(previous) = &previous {
-            self.bytes -= row_bytes_of(key_bytes, previous);
+            self.bytes -= row_bytes(key_bytes, previous);
         }
         previous
     }
@@ -81,7 +81,7 @@ impl Overlay {
             }
             None => {
                 if let Some(cell) = self.maps[usize::from(table.number())].remove(&key) {
-                    self.bytes -= row_bytes(&key, &cell);
+                    self.bytes -= row_bytes(key.len(), &cell);
                 }
             }
         }
@@ -92,12 +92,8 @@ impl Overlay {
     }
 }
 
-fn row_bytes(key: &RowKey, cell: &Cell) -> u64 {
-    row_bytes_of(key.len() as u64, cell)
-}
-
-fn row_bytes_of(key_bytes: u64, cell: &Cell) -> u64 {
-    ROW_OVERHEAD_BYTES + key_bytes + cell.as_ref().map_or(0, |value| value.len() as u64)
+fn row_bytes(key_bytes: usize, cell: &Cell) -> u64 {
+    ROW_OVERHEAD_BYTES + (key_bytes + cell.as_ref().map_or(0, |value| value.len())) as u64
 }
 
 /// The database's rows at one moment. Its tables stay readable as long as this lives, even after later commits or when
@@ -233,6 +229,15 @@ pub(crate) enum Direction {
     Down,
 }
 
+impl Direction {
+    fn next<I: DoubleEndedIterator>(self, rows: &mut I) -> Option<I::Item> {
+        match self {
+            Direction::Up => rows.next(),
+            Direction::Down => rows.next_back(),
+        }
+    }
+}
+
 /// Active overlay, frozen overlay and database at one moment.
 #[derive(Clone)]
 pub(crate) struct Layers {
@@ -365,15 +370,6 @@ struct OverlayRows<'a> {
     head: Option<(&'a RowKey, &'a Cell)>,
 }
 
-impl<'a> OverlayRows<'a> {
-    fn step(&mut self, direction: Direction) {
-        self.head = match direction {
-            Direction::Up => self.rows.next(),
-            Direction::Down => self.rows.next_back(),
-        };
-    }
-}
-
 /// The merge of the three layers. If several layers have a key, the uppermost wins.
 struct Scan<'a> {
     direction: Direction,
@@ -391,31 +387,23 @@ impl<'a> Scan<'a> {
         direction: Direction,
     ) -> Result<Scan<'a>, StorageFault> {
         let rows_of = |overlay: &'a Arc<Overlay>| {
-            let mut rows = OverlayRows {
-                rows: overlay.map(table).range::<_, [u8]>(range.bounds()),
-                head: None,
-            };
-            rows.step(direction);
-            rows
+            let mut rows = overlay.map(table).range::<_, [u8]>(range.bounds());
+            let head = direction.next(&mut rows);
+            OverlayRows { rows, head }
         };
         let overlays = [Some(rows_of(&layers.active)), layers.frozen.as_ref().map(rows_of)];
-        let base = layers.base.table(table).range(range.bounds())?;
-        let mut scan = Scan {
+        let mut base = layers.base.table(table).range(range.bounds())?;
+        let base_head = direction.next(&mut base).transpose()?;
+        Ok(Scan {
             direction,
             overlays,
             base,
-            base_head: None,
-        };
-        scan.step_base()?;
-        Ok(scan)
+            base_head,
+        })
     }
 
     fn step_base(&mut self) -> Result<(), StorageFault> {
-        let next = match self.direction {
-            Direction::Up => self.base.next(),
-            Direction::Down => self.base.next_back(),
-        };
-        self.base_head = next.transpose()?;
+        self.base_head = self.direction.next(&mut self.base).transpose()?;
         Ok(())
     }
 
@@ -437,24 +425,16 @@ impl<'a> Scan<'a> {
                     first = Some(head);
                 }
             }
-            let from_base = match (&self.base_head, first) {
-                (None, None) => return Ok(None),
-                (Some(_), None) => true,
-                (None, Some(_)) => false,
-                (Some((key, _)), Some((overlay_key, _))) => comes_first(key.value(), overlay_key),
-            };
-            if from_base {
-                let row = self.base_head.take();
+            let is_first =
+                |(key, _): &mut BaseRow| first.is_none_or(|(other, _)| comes_first(key.value(), other));
+            if let Some((key, value)) = self.base_head.take_if(is_first) {
                 self.step_base()?;
-                // `from_base` is only true if there was a row.
-                return row
-                    .map(|(key, value)| decode(key.value(), value.value()))
-                    .transpose();
+                return decode(key.value(), value.value()).map(Some);
             }
-            let Some((key, cell)) = first else { continue };
+            let Some((key, cell)) = first else { return Ok(None) };
             for rows in self.overlays.iter_mut().flatten() {
                 if rows.head.is_some_and(|(other, _)| other == key) {
-                    rows.step(self.direction);
+                    rows.head = self.direction.next(&mut rows.rows);
                 }
             }
             if self

@@ -15,14 +15,13 @@ use bytes::Bytes;
 use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
 use quorumfs_proto::codec::DecodeError;
 
-use super::database::{CorruptionSignal, Database};
-use super::files::{TemporaryFile, available_bytes, sync_file};
+use super::database::Database;
+use super::files::{TemporaryFile, require_space, sync_file};
 use super::options::MetadataOptions;
 use super::overlay::Base;
 use super::state::StoreState;
-use super::summary::Position;
 use crate::fault::StorageFault;
-use crate::tables::Table;
+use crate::tables::{Position, Table};
 use crate::view::View;
 
 /// A row of any table.
@@ -111,19 +110,17 @@ impl Received {
 }
 
 impl Installation {
-    pub(super) fn begin(
-        path: PathBuf,
-        options: MetadataOptions,
-        corruption: CorruptionSignal,
-    ) -> Result<Installation, StorageFault> {
-        let database = Database::create(&path, options.cache_bytes, corruption)?;
+    pub(super) fn begin(path: PathBuf, options: MetadataOptions) -> Result<Installation, StorageFault> {
+        let database = Database::create(&path, options.cache_bytes)?;
         let transaction = database.begin_durable()?;
-        Ok(Installation {
+        let installation = Installation {
             transaction,
             database,
             file: TemporaryFile::new(path),
             bytes: 0,
-        })
+        };
+        installation.check_space()?;
+        Ok(installation)
     }
 
     /// Adds rows that follow those added before.
@@ -136,8 +133,7 @@ impl Installation {
             .map(|row| (row.key.len() + row.value.len()) as u64)
             .sum::<u64>();
         self.check_space()?;
-        let (database, transaction) = (&self.database, &self.transaction);
-        database.guarded(|| add_rows(transaction, rows))
+        self.database.guarded(|| add_rows(&self.transaction, rows))
     }
 
     /// Makes the file durable and checks that it contains a valid state. A failure, even a full disk, affects only this snapshot.
@@ -153,20 +149,13 @@ impl Installation {
     }
 
     /// Fails before the snapshot uses up the disk space that the log and flushes need.
-    pub(super) fn check_space(&self) -> Result<(), StorageFault> {
+    fn check_space(&self) -> Result<(), StorageFault> {
         let written_bytes = std::fs::metadata(self.file.path())
             .map_err(StorageFault::io("get the size of a snapshot's file"))?
             .len();
         // Pages are two thirds full; the bytes already in the file are not needed again.
         let needed_bytes = (self.bytes * 3 / 2).saturating_sub(written_bytes) + FLUSH_MARGIN_BYTES;
-        let available_bytes = available_bytes(self.file.path(), self.bytes, needed_bytes)?;
-        match available_bytes < needed_bytes {
-            true => Err(StorageFault::NoSpace {
-                needed_bytes,
-                available_bytes,
-            }),
-            false => Ok(()),
-        }
+        require_space(self.file.path(), self.bytes, needed_bytes)
     }
 }
 

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::database::Database;
 use super::overlay::{Base, Layers, Overlay};
-use super::summary::{Position, Summary};
+use super::summary::Summary;
 use crate::fault::StorageFault;
+use crate::tables::Position;
 use crate::view::View;
 
 /// The published state. All its fields change together, under one lock.

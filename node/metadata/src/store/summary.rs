@@ -17,22 +17,11 @@ use crate::sessions::marks::MarkTable;
 use crate::snapshots::retention::RetentionRecord;
 use crate::snapshots::tables::{SnapshotLocks, Snapshots};
 use crate::tables::{
-    FORMAT, Format, LayoutRow, Marks, Meta, MetaRecord, QuotaCount, QuotaRecord, Quotas, Replicas,
+    FORMAT, Format, LayoutRow, Marks, Meta, MetaRecord, Position, QuotaCount, QuotaRecord, Quotas, Replicas,
     ReservedBytes, Retention, Sessions, Silences, SnapshotCounter, SnapshotLock, SnapshotSettingsRow,
     SnapshotState, SortedDirectories,
 };
 use crate::tokens::scope_index::ScopeIndex;
-
-/// The log position of a state. The consensus layer's part is stored as opaque bytes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Position {
-    /// The index of the last applied entry; 0 if there is none.
-    pub index: u64,
-    /// The log ID of that entry, encoded by the consensus layer.
-    pub log_id: Option<Bytes>,
-    /// The last membership up to that entry, encoded by the consensus layer.
-    pub membership: Option<Bytes>,
-}
 
 /// The net change in referenced chunks since the store was opened or a Raft snapshot was installed. A caller that counted the
 /// chunks in one view can derive the totals for any later view of the same generation.
@@ -101,7 +90,7 @@ impl Summary {
             }
         }
         Ok(Summary {
-            position: position_of(&meta),
+            position: meta.position,
             last_stamp: meta.last_stamp,
             feature_level: meta.feature_level,
             replicas: meta.replicas,
@@ -133,23 +122,13 @@ impl Summary {
 
     pub(crate) fn meta(&self) -> MetaRecord {
         MetaRecord {
-            index: self.position.index,
-            log_id: self.position.log_id.clone(),
-            membership: self.position.membership.clone(),
+            position: self.position.clone(),
             last_stamp: self.last_stamp,
             feature_level: self.feature_level,
             replicas: self.replicas,
             next_inode: self.next_inode,
             inode_count: self.inode_count,
         }
-    }
-}
-
-fn position_of(meta: &MetaRecord) -> Position {
-    Position {
-        index: meta.index,
-        log_id: meta.log_id.clone(),
-        membership: meta.membership.clone(),
     }
 }
 

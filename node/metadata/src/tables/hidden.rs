@@ -6,8 +6,6 @@
 
 use quorumfs_proto::{InodeNumber, XattrName};
 
-use crate::fault::StorageFault;
-
 /// A hidden row of an inode.
 #[derive(Clone, Copy)]
 pub(crate) enum HiddenRow {
@@ -29,9 +27,7 @@ impl HiddenRow {
         [HiddenRow::Object.name(), HiddenRow::Parts.name()].contains(&name.as_bytes())
     }
 
-    pub(crate) fn key(self, inode: InodeNumber) -> Result<(InodeNumber, XattrName), StorageFault> {
-        let name = XattrName::new(self.name())
-            .map_err(|error| StorageFault::inconsistent(format!("hidden row: {error}")))?;
-        Ok((inode, name))
+    pub(crate) fn key(self, inode: InodeNumber) -> (InodeNumber, XattrName) {
+        (inode, XattrName::new(self.name()).expect("both names are valid"))
     }
 }

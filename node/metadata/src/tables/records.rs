@@ -25,12 +25,21 @@ impl Replicas {
     };
 }
 
+/// The log position of a state. The consensus layer's part is stored as opaque bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// The index of the last applied entry; 0 if there is none.
+    pub index: u64,
+    /// The log ID of that entry, encoded by the consensus layer.
+    pub log_id: Option<Bytes>,
+    /// The last membership up to that entry, encoded by the consensus layer.
+    pub membership: Option<Bytes>,
+}
+
 /// The log position and the global counters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MetaRecord {
-    pub(crate) index: u64,
-    pub(crate) log_id: Option<Bytes>,
-    pub(crate) membership: Option<Bytes>,
+    pub(crate) position: Position,
     /// The effective time of the last command.
     pub(crate) last_stamp: Timestamp,
     pub(crate) feature_level: u32,

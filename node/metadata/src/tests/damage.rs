@@ -9,7 +9,7 @@ use quorumfs_proto::command::NewKind;
 use quorumfs_proto::{InodeNumber, Name, SessionId};
 
 use super::support::{Node, create, name};
-use crate::store::database::{CorruptionSignal, Database};
+use crate::store::database::Database;
 use crate::tables::Table;
 use crate::{Failure, LogBody, MetadataOptions, MetadataStore, StorageFault};
 
@@ -149,8 +149,8 @@ fn a_database_of_an_earlier_version_is_taken_over_if_it_is_in_order() {
 #[test]
 fn a_panic_inside_the_database_is_damage() {
     let folder = tempfile::tempdir().unwrap();
-    let signal = CorruptionSignal::default();
-    let database = Database::create(&folder.path().join("metadata.redb"), 1 << 20, signal.clone()).unwrap();
+
+    let database = Database::create(&folder.path().join("metadata.redb"), 1 << 20).unwrap();
     let told = Arc::new(Mutex::new(Vec::new()));
     let hears = told.clone();
     for _ in 0..2 {
@@ -159,7 +159,9 @@ fn a_panic_inside_the_database_is_damage() {
         assert!(panicked.unwrap_err().is_corruption());
     }
     // A hook that is set later is called too.
-    signal.listen(move |fault| hears.lock().push(fault.to_string()));
+    database
+        .corruption()
+        .listen(move |fault| hears.lock().push(fault.to_string()));
     assert_eq!(told.lock().len(), 1);
     assert!(told.lock()[0].contains("5000"), "{:?}", told.lock());
 }

@@ -150,7 +150,7 @@ fn the_rows_are_hidden_have_a_fixed_layout_and_are_freed_with_the_file() {
         (HiddenRow::Object, record),
         (HiddenRow::Parts, vec![1, 1, 7, 9, 1, b'p']),
     ] {
-        let key = row.key(file).unwrap();
+        let key = row.key(file);
         assert_eq!(node.view().get::<Xattrs>(&key).unwrap().unwrap(), bytes);
         let name = key.1;
         for version in [file, past] {

@@ -51,10 +51,7 @@ pub(crate) fn write(
     }
     lose_privileges(transaction, inode, privileges)?;
     transaction.now = now;
-    Ok(OperationResult::Entry {
-        inode,
-        created: false,
-    })
+    Ok(OperationResult::found(inode))
 }
 
 pub(crate) fn append(

@@ -6,11 +6,10 @@ use quorumfs_proto::rules::attributes::{drop_privileges, valid_time};
 use quorumfs_proto::{AclKind, FsError, InodeNumber, OperationResult, Timestamp, XattrName, level};
 
 use super::acl::{has_acls, set_acl};
-use super::xattr_rows::{put_xattr, take_xattr};
+use super::xattr_rows::{CAPABILITY, put_xattr, take_xattr};
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::KeptFor;
-use crate::fault::{Failure, StorageFault};
-use crate::namespace::apply::xattr_rows::CAPABILITY;
+use crate::fault::Failure;
 use crate::tables::{HiddenRow, Inodes, Xattrs};
 use crate::tokens::apply::confinement::{has_fixed_owner, is_outside};
 
@@ -54,7 +53,7 @@ pub(crate) fn drop_capability(transaction: &mut Transaction, inode: InodeNumber)
     if !transaction.inode(inode)?.attributes.has_capability {
         return Ok(());
     }
-    let key = (inode, capability_name()?);
+    let key = (inode, XattrName::new(CAPABILITY).expect("it is a valid name"));
     // An inode that is being freed may have lost the attribute already.
     let exists = !transaction.bounded_work() || transaction.writer.contains::<Xattrs>(&key)?;
     transaction.writer.remove::<Xattrs>(&key);
@@ -75,10 +74,7 @@ pub(crate) fn set_xattr(
 ) -> Result<OperationResult, Failure> {
     let inode = transaction.resolve(target)?;
     transaction.inode(inode)?;
-    let entry = OperationResult::Entry {
-        inode,
-        created: false,
-    };
+    let entry = OperationResult::found(inode);
     match AclKind::of(name) {
         Some(kind) if has_acls(transaction) => {
             return set_acl(transaction, inode, kind, value).map(|()| entry);
@@ -111,14 +107,7 @@ pub(crate) fn remove_xattr(
     // As on local Linux filesystems, removing an absent ACL succeeds.
     let may_be_absent = has_acls(transaction) && AclKind::of(name).is_some();
     match existed || may_be_absent {
-        true => Ok(OperationResult::Entry {
-            inode,
-            created: false,
-        }),
+        true => Ok(OperationResult::found(inode)),
         false => Err(FsError::NoAttribute.into()),
     }
-}
-
-fn capability_name() -> Result<XattrName, StorageFault> {
-    XattrName::new(CAPABILITY).map_err(|error| StorageFault::inconsistent(format!("capability: {error}")))
 }

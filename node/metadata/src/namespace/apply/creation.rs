@@ -58,18 +58,18 @@ pub(crate) fn create_unlinked(
     let maker = transaction.session()?;
     let inode = make_inode(transaction, new, None)?;
     make_unnamed(transaction, inode)?;
-    if transaction.writer.summary.feature_level >= level::BOUNDED_WORK {
+    if transaction.bounded_work() {
         hold_unnamed(transaction, inode, maker, Vec::new());
-        return Ok(OperationResult::Entry { inode, created: true });
+    } else {
+        put_orphan(
+            transaction,
+            inode,
+            &OrphanRecord {
+                waiting_for: vec![maker],
+                maker: Some(maker),
+            },
+        );
     }
-    put_orphan(
-        transaction,
-        inode,
-        &OrphanRecord {
-            waiting_for: vec![maker],
-            maker: Some(maker),
-        },
-    );
     Ok(OperationResult::Entry { inode, created: true })
 }
 

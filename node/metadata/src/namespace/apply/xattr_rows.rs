@@ -45,10 +45,10 @@ pub(super) fn take_xattr(
     name: &XattrName,
 ) -> Result<bool, Failure> {
     let key = (inode, name.clone());
-    if !transaction.writer.contains::<Xattrs>(&key)? {
+    if !transaction.writer.remove_existing::<Xattrs>(&key)? {
         return Ok(false);
     }
-    transaction.writer.remove::<Xattrs>(&key);
+
     let attributes = transaction.change(inode)?;
     attributes.xattr_count = attributes.xattr_count.saturating_sub(1);
     attributes.has_capability &= name.as_bytes() != CAPABILITY;

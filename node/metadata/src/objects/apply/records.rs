@@ -32,10 +32,7 @@ pub(crate) fn set_object(
         loaded.record.attributes.content_version,
         loaded.is_new(),
     );
-    let result = OperationResult::Entry {
-        inode,
-        created: false,
-    };
+    let result = OperationResult::found(inode);
     let restored;
     let (change, is_explicit) = if let ObjectChange::Restore { from } = change {
         restored = recorded_in_snapshot(transaction, *from)?;
@@ -141,7 +138,7 @@ fn set_hidden(
     row: HiddenRow,
     value: Option<impl Serialize>,
 ) -> Result<(), Failure> {
-    let key = row.key(inode)?;
+    let key = row.key(inode);
     match value {
         Some(value) => transaction.writer.put::<Xattrs>(&key, &codec::encode(&value)),
         None if transaction.writer.remove_existing::<Xattrs>(&key)? => {}

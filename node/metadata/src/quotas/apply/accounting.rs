@@ -34,13 +34,6 @@ use crate::quotas::queries::Counted;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Dirents, Inodes, Key as _, QuotaCount, QuotaRecord, Quotas};
 
-/// Whether usage is added to a quota or subtracted from it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Change {
-    Add,
-    TakeOff,
-}
-
 /// The quotas that a mutation changes.
 struct Ledger<'a> {
     before: &'a OrdMap<InodeNumber, QuotaRecord>,
@@ -57,17 +50,11 @@ impl Ledger<'_> {
     }
 
     /// Updates the usage of the quota of `directory` and of all enclosing quotas.
-    fn count(&mut self, directory: InodeNumber, change: Change, counted: QuotaUse) {
-        let apply = |count: &mut u64, by: u64| {
-            *count = match change {
-                Change::Add => count.saturating_add(by),
-                Change::TakeOff => count.saturating_sub(by),
-            }
-        };
+    fn count(&mut self, directory: InodeNumber, change: fn(u64, u64) -> u64, counted: QuotaUse) {
         let mut at = directory;
         while let Some(quota) = self.quota(at) {
-            apply(&mut quota.used.bytes, counted.bytes);
-            apply(&mut quota.used.inodes, counted.inodes);
+            quota.used.bytes = change(quota.used.bytes, counted.bytes);
+            quota.used.inodes = change(quota.used.inodes, counted.inodes);
             at = quota.around;
         }
     }
@@ -84,8 +71,8 @@ impl Ledger<'_> {
         };
         let (used, before) = (quota.used, std::mem::replace(&mut quota.around, around));
         if before != around {
-            self.count(before, Change::TakeOff, used);
-            self.count(around, Change::Add, used);
+            self.count(before, u64::saturating_sub, used);
+            self.count(around, u64::saturating_add, used);
         }
     }
 }
@@ -240,11 +227,11 @@ pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure
             continue;
         }
         ledger.follow(*inode, counted.map(|counted| counted.towards));
-        let changes = [(loaded.counted_before, Change::TakeOff), (counted, Change::Add)];
-        for (counted, change) in changes {
-            if let Some(Counted { towards, bytes }) = counted {
-                ledger.count(towards, change, QuotaUse { bytes, inodes: 1 });
-            }
+        if let Some(Counted { towards, bytes }) = loaded.counted_before {
+            ledger.count(towards, u64::saturating_sub, QuotaUse { bytes, inodes: 1 });
+        }
+        if let Some(Counted { towards, bytes }) = counted {
+            ledger.count(towards, u64::saturating_add, QuotaUse { bytes, inodes: 1 });
         }
     }
     let overdraft = |is_admitted: bool, confined_max: u64| match (is_admitted, transaction.confinement) {
@@ -300,8 +287,7 @@ pub(crate) fn count_for_quotas(writer: &mut RowWriter, entries_max: u32) -> Resu
 }
 
 fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -> Result<(), Failure> {
-    let all = KeyRange::ALL;
-    let rest = if after.is_empty() { all } else { all.after(after) };
+    let rest = KeyRange::ALL.after(after);
     let rows = transaction.writer.collect::<Dirents>(rest, entries_max)?;
     let last = rows.last().filter(|_| rows.len() == entries_max);
     let mut last = last.map(|(key, _)| Bytes::from(key.to_key()));

@@ -60,13 +60,13 @@ pub(crate) fn require_content_version(
 
 /// Checks a condition of a late [`Operation::DeferredRemoval`].
 pub(crate) fn require_unchanged(transaction: &mut Transaction, seen: &SeenState) -> Result<(), Failure> {
+    let loaded = transaction.load(seen.inode)?;
     let Attributes {
         kind,
         content_version,
         links,
         ..
-    } = transaction.inode(seen.inode)?.attributes;
-    let loaded = transaction.load(seen.inode)?;
+    } = loaded.record.attributes;
     // A mount can predict a directory's version, but not a file's, which depends on how many writes commit its data.
     let version = if kind == FileKind::Directory {
         content_version

@@ -86,7 +86,7 @@ impl RowWriter {
             if self.summary.marks.of(session).is_some() {
                 self.remove::<Marks>(&session);
             }
-            self.summary.marks.ended(session);
+            self.summary.marks.remove(session);
             self.end_write_leases(session)?;
             let pins = self.drop_pins(session, COMMAND_FREED_EXTENTS_MAX)?;
             let holds = self.drop_holds(session, COMMAND_FREED_EXTENTS_MAX)?;

@@ -51,13 +51,6 @@ impl Scan<'_> {
         }
     }
 
-    /// Reports all entries and all data.
-    pub(super) fn everything(self, mut report: impl FnMut(&Ranges, Retained)) -> Result<(), StorageFault> {
-        self.run(KeyRange::ALL, &mut |holders, retained, _| {
-            report(holders, retained)
-        })
-    }
-
     /// Reports the data that one snapshot holds: its file, its size, and its number of holders.
     pub(super) fn data_of(
         mut self,
@@ -74,7 +67,8 @@ impl Scan<'_> {
         })
     }
 
-    fn run(mut self, range: KeyRange, report: Report<'_>) -> Result<(), StorageFault> {
+    /// Reports the entries in a range of the history, and their data.
+    pub(super) fn run(mut self, range: KeyRange, report: Report<'_>) -> Result<(), StorageFault> {
         let (view, mut open_file) = (self.view, None::<InodeNumber>);
         let mut search = HolderSearch::new(view);
         for history in view.histories(range)? {

@@ -16,7 +16,6 @@ use crate::apply::transaction::Transaction;
 use crate::apply::writer::{KeptFor, RowWriter};
 use crate::content::apply::writes::{free_extents, remove_extent};
 use crate::fault::{Failure, StorageFault};
-use crate::limits::level;
 use crate::namespace::apply::trees::empty;
 use crate::store::overlay::KeyRange;
 use crate::tables::{
@@ -41,7 +40,7 @@ pub(crate) fn make_orphan(
     inode: InodeNumber,
     held: Held,
 ) -> Result<(), Failure> {
-    if transaction.writer.summary.feature_level >= level::BOUNDED_WORK {
+    if transaction.bounded_work() {
         return make_unlinked(transaction, inode, held);
     }
     let sender = transaction.session()?;
@@ -150,7 +149,7 @@ fn still_held(
     inode: InodeNumber,
     mut orphan: OrphanRecord,
 ) -> Result<bool, StorageFault> {
-    let living = transaction.writer.summary.living.clone();
+    let living = &transaction.writer.summary.living;
     let (held_by, ended): (Vec<SessionId>, Vec<SessionId>) = orphan
         .waiting_for
         .iter()
