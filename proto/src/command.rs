@@ -21,17 +21,16 @@ use crate::snapshot::SnapshotAction;
 mod arguments;
 mod concerned;
 mod conditions;
-mod new_inode;
 mod piggyback;
 mod signature;
 mod space;
 mod text;
 
 pub use arguments::{
-    AttributeChanges, FileRange, Held, IfExists, Privileges, RenameMode, SetTime, XattrMode,
+    AttributeChanges, FileRange, Held, IfExists, NewInode, NewKind, Privileges, RenameMode, SetTime,
+    XattrMode,
 };
 pub use conditions::{Condition, SeenInode, SeenState};
-pub use new_inode::{NewInode, NewKind};
 pub use signature::{ContentUse, NameUse, Signature};
 
 /// A short list of operations that take effect together, in order; if one is rejected, none takes effect.

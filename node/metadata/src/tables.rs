@@ -189,7 +189,7 @@ rows! {
     Tokens(TokenId, Token),
     /// Sessions, live and ended.
     Sessions(SessionId, SessionRecord),
-    /// For each live session, the log index up to which it has stated which unlinked inodes it holds; see `unlinked::apply::holds`.
+    /// For each live session, the log index up to which it has stated which unlinked inodes it holds; see `unlinked::apply`.
     Marks(SessionId, u64),
     /// Ended sessions with more pins or holds than a single command can release.
     Departed(SessionId, ()),

@@ -458,9 +458,8 @@ impl View {
         keys.take(max).collect()
     }
 
-    /// Whether there is a row of `key`.
     pub(crate) fn contains<R: Rows>(&self, key: &R::Key) -> Result<bool, StorageFault> {
-        Ok(self.layers.read(R::TABLE, &R::key(key), |_| ())?.is_some())
+        self.layers.contains::<R>(key)
     }
 
     pub(super) fn directory(&self, inode: InodeNumber) -> Result<(), Failure> {

@@ -6,8 +6,7 @@ use std::fmt::Display;
 use quorumfs_proto::chunk::ChunkBody;
 use quorumfs_proto::{ChunkId, FileKind, Outcome};
 
-use super::loaded::{Loaded, LoadedState};
-use super::transaction::Transaction;
+use crate::apply::transaction::{Loaded, LoadedState, Transaction};
 use crate::command::{Effects, InlineChunk};
 use crate::fault::{Failure, StorageFault};
 use crate::quotas::apply::accounting::count_changes;

@@ -10,7 +10,6 @@
 
 mod finish;
 
-mod loaded;
 mod operations;
 mod rows;
 pub(crate) mod transaction;
@@ -33,11 +32,10 @@ use super::tables::{
     DefaultDurability, Inodes, LaneRecord, Lanes, LayoutRow, OpenUntilToken, Replicas, Sessions, WriteBack,
 };
 use crate::apply::operations::run;
-use crate::compaction::apply::relocation::relocate;
-use crate::compaction::apply::rewrite::{rewrite, step_with_chunk};
+use crate::compaction::apply::{relocate, rewrite, step_with_chunk};
 use crate::quotas::apply::accounting::count_for_quotas;
 use crate::snapshots::apply::catalog::prune_history;
-use crate::unlinked::apply::orphans::{reclaim_some, reclaim_step};
+use crate::unlinked::apply::{reclaim_some, reclaim_step};
 
 impl RowWriter {
     /// Applies one entry atomically. After a storage fault, the writer must not be used again and the node must stop.

@@ -7,12 +7,10 @@ use quorumfs_proto::{FsError, Operation, OperationResult, Outcome, Timestamp};
 
 use super::transaction::{Deferred, Transaction};
 use super::writer::RowWriter;
-use crate::content::apply::ranges::{allocate, copy_range};
-use crate::content::apply::writes::{append, write};
+use crate::content::apply::{allocate, append, copy_range, write};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{COMMAND_FREED_EXTENTS_MAX, level};
-use crate::locks::dormant::reclaim_locks;
-use crate::locks::files::change_locks;
+use crate::locks::files::{change_locks, reclaim_locks};
 use crate::locks::paths::change_path_locks;
 use crate::namespace::apply::attributes::{note_accesses, remove_xattr, set_xattr};
 use crate::namespace::apply::conditions::require;
@@ -27,7 +25,7 @@ use crate::sessions::apply::deferred::{
 use crate::sessions::apply::write_leases::record_write_leases;
 use crate::tables::DefaultDurability;
 use crate::tokens::apply::confinement::{require_permitted, restrict_privileges};
-use crate::unlinked::apply::orphans::release_unlinked;
+use crate::unlinked::apply::release_unlinked;
 
 /// Maximum number of directories that one command walks on the way to the root. A path of PATH_MAX bytes has far fewer components.
 const COMMAND_ANCESTORS_MAX: u64 = if cfg!(test) { 40 } else { 16_384 };

@@ -5,10 +5,9 @@ use quorumfs_proto::rules::{Accounting, Entry, Rows};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Timestamp, level};
 
 use super::transaction::Transaction;
-use crate::content::apply::writes::truncate;
+use crate::content::apply::truncate;
 use crate::fault::{Failure, StorageFault};
-use crate::namespace::apply::acl::follow_mode;
-use crate::namespace::apply::attributes::{drop_capability, lose_privileges};
+use crate::namespace::apply::attributes::{drop_capability, follow_mode, lose_privileges};
 use crate::namespace::apply::creation::make_inode;
 use crate::namespace::apply::entries::write_entry;
 use crate::namespace::apply::trees::require_detached;
@@ -16,7 +15,7 @@ use crate::omissions::apply::exclusions::inherit_exclusion;
 use crate::quotas::apply::accounting::count_in;
 use crate::snapshots::apply::catalog::require_unreserved;
 use crate::tables::{DirentKey, Dirents};
-use crate::unlinked::apply::orphans::{make_orphan, prepare_first_link};
+use crate::unlinked::apply::{make_orphan, prepare_first_link};
 
 impl Rows for Transaction<'_> {
     type Error = Failure;

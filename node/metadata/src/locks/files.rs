@@ -10,6 +10,11 @@
 //! is also dropped once it is free: if its caller were interrupted, it would go on believing that its lock is exclusive.
 //!
 //! Invariant: `LockSessions` and `LockWaits` are exact indexes of `Locks` by session.
+//!
+//! From [`level::ABSENCES`] on, the locks of an expired session are kept for its mount, which may only be asleep or offline.
+//! A *dormant* lock is a lock or delegation in `Locks` whose session has ended. It blocks nobody, and queries do not show it. It only
+//! proves that no other session has locked or written the file since, so either of those deletes it. The rest are deleted when the
+//! session is forgotten.
 
 use std::collections::BTreeSet;
 
@@ -21,8 +26,9 @@ use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId, level};
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
+use crate::limits::COMMAND_FREED_EXTENTS_MAX;
 use crate::store::overlay::KeyRange;
-use crate::tables::{LockSessions, LockWaits, Locks, Rows};
+use crate::tables::{Departed, LockSessions, LockWaits, Locks, Rows};
 use crate::tokens::apply::confinement::is_outside;
 
 /// Maximum number of owners that deadlock detection visits. Linux visits ten (`MAX_DEADLK_ITERATIONS`).
@@ -144,11 +150,7 @@ impl RowWriter {
     }
 
     /// Grants the queued requests that have no conflict, and drops those that cannot wait.
-    pub(crate) fn grant_queued(
-        &mut self,
-        inode: InodeNumber,
-        file: &mut FileLocks,
-    ) -> Result<(), StorageFault> {
+    fn grant_queued(&mut self, inode: InodeNumber, file: &mut FileLocks) -> Result<(), StorageFault> {
         if file.decider.is_some() {
             return Ok(());
         }
@@ -221,7 +223,7 @@ impl RowWriter {
     }
 
     /// Stores the locks on a file and updates the per-session indexes.
-    pub(crate) fn put_locks(&mut self, inode: InodeNumber, before: &FileLocks, after: &FileLocks) {
+    fn put_locks(&mut self, inode: InodeNumber, before: &FileLocks, after: &FileLocks) {
         if before == after {
             return;
         }
@@ -262,11 +264,7 @@ impl RowWriter {
     }
 
     /// Releases the locks and requests of `session` on one file.
-    pub(crate) fn drop_session_locks(
-        &mut self,
-        session: SessionId,
-        inode: InodeNumber,
-    ) -> Result<(), StorageFault> {
+    fn drop_session_locks(&mut self, session: SessionId, inode: InodeNumber) -> Result<(), StorageFault> {
         let before = self.get::<Locks>(&inode)?.unwrap_or_default();
         let mut file = before.clone();
         file.retain_sessions(|other| other != session);
@@ -281,6 +279,48 @@ impl RowWriter {
             let wanted = file.queue.iter().map(|queued| (queued.lock.session, inode));
             self.lock_news.extend(wanted);
             self.put_locks(inode, &file, &FileLocks::default());
+        }
+        Ok(())
+    }
+
+    /// Leaves the locks of a session that has just expired dormant, except on files with a waiter. If they are too many for one
+    /// step, it drops them instead, and returns the result of [`RowWriter::drop_locks`]. Otherwise it returns 0.
+    pub(crate) fn make_locks_dormant(&mut self, session: SessionId) -> Result<u32, StorageFault> {
+        let max = COMMAND_FREED_EXTENTS_MAX;
+        let files = KeyRange::prefix(&session);
+        let locked = self.collect_keys::<LockSessions>(files, max as usize)?;
+        if locked.len() == max as usize {
+            return self.drop_locks(session, max);
+        }
+        for (_, inode) in locked {
+            let before = self.get::<Locks>(&inode)?.unwrap_or_default();
+            let mut file = before.clone();
+            file.queue.retain(|queued| queued.lock.session != session);
+            if file.queue.is_empty() {
+                self.put_locks(inode, &before, &file);
+            } else {
+                self.drop_session_locks(session, inode)?;
+            }
+        }
+        Ok(0)
+    }
+
+    /// Removes the dormant locks from `file`.
+    fn remove_dormant(&self, file: &mut FileLocks) {
+        if self.summary.feature_level >= level::ABSENCES {
+            file.retain_sessions(|session| self.summary.living.contains_key(&session));
+        }
+    }
+
+    /// Deletes the dormant locks on a file whose data has changed.
+    pub(crate) fn drop_dormant_locks(&mut self, inode: InodeNumber) -> Result<(), StorageFault> {
+        if let Some(before) = self.get::<Locks>(&inode)? {
+            let mut file = before.clone();
+            self.remove_dormant(&mut file);
+            if file != before {
+                self.grant_queued(inode, &mut file)?;
+                self.put_locks(inode, &before, &file);
+            }
         }
         Ok(())
     }
@@ -308,4 +348,33 @@ fn sessions(file: &FileLocks) -> BTreeSet<SessionId> {
 /// Returns the sessions that have a queued lock request.
 fn waiting(file: &FileLocks) -> BTreeSet<SessionId> {
     file.queue.iter().map(|queued| queued.lock.session).collect()
+}
+
+/// Applies [`quorumfs_proto::Operation::ReclaimLocks`].
+pub(crate) fn reclaim_locks(
+    transaction: &mut Transaction,
+    from: SessionId,
+    inodes: &[InodeNumber],
+) -> Result<OperationResult, Failure> {
+    let (session, summary) = (transaction.session()?, &transaction.writer.summary);
+    // With another token, the sender might get an exclusive lock that it could not have taken.
+    if summary.living.contains_key(&from)
+        || summary.scopes.sessions.get(&from) != summary.scopes.sessions.get(&session)
+        || transaction.writer.contains::<Departed>(&from)?
+    {
+        return Err(FsError::Stale.into());
+    }
+    for &inode in inodes {
+        if is_outside(transaction, inode)? || !transaction.writer.contains::<LockSessions>(&(from, inode))? {
+            return Err(FsError::Stale.into());
+        }
+        let before = transaction.writer.get::<Locks>(&inode)?.unwrap_or_default();
+        let mut file = before.clone();
+        file.held.transfer(from, session);
+        if file.decider == Some(from) {
+            file.decider = Some(session);
+        }
+        transaction.writer.put_locks(inode, &before, &file);
+    }
+    Ok(OperationResult::Done)
 }

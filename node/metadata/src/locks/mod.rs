@@ -1,5 +1,4 @@
 //! File locks and WebDAV path locks.
 
-pub(crate) mod dormant;
 pub(crate) mod files;
 pub(crate) mod paths;

@@ -1,7 +1,7 @@
 //! The virtual `.snapshots` directories. Each lists the versions of its parent directory in the snapshots.
 //!
 //! A lookup never returns them, because older mounts would truncate their inode numbers. Instead, a client that finds no real
-//! `.snapshots` entry derives the inode number using [`SnapshotId::LIST`]. The listings change only when a snapshot is created or
+//! `.snapshots` entry derives the inode number using `SnapshotId::LIST`. The listings change only when a snapshot is created or
 //! deleted, or a path is purged.
 
 use quorumfs_proto::command::{NewInode, NewKind};

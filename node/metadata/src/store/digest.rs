@@ -10,13 +10,13 @@
 //! Below level 15, the digest equals that of older versions, which hash the raw rows.
 
 use bytes::Bytes;
-use quorumfs_proto::{Sha256, codec, level};
+use quorumfs_proto::{Sha256, Timestamp, codec, level};
 use sha2::Digest as _;
 
 use super::overlay::parse_key;
 use crate::fault::StorageFault;
 use crate::snapshots::tables::History;
-use crate::tables::{InodeRecord, Meta, Record as _, Rows as _, Table, decode};
+use crate::tables::{InodeRecord, Meta, Record as _, Replicas, Rows as _, Table, decode};
 use crate::view::View;
 
 /// The number of rows that are hashed between two calls of `pause`.
@@ -26,15 +26,7 @@ impl View {
     /// Returns the SHA-256 of the state. It reads all rows; `pause` is called repeatedly, and may block.
     pub fn digest(&self, mut pause: impl FnMut()) -> Result<Sha256, StorageFault> {
         let mut hasher = sha2::Sha256::new();
-        let summary = &self.summary;
-        let counters = (
-            summary.last_stamp,
-            summary.feature_level,
-            summary.replicas,
-            summary.next_inode,
-            summary.inode_count,
-        );
-        hasher.update(codec::encode(&counters));
+        hasher.update(codec::encode(&self.counters()));
         let mut rows = 0u64;
         for table in Table::ALL {
             self.layers.for_each_row(table, |key, value| {
@@ -56,6 +48,18 @@ impl View {
             })?;
         }
         Ok(Sha256(hasher.finalize().into()))
+    }
+
+    /// Returns the parts of `meta` that follow from the log: time, feature level, replicas, inode numbers.
+    pub(crate) fn counters(&self) -> (Timestamp, u32, Replicas, u64, u64) {
+        let summary = &self.summary;
+        (
+            summary.last_stamp,
+            summary.feature_level,
+            summary.replicas,
+            summary.next_inode,
+            summary.inode_count,
+        )
     }
 }
 

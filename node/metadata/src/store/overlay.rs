@@ -255,12 +255,17 @@ impl Layers {
             .map_err(|error| self.base.database.corruption().report(error.into()))
     }
 
+    /// Whether there is a row of `key`.
+    pub(crate) fn contains<R: Rows>(&self, key: &R::Key) -> Result<bool, StorageFault> {
+        Ok(self.read(R::TABLE, &R::key(key), |_| ())?.is_some())
+    }
+
     /// Returns the value of a row as it is encoded.
     pub(crate) fn encoded(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFault> {
         self.read(table, key, Bytes::copy_from_slice)
     }
 
-    pub(crate) fn read<T>(
+    fn read<T>(
         &self,
         table: Table,
         key: &[u8],

@@ -108,7 +108,7 @@ impl Summary {
             sorted_directories: layers.all::<SortedDirectories, _>()?,
             retention: Arc::new(layers.get::<Retention>(&())?.unwrap_or_default()),
             omissions: OmissionIndex::new(layers.all::<Omissions, _>()?),
-            counts_for_quotas: layers.get::<QuotaCount>(&())?.is_some(),
+            counts_for_quotas: layers.contains::<QuotaCount>(&())?,
             snapshot_locks: layers.all::<SnapshotLocks, _>()?,
             snapshot_settings: layers
                 .get::<SnapshotSettingsRow>(&())?

@@ -1,5 +1,5 @@
 //! Queries that tell the leader which sessions to poll about which unlinked inodes, and whether anything can be freed. The protocol
-//! is described in `unlinked::apply::holds`.
+//! is described in `unlinked::apply`.
 
 use quorumfs_proto::{FileKind, InodeNumber, SessionId};
 

@@ -1,15 +1,18 @@
-//! Applies changes to extended attributes and access times.
+//! Applies changes to access times and extended attributes, and keeps their inode's record in step. ACLs are extended attributes that
+//! stay consistent with the mode. The kernel on each mount's machine enforces them.
 
 use bytes::Bytes;
 use quorumfs_proto::command::{Privileges, Target, XattrMode};
+use quorumfs_proto::limits::{XATTR_LIST_BYTES_MAX, XATTR_NAME_BYTES_MAX};
 use quorumfs_proto::rules::attributes::{drop_privileges, valid_time};
-use quorumfs_proto::{AclKind, FsError, InodeNumber, OperationResult, Timestamp, XattrName, level};
+use quorumfs_proto::{
+    Acl, AclKind, FileKind, FsError, InodeNumber, OperationResult, Timestamp, XattrName, level,
+};
 
-use super::acl::{has_acls, set_acl};
-use super::xattr_rows::{CAPABILITY, put_xattr, take_xattr};
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::KeptFor;
 use crate::fault::Failure;
+use crate::store::overlay::KeyRange;
 use crate::tables::{HiddenRow, Inodes, Xattrs};
 use crate::tokens::apply::confinement::{has_fixed_owner, is_outside};
 
@@ -109,5 +112,117 @@ pub(crate) fn remove_xattr(
     match existed || may_be_absent {
         true => Ok(OperationResult::found(inode)),
         false => Err(FsError::NoAttribute.into()),
+    }
+}
+
+fn has_acls(transaction: &Transaction) -> bool {
+    transaction.writer.summary.feature_level >= level::RANGES
+}
+
+/// Sets an ACL. An access ACL also updates the mode, and is not stored if the mode alone can express it.
+fn set_acl(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    kind: AclKind,
+    value: &Bytes,
+) -> Result<(), Failure> {
+    let acl = Acl::decode(value)?;
+    match (kind, transaction.inode(inode)?.attributes.kind) {
+        (_, FileKind::Symlink) => return Err(FsError::NotSupported.into()),
+        (AclKind::Access, _) | (AclKind::Default, FileKind::Directory) => {}
+        (AclKind::Default, _) if acl.is_none() => {}
+        (AclKind::Default, _) => return Err(FsError::AccessDenied.into()),
+    }
+    let name = kind.name();
+    let attributes = transaction.change(inode)?;
+    if let (AclKind::Access, Some(acl)) = (kind, &acl) {
+        attributes.mode = acl.merged_into(attributes.mode);
+    }
+    match acl {
+        Some(acl) if kind == AclKind::Default || !acl.is_plain() => {
+            put_xattr(transaction, inode, &name, &acl.encode())
+        }
+        _ => take_xattr(transaction, inode, &name).map(drop),
+    }
+}
+
+/// Updates the access ACL of an inode after a chmod.
+pub(crate) fn follow_mode(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
+    let mode = transaction.inode(inode)?.attributes.mode;
+    if !has_acls(transaction) {
+        return Ok(());
+    }
+    let name = AclKind::Access.name();
+    let Some(value) = transaction.writer.get::<Xattrs>(&(inode, name.clone()))? else {
+        return Ok(());
+    };
+    match Acl::decode(&value)? {
+        Some(acl) => put_xattr(transaction, inode, &name, &acl.with_mode(mode).encode()),
+        None => Ok(()),
+    }
+}
+
+/// File capabilities (capabilities(7)); the kernel reads them before it executes a file.
+const CAPABILITY: &[u8] = b"security.capability";
+
+/// Maximum number of extended attributes of an inode. A command may have to read all their names.
+const XATTRS_MAX: u32 = 1024;
+
+/// Sets an extended attribute, whether it exists or not.
+fn put_xattr(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    name: &XattrName,
+    value: &Bytes,
+) -> Result<(), Failure> {
+    let key = (inode, name.clone());
+    let exists = transaction.writer.contains::<Xattrs>(&key)?;
+    if !exists {
+        let count = transaction.inode(inode)?.attributes.xattr_count;
+        if count >= XATTRS_MAX && transaction.bounded_work() {
+            return Err(FsError::NoSpace.into());
+        }
+        require_space_for(transaction, inode, count, name)?;
+    }
+    transaction.writer.put::<Xattrs>(&key, value);
+    let attributes = transaction.change(inode)?;
+    attributes.xattr_count = attributes.xattr_count.saturating_add(u32::from(!exists));
+    attributes.has_capability |= name.as_bytes() == CAPABILITY;
+    Ok(())
+}
+
+/// Removes an extended attribute; returns whether it existed.
+fn take_xattr(transaction: &mut Transaction, inode: InodeNumber, name: &XattrName) -> Result<bool, Failure> {
+    let key = (inode, name.clone());
+    if !transaction.writer.remove_existing::<Xattrs>(&key)? {
+        return Ok(false);
+    }
+
+    let attributes = transaction.change(inode)?;
+    attributes.xattr_count = attributes.xattr_count.saturating_sub(1);
+    attributes.has_capability &= name.as_bytes() != CAPABILITY;
+    Ok(true)
+}
+
+/// Fails with [`FsError::NoSpace`] if listxattr(2) could no longer return all names.
+fn require_space_for(
+    transaction: &Transaction,
+    inode: InodeNumber,
+    count: u32,
+    name: &XattrName,
+) -> Result<(), Failure> {
+    // This many attributes fit, whatever their names.
+    if (count as usize + 1) * (XATTR_NAME_BYTES_MAX + 1) <= XATTR_LIST_BYTES_MAX {
+        return Ok(());
+    }
+    let mut list_bytes = name.as_bytes().len() + 1;
+    let range = KeyRange::prefix(&inode);
+    for key in transaction.writer.layers.scan_keys::<Xattrs>(range)? {
+        let (_, name) = key?;
+        list_bytes += name.as_bytes().len() + 1;
+    }
+    match list_bytes <= XATTR_LIST_BYTES_MAX {
+        true => Ok(()),
+        false => Err(FsError::NoSpace.into()),
     }
 }

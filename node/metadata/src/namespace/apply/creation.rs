@@ -12,8 +12,7 @@ use crate::quotas::apply::unnamed::quotas_for_unnamed;
 use crate::sessions::apply::deferred::{adopt_unnamed, is_reserved};
 use crate::tables::{OrphanRecord, Symlinks};
 use crate::tokens::apply::confinement::{make_unnamed, use_reservation};
-use crate::unlinked::apply::holds::hold_unnamed;
-use crate::unlinked::apply::orphans::put_orphan;
+use crate::unlinked::apply::{hold_unnamed, put_orphan};
 
 /// Creates an inode that inherits from `directory`, if one is given, and returns its number.
 pub(crate) fn make_inode(

@@ -1,9 +1,7 @@
 //! The deterministic rules for names, attributes and directory trees.
 
-pub(crate) mod acl;
 pub(crate) mod attributes;
 pub(crate) mod conditions;
 pub(crate) mod creation;
 pub(crate) mod entries;
 pub(crate) mod trees;
-mod xattr_rows;

@@ -16,10 +16,9 @@ use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{SORTED_PER_STEP, UNSORTED_ENTRIES_MAX};
 use crate::store::overlay::{Cell, KeyRange, parse_key};
-use crate::tables::owner;
 use crate::tables::{
     DirentRecord, Dirents, Inodes, Key as _, SortedDirectories, SortedEntry, SortedNames, SummarizedFiles,
-    Table, decode, key_segment,
+    Table, decode, key_segment, owner,
 };
 
 impl RowWriter {

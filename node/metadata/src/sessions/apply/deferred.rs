@@ -15,7 +15,7 @@ use crate::fault::Failure;
 use crate::limits::level;
 use crate::tables::{DirentKey, Dirents};
 use crate::tokens::apply::confinement::record_reservation;
-use crate::unlinked::apply::orphans::prepare_first_link;
+use crate::unlinked::apply::prepare_first_link;
 
 pub(crate) fn begin_deferred(
     transaction: &mut Transaction,

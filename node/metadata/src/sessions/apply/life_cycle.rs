@@ -95,7 +95,7 @@ impl RowWriter {
             } else {
                 self.drop_locks(session, COMMAND_FREED_EXTENTS_MAX)?
             };
-            // Below level 3, `View::reclaimable` finds the pins that one step could not drop.
+            // A full step may have left rows. Below level 3, `View::reclaimable` finds the pins that one step could not drop.
             if [pins, holds, locks].contains(&COMMAND_FREED_EXTENTS_MAX)
                 && self.summary.feature_level >= level::BOUNDED_WORK
             {

@@ -1,4 +1,8 @@
 //! Creates, locks and deletes snapshots, which writes a constant number of rows, and prunes the history that they no longer need.
+//!
+//! From [`level::SPACE`] on, it also records the observed time and the state of the schedule ([`crate::snapshots::retention`]).
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorumfs_proto::omission::OmitAction;
@@ -13,9 +17,12 @@ use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::level;
 use crate::snapshots::pruning::kept_extent;
+use crate::snapshots::retention::{ClockReading, RetentionRecord, ScheduleState};
 use crate::snapshots::tables::{History, HistoryKey, SnapshotLocks, Snapshots};
 use crate::store::overlay::KeyRange;
-use crate::tables::{SnapshotCounter, SnapshotLock, SnapshotSchedule, SnapshotSettingsRow, SnapshotState};
+use crate::tables::{
+    Retention, SnapshotCounter, SnapshotLock, SnapshotSchedule, SnapshotSettingsRow, SnapshotState,
+};
 
 impl RowWriter {
     /// Rejects an action that a mount is not allowed to take. A mount that must not delete automatic snapshots must not make them
@@ -158,6 +165,31 @@ impl RowWriter {
     fn put_counter(&mut self, counter: SnapshotCounter) {
         self.put::<SnapshotState>(&(), &counter);
         self.summary.snapshot_counter = counter;
+    }
+
+    /// Applies [`crate::LogBody::ObserveTime`].
+    pub(crate) fn observe_time(&mut self, reading: ClockReading, state: &ScheduleState) {
+        self.change_retention(|record| {
+            record.clock.recorded = Some(reading);
+            record.state = state.clone();
+        });
+    }
+
+    /// Records the observed time of a snapshot that is about to be created.
+    fn note_snapshot_time(&mut self, id: SnapshotId) {
+        let skew_s = self.summary.retention.clock.skew_s(self.now);
+        if skew_s != self.summary.retention.skew_of(id) {
+            let older = self.summary.snapshots.clone();
+            self.change_retention(|record| record.note_snapshot(older.keys().copied(), id, skew_s));
+        }
+    }
+
+    fn change_retention(&mut self, change: impl FnOnce(&mut RetentionRecord)) {
+        if self.summary.feature_level >= level::SPACE {
+            change(Arc::make_mut(&mut self.summary.retention));
+            let record = self.summary.retention.clone();
+            self.put::<Retention>(&(), &record);
+        }
     }
 }
 

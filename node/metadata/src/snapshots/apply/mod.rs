@@ -1,5 +1,4 @@
 //! The deterministic rules for snapshots, their history and their retention.
 
 pub(crate) mod catalog;
-mod retention;
 mod saving;

@@ -1,5 +1,4 @@
 //! The deterministic rules for tokens and the confinement of mounts.
 
-mod api_tokens;
+mod catalog;
 pub(crate) mod confinement;
-mod mount_tokens;

@@ -1,21 +1,25 @@
-//! Defragmentation: replaces a run of small extents with one extent that has the same data.
+//! Applies the steps that move data to a new chunk. A rewrite replaces a run of small extents with one extent that has the same data. A
+//! relocation writes the rows that [`crate::compaction::relocation`] computes.
 //!
 //! Invariant: a rewrite does not change the file's data, timestamps or content version. It replaces exactly the extents that its
 //! proposer read, or nothing.
+//!
+//! Invariant: a relocation changes no inode, and saves no old value for snapshots, because their own extents move in the same step.
 
-use quorumfs_proto::chunk::NewChunk;
 use quorumfs_proto::lease::ChangedInode;
-use quorumfs_proto::{FileKind, FsError, InodeNumber, Sha256};
+use quorumfs_proto::{FileKind, FsError, InodeNumber, NewChunk, Sha256};
 
 use crate::apply::transaction::Transaction;
-use crate::apply::writer::RowWriter;
-use crate::command::ApplyResult;
+use crate::apply::writer::{KeptFor, RowWriter};
+use crate::command::{ApplyResult, Relocation};
 use crate::compaction::fragments::run_digest;
-use crate::content::apply::writes::{add_extent, remove_extent};
+use crate::compaction::relocation::{Edit, LIVE};
+use crate::content::apply::{add_extent, remove_extent};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{COMMAND_FREED_EXTENTS_MAX, level};
+use crate::snapshots::tables::{History, HistoryKey};
 use crate::store::overlay::KeyRange;
-use crate::tables::{ExtentRecord, Extents, Fragmented};
+use crate::tables::{ExtentRecord, Extents, Fragmented, Record as _, Rows as _, Table};
 
 /// Runs a maintenance step that introduces `chunk`. `run` returns the inodes to recall besides those whose records it changed.
 pub(crate) fn step_with_chunk(
@@ -94,5 +98,61 @@ impl RowWriter {
             self.remove::<Fragmented>(&inode);
         }
         Ok(())
+    }
+}
+
+/// Applies [`crate::LogBody::Relocate`]. Returns the live files whose extents have changed.
+pub(crate) fn relocate(
+    transaction: &mut Transaction,
+    relocation: &Relocation,
+    chunk: &NewChunk,
+) -> Result<Vec<ChangedInode>, Failure> {
+    if transaction.writer.summary.feature_level < level::SPACE {
+        return Err(FsError::NotSupported.into());
+    }
+    chunk.validate()?;
+    relocation.validate(chunk.length)?;
+    let edits = transaction.writer.redirection(relocation, chunk.id)?.edits;
+    if edits.is_empty() {
+        return Err(FsError::Stale.into());
+    }
+    transaction.writer.kept_for = KeptFor::None;
+    edits.iter().for_each(|edit| apply_edit(transaction, edit));
+    let live = edits
+        .iter()
+        .filter(|edit| edit.before.get(&LIVE) != edit.after.get(&LIVE));
+    let mut files = Vec::from_iter(live.map(|edit| edit.key.0));
+    files.dedup();
+    Ok(files.into_iter().map(ChangedInode::without_names).collect())
+}
+
+fn apply_edit(transaction: &mut Transaction, Edit { key, before, after }: &Edit) {
+    let entry = |until| HistoryKey {
+        table: Table::Extents,
+        row: Extents::key(key),
+        until,
+    };
+    let has_data = |extent: &&ExtentRecord| !extent.is_reserved();
+    for (&until, old) in before.iter().filter(|(until, old)| after.get(until) != Some(old)) {
+        old.iter()
+            .filter(has_data)
+            .for_each(|extent| transaction.drop_reference(extent));
+        match until {
+            _ if after.contains_key(&until) => {}
+            LIVE => transaction.writer.remove::<Extents>(key),
+            _ => transaction.writer.remove::<History>(&entry(until)),
+        }
+    }
+    for (&until, new) in after.iter().filter(|(until, new)| before.get(until) != Some(new)) {
+        new.iter()
+            .filter(has_data)
+            .for_each(|extent| transaction.add_reference(extent));
+        if let (LIVE, Some(extent)) = (until, new) {
+            transaction.writer.put::<Extents>(key, extent);
+        } else {
+            let level = transaction.writer.summary.feature_level;
+            let value = new.as_ref().map(|extent| extent.encode(level));
+            transaction.writer.put::<History>(&entry(until), &value);
+        }
     }
 }

@@ -1,11 +1,11 @@
-//! Creates and removes mount tokens, and binds sessions to them. Nothing is written below [`level::MOUNT_TOKENS`].
+//! Creates and removes tokens, and binds sessions to mount tokens, which do not exist below [`level::MOUNT_TOKENS`].
 //!
 //! Invariants:
 //!
-//! - The directory of a token, unless it is the root directory, has rows in `Scopes` and `Quotas` as long as the token exists.
+//! - The directory of a mount token, unless it is the root directory, has rows in `Scopes` and `Quotas` as long as the token exists.
 //! - A session is bound when it is first opened or never, and stays bound until it is forgotten.
 //!
-//! A token works only after its tree has been counted, and snapshots from before the count are hidden from it. A session cannot take
+//! A mount token works only after its tree has been counted, and snapshots from before the count are hidden from it. A session cannot take
 //! an ID that another session or an existing chunk has. A reserved inode number works once, and only with the token that reserved it.
 
 use std::sync::Arc;
@@ -21,12 +21,38 @@ use crate::fault::{Failure, StorageFault};
 use crate::limits::{CONFINED_SESSIONS_MAX, TOKEN_SESSIONS_MAX, TOKENS_MAX, level};
 use crate::quotas::apply::accounting::put_boundary;
 use crate::store::overlay::KeyRange;
-use crate::tables::{Chunks, Inodes, ScopeRecord, SessionKeys, Sessions, Tokens};
+use crate::tables::{Chunks, Inodes, OpenUntilToken, ScopeRecord, SessionKeys, Sessions, Tokens};
 use crate::tokens::scope_index::ScopeIndex;
 use crate::tokens::tables::{ClusterKeyRow, MountTokens, RemovedTokens, Reservations, Scopes, SessionTokens};
-use crate::tokens::{ClusterKey, MountToken, TokenId};
+use crate::tokens::{ClusterKey, MountToken, Token, TokenId};
 
 impl RowWriter {
+    /// Creates, replaces or removes a token. The result is [`FsError::NoSpace`] if there are too many tokens. From feature level
+    /// `CONDITIONS` on, storing a token also enables authentication in a cluster that was open until its first token.
+    pub(crate) fn set_token(&mut self, id: TokenId, token: Option<&Token>) -> Result<(), Failure> {
+        // Below this level some nodes may not support tokens, so all nodes ignore the entry.
+        if self.summary.feature_level < level::TOKENS {
+            return Ok(());
+        }
+        let Some(token) = token else {
+            self.remove::<Tokens>(&id);
+            return Ok(());
+        };
+        let others = self.collect_keys::<Tokens>(KeyRange::ALL, TOKENS_MAX)?;
+        if others.len() == TOKENS_MAX && !others.contains(&id) {
+            return Err(FsError::NoSpace.into());
+        }
+        if self.summary.feature_level >= level::CONDITIONS {
+            self.remove_existing::<OpenUntilToken>(&())?;
+        }
+        let token = Token {
+            created: self.now,
+            ..token.clone()
+        };
+        self.put::<Tokens>(&id, &token);
+        Ok(())
+    }
+
     /// Applies [`crate::LogBody::CreateMountToken`].
     pub(crate) fn create_mount_token(
         &mut self,

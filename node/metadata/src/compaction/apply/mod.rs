@@ -1,4 +1,0 @@
-//! The deterministic rules for compaction and defragmentation.
-
-pub(crate) mod relocation;
-pub(crate) mod rewrite;
