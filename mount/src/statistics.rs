@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorumfs_api::statistics::{CacheStatistics, ClientStatistics, FailedTask, Latency, VerbStatistics};
 use quorumfs_proto::measure::{CallCounter, Ending};
-use quorumfs_proto::statistics::{CacheStatistics, ClientStatistics, FailedTask, VerbStatistics};
 use quorumfs_runtime::Tasks;
 
 /// The extended attribute of a mount's root that contains its statistics as JSON. It is not listed, so that copies of
@@ -121,7 +121,7 @@ impl Statistics {
                     count: snapshot.durations.count(),
                     failures: snapshot.failures,
                     bytes: snapshot.bytes,
-                    latency: snapshot.durations.latency(),
+                    latency: Latency::of(&snapshot.durations),
                 }
             })
         };

@@ -6,6 +6,9 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use quorumfs_api::health::ClusterHealth;
+use quorumfs_api::metrics::{ClusterIndicators, MetricsReport};
+use quorumfs_api::status::TaskReport;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
 
@@ -36,13 +39,13 @@ use quorumfs_node_leader::sessions::SessionTracker;
 use quorumfs_node_leader::snapshots::SnapshotKeeper;
 use quorumfs_node_leader::space_advice::space_advice;
 use quorumfs_node_leader::write::WritePath;
-use quorumfs_node_status::cluster_health::{ClusterHealth, Facts, Hardware, Obstacle, assess};
+use quorumfs_node_status::cluster_health::{Facts, Hardware, Obstacle, assess};
 use quorumfs_node_status::history::History;
-use quorumfs_node_status::metrics::report::{ClusterIndicators, MetricsReport, Sources};
+use quorumfs_node_status::metrics::report::{self, Sources};
 use quorumfs_node_status::notifier::{Notifier, Observation};
 use quorumfs_node_storage::DiskManager;
+use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::{Certificates, ending};
-use quorumfs_runtime::{TaskReport, Tasks};
 
 /// The warning for a cluster that [requires no tokens yet](Node::is_open_until_token).
 pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster predates tokens: anyone who can reach the port can read \
@@ -125,7 +128,11 @@ impl Components {
             .health
             .members()
             .into_iter()
-            .filter_map(|member| Some(Arc::unwrap_or_clone(member.report?.lost)));
+            .filter_map(|member| member.report)
+            .map(|report| LostChunks {
+                ids: Arc::unwrap_or_clone(report.lost),
+                has_more: report.has_more_lost,
+            });
         LostChunks::combine(
             (self.context.consensus.id(), self.recovery.lost()),
             reports,
@@ -408,7 +415,7 @@ impl Node {
             peers: &parts.context.peers,
             tasks: &self.task_reports(),
         };
-        Some(MetricsReport::gather(&self.metrics, sources, indicators))
+        Some(report::gather(&self.metrics, sources, indicators))
     }
 
     /// Returns the node's history of the last hour.

@@ -37,7 +37,6 @@ pub mod rules;
 pub mod scope;
 pub mod settings_text;
 pub mod snapshot;
-pub mod statistics;
 pub mod steady;
 
 pub use acl::{Acl, AclKind};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorumfs_api::statistics::ClientStatistics;
 use quorumfs_flow::Activity;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::lease::{WriteLease, WriteTerms};
 use quorumfs_proto::scope::Scope;
-use quorumfs_proto::statistics::ClientStatistics;
 use quorumfs_proto::{
     ChunkId, ClientRequest, ClientResponse, ClusterId, Command, FsError, InodeNumber, Outcome, Query,
     Refusal, Reply, SessionId, SessionSecret, Timestamp, codec,

@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorumfs_api::statistics::ClientStatistics;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, KEEP_ALIVE_INTERVAL_MS, RECLAIMED_FILES_MAX};
-use quorumfs_proto::statistics::ClientStatistics;
 use quorumfs_proto::{ClientRequest, ClientResponse, Command, InodeNumber, Operation, Refusal};
 use quorumfs_wire::UnlinkedQuestion;
 use tokio::task::JoinHandle;

@@ -17,7 +17,7 @@ pub use mounts::MountsAction;
 pub use setup::{InitArgs, InviteArgs, JoinArgs, NodeOptions, host};
 pub use share::ShareArgs;
 pub use snapshot_protection::{LockArgs, SettingsChanges};
-pub use token::{S3Format, Scope, TokenAction};
+pub use token::{S3Format, ScopeArg, TokenAction};
 pub use volumes::VolumePluginArgs;
 
 use std::path::PathBuf;
@@ -26,7 +26,6 @@ use bytesize::ByteSize;
 use clap::{Args, Parser, Subcommand};
 use quorumfs_proto::Durability;
 use quorumfs_proto::durability::WriteBackSettings;
-use serde::Serialize;
 
 /// The heading of the options that say how to reach the cluster.
 const CONNECTION: &str = "Connection options";
@@ -128,7 +127,7 @@ pub enum Command {
         action: QuotaAction,
     },
     /// Show or set the default durability mode of mounts and the write-back settings.
-    Durability(DurabilityChange),
+    Durability(DurabilityArgs),
     /// List the mounts, or evict one.
     Mounts {
         #[command(subcommand)]
@@ -522,21 +521,18 @@ pub enum TlsAction {
     },
 }
 
-/// The settings that `quorumfs durability` changes; serialized as the body of `PUT /durability`.
-#[derive(Debug, Args, Serialize)]
-pub struct DurabilityChange {
+/// The settings that `quorumfs durability` changes.
+#[derive(Debug, Args)]
+pub struct DurabilityArgs {
     /// Default mode for mounts without the `durability` option. With `close`, a change is durable when close, mkdir or rename
     /// returns. With `fsync`, which is several times faster, it is durable after fsync or within a second.
     #[arg(value_name = "close|fsync", value_parser = |text: &str| text.parse::<Durability>().map_err(|expected| format!("expected {expected}")))]
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub durability: Option<Durability>,
     /// How long a mount with deferred changes may be unresponsive before it is evicted so that other mounts can proceed (3 to 60).
     #[arg(long = "eviction-time", value_name = "SECONDS", value_parser = parse_eviction_time)]
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub eviction_s: Option<u32>,
     /// Whether mounts in `fsync` mode may defer small O_APPEND writes, which makes logging much faster.
     #[arg(long, value_name = "yes|no", value_parser = parse_yes_or_no)]
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub defer_appends: Option<bool>,
 }
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use quorumfs_api::nodes::NodeView;
 use reqwest::Method;
-use serde::Deserialize;
 
 use crate::node::Node;
 use crate::output::say;
@@ -48,12 +48,6 @@ const COMMANDS: [(&str, &[&str]); 6] = [
 /// The timeout for a local command; long enough for `journalctl` to print a large log.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Deserialize)]
-struct Member {
-    slot: u16,
-    http_address: String,
-}
-
 pub fn write(node: &Node, config: &Path, file: &Path) -> anyhow::Result<()> {
     let output = File::create_new(file).with_context(|| format!("cannot create {}", file.display()))?;
     let mut archive = tar::Builder::new(GzEncoder::new(output, Compression::default()));
@@ -63,7 +57,7 @@ pub fn write(node: &Node, config: &Path, file: &Path) -> anyhow::Result<()> {
         header.set_mode(0o600);
         archive.append_data(&mut header, format!("quorumfs-debug/{name}"), content)
     };
-    let mut members: Vec<Member> = match node.get("/nodes") {
+    let mut members: Vec<NodeView> = match node.get("/nodes") {
         Ok(members) => members,
         Err(error) => {
             add("nodes.txt", format!("{error:#}\n").as_bytes())?;
@@ -71,7 +65,10 @@ pub fn write(node: &Node, config: &Path, file: &Path) -> anyhow::Result<()> {
         }
     };
     members.sort_by_key(|member| member.slot);
-    for Member { slot, http_address } in members {
+    for NodeView {
+        slot, http_address, ..
+    } in members
+    {
         let node = node.at(&http_address);
         for (path, name) in REPORTS {
             let said = node

@@ -1,31 +1,24 @@
 //! `quorumfs durability`: shows or sets the default durability mode of mounts and the cluster's write-back settings.
 
+use quorumfs_api::files::{DurabilityChange, DurabilityView};
 use quorumfs_proto::Durability;
-use reqwest::Method;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::arguments::DurabilityChange;
+use crate::arguments::DurabilityArgs;
 use crate::node::Node;
 use crate::output::say;
 
-/// The response of `GET /durability`. An older node sends only the durability mode.
-#[derive(Deserialize, Serialize)]
-struct Settings {
-    durability: Durability,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    eviction_s: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    defer_appends: Option<bool>,
-}
-
 /// Applies `change`, and shows the resulting settings.
-pub fn run(node: &Node, change: &DurabilityChange, json: bool) -> anyhow::Result<()> {
-    let body = json!(change);
-    if body != json!({}) {
-        node.send_json(&Method::PUT, "/durability", Some(&body))?;
+pub fn run(node: &Node, change: &DurabilityArgs, json: bool) -> anyhow::Result<()> {
+    let body = DurabilityChange {
+        durability: change.durability,
+        eviction_s: change.eviction_s.map(i64::from),
+        defer_appends: change.defer_appends,
+    };
+    if body != DurabilityChange::default() {
+        node.put("/durability", &body)?;
     }
-    let settings: Settings = node.get("/durability")?;
+    let settings: DurabilityView = node.get("/durability")?;
     if json {
         say!("{}", json!(settings));
         return Ok(());

@@ -195,9 +195,9 @@ pub fn remove(node: &Node, paths: &[String], recursive: bool) -> anyhow::Result<
             !path.is_empty(),
             "the root cannot be removed; specify the entries to remove"
         );
-        let done = match node.send(&Method::DELETE, &format!("/upload/{path}")) {
+        let done = match node.delete(&format!("/upload/{path}")) {
             Err(error) if recursive && has_error_code(&error, "directory_not_empty") => {
-                node.send(&Method::DELETE, &format!("/dav/{path}/"))
+                node.delete(&format!("/dav/{path}/"))
             }
             done => done,
         };

@@ -3,43 +3,33 @@
 use std::io::{self, IsTerminal as _, Write as _};
 
 use anyhow::Context as _;
+use itertools::Itertools as _;
+use quorumfs_api::files::{DirectoryUsage, FileEntry, UsageReport};
 use reqwest::Method;
 use reqwest::header::{CACHE_CONTROL, HeaderMap};
-use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::arguments::Listing;
-use crate::node::{Node, encoded, has_error_code};
-use crate::output::{columns, for_stdout, printable};
+use crate::node::{Node, encoded, has_error_code, json_of, present};
+use crate::output::Column::{Left, Right};
+use crate::output::{columns, for_stdout, print, printable, table};
 use crate::status::size;
 
 /// The response header with the cursor of the next page.
 const NEXT: &str = "x-next-after";
 
-#[derive(Deserialize)]
-struct Entry {
-    path: String,
-    kind: String,
-    size: u64,
-    mtime: String,
-    mode: String,
-    uid: u32,
-    gid: u32,
-}
-
-impl Entry {
-    /// Formats the entry as a line of output, displayed as `name`.
-    fn line(&self, name: &str, long: bool) -> String {
-        let (mode, uid, gid, mtime) = (&self.mode, self.uid, self.gid, &self.mtime);
-        let slash = if self.kind == "directory" { "/" } else { "" };
-        if long {
-            format!(
-                "{mode:>4} {uid:>6} {gid:>6} {:>10} {mtime} {name}{slash}",
-                size(self.size)
-            )
-        } else {
-            format!("{name}{slash}")
-        }
+/// Formats the entry as a line of output, displayed as `name`.
+fn line_of(entry: &FileEntry, name: &str, long: bool) -> String {
+    let (mode, uid, gid, mtime) = (&entry.mode, entry.uid, entry.gid, &entry.mtime);
+    let slash = if entry.kind == "directory" { "/" } else { "" };
+    if long {
+        format!(
+            "{mode:>4} {uid:>6} {gid:>6} {:>10} {mtime} {name}{slash}",
+            size(entry.size)
+        )
+    } else {
+        format!("{name}{slash}")
     }
 }
 
@@ -65,8 +55,8 @@ pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
         )?);
     }
     for entry in entries(node, all_below) {
-        let entry = Entry::deserialize(entry?)?;
-        let line = entry.line(&entry.path, wanted.long);
+        let entry: FileEntry = entry?;
+        let line = line_of(&entry, &entry.path, wanted.long);
         // A line break in a name would look like another file.
         writeln!(output, "{}", if is_terminal { printable(&line) } else { line })?;
     }
@@ -76,9 +66,10 @@ pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
 /// Returns the output lines for a directory or, if no such directory exists, for the names that start with the prefix.
 fn one_directory(node: &Node, wanted: &Listing) -> anyhow::Result<Vec<String>> {
     let lines = |query: &str| -> anyhow::Result<Vec<String>> {
-        let line = |entry: anyhow::Result<Value>| {
-            let entry = Entry::deserialize(entry?)?;
-            Ok(entry.line(
+        let line = |entry: anyhow::Result<FileEntry>| {
+            let entry = entry?;
+            Ok(line_of(
+                &entry,
                 &printable(entry.path.rsplit('/').next().unwrap_or_default()),
                 wanted.long,
             ))
@@ -96,7 +87,7 @@ fn one_directory(node: &Node, wanted: &Listing) -> anyhow::Result<Vec<String>> {
 }
 
 /// Returns the entries of all pages of a listing.
-pub fn entries(node: &Node, query: String) -> impl Iterator<Item = anyhow::Result<Value>> {
+pub fn entries<T: DeserializeOwned>(node: &Node, query: String) -> impl Iterator<Item = anyhow::Result<T>> {
     let mut next = Some(String::new());
     let pages = std::iter::from_fn(move || {
         let asked = node.send(
@@ -105,28 +96,15 @@ pub fn entries(node: &Node, query: String) -> impl Iterator<Item = anyhow::Resul
         );
         Some(asked.and_then(|response| {
             next = next_page(response.headers());
-            response
-                .json::<Vec<Value>>()
-                .context("cannot read the file listing")
+            response.json::<Vec<T>>().context("cannot read the file listing")
         }))
     });
-    pages.flat_map(|page| match page {
-        Ok(page) => page.into_iter().map(Ok).collect(),
-        Err(error) => vec![Err(error)],
-    })
+    pages.flatten_ok()
 }
 
 fn next_page(headers: &HeaderMap) -> Option<String> {
     let next = headers.get(NEXT)?.to_str().ok()?;
     Some(format!("&after={next}"))
-}
-
-/// The totals of a directory tree, from `GET /usage`.
-#[derive(Deserialize)]
-struct Usage {
-    name: String,
-    bytes: u64,
-    files: u64,
 }
 
 /// Prints the disk usage of `directory` and its subdirectories.
@@ -142,15 +120,18 @@ pub fn usage(node: &Node, directory: &str, fresh: bool, json: bool) -> anyhow::R
             }
         },
     );
-    let (report, mut output): (Value, _) = (asked?.json()?, io::stdout().lock());
-    if json {
-        return Ok(writeln!(output, "{}", for_stdout(&report.to_string()))?);
-    }
-    writeln!(output, "{:>10} {:>10}  DIRECTORY", "SIZE", "FILES")?;
-    let mut row =
-        |usage: &Usage, name: &str| writeln!(output, "{:>10} {:>10}  {name}", size(usage.bytes), usage.files);
-    for below in Vec::<Usage>::deserialize(&report["largest"])?.iter().rev() {
-        row(below, &format!("{}/", printable(&below.name)))?;
-    }
-    Ok(row(&Usage::deserialize(&report["total"])?, "total")?)
+    present(&json_of(asked?)?, json, |report: UsageReport| {
+        let row = |usage: &DirectoryUsage, name| [size(usage.bytes), usage.files.to_string(), name];
+        let below = report
+            .largest
+            .iter()
+            .rev()
+            .map(|below| row(below, printable(&below.name) + "/"));
+        let rows = below.chain([row(&report.total, "total".into())]);
+        print(&table(
+            1,
+            [Right("SIZE", 10), Right("FILES", 10), Left("DIRECTORY", 0)],
+            rows,
+        ));
+    })
 }

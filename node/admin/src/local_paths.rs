@@ -14,6 +14,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::ensure;
+use quorumfs_api::files::FileEntry;
 use quorumfs_runtime::mount_table;
 
 use crate::arguments::{Command, PurgeArgs, QuotaAction, SnapshotAction, TokenAction};
@@ -131,12 +132,9 @@ impl Mount {
     /// Whether the mount point contains the first entry of the cluster's root, judged by its inode number. Also true if the root is
     /// empty.
     fn shows_root(&self, node: &Node) -> bool {
-        let is_here = |entry: &serde_json::Value| {
-            let found = self
-                .point
-                .join(entry["path"].as_str().unwrap_or_default())
-                .symlink_metadata();
-            found.is_ok_and(|found| entry["inode"] == found.ino())
+        let is_here = |entry: &FileEntry| {
+            let found = self.point.join(&entry.path).symlink_metadata();
+            found.is_ok_and(|found| entry.inode == found.ino())
         };
         node.get::<Vec<_>>("/files?dir=&limit=1")
             .is_ok_and(|first| first.iter().all(is_here))

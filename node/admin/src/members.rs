@@ -2,45 +2,22 @@
 
 use std::io::IsTerminal as _;
 
-use anyhow::{Context as _, ensure};
-use reqwest::Method;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use anyhow::ensure;
+use quorumfs_api::membership::{
+    AddRequest, LayoutView, MaintenanceRequest, MembershipView, RemoveRequest, ReplicasRequest,
+    SetMemberRequest, TransferRequest, TransferView,
+};
 
 use crate::arguments::MembersAction;
 use crate::layout;
-use crate::node::Node;
-use crate::output::{confirm, say};
-
-#[derive(Deserialize)]
-struct Membership {
-    members: Vec<Member>,
-    failures_tolerated: usize,
-    copies: usize,
-    removal: Option<String>,
-    warning: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct Member {
-    slot: u16,
-    grpc_address: String,
-    http_address: String,
-    voter: bool,
-    /// Absent in older releases, where every learner does.
-    awaits_vote: Option<bool>,
-}
-
-#[derive(Deserialize)]
-struct Transfer {
-    leader: u16,
-    previous_leader: u16,
-}
+use crate::node::{Node, present};
+use crate::output::Column::Left;
+use crate::output::{confirm, print, say, table};
 
 /// Asks before a removal leaves only two of the voters. A cluster without a layout table refuses that itself.
 fn confirm_removal(node: &Node, slots: &[u16]) -> anyhow::Result<()> {
     const WARNING: &str = "only two nodes would remain, and they cannot tolerate a failure; to replace a node, first start the new one with --join";
-    let Membership {
+    let MembershipView {
         mut members,
         failures_tolerated,
         ..
@@ -49,14 +26,16 @@ fn confirm_removal(node: &Node, slots: &[u16]) -> anyhow::Result<()> {
     if failures_tolerated == 0 || members.iter().any(|member| member.awaits_vote.is_none()) {
         return Ok(());
     }
-    let layout: Value = node.get("/layout")?;
+    let layout: LayoutView = node.get("/layout")?;
     let is_leaving = |slot: u16| {
-        let mut records = layout["members"].as_array().into_iter().flatten();
-        records.any(|record| record["slot"] == slot && record["state"] == "leaving")
+        layout
+            .members
+            .iter()
+            .any(|record| record.slot == slot && record.state == "leaving")
     };
     members.retain(|member| !slots.contains(&member.slot) && !is_leaving(member.slot));
     members.dedup_by_key(|member| member.slot);
-    if layout["enabled"] == true && members.len() == 2 && members.iter().all(|member| member.voter) {
+    if layout.enabled && members.len() == 2 && members.iter().all(|member| member.voter) {
         ensure!(
             std::io::stdin().is_terminal(),
             "{WARNING}, or confirm the removal with --yes"
@@ -67,93 +46,113 @@ fn confirm_removal(node: &Node, slots: &[u16]) -> anyhow::Result<()> {
 }
 
 pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::Result<()> {
-    if let Some(MembersAction::Remove {
-        slots,
-        cancel: false,
-        yes: false,
-        ..
-    }) = action
-    {
-        confirm_removal(node, slots)?;
-    }
-    let change = |path: &str, body: Value| node.send_json(&Method::POST, path, Some(&body));
-    let response = match action {
-        None => node.send(&Method::GET, "/membership")?,
-        Some(MembersAction::Add { address }) => change("/membership/add", json!({"grpc_address": address}))?,
-        Some(MembersAction::Remove {
-            slots, cancel: true, ..
-        }) => change("/membership/remove", json!({"slots": slots, "cancel": true}))?,
-        Some(MembersAction::Remove {
-            slots,
-            accept_loss: true,
-            ..
-        }) => change("/membership/remove", json!({"slots": slots, "accept_loss": true}))?,
-        Some(MembersAction::Remove { slots, .. }) => change("/membership/remove", json!({"slots": slots}))?,
-        Some(MembersAction::Set {
-            slot,
-            zone,
-            no_zone,
-            weight,
-        }) => {
-            let mut body = json!({"slot": slot});
-            if zone.is_some() || *no_zone {
-                body["zone"] = json!(zone);
-            }
-            if let Some(weight) = weight {
-                body["weight_bytes"] = json!(weight.0);
-            }
-            return layout::change(node, "/membership/set", &body, json);
-        }
-        Some(MembersAction::Maintenance { slot, seconds, end }) => {
-            let body = json!({"slot": slot, "seconds": if *end { 0 } else { *seconds }});
-            return layout::change(node, "/membership/maintenance", &body, json);
-        }
-        Some(MembersAction::Replicas { count }) => {
-            change("/membership/replicas", json!({"replicas": count}))?
-        }
-        Some(MembersAction::TransferLeader { slot }) => {
-            change("/membership/transfer-leader", json!({"slot": slot}))?
-        }
+    let Some(action) = action else {
+        return present(&node.json("/membership")?, json, show);
     };
-    let response: Value = response.json().context("cannot parse the membership response")?;
-    if json {
-        say!("{response}");
-        return Ok(());
-    }
-    if let Some(MembersAction::TransferLeader { .. }) = action {
-        let Transfer {
-            leader,
-            previous_leader,
-        } = serde_json::from_value(response).context("cannot parse the leadership transfer response")?;
-        if leader == previous_leader {
-            say!("Node {leader} is already the leader.");
-        } else {
-            say!("Leadership moved from node {previous_leader} to node {leader}.");
+    match *action {
+        MembersAction::Add { ref address } => {
+            let grpc_address = address.clone();
+            present(
+                &node.post("/membership/add", &AddRequest { grpc_address })?,
+                json,
+                show,
+            )
         }
-        return Ok(());
+        MembersAction::Remove {
+            ref slots,
+            cancel,
+            accept_loss,
+            yes,
+        } => {
+            if !cancel && !yes {
+                confirm_removal(node, slots)?;
+            }
+            let request = RemoveRequest {
+                slots: slots.iter().copied().collect(),
+                cancel,
+                accept_loss: accept_loss && !cancel,
+            };
+            present(&node.post("/membership/remove", &request)?, json, show)
+        }
+        MembersAction::Set {
+            slot,
+            ref zone,
+            no_zone,
+            ref weight,
+        } => {
+            let request = SetMemberRequest {
+                slot,
+                zone: (zone.is_some() || no_zone).then(|| zone.clone()),
+                weight_bytes: weight.as_ref().map(|weight| weight.0),
+            };
+            present(&node.post("/membership/set", &request)?, json, layout::show)
+        }
+        MembersAction::Maintenance { slot, seconds, end } => {
+            let request = MaintenanceRequest {
+                slot,
+                seconds: if end { 0 } else { seconds },
+            };
+            present(
+                &node.post("/membership/maintenance", &request)?,
+                json,
+                layout::show,
+            )
+        }
+        MembersAction::Replicas { count } => {
+            let request = ReplicasRequest { replicas: count };
+            present(&node.post("/membership/replicas", &request)?, json, show)
+        }
+        MembersAction::TransferLeader { slot } => {
+            let response = node.post("/membership/transfer-leader", &TransferRequest { slot })?;
+            present(&response, json, show_transfer)
+        }
     }
-    let shown: Membership =
-        serde_json::from_value(response).context("cannot parse the membership response")?;
-    say!("{:<5} {:<8} {:<28} HTTP", "NODE", "VOTER", "GRPC");
-    for member in &shown.members {
-        let (slot, grpc, http) = (member.slot, &member.grpc_address, &member.http_address);
+}
+
+fn show_transfer(
+    TransferView {
+        leader,
+        previous_leader,
+    }: TransferView,
+) {
+    if leader == previous_leader {
+        say!("Node {leader} is already the leader.");
+    } else {
+        say!("Leadership moved from node {previous_leader} to node {leader}.");
+    }
+}
+
+fn show(membership: MembershipView) {
+    let rows = membership.members.into_iter().map(|member| {
         let votes = match (member.voter, member.awaits_vote) {
             (true, _) => "yes",
             (false, Some(false)) => "no",
+            // In older releases, every learner awaits its vote.
             (false, _) => "not yet",
         };
-        say!("{slot:<5} {votes:<8} {grpc:<28} {http}");
-    }
+        [
+            member.slot.to_string(),
+            votes.into(),
+            member.grpc_address,
+            member.http_address,
+        ]
+    });
+    let columns = [
+        Left("NODE", 5),
+        Left("VOTER", 8),
+        Left("GRPC", 28),
+        Left("HTTP", 0),
+    ];
+    print(&table(1, columns, rows));
     say!(
         "Node failures tolerated: {}; replicas of file data: {}",
-        shown.failures_tolerated,
-        shown.copies
+        membership.failures_tolerated,
+        membership.replica_count
     );
-    if let Some(warning) = shown.warning {
+    if let Some(warning) = membership.warning {
         say!("Warning: {warning}");
     }
-    if let Some(removal) = shown.removal {
+    if let Some(removal) = membership.removal {
         say!("{removal}");
     }
-    Ok(())
 }

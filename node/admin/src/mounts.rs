@@ -2,39 +2,24 @@
 //!
 //! Mounts describe themselves, so no text of theirs is printed with its control characters.
 
-use reqwest::Method;
-use serde::Deserialize;
-use serde_json::Value;
+use quorumfs_api::access::MountView;
 
 use crate::arguments::MountsAction;
 use crate::node::{Node, encoded};
+use crate::output::Column::Fit;
 use crate::output::{print, printable, say, table};
 use crate::status::size;
-use crate::token::Token;
+use crate::token;
 
 /// A mount that has been silent for this long has missed a keep-alive.
 const SILENT_S_MIN: u64 = 10;
 
-#[derive(Deserialize)]
-struct Mount {
-    session: String,
-    location: String,
-    version: Option<String>,
-    address: Option<String>,
-    token: Option<Token>,
-    silent_s: u64,
-    read_bytes: Option<u64>,
-    written_bytes: Option<u64>,
-    locked_files: u64,
-    warning: Option<String>,
-}
-
 pub fn run(node: &Node, action: Option<&MountsAction>, json: bool) -> anyhow::Result<()> {
     match action {
-        None | Some(MountsAction::List) if json => say!("{}", node.get::<Value>("/mounts")?),
-        None | Some(MountsAction::List) => print(&listing(&node.get::<Vec<Mount>>("/mounts")?)),
+        None | Some(MountsAction::List) if json => say!("{}", node.json("/mounts")?),
+        None | Some(MountsAction::List) => print(&listing(&node.get::<Vec<MountView>>("/mounts")?)),
         Some(MountsAction::Evict { session }) => {
-            node.send(&Method::DELETE, &format!("/mounts/{}", encoded(session)))?;
+            node.delete(&format!("/mounts/{}", encoded(session)))?;
             if !json {
                 say!(
                     "The session has ended, and its locks are released. A running mount reconnects unless its token is revoked."
@@ -45,12 +30,12 @@ pub fn run(node: &Node, action: Option<&MountsAction>, json: bool) -> anyhow::Re
     Ok(())
 }
 
-fn listing(mounts: &[Mount]) -> String {
+fn listing(mounts: &[MountView]) -> String {
     if mounts.is_empty() {
         return "The filesystem is not mounted anywhere.\n".to_string();
     }
     let known = |text: Option<String>| text.unwrap_or_else(|| "-".to_string());
-    let row = |mount: &Mount| {
+    let row = |mount: &MountView| {
         [
             mount.session.clone(),
             mount.location.clone(),
@@ -60,16 +45,17 @@ fn listing(mounts: &[Mount]) -> String {
             mount
                 .token
                 .as_ref()
-                .map_or_else(|| "all files".to_string(), Token::access),
+                .map_or_else(|| "all files".to_string(), token::access),
             known(mount.read_bytes.map(size)),
             known(mount.written_bytes.map(size)),
             mount.locked_files.to_string(),
         ]
+        .map(|cell| printable(&cell))
     };
     let headings = [
         "SESSION", "MOUNT", "ADDRESS", "VERSION", "TOKEN", "SCOPE", "READ", "WRITTEN", "LOCKS",
     ];
-    let mut text = table(headings, mounts.iter().map(row));
+    let mut text = table(2, headings.map(|heading| Fit(heading, 0)), mounts.iter().map(row));
     for mount in mounts {
         let silence = (mount.silent_s >= SILENT_S_MIN).then(|| format!("silent for {} s", mount.silent_s));
         for note in silence.iter().chain(&mount.warning) {
@@ -86,10 +72,9 @@ mod tests {
 
     #[test]
     fn a_mount_cannot_forge_lines_and_its_silence_is_shown() {
-        let mounts =
-            serde_json::json!([{"session": "1f", "location": "a:/b\nc", "silent_s": 40, "locked_files": 2}]);
+        let mounts = serde_json::json!([{"session": "1f", "location": "a:/b\nc", "opened": "", "silent_s": 40, "locked_files": 2}]);
         assert_eq!(
-            listing(&serde_json::from_value::<Vec<Mount>>(mounts).unwrap()),
+            listing(&serde_json::from_value::<Vec<MountView>>(mounts).unwrap()),
             "SESSION  MOUNT   ADDRESS  VERSION  TOKEN  SCOPE      READ  WRITTEN  LOCKS\n\
              1f       a:/b?c  -        -        -      all files  -     -        2\n\
              a:/b?c (1f): silent for 40 s\n"

@@ -7,19 +7,24 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use quorumfs_api::errors::ErrorBody;
+use quorumfs_api::status::StatusReport;
 use reqwest::blocking::{Body, Client, RequestBuilder, Response};
 use reqwest::{Certificate, Method, StatusCode};
-use serde::Deserialize;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use self::names::Names;
 use crate::arguments::{Arguments, Identity};
-use crate::output::complain;
+use crate::output::{complain, say};
 use crate::settings::{DEFAULT_FILE, Settings};
 
 /// Only connecting has a timeout. A request, such as a file transfer or a node removal, can take arbitrarily long.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
+const UNPARSABLE: &str =
+    "cannot parse the node's response; check that the node and this command have compatible versions";
 const DEFAULT_ADDRESS: &str = "localhost:8081";
 
 /// The bytes to percent-encode in a path: all except slashes and the unreserved characters of RFC 3986, section 2.3.
@@ -31,16 +36,12 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/');
 
 /// The body of an error response.
-#[derive(Debug, Deserialize)]
-struct ErrorResponse {
-    code: String,
-    message: String,
-    hint: Option<String>,
-}
+#[derive(Debug)]
+struct ErrorResponse(ErrorBody);
 
 impl std::fmt::Display for ErrorResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let hint = match self.code.as_str() {
+        let hint = match self.0.code.as_str() {
             // The node's hints for these errors describe HTTP requests, so replace them with command-line advice.
             "token_required" => Some(
                 "use --token-file FILE or set QUORUMFS_TOKEN; on a node, root can use admin-token in the data directory",
@@ -52,9 +53,9 @@ impl std::fmt::Display for ErrorResponse {
             "no_such_endpoint" => Some(
                 "the node is probably older than this command; `quorumfs status` shows the versions to upgrade",
             ),
-            _ => self.hint.as_deref(),
+            _ => self.0.hint.as_deref(),
         };
-        f.write_str(&self.message)?;
+        f.write_str(&self.0.message)?;
         hint.map_or(Ok(()), |hint| write!(f, " ({hint})"))
     }
 }
@@ -65,18 +66,12 @@ impl std::error::Error for ErrorResponse {}
 pub fn has_error_code(error: &anyhow::Error, code: &str) -> bool {
     error
         .downcast_ref::<ErrorResponse>()
-        .is_some_and(|response| response.code == code)
+        .is_some_and(|response| response.0.code == code)
 }
 
 /// A request was sent but got no response, so it may or may not have taken effect.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
 pub struct NoResponse(String);
-
-impl std::fmt::Display for NoResponse {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// A client for a list of nodes, which are tried in order.
 #[derive(Clone)]
@@ -226,20 +221,21 @@ impl Node {
 
     /// Sends a request without a body to the first node that can be reached.
     pub fn send(&self, method: &Method, path: &str) -> anyhow::Result<Response> {
-        self.send_json(method, path, None)
+        self.send_with(method, path, |request| request)
     }
 
-    /// Like [`Node::send`], with a JSON body.
-    pub fn send_json(
-        &self,
-        method: &Method,
-        path: &str,
-        body: Option<&serde_json::Value>,
-    ) -> anyhow::Result<Response> {
-        self.send_with(method, path, |request| match body {
-            Some(body) => request.json(body),
-            None => request,
-        })
+    /// Sends a POST request with a JSON body, and returns the JSON response.
+    pub fn post(&self, path: &str, body: &impl Serialize) -> anyhow::Result<Value> {
+        json_of(self.send_with(&Method::POST, path, |request| request.json(body))?)
+    }
+
+    /// Sends a PUT request with a JSON body.
+    pub fn put(&self, path: &str, body: &impl Serialize) -> anyhow::Result<Response> {
+        self.send_with(&Method::PUT, path, |request| request.json(body))
+    }
+
+    pub fn delete(&self, path: &str) -> anyhow::Result<()> {
+        self.send(&Method::DELETE, path).map(drop)
     }
 
     /// Like [`Node::send`], but lets `complete` add headers or a body.
@@ -288,10 +284,10 @@ impl Node {
                     Some(refused) => accepted(refused),
                     None => {
                         // A 507 can be lost in the same way.
-                        let status: serde_json::Value = self.get("/status").unwrap_or_default();
-                        let advice = status["space_advice"].as_str();
-                        let advice =
-                            advice.map(|advice| format!("\nThe disks are full or nearly full: {advice}"));
+                        let status: StatusReport = self.get("/status").unwrap_or_default();
+                        let advice = status
+                            .space_advice
+                            .map(|advice| format!("\nThe disks are full or nearly full: {advice}"));
                         bail!(
                             "cannot send to {address}: {}{}",
                             innermost(&error),
@@ -316,11 +312,38 @@ impl Node {
 
     /// Sends a GET request and decodes the JSON response.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        let response = self.send(&Method::GET, path)?;
-        response.json().map_err(reqwest::Error::without_url).context(
-            "cannot parse the node's response; check that the node and this command have compatible versions",
-        )
+        decode(&self.json(path)?)
     }
+
+    /// Like [`Node::get`], but returns the response as it was sent, which is what `--json` prints.
+    pub fn json(&self, path: &str) -> anyhow::Result<Value> {
+        json_of(self.send(&Method::GET, path)?)
+    }
+}
+
+pub fn json_of(response: Response) -> anyhow::Result<Value> {
+    response
+        .json()
+        .map_err(reqwest::Error::without_url)
+        .context(UNPARSABLE)
+}
+
+pub fn decode<T: DeserializeOwned>(response: &Value) -> anyhow::Result<T> {
+    quorumfs_api::decode(response.clone()).context(UNPARSABLE)
+}
+
+/// Prints a response as it is, or with `as_text`.
+pub fn present<T: DeserializeOwned>(
+    response: &Value,
+    json: bool,
+    as_text: impl FnOnce(T),
+) -> anyhow::Result<()> {
+    if json {
+        say!("{response}");
+    } else {
+        as_text(decode(response)?);
+    }
+    Ok(())
 }
 
 /// Rejects `..`, which the HTTP library would resolve, sending the request to a different file or endpoint.
@@ -339,8 +362,8 @@ fn accepted(response: Response) -> anyhow::Result<Response> {
     if status.is_success() {
         return Ok(response);
     }
-    match response.json::<ErrorResponse>() {
-        Ok(response) => Err(response.into()),
+    match response.json() {
+        Ok(body) => Err(ErrorResponse(body).into()),
         Err(_) => bail!("the node responded with {status}"),
     }
 }

@@ -4,6 +4,8 @@
 use std::borrow::Cow;
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
 
+use console::{Alignment, measure_text_width, pad_str};
+
 use crate::FAILED;
 
 /// Prints a line, like `println!`.
@@ -68,7 +70,7 @@ pub fn printable(name: &str) -> String {
 pub fn columns(names: &[String], width: usize) -> String {
     let column = names
         .iter()
-        .map(|name| console::measure_text_width(name))
+        .map(|name| measure_text_width(name))
         .max()
         .unwrap_or(0)
         + 2;
@@ -76,36 +78,72 @@ pub fn columns(names: &[String], width: usize) -> String {
     let line = |row: usize| {
         let cells = names[row..].iter().step_by(rows);
         let cells: String = cells
-            .map(|name| console::pad_str(name, column, console::Alignment::Left, None))
+            .map(|name| pad_str(name, column, Alignment::Left, None))
             .collect();
         format!("{}\n", cells.trim_end())
     };
     (0..rows).map(line).collect()
 }
 
-/// Aligns `rows` below `headings`, and replaces their control characters.
-pub fn table<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let mut lines = vec![headings.map(String::from)];
-    lines.extend(rows.map(|row| row.map(|cell| printable(&cell))));
-    let widths: [usize; N] = std::array::from_fn(|column| {
-        let cells = lines
-            .iter()
-            .map(|line| console::measure_text_width(&line[column]));
-        cells.max().unwrap_or(0) + 2
-    });
-    let align = |line: &[String; N]| {
-        let cells = line.iter().zip(widths);
-        let cells: String = cells
-            .map(|(cell, width)| console::pad_str(cell, width, console::Alignment::Left, None))
-            .collect();
-        format!("{}\n", cells.trim_end())
-    };
-    lines.iter().map(align).collect()
+/// A column of a table: its heading and its width. A longer cell shifts the rest of its row.
+#[derive(Clone, Copy)]
+pub enum Column {
+    Left(&'static str, usize),
+    Right(&'static str, usize),
+    /// Left-aligned, and widened to the longest cell.
+    Fit(&'static str, usize),
+}
+
+/// Aligns `rows` below the headings of `columns`, with `gap` spaces between columns. Two spaces separate a right-aligned column from
+/// a left-aligned one.
+pub fn table<const N: usize>(
+    gap: usize,
+    columns: [Column; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    use Column::{Fit, Left, Right};
+
+    let mut cells =
+        vec![columns.map(|(Left(heading, _) | Right(heading, _) | Fit(heading, _))| heading.to_string())];
+    cells.extend(rows);
+    let mut lines = vec![String::new(); cells.len()];
+    for (at, column) in columns.into_iter().enumerate() {
+        let widths = cells.iter().map(|row| measure_text_width(&row[at]));
+        let (width, alignment, gap) = match (column, columns.get(at + 1)) {
+            (Right(_, width), Some(Left(..) | Fit(..))) => (width, Alignment::Right, 2),
+            (Right(_, width), _) => (width, Alignment::Right, gap),
+            (Left(_, width), _) => (width, Alignment::Left, gap),
+            (Fit(_, width), _) => (widths.fold(width, usize::max), Alignment::Left, gap),
+        };
+        for (line, row) in lines.iter_mut().zip(&cells) {
+            // A line ends with its last cell, which may be a name that ends in a space.
+            let is_last = row[at + 1..].iter().all(String::is_empty);
+            if !is_last {
+                *line += &pad_str(&row[at], width, alignment, None);
+                *line += &" ".repeat(gap);
+            } else if alignment == Alignment::Right && !row[at].is_empty() {
+                *line += &pad_str(&row[at], width, alignment, None);
+            } else {
+                *line += &row[at];
+            }
+        }
+    }
+    lines.join("\n") + "\n"
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tables_pad_all_but_the_end() {
+        let columns = [Column::Fit("A", 0), Column::Right("B", 3), Column::Left("C", 5)];
+        let rows = [["日本", "1", "x "], ["a", "1234", ""], ["b", "", ""]];
+        assert_eq!(
+            table(1, columns, rows.map(|row| row.map(String::from))),
+            "A      B  C\n日本   1  x \na    1234\nb\n"
+        );
+    }
 
     #[test]
     fn columns_are_as_wide_as_names_look() {

@@ -1,4 +1,6 @@
-//! Progress bars, which are drawn only if standard error is a terminal.
+//! Waits for work in another process, and draws progress bars if standard error is a terminal.
+
+use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -13,4 +15,17 @@ pub fn of_bytes(total: Option<u64>) -> ProgressBar {
     };
     let style = ProgressStyle::with_template(template).expect("the template has only known keys");
     bar.with_style(style)
+}
+
+/// Calls `check` now and after each `interval`, until it fails or has a result.
+pub fn poll<T>(
+    interval: Duration,
+    mut check: impl FnMut() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<T> {
+    loop {
+        if let Some(result) = check()? {
+            return Ok(result);
+        }
+        std::thread::sleep(interval);
+    }
 }

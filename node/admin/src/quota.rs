@@ -1,40 +1,28 @@
 //! `quorumfs quota`: shows, sets and removes directory quotas.
 
-use reqwest::Method;
-use serde::Deserialize;
-use serde_json::json;
+use quorumfs_api::files::{QuotaRequest, QuotaView};
 
 use crate::arguments::QuotaAction;
-use crate::node::{Node, encoded};
+use crate::node::{Node, encoded, present};
 use crate::output::say;
 use crate::status::size;
-
-#[derive(Deserialize)]
-struct Quota {
-    bytes: Option<u64>,
-    inodes: Option<u64>,
-    used_bytes: u64,
-    used_inodes: u64,
-    counting: bool,
-}
 
 pub fn run(node: &Node, action: &QuotaAction, json: bool) -> anyhow::Result<()> {
     let url = |path: &str| format!("/quota/{}", encoded(path));
     match action {
-        QuotaAction::Get { path } if json => {
-            say!("{}", node.get::<serde_json::Value>(&url(path))?);
-        }
-        QuotaAction::Get { path } => say!("{}", text(&node.get(&url(path))?)),
+        QuotaAction::Get { path } => present(&node.json(&url(path))?, json, |quota| say!("{}", text(&quota))),
         QuotaAction::Set { path, bytes, inodes } => {
-            let limits = json!({"bytes": bytes.map(|bytes| bytes.as_u64()), "inodes": inodes});
-            node.send_json(&Method::PUT, &url(path), Some(&limits))?;
+            let limits = QuotaRequest {
+                bytes: bytes.map(|bytes| bytes.as_u64()),
+                inodes: *inodes,
+            };
+            node.put(&url(path), &limits).map(drop)
         }
-        QuotaAction::Remove { path } => drop(node.send(&Method::DELETE, &url(path))?),
+        QuotaAction::Remove { path } => node.delete(&url(path)),
     }
-    Ok(())
 }
 
-fn text(quota: &Quota) -> String {
+fn text(quota: &QuotaView) -> String {
     let limit = |limit: Option<String>| limit.map_or(String::new(), |limit| format!(" of {limit}"));
     format!(
         "{}{} in {}{} files and directories{}",
@@ -52,7 +40,7 @@ mod tests {
 
     #[test]
     fn a_quota_is_one_line() {
-        let quota = Quota {
+        let quota = QuotaView {
             bytes: Some(10 << 30),
             inodes: None,
             used_bytes: 3 << 20,

@@ -1,8 +1,6 @@
 //! Prints S3 keys as the configuration of a client. Standard output gets nothing else, so that it can be evaluated or appended to a file.
 
-use anyhow::Context as _;
-use serde::Deserialize;
-use serde_json::Value;
+use quorumfs_api::access::S3Credentials;
 
 use crate::arguments::S3Format;
 use crate::node::Node;
@@ -11,17 +9,8 @@ use crate::output::{complain, printable, say};
 /// Without an endpoint, clients would send their requests and data to Amazon. This name never resolves (RFC 2606).
 const NO_ENDPOINT: &str = "https://s3-is-off.invalid";
 
-#[derive(Deserialize)]
-struct Keys {
-    access_key_id: String,
-    secret_access_key: String,
-    endpoint: Option<String>,
-    region: String,
-}
-
 /// Prints the `keys` that `node` has returned.
-pub fn print(node: &Node, keys: &Value, format: S3Format) -> anyhow::Result<()> {
-    let keys = Keys::deserialize(keys).context("cannot parse the response with the S3 keys")?;
+pub fn print(node: &Node, keys: &S3Credentials, format: S3Format) -> anyhow::Result<()> {
     let (id, secret, region) = (&*keys.access_key_id, &*keys.secret_access_key, &*keys.region);
     let endpoint = keys.endpoint.as_deref().unwrap_or_else(|| {
         complain!(

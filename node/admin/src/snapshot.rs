@@ -7,32 +7,16 @@ use std::io::{self, IsTerminal as _};
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
+use quorumfs_api::snapshots::{
+    NewSnapshot, NewSnapshotLock, NewSnapshotSettings, ScheduleView, SnapshotView, SnapshotsView,
+};
 use reqwest::Method;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::arguments::{ScheduleChanges, SendArgs, SettingsChanges, SnapshotAction};
-use crate::node::{Node, encoded, has_error_code};
+use crate::node::{Node, encoded, has_error_code, json_of, present};
 use crate::output::{complain, say};
 use crate::{backup, omissions, progress};
-
-pub use report::ListedSnapshot;
-
-#[derive(Clone, PartialEq, Eq, Deserialize, Serialize)]
-struct Schedule {
-    minutes: u16,
-    hours: u16,
-    days: u16,
-    time_zone: Option<String>,
-}
-
-/// The response of `GET /snapshots`.
-#[derive(Deserialize)]
-struct All {
-    snapshots: Vec<ListedSnapshot>,
-    schedule: Schedule,
-}
 
 fn url_of(name: &str) -> String {
     format!("/snapshots/{}", encoded(name).replace('/', "%2F"))
@@ -46,40 +30,37 @@ pub fn run(
 ) -> anyhow::Result<()> {
     match action.unwrap_or(&SnapshotAction::List { long: false }) {
         SnapshotAction::Create { name } => {
-            let made: Value = node()?
-                .send_json(&Method::POST, "/snapshots", Some(&json!({"name": name})))?
-                .json()?;
-            if json {
-                say!("{made}");
-            } else {
-                say!("{}", ListedSnapshot::deserialize(made)?.name);
-            }
+            let made = node()?.post("/snapshots", &NewSnapshot { name: name.clone() })?;
+            present(&made, json, |made: SnapshotView| say!("{}", made.name))?;
         }
-        SnapshotAction::List { long } => print(node()?.get("/snapshots")?, json, |all: &All| {
-            if *long || io::stdout().is_terminal() {
-                report::list(&all.snapshots);
-            } else {
-                report::short_list(&all.snapshots);
-            }
-        })?,
-        SnapshotAction::Show { name } => print(node()?.get(&url_of(name))?, json, ListedSnapshot::print)?,
+        SnapshotAction::List { long } => {
+            present(&node()?.json("/snapshots")?, json, |all: SnapshotsView| {
+                if *long || io::stdout().is_terminal() {
+                    report::list(&all.snapshots);
+                } else {
+                    report::short_list(&all.snapshots);
+                }
+            })?
+        }
+        SnapshotAction::Show { name } => present(&node()?.json(&url_of(name))?, json, report::details)?,
         SnapshotAction::Space { name } => {
-            let space = node()?.send(&Method::GET, &format!("{}/space", url_of(name)))?;
-            print(space.json()?, json, report::Space::print)?;
+            present(&node()?.json(&(url_of(name) + "/space"))?, json, report::space)?
         }
         SnapshotAction::Lock(lock) => {
             let until = lock.until.map(|time| time.to_string());
-            let body = json!({"until": until, "days": lock.days, "allow_long": lock.allow_long});
+            let body = NewSnapshotLock {
+                until,
+                days: lock.days,
+                allow_long: lock.allow_long,
+            };
             let url = format!("{}/lock", url_of(&lock.name));
-            let locked = node()?.send_json(&Method::PUT, &url, Some(&body))?;
-            print(locked.json()?, json, ListedSnapshot::print_state)?;
+            let locked = node()?.put(&url, &body)?;
+            present(&json_of(locked)?, json, report::lock)?;
         }
         SnapshotAction::Settings(changes) => settings(&node()?, changes, json)?,
         SnapshotAction::Delete { names } => {
             let node = node()?;
-            names
-                .iter()
-                .try_for_each(|name| node.send(&Method::DELETE, &url_of(name)).map(drop))?;
+            names.iter().try_for_each(|name| node.delete(&url_of(name)))?;
         }
         SnapshotAction::Schedule(changes) => schedule(&node()?, changes, json)?,
         SnapshotAction::Exclude { path } => omissions::exclude(&node()?, path, json)?,
@@ -99,37 +80,22 @@ pub fn run(
     Ok(())
 }
 
-/// Prints a response as it is, or with `as_text`.
-fn print<T: DeserializeOwned>(response: Value, json: bool, as_text: impl Fn(&T)) -> anyhow::Result<()> {
-    if json {
-        say!("{response}");
-    } else {
-        as_text(&T::deserialize(response)?);
-    }
-    Ok(())
-}
-
 fn settings(node: &Node, changes: &SettingsChanges, json: bool) -> anyhow::Result<()> {
-    let mut body = json!({});
-    if let Some(days) = changes.lock_days {
-        body["lock_days"] = days.into();
+    let body = NewSnapshotSettings {
+        lock_days: changes.lock_days,
+        cap_percent: (changes.cap.is_some() || changes.no_cap).then_some(changes.cap),
+        mounts_may_delete: changes.mounts_may_delete,
+    };
+    if body != NewSnapshotSettings::default() {
+        node.put("/snapshot-settings", &body)?;
     }
-    if changes.cap.is_some() || changes.no_cap {
-        body["cap_percent"] = changes.cap.into();
-    }
-    if let Some(may_delete) = changes.mounts_may_delete {
-        body["mounts_may_delete"] = may_delete.into();
-    }
-    if body != json!({}) {
-        node.send_json(&Method::PUT, "/snapshot-settings", Some(&body))?;
-    }
-    print(node.get("/snapshot-settings")?, json, report::Settings::print)
+    present(&node.json("/snapshot-settings")?, json, report::settings)
 }
 
 fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Result<()> {
-    let before = node.get::<All>("/snapshots")?.schedule;
+    let before = node.get::<SnapshotsView>("/snapshots")?.schedule;
     let count = |new: Option<u16>, old| if changes.off { 0 } else { new.unwrap_or(old) };
-    let now = Schedule {
+    let now = ScheduleView {
         minutes: count(changes.minutes, before.minutes),
         hours: count(changes.hours, before.hours),
         days: count(changes.days, before.days),
@@ -141,7 +107,7 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
     };
     // Always send `--off`: a cluster with no schedule yet looks the same, but is about to get the default schedule.
     if now != before || changes.off {
-        node.send_json(&Method::PUT, "/snapshot-schedule", Some(&json!(now)))?;
+        node.put("/snapshot-schedule", &now)?;
     }
     let (minutes, hours, days) = (now.minutes, now.hours, now.days);
     if json {
@@ -186,7 +152,7 @@ fn send(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
     }
     if let Some(since) = &since
         && node
-            .get::<Value>(&url_of(since))
+            .json(&url_of(since))
             .is_err_and(|error| has_error_code(&error, "no_snapshot"))
     {
         bail!(

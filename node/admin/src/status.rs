@@ -2,146 +2,87 @@
 //!
 //! The node assesses the cluster's health. This module only formats the result, unless the node is too old to provide one.
 
-mod hardware;
-
 use std::process::ExitCode;
 
 use bytesize::ByteSize;
-use serde::{Deserialize, Serialize};
+use quorumfs_api::aliases::with_aliases;
+use quorumfs_api::healing::{RecoveryStatus, RepairStatus};
+use quorumfs_api::health::{ClusterHealth, ClusterState, HealthReport, Survival};
+use quorumfs_api::membership::LayoutView;
+use quorumfs_api::nodes::{DiskSummary, NodeView};
+use quorumfs_api::status::{SnapshotUse, StatusReport};
 use serde_json::{Value, json};
 
-use self::hardware::{Disk, Survival};
-use crate::layout::Rebalance;
-use crate::node::Node;
-use crate::output::{printable, say};
+use crate::layout::rebalance_line;
+use crate::node::{Node, decode};
+use crate::output::Column::{Fit, Left, Right};
+use crate::output::{Column, printable, say, table};
 use crate::{ATTENTION, FAILED};
 
-/// A member in `GET /nodes`. These types use the older field names, which nodes of every release send.
-#[derive(Deserialize)]
-struct Member {
-    slot: u16,
-    http_address: String,
-    voter: bool,
-    leader: bool,
-    #[serde(default)]
-    replaced: bool,
-    /// The member's own report; `None` if it is unreachable.
-    says: Option<Report>,
+const COLUMNS: [Column; 7] = [
+    Left("NODE", 5),
+    Left("ROLE", 11),
+    Fit("HTTP", 24),
+    Right("DATA", 10),
+    Right("FREE", 10),
+    Right("OPS/S", 8),
+    Left("VERSION", 0),
+];
+
+/// Returns the summary, starting with the state. Older nodes omit that prefix.
+fn headline(health: &ClusterHealth) -> String {
+    let prefix = format!("{:?}: ", health.state);
+    format!("{prefix}{}", health.sentence.trim_start_matches(&prefix))
 }
 
-#[derive(Deserialize)]
-struct Report {
-    available_bytes: u64,
-    chunk_bytes_held: u64,
-    operations_per_s: f64,
-    #[serde(default)]
-    mounts: Vec<String>,
-    #[serde(default)]
-    version: String,
-    /// The reason why the member is not participating in consensus, if it is not.
-    aside: Option<String>,
-    #[serde(default)]
-    disks: Vec<Disk>,
-}
-
-/// The part of `GET /status` that is shown.
-#[derive(Deserialize)]
-struct NodeStatus {
-    judgement: Option<ClusterHealth>,
-    writable: bool,
-    s3_endpoint: Option<String>,
-    reason: Option<String>,
-    #[serde(default)]
-    cluster_space: Value,
-    #[serde(default)]
-    snapshots: Value,
-}
-
-#[derive(Deserialize)]
-struct Space {
-    capacity_bytes: u64,
-    available_bytes: u64,
-}
-
-#[derive(Deserialize, Serialize)]
-struct ClusterHealth {
-    state: State,
-    sentence: String,
-    reasons: Vec<String>,
-    notices: Vec<String>,
-    removed: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    survives: Option<Survival>,
-}
-
-/// Serialized under the older names, which nodes of every release send.
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-enum State {
-    #[serde(rename = "well")]
-    Healthy,
-    #[serde(rename = "attention")]
-    Degraded,
-    #[serde(rename = "stopped")]
-    Unavailable,
-}
-
-impl ClusterHealth {
-    /// Returns the summary, starting with the state. Older nodes omit that prefix.
-    fn headline(&self) -> String {
-        let prefix = format!("{:?}: ", self.state);
-        format!("{prefix}{}", self.sentence.trim_start_matches(&prefix))
-    }
-
-    /// Estimates the health for a node that is too old to report it. The estimate omits the number of tolerated failures, because
-    /// such a node does not report whether each member participates in consensus.
-    fn of_older_node(
-        own: &NodeStatus,
-        members: &[Member],
-        health: &Value,
-        recovery: &Value,
-    ) -> ClusterHealth {
-        let texts = |field| Vec::<String>::deserialize(&health[field]).unwrap_or_default();
-        let (mut reasons, clocks) = (texts("problems"), texts("clock_problems"));
-        reasons.retain(|problem| !clocks.contains(problem));
-        reasons.extend(own.reason.clone());
-        let lost = recovery["lost_chunks"].as_u64().filter(|lost| *lost > 0);
-        reasons.extend(lost.map(|lost| format!("{lost} chunks have no replica on any reachable node")));
-        let reachable = members.iter().filter(|member| member.says.is_some()).count();
-        ClusterHealth {
-            state: match (
-                own.writable,
-                reachable == members.len().max(1) && reasons.is_empty(),
-            ) {
-                (false, _) => State::Unavailable,
-                (true, false) => State::Degraded,
-                (true, true) => State::Healthy,
-            },
-            sentence: format!("{reachable} of {} nodes are reachable.", members.len()),
-            reasons,
-            notices: vec![
-                "the node runs an older version than this tool; upgrade the node to see how many node failures the cluster tolerates".to_string(),
-            ],
-            removed: false,
-            survives: None,
-        }
+/// Estimates the health for a node that is too old to report it. The estimate omits the number of tolerated failures, because
+/// such a node does not report whether each member participates in consensus.
+fn of_older_node(
+    own: &StatusReport,
+    members: &[NodeView],
+    probes: Option<HealthReport>,
+    recovery: Option<&RecoveryStatus>,
+) -> ClusterHealth {
+    let (mut reasons, clocks) = probes
+        .map(|probes| (probes.problems, probes.clock_problems))
+        .unwrap_or_default();
+    reasons.retain(|problem| !clocks.contains(problem));
+    reasons.extend(own.reason.clone());
+    let lost = recovery
+        .map(|recovery| recovery.lost_chunks)
+        .filter(|lost| *lost > 0);
+    reasons.extend(lost.map(|lost| format!("{lost} chunks have no replica on any reachable node")));
+    let reachable = members.iter().filter(|member| member.report.is_some()).count();
+    ClusterHealth {
+        state: match (
+            own.writable,
+            reachable == members.len().max(1) && reasons.is_empty(),
+        ) {
+            (false, _) => ClusterState::Unavailable,
+            (true, false) => ClusterState::Degraded,
+            (true, true) => ClusterState::Healthy,
+        },
+        sentence: format!("{reachable} of {} nodes are reachable.", members.len()),
+        reasons,
+        notices: vec![
+            "the node runs an older version than this tool; upgrade the node to see how many node failures the cluster tolerates".to_string(),
+        ],
+        may_fail: 0, removed: false, survives: None, problems: Vec::new(), is_informed: false,
     }
 }
 
 /// The reports from which the status is printed.
 pub struct Status {
     summary: ClusterHealth,
-    /// The S3 service of the node that responded.
-    s3_endpoint: Option<String>,
-    space: Value,
-    /// The response of `GET /layout`; null for an older node.
-    layout: Value,
-    snapshots: Value,
-    nodes: Value,
-    members: Vec<Member>,
-    health: Value,
-    recovery: Value,
-    /// The response of `GET /repair/status`; null unless data was lost.
-    repair: Value,
+    own: StatusReport,
+    members: Vec<NodeView>,
+    /// `None` for an older node.
+    layout: Option<LayoutView>,
+    recovery: Option<RecoveryStatus>,
+    /// `None` unless data was lost.
+    repair: Option<RepairStatus>,
+    /// The reports as they were sent, for `--json`.
+    sent: Value,
 }
 
 impl Status {
@@ -149,28 +90,38 @@ impl Status {
     pub fn fetch(node: &Node) -> anyhow::Result<Status> {
         // Request `/nodes` first: it polls all members, so the health in `/status` is then current. A node that is still starting
         // serves only `/status`.
-        let nodes: Value = node.get("/nodes").unwrap_or_else(|_| json!([]));
-        let members: Vec<Member> = Deserialize::deserialize(&nodes)?;
-        let mut own: NodeStatus = node.get("/status")?;
-        let [health, recovery, layout]: [Value; 3] =
-            ["/health/status", "/recovery/status", "/layout"].map(|path| node.get(path).unwrap_or_default());
-        let repair = node.get::<Value>("/repair/status").ok();
+        let nodes = node.json("/nodes").unwrap_or_else(|_| json!([]));
+        let members: Vec<NodeView> = decode(&nodes)?;
+        let status = node.json("/status")?;
+        let [probes, recovery, layout] =
+            ["/health/status", "/recovery/status", "/layout"].map(|path| node.json(path).unwrap_or_default());
+        let repair = node
+            .get::<RepairStatus>("/repair/status")
+            .ok()
+            .filter(|repair| repair.unrepairable_chunks != 0);
+        let sent = json!({
+            "nodes": nodes,
+            "health": probes,
+            "recovery": recovery,
+            "snapshots": status["snapshots"],
+            "cluster_space": status["cluster_space"],
+            "layout": layout,
+            "lost_files": repair.as_ref().map(|repair| &repair.unrepairable_files),
+        });
+        let mut own: StatusReport = decode(&status)?;
+        let recovery = decode(&recovery).ok();
+        let summary = own
+            .health
+            .take()
+            .unwrap_or_else(|| of_older_node(&own, &members, decode(&probes).ok(), recovery.as_ref()));
         Ok(Status {
-            repair: repair
-                .filter(|repair| repair["unrepairable_chunks"] != 0)
-                .unwrap_or_default(),
-            summary: own
-                .judgement
-                .take()
-                .unwrap_or_else(|| ClusterHealth::of_older_node(&own, &members, &health, &recovery)),
-            space: own.cluster_space,
-            s3_endpoint: own.s3_endpoint,
-            layout,
-            snapshots: own.snapshots,
-            nodes,
+            summary,
+            own,
             members,
-            health,
+            layout: decode(&layout).ok(),
             recovery,
+            repair,
+            sent,
         })
     }
 
@@ -179,48 +130,50 @@ impl Status {
         let leader = self
             .members
             .iter()
-            .find(|member| member.leader && member.says.is_some());
+            .find(|member| member.leader && member.report.is_some());
         leader.map(|leader| leader.http_address.as_str())
     }
 
     /// Returns the status as text for one screen.
     pub fn screen(&self) -> String {
         let summary = &self.summary;
-        let mut lines = vec![summary.headline(), String::new()];
+        let mut lines = vec![headline(summary), String::new()];
         if !summary.removed && !self.members.is_empty() {
-            let mut rows = vec![row(["NODE", "ROLE", "HTTP", "DATA", "FREE", "OPS/S", "VERSION"])];
-            let members = self.members.iter().filter(|member| !member.replaced);
-            for member in members {
-                rows.push(member.row(&self.layout));
+            let mut rows = Vec::new();
+            for member in self.members.iter().filter(|member| !member.replaced) {
+                rows.push(self.member_row(member));
                 let disks = member
-                    .says
+                    .report
                     .iter()
-                    .map(|says| &says.disks)
+                    .map(|report| &report.disks)
                     .filter(|disks| disks.len() > 1);
-                rows.extend(disks.flatten().map(|disk| {
-                    let [stored, free] = disk.bytes().map(|bytes| bytes.map(size).unwrap_or_default());
-                    row(["", disk.label(), &printable(&disk.path), &stored, &free, "", ""])
-                }));
+                rows.extend(disks.flatten().map(disk_row));
             }
-            lines.extend(aligned(&rows));
-            lines.push(String::new());
+            lines.push(table(1, COLUMNS, rows));
             lines.extend(self.space_line());
             lines.extend(self.snapshots_line());
-            lines.extend(self.s3_endpoint.iter().map(|url| format!("S3: {url}")));
-            let witness_bytes = self.space["witness_available_bytes"].as_u64();
+            lines.extend(self.own.s3_endpoint.iter().map(|url| format!("S3: {url}")));
+            let witness_bytes = self
+                .own
+                .cluster_space
+                .and_then(|space| space.witness_available_bytes);
             lines.extend(witness_bytes.map(|bytes| {
                 format!(
                     "witness: can take {} of new data while a data node is down",
                     size(bytes)
                 )
             }));
-            lines.extend(summary.survives.as_ref().map(Survival::line));
-            let rebalance = Rebalance::deserialize(&self.layout["rebalance"]).ok();
-            lines.extend(rebalance.map(|rebalance| format!("rebalance: {rebalance}")));
+            lines.extend(summary.survives.as_ref().map(survival_line));
+            lines.extend(
+                self.layout
+                    .iter()
+                    .flat_map(|layout| &layout.rebalance)
+                    .map(rebalance_line),
+            );
             // Only the leader knows all mounts.
             let leader = self.members.iter().filter(|member| member.leader);
-            let reports = leader.flat_map(|leader| &leader.says);
-            lines.extend(reports.flat_map(|says| says.mounts.clone()));
+            let reports = leader.flat_map(|leader| &leader.report);
+            lines.extend(reports.flat_map(|report| report.mounts.clone()));
         }
         lines.extend(summary.reasons.iter().map(|reason| format!("problem: {reason}")));
         lines.extend(self.lost_file_lines());
@@ -229,7 +182,10 @@ impl Status {
     }
 
     fn lost_file_lines(&self) -> Vec<String> {
-        let paths = Vec::<String>::deserialize(&self.repair["unrepairable_files"]).unwrap_or_default();
+        let Some(repair) = &self.repair else {
+            return Vec::new();
+        };
+        let paths = &repair.unrepairable_files;
         // The paths of files in snapshots begin with `.snapshots/NAME`; a file whose name is unknown is listed by inode.
         let is_present = |path: &&String| !path.starts_with("(inode ") && !path.starts_with(".snapshots/");
         let earlier = paths.iter().filter(|path| !is_present(path)).count();
@@ -245,7 +201,7 @@ impl Status {
                  snapshots taken before the loss"
             ));
         }
-        if self.repair["unrepairable_files_complete"] == false {
+        if !repair.unrepairable_files_complete {
             lines.push(
                 "lost data in more files, which will be listed once the files above are restored or removed"
                     .to_string(),
@@ -255,8 +211,9 @@ impl Status {
     }
 
     fn snapshots_line(&self) -> Option<String> {
-        let count = self.snapshots["count"].as_u64()?;
-        let kept_bytes = self.snapshots["kept_bytes"].as_u64()?;
+        let SnapshotUse {
+            count, kept_bytes, ..
+        } = self.own.snapshots?;
         Some(format!(
             "snapshots: {count}; space used only by snapshots: {}",
             size(kept_bytes)
@@ -264,89 +221,112 @@ impl Status {
     }
 
     fn space_line(&self) -> Option<String> {
-        let Space {
-            capacity_bytes,
-            available_bytes,
-        } = Space::deserialize(&self.space).ok()?;
-        let (files, copies) = (self.recovery["total_files"].as_u64()?, &self.recovery["copies"]);
+        let (space, recovery) = (self.own.cluster_space?, self.recovery.as_ref()?);
         Some(format!(
-            "{} used, {} free; files and directories: {files}; replicas: {copies}",
-            size(capacity_bytes.saturating_sub(available_bytes)),
-            size(available_bytes)
+            "{} used, {} free; files and directories: {}; replicas: {}",
+            size(space.capacity_bytes.saturating_sub(space.available_bytes)),
+            size(space.available_bytes),
+            recovery.total_files,
+            recovery.replica_count
         ))
     }
-}
 
-impl Member {
-    fn row(&self, layout: &Value) -> [String; 7] {
-        let slot = self.slot.to_string();
-        let Some(says) = &self.says else {
-            return row([&slot, "unreachable", &self.http_address, "", "", "", ""]);
+    fn member_row(&self, member: &NodeView) -> [String; 7] {
+        let slot = member.slot.to_string();
+        let Some(report) = &member.report else {
+            return [&slot, "unreachable", &member.http_address, "", "", "", ""].map(String::from);
         };
-        let mut records = layout["members"].as_array().into_iter().flatten();
-        let record = records.find(|record| layout["enabled"] == true && record["slot"] == self.slot);
-        let role = match record {
-            None if !self.voter => "joining",
-            _ if says.aside.is_some() => "inactive",
-            _ if self.leader => "leader",
-            Some(record) if record["state"] == "leaving" => "leaving",
-            Some(record) if record["witness"] == true => "witness",
-            _ if self.voter => "follower",
+        let mut records = self
+            .layout
+            .iter()
+            .filter(|layout| layout.enabled)
+            .flat_map(|layout| &layout.members);
+        let role = match records.find(|record| record.slot == member.slot) {
+            None if !member.voter => "joining",
+            _ if report.not_participating.is_some() => "inactive",
+            _ if member.leader => "leader",
+            Some(record) if record.state == "leaving" => "leaving",
+            Some(record) if record.witness => "witness",
+            _ if member.voter => "follower",
             _ => "learner",
         };
-        let calls = format!("{:.0}", says.operations_per_s);
-        row([
-            &slot,
-            role,
-            &self.http_address,
-            &size(says.chunk_bytes_held),
-            &size(says.available_bytes),
-            &calls,
-            &says.version,
-        ])
+        [
+            slot,
+            role.into(),
+            member.http_address.clone(),
+            size(report.chunk_bytes_held),
+            size(report.available_bytes),
+            format!("{:.0}", report.operations_per_s),
+            report.version.clone(),
+        ]
     }
 }
 
-fn row(cells: [&str; 7]) -> [String; 7] {
-    cells.map(String::from)
+fn disk_row(disk: &DiskSummary) -> [String; 7] {
+    let label = match disk.state.as_str() {
+        "active" if disk.home => "home disk",
+        "active" => "disk",
+        state => state,
+    };
+    let is_in_use = disk.capacity_bytes > 0;
+    let [stored, free] = [disk.stored_bytes, disk.available_bytes]
+        .map(|bytes| if is_in_use { size(bytes) } else { String::new() });
+    ["", label, &printable(&disk.path), &stored, &free, "", ""].map(String::from)
 }
 
-/// Formats the table of members and disks, with room for the longest address or path.
-fn aligned(rows: &[[String; 7]]) -> impl Iterator<Item = String> {
-    let width = rows.iter().map(|row| row[2].chars().count()).fold(24, usize::max);
-    rows.iter()
-        .map(move |[slot, role, address, held, free, calls, version]| {
-            let row =
-                format!("{slot:<5} {role:<11} {address:<width$} {held:>10} {free:>10} {calls:>8}  {version}");
-            row.trim_end().to_string()
-        })
+/// Returns the failures that the cluster survives.
+fn survival_line(survival: &Survival) -> String {
+    let any = |count: usize, noun: &str| match count {
+        0 => None,
+        1 => Some(format!("any {noun}")),
+        _ => Some(format!("any {count} {noun}s")),
+    };
+    let added_disks = survival.added_disks.filter(|count| *count > survival.disks);
+    let losses = [
+        any(survival.disks, "disk"),
+        any(added_disks.unwrap_or(0), "added disk"),
+        any(survival.nodes, "node"),
+        any(usize::from(survival.zone == Some(true)), "zone"),
+    ];
+    let losses = Vec::from_iter(losses.into_iter().flatten());
+    let mut line = if losses.is_empty() {
+        "survives now: the next failure of a disk or node may stop the cluster".to_string()
+    } else {
+        format!("survives now: the loss of {}", losses.join(" or "))
+    };
+    if !survival.critical_zones.is_empty() {
+        line += &format!(
+            "; zones that must not fail: {}",
+            survival.critical_zones.join(", ")
+        );
+    }
+    line
+}
+
+/// Returns the summary for `--json`, under its standard and its released name. It omits `may_fail`, which an older node does not report.
+fn summary_json(summary: &ClusterHealth) -> [Value; 2] {
+    let mut health = json!(summary);
+    if let Some(fields) = health.as_object_mut() {
+        fields.remove("may_fail");
+    }
+    let mut both = with_aliases(json!({"health": health}));
+    [health, both["judgement"].take()]
 }
 
 /// Prints the status, and returns the exit code that corresponds to the cluster's health.
 pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
     let status = Status::fetch(node)?;
     if json {
-        let mut cluster_health = json!(status.summary);
-        cluster_health["state"] = format!("{:?}", status.summary.state).to_lowercase().into();
-        let report = json!({
-            "cluster_health": cluster_health,
-            "judgement": status.summary,
-            "nodes": status.nodes,
-            "health": status.health,
-            "recovery": status.recovery,
-            "snapshots": status.snapshots,
-            "cluster_space": status.space,
-            "layout": status.layout,
-            "lost_files": status.repair["unrepairable_files"],
-        });
+        let mut report = status.sent;
+        [report["cluster_health"], report["judgement"]] = summary_json(&status.summary);
         say!("{report}");
     } else {
         crate::output::print(&status.screen());
     }
     Ok(match status.summary.state {
-        State::Healthy => ExitCode::SUCCESS,
-        State::Degraded => ExitCode::from(ATTENTION),
-        State::Unavailable => ExitCode::from(FAILED),
+        ClusterState::Healthy => ExitCode::SUCCESS,
+        ClusterState::Degraded => ExitCode::from(ATTENTION),
+        ClusterState::Unavailable => ExitCode::from(FAILED),
     })
 }
 
@@ -360,6 +340,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_line_names_only_the_failures_that_are_survived() {
+        let line = |nodes, critical: &[&str]| {
+            let survival = Survival {
+                disks: nodes,
+                added_disks: Some(1),
+                nodes,
+                zone: Some(critical.is_empty()),
+                critical_zones: critical.iter().map(ToString::to_string).collect(),
+            };
+            survival_line(&survival)
+        };
+        assert_eq!(
+            line(2, &[]),
+            "survives now: the loss of any 2 disks or any 2 nodes or any zone"
+        );
+        assert_eq!(
+            line(0, &["attic"]),
+            "survives now: the loss of any added disk; zones that must not fail: attic"
+        );
+    }
+
+    #[test]
     fn the_headline_names_the_state_once_for_old_and_new_nodes() {
         for (state, word) in [
             ("well", "Healthy"),
@@ -369,42 +371,48 @@ mod tests {
             let expected = format!("{word}: details.");
             for sentence in ["details.", &expected] {
                 let sent = json!({"state": state, "sentence": sentence, "reasons": [], "notices": [], "removed": false});
-                let health = ClusterHealth::deserialize(&sent).unwrap();
-                assert_eq!(health.headline(), expected);
-                assert_eq!(json!(health), sent);
+                let mut complete = sent.clone();
+                complete["may_fail"] = 0.into();
+                let health = decode(&complete).unwrap();
+                assert_eq!(headline(&health), expected);
+                assert_eq!(summary_json(&health)[1], sent);
             }
         }
     }
 
     #[test]
     fn a_long_path_widens_its_column() {
-        let rows = [3, 60].map(|length| row(["", "disk", &"a".repeat(length), "1 B", "", "", ""]));
-        let lines = Vec::from_iter(aligned(&rows));
-        assert_eq!(lines[0].len(), lines[1].len());
+        let rows =
+            [3, 60].map(|length| ["", "disk", &"a".repeat(length), "1 B", "", "", ""].map(String::from));
+        let text = table(1, COLUMNS, rows);
+        let lines = Vec::from_iter(text.lines());
+        assert_eq!(lines[1].len(), lines[2].len());
     }
 
     #[test]
     fn every_node_has_a_line_also_if_an_older_one_was_asked() {
-        let says = json!({"available_bytes": 5_u64 << 30, "chunk_bytes_held": 0, "operations_per_s": 7.4, "mounts": ["mount on desk:/mnt"]});
+        let says = json!({"available_bytes": 5_u64 << 30, "chunk_bytes_held": 0, "operations_per_s": 7.4, "capacity_bytes": 0, "has_room": true, "chunks_held": 0, "chunks_missing": 0, "applied_index": 0,
+            "read_bytes_per_s": 0.0, "written_bytes_per_s": 0.0, "commit_p50_us": 0, "commit_p99_us": 0,
+            "mounts": ["mount on desk:/mnt"]});
         let nodes = json!([
             {"slot": 1, "http_address": "a:8081", "voter": true, "leader": true, "says": says},
             {"slot": 2, "http_address": "b:8081", "voter": true, "leader": false, "says": null},
         ]);
-        let members: Vec<Member> = Deserialize::deserialize(&nodes).unwrap();
-        let own = NodeStatus::deserialize(json!({"writable": true})).unwrap();
-        let summary = ClusterHealth::of_older_node(&own, &members, &Value::Null, &Value::Null);
-        assert!(matches!(summary.state, State::Degraded));
+        let members: Vec<NodeView> = decode(&nodes).unwrap();
+        let own = StatusReport {
+            writable: true,
+            ..StatusReport::default()
+        };
+        let summary = of_older_node(&own, &members, None, None);
+        assert!(matches!(summary.state, ClusterState::Degraded));
         let shown = Status {
-            s3_endpoint: None,
-            repair: Value::Null,
-            snapshots: Value::Null,
             summary,
-            space: Value::Null,
-            layout: Value::Null,
-            nodes,
+            own,
             members,
-            health: Value::Null,
-            recovery: Value::Null,
+            layout: None,
+            recovery: None,
+            repair: None,
+            sent: Value::Null,
         }
         .screen();
         for part in [

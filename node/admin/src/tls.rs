@@ -4,10 +4,11 @@
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
+use quorumfs_runtime::atomic_file;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType, SubjectPublicKeyInfo,
@@ -184,10 +185,8 @@ fn renew(
     // The default serial number is derived from the key, and browsers reject two certificates with the same serial number.
     next.serial_number = Some(rand::random::<u64>().into());
     let next = next.signed_by(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, ca)?;
-    let beside = file.with_extension("new");
-    std::fs::write(&beside, next.pem())?;
-    std::fs::set_permissions(&beside, file.metadata()?.permissions())?;
-    Ok(std::fs::rename(&beside, file)?)
+    let mode = file.metadata()?.mode();
+    Ok(atomic_file::install(file, next.pem().as_bytes(), mode, None)?)
 }
 
 /// Creates a file. Fails if it already exists, because it may be in use.

@@ -3,87 +3,43 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use reqwest::Method;
-use serde::Deserialize;
+use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
 use serde_json::{Value, json};
 
-use crate::arguments::{Scope, TokenAction};
-use crate::node::{Node, encoded};
-use crate::output::{complain, say};
+use crate::arguments::{ScopeArg, TokenAction};
+use crate::node::{Node, decode, encoded, present};
+use crate::output::Column::Left;
+use crate::output::{complain, print, say, table};
+use crate::progress::poll;
 use crate::s3_keys;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Deserialize)]
-pub struct Token {
-    id: String,
-    pub name: String,
-    scope: String,
-    directory: String,
-    expires: Option<String>,
-    // Older nodes send none of the following.
-    #[serde(default)]
-    mount: bool,
-    owner: Option<String>,
-    ready: Option<bool>,
+/// Describes what the token permits, such as `write /projects as 1000:1000`.
+pub fn access(token: &TokenView) -> String {
+    format!("{} /{}{}", token.scope, token.directory, owner_suffix(token))
 }
 
-impl Token {
-    /// Describes what the token permits, such as `write /projects as 1000:1000`.
-    pub fn access(&self) -> String {
-        format!("{} /{}{}", self.scope, self.directory, self.owner_suffix())
-    }
-
-    fn owner_suffix(&self) -> String {
-        self.owner
-            .as_ref()
-            .map(|owner| format!(" as {owner}"))
-            .unwrap_or_default()
-    }
-
-    /// Returns the last column of the list. Mount tokens add no column, because scripts may rely on the positions.
-    fn label(&self) -> String {
-        if !self.mount {
-            return self.name.clone();
-        }
-        let state = if self.ready == Some(false) {
-            ", not ready yet"
-        } else {
-            ""
-        };
-        format!("{} (mount{}{state})", self.name, self.owner_suffix())
-    }
+fn owner_suffix(token: &TokenView) -> String {
+    token
+        .owner
+        .as_ref()
+        .map(|owner| format!(" as {owner}"))
+        .unwrap_or_default()
 }
 
-#[derive(Deserialize)]
-struct NewToken {
-    token: String,
+/// Returns the last column of the list. Mount tokens add no column, because scripts may rely on the positions.
+fn label(token: &TokenView) -> String {
+    if !token.mount {
+        return token.name.clone();
+    }
+    let state = if token.ready { "" } else { ", not ready yet" };
+    format!("{} (mount{}{state})", token.name, owner_suffix(token))
 }
 
 pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> {
     match action {
-        TokenAction::List if json => say!("{}", node.get::<Value>("/tokens")?),
-        TokenAction::List => {
-            say!(
-                "{:<17} {:<6} {:<21} {:<20} NAME",
-                "ID",
-                "SCOPE",
-                "EXPIRES",
-                "DIRECTORY"
-            );
-            for token in node.get::<Vec<Token>>("/tokens")? {
-                // Truncate the RFC 3339 timestamp to minutes.
-                let ends = token.expires.as_deref().and_then(|time| time.get(..16));
-                say!(
-                    "{:<17} {:<6} {:<21} {:<20} {}",
-                    token.id,
-                    token.scope,
-                    ends.unwrap_or("never"),
-                    format!("/{}", token.directory),
-                    token.label()
-                );
-            }
-        }
+        TokenAction::List => present(&node.json("/tokens")?, json, list)?,
         TokenAction::Create {
             name,
             scope,
@@ -93,50 +49,76 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             s3,
             owner,
         } => {
-            let scope = scope.unwrap_or(if *mount || s3.is_some() {
-                Scope::Write
-            } else {
-                Scope::Read
-            });
-            let mut wanted = json!({"name": name, "scope": scope, "directory": directory, "days": days});
-            // Older nodes reject these fields.
-            if *mount {
-                wanted["mount"] = json!(true);
-                wanted["owner"] = json!(owner);
-            }
-            if s3.is_some() {
-                wanted["s3"] = json!(true);
-            }
+            let scope = match scope {
+                Some(ScopeArg::Admin) => Scope::Admin,
+                Some(ScopeArg::Write) => Scope::Write,
+                None if *mount || s3.is_some() => Scope::Write,
+                Some(ScopeArg::Read) | None => Scope::Read,
+            };
+            let wanted = TokenRequest {
+                name: name.clone(),
+                scope,
+                directory: directory.clone(),
+                days: *days,
+                mount: *mount,
+                owner: owner.clone().filter(|_| *mount),
+                s3: s3.is_some(),
+            };
             let made = create(node, &wanted)?;
             if json {
                 say!("{made}")
             } else if let Some(format) = s3 {
-                s3_keys::print(node, &made["s3"], *format)?
+                let keys = decode::<NewToken>(&made)?
+                    .s3
+                    .context("the response has no S3 keys")?;
+                s3_keys::print(node, &keys, *format)?
             } else {
-                say!("{}", serde_json::from_value::<NewToken>(made)?.token)
+                say!("{}", decode::<NewToken>(&made)?.token)
             }
         }
         TokenAction::S3 { id, format } => {
             let token = id.as_ref().map(|id| format!("/tokens/{}", encoded(id)));
-            let keys: Value = node.get(&format!("{}/s3-credentials", token.unwrap_or_default()))?;
+            let keys = node.json(&format!("{}/s3-credentials", token.unwrap_or_default()))?;
             if json {
                 say!("{keys}")
             } else {
-                s3_keys::print(node, &keys, *format)?
+                s3_keys::print(node, &decode(&keys)?, *format)?
             }
         }
         TokenAction::Revoke { ids } => {
             for id in ids {
-                node.send(&Method::DELETE, &format!("/tokens/{}", encoded(id)))?;
+                node.delete(&format!("/tokens/{}", encoded(id)))?;
             }
         }
     }
     Ok(())
 }
 
+fn list(tokens: Vec<TokenView>) {
+    let rows = tokens.iter().map(|token| {
+        // Truncate the RFC 3339 timestamp to minutes.
+        let ends = token.expires.as_deref().and_then(|time| time.get(..16));
+        [
+            token.id.clone(),
+            token.scope.clone(),
+            ends.unwrap_or("never").into(),
+            format!("/{}", token.directory),
+            label(token),
+        ]
+    });
+    let columns = [
+        Left("ID", 17),
+        Left("SCOPE", 6),
+        Left("EXPIRES", 21),
+        Left("DIRECTORY", 20),
+        Left("NAME", 0),
+    ];
+    print(&table(1, columns, rows));
+}
+
 /// Sends `request` to `POST /tokens`, prints any warning, and returns the response once the token works.
-pub fn create(node: &Node, request: &Value) -> anyhow::Result<Value> {
-    let response = match node.send_json(&Method::POST, "/tokens", Some(request)) {
+pub fn create(node: &Node, request: &TokenRequest) -> anyhow::Result<Value> {
+    let mut made = match node.post("/tokens", request) {
         Err(error) if format!("{error:#}").contains("unknown field `mount`") => {
             anyhow::bail!("the node does not support mount tokens; upgrade all nodes first")
         }
@@ -145,16 +127,14 @@ pub fn create(node: &Node, request: &Value) -> anyhow::Result<Value> {
         }
         response => response?,
     };
-    let mut made: Value = response
-        .json()
-        .context("cannot parse the response with the new token")?;
-    if let Some(warning) = made["warning"].as_str() {
+    let NewToken { warning, view, .. } = decode(&made)?;
+    if let Some(warning) = warning {
         complain!("{warning}");
     }
-    if made["ready"] == false {
+    if !view.ready {
         complain!("waiting for the nodes to count the files in the directory");
         // The secret cannot be fetched again, so it is returned even if the wait fails.
-        match wait_until_ready(node, made["id"].as_str().unwrap_or_default()) {
+        match wait_until_ready(node, &view.id) {
             Ok(()) => made["ready"] = json!(true),
             Err(error) => complain!("{error:#}; `quorumfs token list` shows whether the token is ready"),
         }
@@ -163,12 +143,12 @@ pub fn create(node: &Node, request: &Value) -> anyhow::Result<Value> {
 }
 
 fn wait_until_ready(node: &Node, id: &str) -> anyhow::Result<()> {
-    loop {
-        std::thread::sleep(POLL_INTERVAL);
-        let tokens: Vec<Token> = node.get("/tokens")?;
+    poll(POLL_INTERVAL, || {
+        let tokens: Vec<TokenView> = node.get("/tokens")?;
         let token = tokens.iter().find(|token| token.id == id);
-        if token.context("the node does not list the new token")?.ready != Some(false) {
-            return Ok(());
-        }
-    }
+        Ok(token
+            .context("the node does not list the new token")?
+            .ready
+            .then_some(()))
+    })
 }

@@ -1,15 +1,16 @@
 //! `quorumfs top`: a continuously refreshed view of the cluster's status and I/O activity.
 
-use std::fmt::Write as _;
 use std::io::{IsTerminal as _, Read as _, Write as _, stdin};
 use std::time::Duration;
 
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use nix::unistd::{getpgrp, tcgetpgrp};
-use serde::Deserialize;
+use quorumfs_api::metrics::OperationRow;
 use serde_json::Value;
 
-use crate::node::Node;
+use crate::node::{Node, decode};
+use crate::output::Column::{Left, Right};
+use crate::output::table;
 use crate::status::{Status, size};
 
 /// Clears from the cursor to the end of the line, and to the end of the screen (ECMA-48, EL and ED).
@@ -17,22 +18,6 @@ const CLEAR_LINE: &str = "\x1b[K\n";
 const CLEAR_REST: &str = "\x1b[J";
 const TOP_LEFT: &str = "\x1b[H";
 const CTRL_C: u8 = 3;
-
-/// A row of `operations` in `GET /metrics`.
-#[derive(Deserialize)]
-struct Operation {
-    origin: String,
-    kind: String,
-    per_s: f64,
-    bytes_per_s: f64,
-    latency: Latency,
-}
-
-#[derive(Deserialize)]
-struct Latency {
-    p50_us: u64,
-    p99_us: u64,
-}
 
 /// Refreshes the screen every `interval` until the user quits.
 pub fn run(node: &Node, interval: Duration) -> anyhow::Result<()> {
@@ -81,7 +66,7 @@ fn activity(node: &Node, status: &Status) -> String {
     let Some(leader) = status.leader() else {
         return String::new();
     };
-    match node.at(leader).get("/metrics?format=json") {
+    match node.at(leader).json("/metrics?format=json") {
         Ok(metrics) => busiest(&metrics),
         // For example, another node's admin token is not valid on the leader.
         Err(error) => format!("\ncannot get the I/O activity from the leader: {error:#}\n"),
@@ -90,27 +75,30 @@ fn activity(node: &Node, status: &Status) -> String {
 
 /// Formats the currently active operation types as a table, most frequent first.
 fn busiest(metrics: &Value) -> String {
-    let rows = metrics.get("operations").cloned().unwrap_or_default();
-    let mut rows: Vec<Operation> = serde_json::from_value(rows).unwrap_or_default();
+    let mut rows: Vec<OperationRow> = decode(&metrics["operations"]).unwrap_or_default();
     rows.retain(|row| row.per_s > 0.0);
     rows.sort_by(|one, other| other.per_s.total_cmp(&one.per_s));
-    let mut table = format!(
-        "\n{:<8} {:<12} {:>8} {:>12} {:>10} {:>10}\n",
-        "ORIGIN", "OPERATION", "OPS/S", "BYTES/S", "P50 MS", "P99 MS"
-    );
-    for row in rows {
-        let [half, most] = [row.latency.p50_us, row.latency.p99_us].map(|us| us as f64 / 1000.0);
-        // Writing to a string cannot fail.
-        let _ = writeln!(
-            table,
-            "{:<8} {:<12} {:>8.0} {:>12} {half:>10.1} {most:>10.1}",
+    let rows = rows.into_iter().map(|row| {
+        let [half, most] =
+            [row.latency.p50_us, row.latency.p99_us].map(|us| format!("{:.1}", us as f64 / 1000.0));
+        [
             row.origin,
             row.kind,
-            row.per_s,
-            size(row.bytes_per_s as u64)
-        );
-    }
-    table
+            format!("{:.0}", row.per_s),
+            size(row.bytes_per_s as u64),
+            half,
+            most,
+        ]
+    });
+    let columns = [
+        Left("ORIGIN", 8),
+        Left("OPERATION", 12),
+        Right("OPS/S", 8),
+        Right("BYTES/S", 12),
+        Right("P50 MS", 10),
+        Right("P99 MS", 10),
+    ];
+    format!("\n{}", table(1, columns, rows))
 }
 
 #[cfg(test)]
@@ -123,7 +111,8 @@ mod tests {
     fn what_happens_most_comes_first_and_what_does_not_is_left_out() {
         let row = |kind: &str, per_s: f64| {
             json!({"origin": "mount", "kind": kind, "per_s": per_s, "bytes_per_s": 0.0,
-                   "latency": {"p50_us": 1500, "p99_us": 9000}})
+                   "meaning": "", "count": 1, "failures": 0, "success_rate": 1.0, "bytes": 0,
+                "latency": {"mean_us": 0, "p90_us": 0, "max_us": 0, "p50_us": 1500, "p99_us": 9000}})
         };
         let metrics = json!({"operations": [row("read", 1.0), row("write", 7.0), row("mkdir", 0.0)]});
         let table = busiest(&metrics);

@@ -4,47 +4,23 @@ use std::io::IsTerminal as _;
 
 use anyhow::{Context as _, ensure};
 use jiff::ZonedDateTime;
-use reqwest::Method;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use quorumfs_api::files::FileEntry;
+use quorumfs_api::snapshots::{
+    RestoreChange, RestoreRequest, Restored, SnapshotView, VersionView, VersionsView,
+};
 
 use crate::arguments::RestoreArgs;
 use crate::local_time::{parse, shown};
-use crate::node::{NoResponse, Node, encoded, has_error_code};
+use crate::node::{NoResponse, Node, decode, encoded, has_error_code, present};
 use crate::omissions::exclusion_of;
-use crate::output::{complain, confirm, printable, say};
-use crate::snapshot::ListedSnapshot;
+use crate::output::Column::{Left, Right};
+use crate::output::{complain, confirm, print, printable, say, table};
 use crate::status::size;
 
-#[derive(Deserialize)]
-struct History {
-    exists: bool,
-    versions: Vec<Version>,
-    deleted: Vec<Version>,
-    deleted_total: usize,
-}
-
-#[derive(Deserialize)]
-struct Version {
-    snapshot: ListedSnapshot,
-    entry: Entry,
-    is_present: bool,
-}
-
-#[derive(Deserialize)]
-struct Entry {
-    path: String,
-    kind: String,
-    size: u64,
-    mtime: String,
-}
-
-impl Entry {
-    fn size(&self) -> String {
-        match self.kind.as_str() {
-            "directory" => entries(self.size),
-            _ => size(self.size),
-        }
+fn size_of_entry(entry: &FileEntry) -> String {
+    match &*entry.kind {
+        "directory" => entries(entry.size),
+        _ => size(entry.size),
     }
 }
 
@@ -52,65 +28,44 @@ fn entries(count: u64) -> String {
     format!("{count} {}", if count == 1 { "entry" } else { "entries" })
 }
 
-#[derive(Deserialize)]
-struct Restored {
-    path: String,
-    snapshot: ListedSnapshot,
-    entries: u64,
-    bytes: u64,
-    removed: u64,
-    replaced_in: Option<ListedSnapshot>,
-    #[serde(default)]
-    changes: Vec<Change>,
-    #[serde(default)]
-    excluded: Vec<String>,
-}
-
-#[derive(Deserialize)]
-struct Change {
-    path: String,
-    action: String,
-}
-
 /// Maximum number of changes that are shown before a confirmation.
 const CONFIRMED_CHANGES_MAX: usize = 20;
 
-impl Restored {
-    /// Describes the result of a dry run, with at most `changes_max` of its changes.
-    fn describe(&self, changes_max: usize) -> String {
-        let mut text = format!(
-            "/{} would be restored to its state at {} (snapshot {}): {} with {} to restore, {} to remove. The first changes:",
-            printable(&self.path),
-            shown(&self.snapshot.time),
-            self.snapshot.name,
-            entries(self.entries),
-            size(self.bytes),
-            entries(self.removed),
-        );
-        for Change { path, action } in self.changes.iter().take(changes_max) {
-            text += &format!("\n  {action:<7}  /{}", printable(path));
-        }
-        if self.changes.is_empty() {
-            text += " none.";
-        }
-        text + &self.exclusions()
+/// Describes the result of a dry run, with at most `changes_max` of its changes.
+fn describe(restored: &Restored, changes_max: usize) -> String {
+    let mut text = format!(
+        "/{} would be restored to its state at {} (snapshot {}): {} with {} to restore, {} to remove. The first changes:",
+        printable(&restored.path),
+        shown(&restored.snapshot.time),
+        restored.snapshot.name,
+        entries(restored.entries),
+        size(restored.bytes),
+        entries(restored.removed),
+    );
+    let changes = restored.changes.as_deref().unwrap_or_default();
+    for RestoreChange { path, action } in changes.iter().take(changes_max) {
+        let action = format!("{action:?}").to_lowercase();
+        text += &format!("\n  {action:<7}  /{}", printable(path));
     }
+    if changes.is_empty() {
+        text += " none.";
+    }
+    text + &exclusions(restored)
+}
 
-    /// Returns one line for each excluded directory, each after a line feed.
-    fn exclusions(&self) -> String {
-        let line = |path: &String| format!("\nSkipped (excluded from snapshots): /{}", printable(path));
-        self.excluded.iter().map(line).collect()
-    }
+/// Returns one line for each excluded directory, each after a line feed.
+fn exclusions(restored: &Restored) -> String {
+    let line = |path: &String| format!("\nSkipped (excluded from snapshots): /{}", printable(path));
+    restored.excluded.iter().map(line).collect()
 }
 
 /// Prints the versions of `path`, oldest first.
 pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
-    let past: Value = node.get(&format!("/versions/{}", encoded(path)))?;
-    if json {
-        say!("{past}");
-        return Ok(());
-    }
-    let past = History::deserialize(past)?;
+    let past = node.json(&format!("/versions/{}", encoded(path)))?;
+    present(&past, json, |past| show_history(node, path, &past))
+}
+
+fn show_history(node: &Node, path: &str, past: &VersionsView) {
     // Older nodes and restricted tokens cannot list the exclusions.
     if let Ok(Some(directory)) = exclusion_of(node, path) {
         complain!(
@@ -121,45 +76,53 @@ pub fn history(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
     if past.versions.is_empty() {
         say!("No snapshot contains this path yet.")
     } else {
-        say!("{:<19}  {:<19}  {:>13}  SNAPSHOT", "AS OF", "MODIFIED", "SIZE")
-    }
-    for Version {
-        snapshot,
-        entry,
-        is_present,
-    } in past.versions.iter().rev()
-    {
-        let now = if *is_present { "  (current)" } else { "" };
-        say!(
-            "{}  {}  {:>13}  {}{now}",
-            shown(&snapshot.time),
-            shown(&entry.mtime),
-            entry.size(),
-            snapshot.name
+        let rows = past.versions.iter().rev().map(
+            |VersionView {
+                 snapshot,
+                 entry,
+                 is_present,
+             }| {
+                let now = if *is_present { "  (current)" } else { "" };
+                [
+                    shown(&snapshot.time),
+                    shown(&entry.mtime),
+                    size_of_entry(entry),
+                    snapshot.name.clone() + now,
+                ]
+            },
         );
+        let columns = [
+            Left("AS OF", 19),
+            Left("MODIFIED", 19),
+            Right("SIZE", 13),
+            Left("SNAPSHOT", 0),
+        ];
+        print(&table(2, columns, rows));
     }
     if !past.deleted.is_empty() {
-        say!("\n{:<19}  {:>13}  DELETED OR MOVED", "LAST SEEN", "SIZE");
-    }
-    if past.deleted_total > past.deleted.len() {
-        say!(
-            "({} older entries are not shown)",
-            past.deleted_total - past.deleted.len()
-        );
-    }
-    for Version { snapshot, entry, .. } in past.deleted.iter().rev() {
-        let name = printable(entry.path.rsplit('/').next().unwrap_or_default());
-        say!(
-            "{}  {:>13}  {name}{}",
-            shown(&snapshot.time),
-            entry.size(),
-            if entry.kind == "directory" { "/" } else { "" }
-        );
+        let mut rows = Vec::new();
+        if let hidden @ 1.. = past.deleted_total.saturating_sub(past.deleted.len() as u64) {
+            rows.push([
+                format!("({hidden} older entries are not shown)"),
+                String::new(),
+                String::new(),
+            ]);
+        }
+        for VersionView { snapshot, entry, .. } in past.deleted.iter().rev() {
+            let name = printable(entry.path.rsplit('/').next().unwrap_or_default());
+            let slash = if entry.kind == "directory" { "/" } else { "" };
+            rows.push([shown(&snapshot.time), size_of_entry(entry), name + slash]);
+        }
+        let columns = [
+            Left("LAST SEEN", 19),
+            Right("SIZE", 13),
+            Left("DELETED OR MOVED", 0),
+        ];
+        print(&format!("\n{}", table(2, columns, rows)));
     }
     if !past.exists || !past.deleted.is_empty() {
         say!("\nUse `quorumfs restore PATH` to recover a deleted file or directory.");
     }
-    Ok(())
 }
 
 /// Splits a path that contains `.snapshots/NAME` into the live path, the snapshot's name, and the number of preceding components.
@@ -183,11 +146,11 @@ fn is_real(node: &Node, path: &str, count: usize) -> anyhow::Result<bool> {
 /// Whether `path` is listed in its directory or is in a snapshot. Also true if the token has no access to it, so that callers take
 /// the path literally.
 pub fn is_or_was_there(node: &Node, path: &str) -> anyhow::Result<bool> {
-    let listed = node.get::<Vec<Entry>>(&format!(
+    let listed = node.get::<Vec<FileEntry>>(&format!(
         "/files?recursive=false&limit=100&prefix={}",
         encoded(path)
     ));
-    let past = || node.get::<History>(&format!("/versions/{}", encoded(path)));
+    let past = || node.get::<VersionsView>(&format!("/versions/{}", encoded(path)));
     let found = match listed {
         Ok(entries) if entries.iter().any(|entry| entry.path == path) => Ok(true),
         Ok(_) => past().map(|past| !past.versions.is_empty()),
@@ -205,7 +168,7 @@ pub fn is_or_was_there(node: &Node, path: &str) -> anyhow::Result<bool> {
 /// Asks for confirmation before restoring the entire filesystem. `preview` is `None` if the node does not support dry runs.
 fn confirm_root(preview: Option<Restored>) -> anyhow::Result<()> {
     if let Some(preview) = preview {
-        complain!("{}", preview.describe(CONFIRMED_CHANGES_MAX));
+        complain!("{}", describe(&preview, CONFIRMED_CHANGES_MAX));
     }
     ensure!(
         confirm("this restores every file of every user, and removes everything that was added since.")?,
@@ -221,7 +184,7 @@ pub fn restore(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result
     let is_absolute = path.starts_with('/');
     let (path, seen) = match without_snapshot(path) {
         Some((present, (name, depth))) if at.is_none() && !is_real(node, path, depth + 1)? => {
-            (present, Some((name, depth)))
+            (present, Some((name, u16::try_from(depth)?)))
         }
         _ => (path.to_string(), None),
     };
@@ -236,32 +199,32 @@ pub fn restore(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result
     // Read the clock once, so that "10 minutes ago" means the same in the preview and after the confirmation.
     let now = ZonedDateTime::now();
     let request = |dry_run: bool| {
-        let ask = |mut body: Value| {
-            // Older nodes reject the field.
-            if dry_run {
-                body["dry_run"] = true.into();
-            }
-            node.send_json(&Method::POST, &format!("/restore/{}", encoded(path)), Some(&body))
+        let ask = |snapshot, at| {
+            let body = RestoreRequest {
+                snapshot,
+                at,
+                to: to.clone(),
+                depth,
+                dry_run,
+            };
+            node.post(&format!("/restore/{}", encoded(path)), &body)
         };
         // Try `at` as a snapshot name first. A token that is restricted to a directory cannot list snapshots to check this in advance.
-        match (
-            ask(json!({"snapshot": at.or(named), "depth": depth, "to": to})),
-            at,
-        ) {
+        match (ask(at.or(named).map(String::from), None), at) {
             (Err(error), Some(at))
                 if has_error_code(&error, "no_snapshot") || has_error_code(&error, "invalid_name") =>
             {
                 let time = parse(at, &now).with_context(|| {
                     format!("'{at}' is neither a snapshot nor a time such as 14:30, 'yesterday 18:00' or '10 minutes ago'")
                 })?;
-                ask(json!({"at": time.strftime("%FT%T%:z").to_string(), "to": to}))
+                ask(None, Some(time.strftime("%FT%T%:z").to_string()))
             }
             (response, _) => response,
         }
     };
     // If no version is given, the node rejects the request, so there is nothing to confirm.
     if is_root && !dry_run && at.or(named).is_some() && std::io::stdin().is_terminal() {
-        confirm_root(request(true).ok().and_then(|response| response.json().ok()))?;
+        confirm_root(request(true).and_then(|response| decode(&response)).ok())?;
     }
     let response = request(dry_run).map_err(|error| {
         if dry_run || !error.is::<NoResponse>() {
@@ -269,16 +232,16 @@ pub fn restore(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result
         }
         error.context("the restore may be incomplete; repeat it with --at SNAPSHOT (see `quorumfs history`)")
     });
-    let done: Value = response?.json()?;
-    if json {
-        say!("{done}");
-        return Ok(());
-    }
-    let done = Restored::deserialize(done)?;
     if dry_run {
-        say!("{}\nNothing was changed.", done.describe(usize::MAX));
-        return Ok(());
+        present(&response?, json, |done| {
+            say!("{}\nNothing was changed.", describe(&done, usize::MAX))
+        })
+    } else {
+        present(&response?, json, show_restored)
     }
+}
+
+fn show_restored(done: Restored) {
     say!(
         "/{} was restored to its state at {} (snapshot {}).",
         printable(&done.path),
@@ -289,13 +252,12 @@ pub fn restore(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result
         "Restored: {}, {}.{}",
         entries(done.entries),
         size(done.bytes),
-        done.exclusions()
+        exclusions(&done)
     );
     if done.removed > 0 {
         say!("Removed (not in that snapshot): {}.", entries(done.removed));
     }
-    if let Some(ListedSnapshot { name, .. }) = done.replaced_in {
+    if let Some(SnapshotView { name, .. }) = done.replaced_in {
         say!("To undo this, restore the same path with --at {name}");
     }
-    Ok(())
 }

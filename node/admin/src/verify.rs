@@ -2,59 +2,31 @@
 
 use std::process::ExitCode;
 
-use anyhow::Context as _;
-use reqwest::Method;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use quorumfs_api::healing::{FileResult, FileState, NodeResult, VerifyRequest};
 
 use crate::ATTENTION;
-use crate::node::Node;
+use crate::node::{Node, decode};
 use crate::output::say;
 use crate::progress;
 
-#[derive(Deserialize)]
-struct VerifyResult {
-    size: u64,
-    state: State,
-    verified_to: u64,
-    nodes: Vec<Replicas>,
-}
-
-/// The state of a file's replicas, ordered from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum State {
-    Healthy,
-    Repaired,
-    Degraded,
-    Damaged,
-}
-
-#[derive(Clone, Deserialize)]
-struct Replicas {
-    slot: u16,
-    healthy: u64,
-    corrupt: u64,
-    missing: u64,
-    unknown: u64,
-    repaired: u64,
-}
-
 /// Verifies the file at `path` and prints each node's results.
 pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
-    let (mut from, mut worst) = (0, State::Healthy);
-    let mut totals: Vec<Replicas> = Vec::new();
+    let (mut from, mut worst) = (0, FileState::Healthy);
+    let mut totals: Vec<NodeResult> = Vec::new();
     let bar = progress::of_bytes(None);
     // A large file takes several requests.
     loop {
-        let body = json!({"file_path": path, "from": from});
-        let response = node.send_json(&Method::POST, "/repair/verify", Some(&body))?;
-        let response: Value = response.json().context("cannot parse the verification result")?;
+        let response = node.post(
+            "/repair/verify",
+            &VerifyRequest {
+                file_path: path.into(),
+                from,
+            },
+        )?;
         if json {
             say!("{response}");
         }
-        let result: VerifyResult =
-            serde_json::from_value(response).context("cannot parse the verification result")?;
+        let result: FileResult = decode(&response)?;
         worst = worst.max(result.state);
         add(&mut totals, result.nodes);
         if result.verified_to >= result.size || result.verified_to <= from {
@@ -72,12 +44,12 @@ pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
         say!("{}", sentence(worst));
     }
     Ok(match worst {
-        State::Healthy | State::Repaired => ExitCode::SUCCESS,
-        State::Degraded | State::Damaged => ExitCode::from(ATTENTION),
+        FileState::Healthy | FileState::Repaired => ExitCode::SUCCESS,
+        FileState::Degraded | FileState::Damaged => ExitCode::from(ATTENTION),
     })
 }
 
-fn add(totals: &mut Vec<Replicas>, nodes: Vec<Replicas>) {
+fn add(totals: &mut Vec<NodeResult>, nodes: Vec<NodeResult>) {
     for found in nodes {
         let Some(total) = totals.iter_mut().find(|total| total.slot == found.slot) else {
             totals.push(found);
@@ -91,7 +63,7 @@ fn add(totals: &mut Vec<Replicas>, nodes: Vec<Replicas>) {
     }
 }
 
-fn line(copies: &Replicas) -> String {
+fn line(copies: &NodeResult) -> String {
     let counts = [
         (copies.healthy, "healthy"),
         (copies.corrupt, "corrupt"),
@@ -109,12 +81,12 @@ fn line(copies: &Replicas) -> String {
     format!("node {}: {shown}", copies.slot)
 }
 
-fn sentence(state: State) -> &'static str {
+fn sentence(state: FileState) -> &'static str {
     match state {
-        State::Healthy => "All replicas are healthy.",
-        State::Repaired => "Some replicas were corrupt or missing, and have been repaired.",
-        State::Degraded => "Some replicas are still corrupt or missing; the others are healthy.",
-        State::Damaged => "Part of the file has no healthy replica on any reachable node.",
+        FileState::Healthy => "All replicas are healthy.",
+        FileState::Repaired => "Some replicas were corrupt or missing, and have been repaired.",
+        FileState::Degraded => "Some replicas are still corrupt or missing; the others are healthy.",
+        FileState::Damaged => "Part of the file has no healthy replica on any reachable node.",
     }
 }
 
@@ -124,19 +96,20 @@ mod tests {
 
     #[test]
     fn what_several_requests_found_is_added_up() {
-        let found = |slot, healthy, missing| Replicas {
+        let found = |slot, healthy, missing| NodeResult {
             slot,
             healthy,
             corrupt: 0,
             missing,
             unknown: 0,
             repaired: missing,
+            error: None,
         };
         let mut totals = Vec::new();
         add(&mut totals, vec![found(1, 2, 0), found(2, 1, 1)]);
         add(&mut totals, vec![found(2, 3, 1)]);
         assert_eq!(line(&totals[0]), "node 1: 2 healthy");
         assert_eq!(line(&totals[1]), "node 2: 4 healthy, 2 missing, 2 repaired");
-        assert!(State::Damaged > State::Repaired);
+        assert!(FileState::Damaged > FileState::Repaired);
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use quorumfs_api::health::ClockReport;
 use tracing::{info, warn};
 
 use self::filter::ClockFilter;
@@ -41,37 +41,6 @@ pub struct ClockBelief {
     /// Possible error of the offset, in microseconds.
     pub uncertainty_us: Option<u64>,
     /// The error of the last NTP round, if it failed, or a note that no round has run yet.
-    pub reason: Option<String>,
-}
-
-/// The state of this node's clock; for `/status` and `/health/status`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct ClockReport {
-    /// `off`: no server is configured. `unsynchronized`: no server has responded, ever or recently. `synchronized`. `skewed`: more
-    /// than a second off.
-    pub state: ClockState,
-    /// The value to add to this node's clock to get the server's time, in microseconds.
-    pub offset_us: Option<i64>,
-    /// Round-trip time to the server, excluding its processing time, in microseconds.
-    pub delay_us: Option<u64>,
-    /// Possible error of `offset_us`, in microseconds: half the delay, the server's own uncertainty, and the possible drift since
-    /// the response.
-    pub uncertainty_us: Option<u64>,
-    /// The server of this estimate.
-    pub server: Option<String>,
-    /// The server's distance from a reference clock.
-    pub stratum: Option<u8>,
-    /// Time since the server's response, in milliseconds.
-    pub last_success_ms_ago: Option<u64>,
-    /// Time of the server's response by this node's clock, in milliseconds since 1970.
-    pub last_success_unix_ms: Option<u64>,
-    /// Number of query rounds since the node started.
-    pub rounds: u64,
-    /// Rounds without a result.
-    pub failed_rounds: u64,
-    /// The configured servers.
-    pub servers: Vec<String>,
-    /// The error of the last round, if it failed.
     pub reason: Option<String>,
 }
 

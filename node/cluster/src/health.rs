@@ -44,7 +44,7 @@ use crate::replication::rpc;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::transport::Purpose;
 
-pub use self::disks::{DiskSummary, encode_disk};
+pub use self::disks::{DiskSummary, decode_disk, encode_disk};
 pub use self::members::{NodeSummary, NodeView};
 pub use self::report::HealthReport;
 

@@ -1,39 +1,18 @@
-//! The file API's part of the OpenAPI document.
+//! Helps to declare each route once: the `#[utoipa::path]` of its handler feeds both the router and the OpenAPI document.
 
-use utoipa::OpenApi;
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 
-use crate::{backup, rest, snapshots};
-
-/// The endpoints for files.
-#[derive(OpenApi)]
-#[openapi(paths(
-    rest::upload::upload,
-    rest::download::download,
-    rest::delete::delete,
-    rest::list::list,
-    rest::archive::archive,
-    rest::status::copies,
-    rest::durability::show,
-    rest::durability::set,
-    rest::quota::show,
-    rest::quota::set,
-    rest::quota::remove,
-    snapshots::manage::list,
-    snapshots::manage::create,
-    snapshots::manage::show,
-    snapshots::manage::delete,
-    snapshots::lock::lock,
-    snapshots::settings::show,
-    snapshots::settings::set,
-    snapshots::manage::set_schedule,
-    snapshots::omissions::exclusions,
-    snapshots::omissions::exclude,
-    snapshots::omissions::include,
-    snapshots::omissions::purge,
-    snapshots::omissions::purge_progress,
-    backup::send::send,
-    backup::object_metadata::restore_s3_metadata,
-    snapshots::versions::versions,
-    snapshots::restore::restore,
-))]
-pub struct FilesDocument;
+/// Serves the `routes` of `/NAME/{*path}` also at `/NAME` with each of `endings`, because a wildcard does not match an empty path.
+pub fn with_empty_path<S: Clone + Send + Sync + 'static>(
+    routes: UtoipaMethodRouter<S>,
+    endings: &[&str],
+) -> OpenApiRouter<S> {
+    let (_, described, handlers) = &routes;
+    let mut router = OpenApiRouter::new();
+    for path in described.paths.keys() {
+        for ending in endings {
+            router = router.route(&path.replace("/{*path}", ending), handlers.clone());
+        }
+    }
+    router.routes(routes)
+}

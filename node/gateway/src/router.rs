@@ -8,9 +8,12 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, get, options};
 use tower_http::catch_panic::CatchPanicLayer;
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
+use utoipa_axum::routes;
 
 use crate::files::error::{self, ApiError};
 use crate::files::{Gateway, RestState, Service, confinement, origin};
+use crate::openapi::with_empty_path;
 use crate::rest::{archive, delete, download, durability, list, quota, status, upload};
 use crate::{backup, dav, s3, snapshots};
 
@@ -34,47 +37,39 @@ impl Gateway {
     }
 }
 
-fn rest_router(service: Arc<Service>, admin: Router) -> Router {
+/// Returns the file API's part of the OpenAPI document.
+pub fn document() -> utoipa::openapi::OpenApi {
+    routes().into_openapi()
+}
+
+fn routes() -> OpenApiRouter<Arc<Service>> {
+    let limit = DefaultBodyLimit::max(JSON_BYTES_MAX);
     // `get` also handles HEAD. The file routes are also registered without a path, so that they report an empty path instead of 404.
-    let file = get(download::download)
-        .post(upload::upload)
-        .put(upload::upload)
-        .delete(delete::delete);
-    let read_only = get(download::download);
-    let durability = get(durability::show)
-        .put(durability::set)
-        .layer(DefaultBodyLimit::max(JSON_BYTES_MAX));
-    let quota = get(quota::show)
-        .put(quota::set)
-        .delete(quota::remove)
-        .layer(DefaultBodyLimit::max(JSON_BYTES_MAX));
-    Router::new()
-        .route("/upload", file.clone())
-        .route("/upload/", file.clone())
-        .route("/upload/{*path}", file)
-        .route("/download", read_only.clone())
-        .route("/download/", read_only.clone())
-        .route("/download/{*path}", read_only)
+    let file = routes!(upload::upload, delete::delete).map(|changes| get(download::download).merge(changes));
+    let quota = routes!(quota::show, quota::set, quota::remove).layer(limit);
+    OpenApiRouter::new()
+        .merge(with_empty_path(file, &["", "/"]))
+        .merge(with_empty_path(quota, &["", "/"]))
+        .merge(with_empty_path(routes!(download::download), &["", "/"]))
+        .merge(with_empty_path(routes!(archive::archive), &["/"]))
+        .merge(with_empty_path(routes!(status::copies), &["/"]))
+        .routes(routes!(list::list))
+        .routes(routes!(status::status))
+        .routes(routes!(durability::show, durability::set).layer(limit))
         // Windows sends `OPTIONS /` before it connects to a WebDAV share.
         .route("/", options(dav::options))
         .route("/dav", any(dav::serve))
         .route("/dav/", any(dav::serve))
         .route("/dav/{*path}", any(dav::serve))
-        .route("/archive/", get(archive::archive))
-        .route("/archive/{*path}", get(archive::archive))
-        .route("/copies/", get(status::copies))
-        .route("/copies/{*path}", get(status::copies))
-        .route("/files", get(list::list))
-        .route("/durability", durability)
-        .route("/quota", quota.clone())
-        .route("/quota/", quota.clone())
-        .route("/quota/{*path}", quota)
-        .route("/status", get(status::status))
         .merge(
             snapshots::routes()
                 .merge(backup::routes())
                 .layer(DefaultBodyLimit::max(4 * JSON_BYTES_MAX)),
         )
+}
+
+fn rest_router(service: Arc<Service>, admin: Router) -> Router {
+    Router::from(routes())
         .layer(axum::middleware::from_fn(confinement::note_home))
         .layer(axum::middleware::map_response_with_state(
             service.clone(),

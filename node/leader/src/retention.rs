@@ -18,7 +18,6 @@ use jiff::{Timestamp, ZonedDateTime};
 use quorumfs_metadata::{ClockReading, RetentionRecord};
 use quorumfs_proto::Name;
 use quorumfs_proto::snapshot::{Schedule, Snapshot, SnapshotId, SnapshotKind};
-use serde::Serialize;
 
 const MINUTE_S: i64 = 60;
 const HOUR_S: i64 = 3600;
@@ -37,8 +36,7 @@ pub(super) const WORTH_FREEING_BYTES: u64 = 4 << 20;
 const NEGLIGIBLE_BYTES: u64 = 2 << 20;
 
 /// Why a snapshot is never deleted to free space.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protection {
     /// A user created it.
     Manual,

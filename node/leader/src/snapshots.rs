@@ -18,6 +18,7 @@ use anyhow::bail;
 use bytesize::ByteSize;
 use jiff::tz::TimeZone;
 use parking_lot::Mutex;
+use quorumfs_api::status::SnapshotUse;
 use quorumfs_metadata::{ApplyResult, ClockReading, LogBody, SnapshotSpace, View};
 use quorumfs_planner::gate::{self, SnapshotDeletion};
 use quorumfs_planner::space::SpaceView;
@@ -25,7 +26,6 @@ use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, SnapshotAction, SnapshotId, Snapsh
 use quorumfs_proto::{Name, Query};
 use quorumfs_runtime::blocking;
 use quorumfs_runtime::{Step, StepResult};
-use serde::Serialize;
 
 use self::stopwatch::Stopwatch;
 use super::retention::{Ages, Retention, WORTH_FREEING_BYTES};
@@ -50,18 +50,6 @@ const DATE_STEADY_AFTER: Duration = Duration::from_secs(6);
 /// Pause after a scan of the whole history, as a multiple of the scan's duration. Pruning counts only the time spent on rows that
 /// are still needed, and skips the pause while space is low.
 const PAUSE_PER_SCAN: u32 = 30;
-
-/// The number of snapshots and the space that they use.
-#[derive(Clone, Copy, Debug, Default, Serialize, utoipa::ToSchema)]
-pub struct SnapshotUse {
-    /// Number of snapshots.
-    pub count: usize,
-    /// Bytes of file data that only snapshots reference, not counting replicas. With a large history, this is updated every few
-    /// minutes.
-    pub kept_bytes: u64,
-    /// Number of old metadata row versions that snapshots need.
-    pub kept_rows: u64,
-}
 
 /// Runs the snapshot schedule and frees deleted snapshots.
 #[derive(quorumfs_macros::ThreadSafe)]

@@ -6,8 +6,9 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use crate::node::{Components, Node};
-use quorumfs_node_cluster::health::{NodeSummary, NodeView};
-use quorumfs_node_status::history::{SAMPLE_INTERVAL_S, Sample, Situation};
+use quorumfs_api::history::Sample;
+use quorumfs_api::nodes::{NodeSummary, NodeView};
+use quorumfs_node_status::history::{SAMPLE_INTERVAL_S, Situation};
 use quorumfs_node_status::metrics::summary;
 use quorumfs_node_status::notifier::Progress;
 use quorumfs_runtime::wall_clock::unix_ms;

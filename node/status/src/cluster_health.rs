@@ -6,60 +6,20 @@
 //! This module does no I/O: the caller collects the [`Facts`].
 
 mod hardware;
-mod problem;
+pub(crate) mod problem;
 
 use bytesize::ByteSize;
+use quorumfs_api::health::{ClusterHealth, ClusterState, Problem};
+use quorumfs_api::nodes::{DiskSummary, NodeSummary, NodeView};
 use quorumfs_proto::NodeId;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use quorumfs_consensus::VoterSets;
-use quorumfs_node_cluster::health::{DiskSummary, NodeSummary, NodeView};
 
-pub use self::hardware::{Hardware, Survival};
-pub use self::problem::Problem;
+pub use self::hardware::Hardware;
 
 const NO_MAJORITY_REMEDY: &str = "there is no majority: start the unreachable nodes or repair the network; \
     if a majority is permanently lost, see `quorumfs-node recover --help`";
-
-/// The state of the cluster, as seen by one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-#[schema(as = ClusterHealthState)]
-pub enum ClusterState {
-    /// No action is needed.
-    Healthy,
-    /// Reads and writes work, but a problem needs attention, such as reduced redundancy.
-    Degraded,
-    /// Nothing can be written through this node.
-    Unavailable,
-}
-
-/// Cluster health, as seen by one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct ClusterHealth {
-    /// The overall state.
-    pub state: ClusterState,
-    /// A summary that begins with "Healthy", "Degraded" or "Unavailable".
-    pub sentence: String,
-    /// Why the cluster is not healthy, most serious reason first.
-    pub reasons: Vec<String>,
-    /// Informational messages that do not affect the state.
-    pub notices: Vec<String>,
-    /// Number of additional nodes that the cluster can lose, regardless of which ones fail.
-    pub may_fail: usize,
-    /// The failures of disks, nodes and zones that the cluster survives now.
-    pub survives: Survival,
-    /// Whether this node was removed, in which case its view of the cluster is out of date.
-    pub removed: bool,
-    /// The reasons, and the other conditions about which an administrator is notified.
-    #[serde(skip)]
-    pub problems: Vec<Problem>,
-    /// Whether this node follows a leader with a majority, so that its view is that of the cluster.
-    #[serde(skip)]
-    pub is_informed: bool,
-}
 
 /// Why nothing can be written through a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,18 +61,6 @@ pub struct Facts {
     pub notices: Vec<String>,
 }
 
-impl ClusterHealth {
-    /// Whether writes can be acknowledged.
-    pub fn is_writable(&self) -> bool {
-        self.state != ClusterState::Unavailable
-    }
-
-    /// Returns the reasons on one line if the cluster is unavailable.
-    pub fn why_unavailable(&self) -> Option<String> {
-        (!self.is_writable()).then(|| self.reasons.join("; "))
-    }
-}
-
 /// Derives cluster health from `facts`.
 pub fn assess(mut facts: Facts) -> ClusterHealth {
     let removed = facts.obstacle == Some(Obstacle::Removed);
@@ -141,7 +89,7 @@ pub fn assess(mut facts: Facts) -> ClusterHealth {
     let low_space =
         hardware.and_then(|hardware| hardware.low_space(&facts.members, facts.space_advice.as_deref()));
     let recovered =
-        recovered_files(facts.recovered_incidents).map(|text| Problem::new("recovered files", text));
+        recovered_files(facts.recovered_incidents).map(|text| problem::about("recovered files", text));
     ClusterHealth {
         state,
         sentence: format!("{state:?}: {}.", facts.summary(may_fail)),
@@ -150,7 +98,7 @@ pub fn assess(mut facts: Facts) -> ClusterHealth {
         is_informed,
         notices: facts.notices(),
         may_fail,
-        survives,
+        survives: Some(survives),
         removed,
     }
 }
@@ -178,8 +126,8 @@ impl Facts {
     /// Whether the node has nothing left that it could fetch. Nodes list their lost chunks only if not every node holds everything.
     fn lacks_only_lost_chunks(&self, report: &NodeSummary) -> bool {
         let mut reports = self.members.iter().flat_map(|member| &member.report);
-        let lost = if reports.any(|other| !other.lost.ids.is_empty()) {
-            report.lost.ids.len() as u64
+        let lost = if reports.any(|other| !other.lost.is_empty()) {
+            report.lost.len() as u64
         } else {
             self.lost_chunks
         };
@@ -216,14 +164,14 @@ impl Facts {
     fn reasons(&self) -> Vec<Problem> {
         let mut reasons = Vec::new();
         reasons.extend(self.obstacle.as_ref().map(|obstacle| match obstacle {
-            Obstacle::Removed => Problem::new(
+            Obstacle::Removed => problem::about(
                 "removed",
                 "stop this node; its data directory is no longer needed",
             ),
             Obstacle::Starting(why) | Obstacle::Corrupt(why) | Obstacle::NoLeader(why) => {
-                Problem::new("unavailable", why)
+                problem::about("unavailable", why)
             }
-            Obstacle::Full(why) => Problem::new("full", why),
+            Obstacle::Full(why) => problem::about("full", why),
         }));
         let awaited = self
             .hardware
@@ -236,7 +184,7 @@ impl Facts {
                 "the disaster recovery is unfinished, so no replica or snapshot is deleted: let the earlier members rejoin, or give \
                  them up with `quorumfs members remove --accept-loss {awaited}`"
             );
-            reasons.push(Problem::new("disaster recovery", text));
+            reasons.push(problem::about("disaster recovery", text));
         }
         if self.lost_chunks > 0 {
             let reports = self.members.iter().flat_map(|member| &member.report);
@@ -251,11 +199,11 @@ impl Facts {
                 "no node has an intact replica of {}: {first_remedy}restore the files from a backup",
                 chunks(self.lost_chunks)
             );
-            reasons.push(Problem::new("lost data", text));
+            reasons.push(problem::about("lost data", text));
         }
-        reasons.extend(self.warnings.iter().map(|text| Problem::warning(text)));
+        reasons.extend(self.warnings.iter().map(|text| problem::warning(text)));
         if self.voters.iter().count() == 1 && self.members.len() > 1 && !self.is_pair() {
-            reasons.push(Problem::new(
+            reasons.push(problem::about(
                 "one voter",
                 "only one node is a voter: three are needed to tolerate a failure",
             ));
@@ -271,7 +219,7 @@ impl Facts {
         } in &self.members
         {
             reasons.extend(problem.iter().map(|problem| {
-                Problem::of_node(*slot, "absent", format!("node {slot} is unreachable: {problem}"))
+                problem::of_node(*slot, "absent", format!("node {slot} is unreachable: {problem}"))
             }));
             let Some(report) = report else { continue };
             let is_full_member = *voter || self.is_layout_enabled();
@@ -281,30 +229,30 @@ impl Facts {
                 .filter(|_| is_full_member && has_leader)
             {
                 let text = format!("node {slot} is not participating: {why}");
-                reasons.push(Problem::of_node(*slot, "absent", text));
+                reasons.push(problem::of_node(*slot, "absent", text));
             }
             let lacks_chunks = report.is_healing() || (!is_full_member && report.chunks_missing > 0);
             if lacks_chunks && !report.is_too_full_to_heal() && !self.lacks_only_lost_chunks(report) {
                 let text = format!("node {slot} {}", healing(report));
-                reasons.push(Problem::of_node(*slot, "healing", text));
+                reasons.push(problem::of_node(*slot, "healing", text));
             }
             if !voter && self.voters.iter().any(|earlier| earlier.slot == *slot) {
                 let text =
                     format!("node {slot} is being rebuilt, and becomes a voter once it has fetched its data");
-                reasons.push(Problem::of_node(*slot, "healing", text));
+                reasons.push(problem::of_node(*slot, "healing", text));
             }
             let certificates = report.expiring_certificates.iter();
-            reasons.extend(certificates.map(|text| Problem::certificate(*slot, text)));
+            reasons.extend(certificates.map(|text| problem::certificate(*slot, text)));
             reasons.extend(hardware::disk_problems(*slot, report));
         }
         // A shortage only explains the full or unreachable nodes above.
         if let (None, Some(hardware), false) = (&self.obstacle, &self.hardware, reasons.is_empty()) {
             let shortage = hardware.shortage(&self.members);
-            reasons.extend(shortage.map(|text| Problem::new("shortage", text)));
+            reasons.extend(shortage.map(|text| problem::about("shortage", text)));
         }
         reasons.extend(
             self.lacks_majority()
-                .then(|| Problem::new("unavailable", NO_MAJORITY_REMEDY)),
+                .then(|| problem::about("unavailable", NO_MAJORITY_REMEDY)),
         );
         reasons
     }

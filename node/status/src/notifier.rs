@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use quorumfs_api::health::ClusterHealth;
 use quorumfs_proto::ClusterId;
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use sha2::{Digest as _, Sha256};
@@ -25,7 +26,6 @@ use tracing::{debug, info, warn};
 use self::damping::{Damping, SETTLE_TICKS};
 use self::ledger::{Ledger, Rank, Shared};
 use self::message::{Changes, Event, Message};
-use super::cluster_health::ClusterHealth;
 use quorumfs_node_cluster::config::{Config, Webhook};
 use quorumfs_node_cluster::health::HealthMonitor;
 

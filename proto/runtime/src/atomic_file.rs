@@ -3,9 +3,9 @@
 //! The draft is `NAME.new` beside the file. That name is fixed, so a crash leaves at most one draft, and two writers of one file must
 //! exclude each other.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
 /// What a power failure may do to a replaced file.
@@ -27,12 +27,35 @@ pub const ORDINARY: u32 = 0o666;
 /// Creates or replaces the file `path`. Blocking.
 pub fn replace(path: &Path, contents: &[u8], mode: u32, flush: Flush) -> io::Result<()> {
     let draft = path.with_added_extension("new");
-    let mut file = File::options()
+    let file = File::options()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(mode)
         .open(&draft)?;
+    finish(file, contents, &draft, path, flush)
+}
+
+/// Durably creates or replaces a file in a directory of the administrator, with exactly this mode and group. Blocking.
+///
+/// The draft is `NAME.qfs-new`, because `NAME.new` may be the administrator's. It is removed after a failure.
+pub fn install(path: &Path, contents: &[u8], mode: u32, group: Option<u32>) -> io::Result<()> {
+    let draft = path.with_added_extension("qfs-new");
+    // Another user may have the draft of an earlier attempt open.
+    let discard = || drop(std::fs::remove_file(&draft));
+    discard();
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(PRIVATE)
+        .open(&draft)?;
+    fchown(&file, None, group)
+        .and_then(|()| file.set_permissions(Permissions::from_mode(mode)))
+        .and_then(|()| finish(file, contents, &draft, path, Flush::ContentsAndName))
+        .inspect_err(|_| discard())
+}
+
+fn finish(mut file: File, contents: &[u8], draft: &Path, path: &Path, flush: Flush) -> io::Result<()> {
     file.write_all(contents)?;
     if flush != Flush::Nothing {
         file.sync_all()?;

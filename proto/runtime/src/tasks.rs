@@ -16,12 +16,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use quorumfs_api::status::TaskReport;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::error;
 
 use crate::wall_clock::unix_ms;
+
+pub use quorumfs_api::status::TaskState;
 
 /// Pause between the first failure and the restart; doubled with each further failure.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -33,35 +35,6 @@ const STEADY_AFTER: Duration = Duration::from_secs(60);
 tokio::task_local! {
     /// The name of the supervised task that is being polled.
     static NAME: &'static str;
-}
-
-/// The state of a task.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum TaskState {
-    /// The task is running.
-    Running,
-    /// The task failed, and will restart after a delay.
-    Waiting,
-    /// The task has completed.
-    Done,
-}
-
-/// The report about a task.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct TaskReport {
-    /// Name of the task.
-    pub name: &'static str,
-    /// State of the task.
-    pub state: TaskState,
-    /// Time of its last start, in milliseconds since 1970.
-    pub started_unix_ms: u64,
-    /// Number of failures.
-    pub failures: u64,
-    /// The reason of the last failure.
-    pub last_error: Option<String>,
-    /// Why the last step of a running task has to be repeated, for example for lack of a quorum.
-    pub retry_reason: Option<String>,
 }
 
 /// The pauses between attempts that keep failing.

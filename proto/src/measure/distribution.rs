@@ -4,16 +4,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use histogram::{AtomicHistogram, Histogram};
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// Each power of two is divided into 2^5 = 32 buckets, so a value is known to 1/32.
 const GROUPING_POWER: u8 = 5;
 /// Values are below 2^40; larger ones count as the largest. As nanoseconds that is 18 minutes.
 const VALUE_POWER_MAX: u8 = 40;
 const VALUE_MAX: u64 = (1 << VALUE_POWER_MAX) - 1;
-
-const NANOS_PER_MICRO: u64 = 1_000;
 
 /// Values recorded from any thread. Takes about 9 KiB.
 #[derive(Debug)]
@@ -89,10 +85,9 @@ pub struct HistogramSnapshot {
     buckets: Histogram,
 }
 
-/// In a report, durations are shown by their [`Latency`].
-impl Serialize for HistogramSnapshot {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.latency().serialize(serializer)
+impl Default for HistogramSnapshot {
+    fn default() -> HistogramSnapshot {
+        Distribution::new().snapshot()
     }
 }
 
@@ -171,33 +166,6 @@ impl HistogramSnapshot {
             .map(|bucket| bucket.count())
             .sum()
     }
-
-    /// Returns the values as a latency; they must be nanoseconds.
-    pub fn latency(&self) -> Latency {
-        let micros = |nanos: u64| nanos / NANOS_PER_MICRO;
-        Latency {
-            mean_us: self.mean() as u64 / NANOS_PER_MICRO,
-            p50_us: micros(self.quantile(0.50)),
-            p90_us: micros(self.quantile(0.90)),
-            p99_us: micros(self.quantile(0.99)),
-            max_us: micros(self.max),
-        }
-    }
-}
-
-/// Durations of one kind of work, in microseconds; all 0 if there was none. Quantiles are known to about 3 %.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Latency {
-    /// The mean duration.
-    pub mean_us: u64,
-    /// Half of the durations are at most this.
-    pub p50_us: u64,
-    /// 90 % of the durations are at most this.
-    pub p90_us: u64,
-    /// 99 % of the durations are at most this.
-    pub p99_us: u64,
-    /// The longest duration.
-    pub max_us: u64,
 }
 
 #[cfg(test)]
@@ -243,15 +211,12 @@ mod tests {
         let twice = snapshot.merged(&snapshot);
         assert_eq!((twice.count(), twice.max()), (200_000, 1_000_000));
         assert_eq!(twice.quantile(0.5), snapshot.quantile(0.5));
-        let latency = snapshot.latency();
-        assert!(latency.p50_us <= latency.p90_us && latency.p90_us <= latency.p99_us);
-        assert!(latency.p99_us <= latency.max_us);
     }
 
     #[test]
     fn extremes_are_kept_and_nothing_is_nothing() {
         let distribution = Distribution::new();
-        assert_eq!(distribution.snapshot().latency(), Latency::default());
+
         assert_eq!(distribution.snapshot().quantile(0.5), 0);
         distribution.record(0);
         assert_eq!(distribution.snapshot().quantile(0.5), 0);

@@ -17,4 +17,4 @@ mod call_counter;
 mod distribution;
 
 pub use call_counter::{CallCounter, CallCounterSnapshot, Ending};
-pub use distribution::{Distribution, HistogramSnapshot, Latency};
+pub use distribution::{Distribution, HistogramSnapshot};

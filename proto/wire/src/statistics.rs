@@ -1,8 +1,7 @@
 //! Conversions of the statistics of a client to and from messages.
 
-use quorumfs_proto::measure::Latency;
-use quorumfs_proto::statistics::{
-    CacheStatistics, ClientStatistics, FailedTask, LinkStatistics, VerbStatistics,
+use quorumfs_api::statistics::{
+    CacheStatistics, ClientStatistics, FailedTask, Latency, LinkStatistics, VerbStatistics,
 };
 
 use crate::messages;

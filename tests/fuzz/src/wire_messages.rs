@@ -7,10 +7,10 @@ use bytes::Bytes;
 use futures::executor::block_on;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
+use quorumfs_api::statistics::ClientStatistics;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::command::{Privileges, Target};
 use quorumfs_proto::lease::Recall;
-use quorumfs_proto::statistics::ClientStatistics;
 use quorumfs_proto::{
     Chunk, ChunkBody, ChunkId, ChunkRange, ClientRequest, ClientResponse, Command, Extent, InodeNumber, Lane,
     Member, NewChunk, Operation, Query, Refusal, RequestId, SessionId, codec,

@@ -27,13 +27,17 @@ const LAYERS: &[(&str, &str)] = &[
     ("node/src", "server api node"),
     (
         "node/gateway/src",
-        "router openapi backup snapshots s3 dav rest files connections",
+        "router backup snapshots s3 dav rest files connections openapi",
     ),
     (
         "node/cluster/src",
         "integrity membership health clock replication config command_clock logging rate",
     ),
     ("mount/src", "serve fuse mountpoint"),
+    (
+        "proto/api/src",
+        "metrics status health nodes snapshots files statistics aliases time fields",
+    ),
 ];
 
 /// Maximum number of `use` declarations followed for one path. It ends the recursion on a declaration like `use time::time`.

@@ -14,9 +14,9 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
+use quorumfs_api::statistics::CacheStatistics;
 use quorumfs_client::ChunkPart;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
-use quorumfs_proto::statistics::CacheStatistics;
 use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
 
 use super::cell::{Gathered, parts_of};

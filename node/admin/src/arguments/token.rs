@@ -1,12 +1,10 @@
 //! The arguments of `quorumfs token`.
 
 use clap::Subcommand;
-use serde::Serialize;
 
 /// The permissions of a token. Each scope includes the preceding ones.
-#[derive(Clone, Copy, Debug, clap::ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Scope {
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum ScopeArg {
     /// Read files and cluster status.
     Read,
     /// Also modify files.
@@ -30,7 +28,7 @@ pub enum TokenAction {
         s3: Option<S3Format>,
         /// Permissions to grant. The default is read, or write with --mount or --s3.
         #[arg(long, value_enum)]
-        scope: Option<Scope>,
+        scope: Option<ScopeArg>,
         /// Make this user and group the owner of everything that the mount creates.
         #[arg(long, value_name = "UID:GID", requires = "mount")]
         owner: Option<String>,

@@ -7,10 +7,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
+use quorumfs_api::status::StatusReport;
 use serde_json::json;
 
 use super::invite::{self, Guest};
-use super::local_node::{self, LocalNode, Status, query};
+use super::local_node::{self, LocalNode, query};
 use super::{hosts, reinstall, system};
 use crate::arguments::{Arguments, InitArgs};
 use crate::output::{complain, say};
@@ -47,7 +48,7 @@ pub fn run(arguments: &Arguments, wanted: &InitArgs) -> anyhow::Result<()> {
         }
         bootstrap(&mut local, &own, peer, wanted)?;
     }
-    let status: Status = query(&local_node::client()?, "/status")?;
+    let status: StatusReport = query(&local_node::client()?, "/status")?;
     reinstall::record_cluster()?;
     if status.members.len() > 1 && !had_settings {
         // Members may have joined without an invitation from this machine.

@@ -7,15 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use quorumfs_api::access::{NewToken, Scope, TokenRequest};
+use quorumfs_api::health::Ready;
+use quorumfs_api::status::StatusReport;
 use serde_json::json;
 
 use super::invitation::{Credentials, Invitation};
-use super::local_node::{self, Status, query};
+use super::local_node::{self, query};
 use super::service::Service;
 use super::settings_file::SettingsFile;
 use super::{hosts, system};
 use crate::arguments::{Arguments, InviteArgs, host};
-use crate::node::{Node, encoded, has_error_code};
+use crate::node::{Node, decode, encoded, has_error_code};
 use crate::output::{complain, say};
 use crate::{files, tls, token};
 
@@ -33,7 +36,7 @@ pub struct Guest {
 
 impl Guest {
     /// Returns the machine's slot if it is a member.
-    pub fn slot_in(&self, status: &Status) -> Option<u16> {
+    pub fn slot_in(&self, status: &StatusReport) -> Option<u16> {
         let is_here = |address: &str| {
             hosts::split(address).is_ok_and(|(host, _)| host.eq_ignore_ascii_case(&self.host))
         };
@@ -73,13 +76,21 @@ pub fn run(arguments: &Arguments, wanted: &InviteArgs) -> anyhow::Result<()> {
 }
 
 fn mount(node: &Node, wanted: &InviteArgs) -> anyhow::Result<String> {
-    let scope = wanted.scope.as_deref().unwrap_or("write");
-    let request = json!({
-        "name": wanted.name, "mount": true, "scope": scope,
-        "directory": wanted.directory, "owner": wanted.owner, "days": wanted.valid_days,
-    });
+    let scope = match wanted.scope.as_deref() {
+        Some("read") => Scope::Read,
+        _ => Scope::Write,
+    };
+    let request = TokenRequest {
+        name: wanted.name.clone(),
+        scope,
+        directory: wanted.directory.clone(),
+        days: wanted.valid_days,
+        mount: true,
+        owner: wanted.owner.clone(),
+        s3: false,
+    };
     let made = match (token::create(node, &request), &wanted.directory) {
-        (Err(error), Some(directory)) if scope == "write" && has_error_code(&error, "not_found") => {
+        (Err(error), Some(directory)) if scope == Scope::Write && has_error_code(&error, "not_found") => {
             let directory = directory.trim_matches('/');
             files::make_directory(node, &encoded(directory))?;
             complain!("created the directory /{directory}");
@@ -90,10 +101,7 @@ fn mount(node: &Node, wanted: &InviteArgs) -> anyhow::Result<String> {
         }
         (made, _) => made?,
     };
-    Ok(made["token"]
-        .as_str()
-        .context("the response has no token")?
-        .to_string())
+    Ok(decode::<NewToken>(&made)?.token)
 }
 
 /// Returns an invitation for each of `guests`. The caller must hold the lock.
@@ -103,8 +111,8 @@ pub fn nodes(ca: &Path, guests: &[Guest]) -> anyhow::Result<Vec<String>> {
     }
     let node = local_node::client()?;
     // A node that is cut off may not know which slots are taken.
-    query::<serde_json::Value>(&node, "/readyz").context("this machine's node is not ready")?;
-    let status: Status = query(&node, "/status")?;
+    query::<Ready>(&node, "/readyz").context("this machine's node is not ready")?;
+    let status: StatusReport = query(&node, "/status")?;
     let cluster = status
         .cluster_id
         .as_ref()
@@ -209,7 +217,7 @@ pub fn credentials(ca: &Path, host: &str) -> anyhow::Result<Credentials> {
 
 /// Adds the peers to the generated settings. A node whose settings name only itself would bootstrap a second cluster after the loss
 /// of its disk, and would not repair itself from the others.
-pub fn record_peers(status: &Status, invited: Vec<String>) -> anyhow::Result<()> {
+pub fn record_peers(status: &StatusReport, invited: Vec<String>) -> anyhow::Result<()> {
     let mut file = SettingsFile::read()?;
     let was_alone = file.generated.remove("members").is_some();
     let mut peers: BTreeSet<String> = match file.generated.remove("join") {

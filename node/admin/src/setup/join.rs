@@ -8,17 +8,21 @@ use std::io::{IsTerminal as _, Read as _};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use quorumfs_api::health::Ready;
+use quorumfs_api::membership::MembershipView;
+use quorumfs_api::status::StatusReport;
 use quorumfs_runtime::mount_string::MountString;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::data_directory::DataDirectory;
 use super::invitation::{self, Invitation};
-use super::local_node::{self, LocalNode, POLL_INTERVAL, Status, query};
+use super::local_node::{self, LocalNode, POLL_INTERVAL, query};
 use super::{hosts, mount, system};
 use crate::arguments::{Arguments, JoinArgs, NodeOptions};
 use crate::members;
 use crate::node::Node;
 use crate::output::{complain, say};
+use crate::progress::poll;
 
 /// How long to wait for new voters before the members are shown. With much data, they get their votes later.
 const VOTES_TIMEOUT: Duration = Duration::from_secs(20);
@@ -64,9 +68,9 @@ pub fn run(arguments: &Arguments, wanted: &JoinArgs) -> anyhow::Result<()> {
     }
     let node = local_node::client()?;
     let began = Instant::now();
-    while began.elapsed() < VOTES_TIMEOUT && awaits_votes(&node)? {
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    poll(POLL_INTERVAL, || {
+        Ok((began.elapsed() >= VOTES_TIMEOUT || !awaits_votes(&node)?).then_some(()))
+    })?;
     members::run(&node, None, arguments.json)
 }
 
@@ -85,9 +89,8 @@ fn read_invitation() -> std::io::Result<String> {
 }
 
 fn awaits_votes(node: &Node) -> anyhow::Result<bool> {
-    let membership: Value = query(node, "/membership")?;
-    let members = membership["members"].as_array().map_or(&[][..], Vec::as_slice);
-    Ok(members.len() >= 3 && membership["failures_tolerated"] == 0)
+    let membership: MembershipView = query(node, "/membership")?;
+    Ok(membership.members.len() >= 3 && membership.failures_tolerated == 0)
 }
 
 fn become_node(invitation: &Invitation, options: &NodeOptions) -> anyhow::Result<()> {
@@ -159,7 +162,7 @@ fn become_node(invitation: &Invitation, options: &NodeOptions) -> anyhow::Result
     Ok(())
 }
 
-fn has_admitted(status: &Status, data: &DataDirectory) -> anyhow::Result<bool> {
+fn has_admitted(status: &StatusReport, data: &DataDirectory) -> anyhow::Result<bool> {
     let number = |text: &str| u64::from_str_radix(text, 16).ok();
     let own = data.identity()?.incarnation.as_deref().and_then(number);
     Ok(own.is_some()
@@ -169,7 +172,11 @@ fn has_admitted(status: &Status, data: &DataDirectory) -> anyhow::Result<bool> {
             .any(|member| number(&member.incarnation) == own))
 }
 
-fn settings(invitation: &Invitation, status: &Status, options: &NodeOptions) -> anyhow::Result<toml::Table> {
+fn settings(
+    invitation: &Invitation,
+    status: &StatusReport,
+    options: &NodeOptions,
+) -> anyhow::Result<toml::Table> {
     let (peer, _) = hosts::split(&status.node.grpc_address)?;
     let mut settings = local_node::settings(invitation.slot, &invitation.address, Some(peer), options)?;
     let mut peers = BTreeSet::from_iter(status.members.iter().map(|member| member.grpc_address.clone()));
@@ -183,22 +190,24 @@ fn settings(invitation: &Invitation, status: &Status, options: &NodeOptions) -> 
 }
 
 /// Returns the status of a member of the invitation's cluster. With `is_current`, that member must be in touch with a majority.
-fn cluster_status(invitation: &Invitation, is_current: bool) -> anyhow::Result<Status> {
+fn cluster_status(invitation: &Invitation, is_current: bool) -> anyhow::Result<StatusReport> {
     let nodes = local_node::client_with(&invitation.http, &invitation.credentials)?;
     let mut problems = Vec::new();
     for address in &invitation.http {
         let node = nodes.at(address);
         let ready = if is_current {
-            query::<Value>(&node, "/readyz").map(drop)
+            query::<Ready>(&node, "/readyz").map(drop)
         } else {
             Ok(())
         };
-        problems.push(match ready.and_then(|()| query::<Status>(&node, "/status")) {
-            Ok(status) if status.members.is_empty() => format!("{address} is still starting"),
-            Ok(status) if status.cluster_id.as_ref() == Some(&invitation.cluster) => return Ok(status),
-            Ok(_) => format!("{address} now belongs to another cluster, so you need a new invitation"),
-            Err(error) => format!("{error:#}"),
-        });
+        problems.push(
+            match ready.and_then(|()| query::<StatusReport>(&node, "/status")) {
+                Ok(status) if status.members.is_empty() => format!("{address} is still starting"),
+                Ok(status) if status.cluster_id.as_ref() == Some(&invitation.cluster) => return Ok(status),
+                Ok(_) => format!("{address} now belongs to another cluster, so you need a new invitation"),
+                Err(error) => format!("{error:#}"),
+            },
+        );
     }
     bail!(
         "cannot reach the cluster (check its status, its host names and the firewall, and that the invitation is for it): {}",

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use serde::Deserialize;
-use serde_json::Value;
+use quorumfs_api::health::Ready;
+use quorumfs_api::status::StatusReport;
 use toml::Table;
 
 use super::data_directory::{self, DataDirectory};
@@ -19,8 +19,9 @@ use super::settings_file::SettingsFile;
 use super::{hosts, system};
 use crate::arguments::{Identity, NodeOptions};
 use crate::doctor;
-use crate::node::Node;
+use crate::node::{Node, decode, json_of};
 use crate::output::complain;
+use crate::progress::poll;
 use crate::settings::{DEFAULT_FILE, Settings};
 
 pub const TLS_DIRECTORY: &str = "/etc/quorumfs/node-tls";
@@ -41,23 +42,6 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The subset of `GET /status` that setup uses.
-#[derive(Deserialize)]
-pub struct Status {
-    pub cluster_id: Option<String>,
-    pub node: Member,
-    pub members: Vec<Member>,
-    applied_index: Option<u64>,
-}
-
-#[derive(Deserialize)]
-pub struct Member {
-    pub slot: u16,
-    pub incarnation: String,
-    pub grpc_address: String,
-    pub http_address: String,
-}
-
 /// Sends a request that a healthy node responds to immediately.
 pub fn query<T: serde::de::DeserializeOwned>(node: &Node, path: &str) -> anyhow::Result<T> {
     let response = node.send_with(&reqwest::Method::GET, path, |request| {
@@ -66,7 +50,7 @@ pub fn query<T: serde::de::DeserializeOwned>(node: &Node, path: &str) -> anyhow:
     // Further lines advise --node, which has no effect on these commands.
     let response = response
         .map_err(|error| anyhow::anyhow!("{}", error.to_string().lines().next().unwrap_or_default()))?;
-    response.json().context("cannot parse the node's response")
+    decode(&json_of(response)?)
 }
 
 /// Returns a client for this machine's node, whatever the environment says.
@@ -275,13 +259,16 @@ impl LocalNode {
 pub fn wait_until_ready(service: &Service) -> anyhow::Result<()> {
     let node = client()?;
     let (mut applied, mut since, mut has_explained) = (None, Instant::now(), false);
-    while let Err(reason) = query::<Value>(&node, "/readyz") {
+    poll(POLL_INTERVAL, || {
+        let Err(reason) = query::<Ready>(&node, "/readyz") else {
+            return Ok(Some(()));
+        };
         ensure!(
             service.is_running(),
             "the node has stopped:\n{}",
             service.last_lines()
         );
-        let status = query::<Status>(&node, "/status").ok();
+        let status = query::<StatusReport>(&node, "/status").ok();
         let now_applied = status.as_ref().and_then(|status| status.applied_index);
         if now_applied > applied {
             (applied, since) = (now_applied, Instant::now());
@@ -298,7 +285,6 @@ pub fn wait_until_ready(service: &Service) -> anyhow::Result<()> {
                  can reach them. In a large cluster, it may still be receiving the metadata."
             );
         }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    Ok(())
+        Ok(None)
+    })
 }

@@ -7,11 +7,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User, setsid};
+use quorumfs_runtime::Retry;
 
 use super::system;
 use crate::output::complain;
@@ -97,13 +98,12 @@ impl Service {
         }
         if let Some(process) = self.process() {
             let _ = kill(process, Signal::SIGTERM);
-            let began = Instant::now();
+            let retry = Retry::every(POLL_INTERVAL).within(STOP_TIMEOUT);
             while self.is_running() {
                 ensure!(
-                    began.elapsed() < STOP_TIMEOUT,
+                    retry.again_blocking(),
                     "the node (process {process}) does not stop"
                 );
-                std::thread::sleep(POLL_INTERVAL);
             }
         }
         system::remove(PID_FILE.as_ref())

@@ -1,13 +1,14 @@
 //! Changes this machine's files and runs its programs. A file is replaced atomically and durably, and is never readable by more users
 //! than intended.
 
-use std::fs::{self, File, Permissions};
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
+use quorumfs_runtime::atomic_file;
 
 use crate::arguments::Arguments;
 use crate::settings::DEFAULT_FILE;
@@ -52,13 +53,7 @@ pub fn write(path: &Path, text: &str, mode: u32, group: u32) -> anyhow::Result<(
     let written = || {
         let directory = path.parent().context("it has no directory")?;
         fs::create_dir_all(directory)?;
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        file.write_all(text.as_bytes())?;
-        fchown(file.as_file(), None, Some(group))?;
-        file.as_file().set_permissions(Permissions::from_mode(mode))?;
-        file.as_file().sync_all()?;
-        file.persist(path).map_err(|failed| failed.error)?;
-        anyhow::Ok(File::open(directory)?.sync_all()?)
+        anyhow::Ok(atomic_file::install(path, text.as_bytes(), mode, Some(group))?)
     };
     written().with_context(|| format!("cannot write {}", path.display()))
 }

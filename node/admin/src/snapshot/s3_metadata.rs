@@ -7,8 +7,8 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
-use reqwest::Method;
-use serde_json::{Value, json};
+use quorumfs_api::snapshots::{RestoredMetadata, SavedMetadata};
+use serde_json::json;
 
 use crate::arguments::S3MetadataArgs;
 use crate::backup::{self, s3_list};
@@ -114,13 +114,15 @@ fn restore_line(
         return Ok(());
     }
     let url = format!("/s3-metadata/{}", encoded(path.as_os_str().as_bytes()));
-    let body = json!({"metadata": String::from_utf8_lossy(value)});
-    let response = node.send_json(&Method::PUT, &url, Some(&body));
-    match response.and_then(|response| Ok(response.json::<Value>()?)) {
+    let body = SavedMetadata {
+        metadata: String::from_utf8_lossy(value).into(),
+    };
+    let response = node.put(&url, &body);
+    match response.and_then(|response| Ok(response.json::<RestoredMetadata>()?)) {
         Ok(result) => {
             let mut tally = tally.lock();
             tally.failures.remove(&path);
-            if result["restored"] == true {
+            if result.restored {
                 tally.restored += 1;
             } else {
                 tally.kept += 1;

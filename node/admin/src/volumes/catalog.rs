@@ -6,12 +6,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use backon::{BlockingRetryable as _, ExponentialBuilder};
+use quorumfs_api::access::{MountView, NewToken, Scope, TokenRequest, TokenView};
+use quorumfs_api::files::{FileEntry, QuotaRequest, QuotaView};
 use reqwest::Method;
-use serde::Deserialize;
-use serde_json::json;
 
-use super::request::{Limits, VolumeName};
-use crate::node::{Node, encoded, has_error_code};
+use super::request::VolumeName;
+use crate::node::{Node, decode, encoded, has_error_code};
 use crate::output::complain;
 use crate::{files, listing, token};
 
@@ -25,20 +26,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The name of a token that a plugin created is this prefix and the host name.
 const TOKEN_PREFIX: &str = "volume on ";
-
-#[derive(Deserialize)]
-struct Token {
-    id: String,
-    name: String,
-    directory: String,
-    #[serde(default)]
-    mount: bool,
-}
-
-#[derive(Deserialize)]
-struct Session {
-    token: Option<Token>,
-}
 
 pub struct Catalog<'a> {
     node: Node,
@@ -58,9 +45,9 @@ impl<'a> Catalog<'a> {
 
     pub fn names(&self) -> anyhow::Result<Vec<VolumeName>> {
         let entries = listing::entries(&self.node, format!("dir={}", encoded(self.directory)));
-        let entries: Vec<_> = unless("not_found", entries.collect())?.unwrap_or_default();
-        let directories = entries.iter().filter(|entry| entry["kind"] == "directory");
-        let names = directories.filter_map(|entry| entry["path"].as_str()?.rsplit('/').next());
+        let entries: Vec<FileEntry> = unless("not_found", entries.collect())?.unwrap_or_default();
+        let directories = entries.iter().filter(|entry| entry.kind == "directory");
+        let names = directories.filter_map(|entry| entry.path.rsplit('/').next());
         Ok(names
             .filter_map(|name| name.to_string().try_into().ok())
             .collect())
@@ -82,7 +69,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// Creates a volume, or accepts an existing one unless it contradicts `limits`.
-    pub fn create(&self, name: &VolumeName, limits: Option<Limits>) -> anyhow::Result<()> {
+    pub fn create(&self, name: &VolumeName, limits: Option<QuotaRequest>) -> anyhow::Result<()> {
         let path = self.path(name);
         // Create nothing with a credential that could not mount it.
         self.tokens(name)?;
@@ -94,23 +81,26 @@ impl<'a> Catalog<'a> {
             return Err(error);
         }
         ensure!(
-            limits.is_none()
-                || limits == unless("no_quota", self.node.get(&format!("/quota/{}", encoded(&path))))?,
+            limits.is_none() || limits == self.limits(&path)?,
             "the volume {name} already exists with other limits; omit the options, or run `quorumfs quota set {path}`"
         );
         self.renew_token(name).map(drop)
     }
 
+    fn limits(&self, path: &str) -> anyhow::Result<Option<QuotaRequest>> {
+        let quota = unless("no_quota", self.node.get(&format!("/quota/{}", encoded(path))))?;
+        Ok(quota.map(|QuotaView { bytes, inodes, .. }| QuotaRequest { bytes, inodes }))
+    }
+
     /// Prepares the directory under a name that no volume can have, and then moves it to `path`.
-    fn make_directory(&self, path: &str, limits: Option<Limits>) -> anyhow::Result<()> {
+    fn make_directory(&self, path: &str, limits: Option<QuotaRequest>) -> anyhow::Result<()> {
         let parent = encoded(self.directory);
         unless("exists", files::make_directory(&self.node, &parent))?;
         let draft = format!("{parent}/.new-{:016x}", rand::random::<u64>());
         let make = || {
             files::make_directory(&self.node, &draft)?;
             if let Some(limits) = limits {
-                self.node
-                    .send_json(&Method::PUT, &format!("/quota/{draft}"), Some(&json!(limits)))?;
+                self.node.put(&format!("/quota/{draft}"), &limits)?;
             }
             self.node.send_with(
                 &Method::from_bytes(b"MOVE")?,
@@ -125,7 +115,7 @@ impl<'a> Catalog<'a> {
         // If the removal fails too, only an empty, hidden directory remains.
         make()
             .map(drop)
-            .inspect_err(|_| drop(self.node.send(&Method::DELETE, &format!("/upload/{draft}"))))
+            .inspect_err(|_| drop(self.node.delete(&format!("/upload/{draft}"))))
     }
 
     /// Replaces this machine's token for a volume, and returns the new mount string.
@@ -136,7 +126,15 @@ impl<'a> Catalog<'a> {
         let own = own_token_name()?;
         let mut old = self.tokens(name)?;
         old.retain(|token| token.name == own);
-        let wanted = json!({"name": own, "scope": "write", "mount": true, "directory": self.path(name)});
+        let wanted = TokenRequest {
+            name: own,
+            scope: Scope::Write,
+            directory: Some(self.path(name)),
+            days: None,
+            mount: true,
+            owner: None,
+            s3: false,
+        };
         let created = token::create(&self.node, &wanted)?;
         // A mount that was detached may still be serving a container, or committing its changes.
         let revoked = self.tokens_in_use().and_then(|used| {
@@ -146,10 +144,7 @@ impl<'a> Catalog<'a> {
         if let Err(error) = revoked {
             complain!("the old tokens of the volume {name} remain until its next mount: {error:#}");
         }
-        Ok(created["token"]
-            .as_str()
-            .context("the node's response contains no token")?
-            .to_string())
+        Ok(decode::<NewToken>(&created)?.token)
     }
 
     /// Gives up this machine's token for a volume that is not mounted anywhere, and deletes the files if it was the last one.
@@ -178,7 +173,7 @@ impl<'a> Catalog<'a> {
             return self.revoke(&tokens);
         }
         let (path, own_name) = (self.path(name), own_token_name()?);
-        let (own, others): (Vec<Token>, Vec<Token>) =
+        let (own, others): (Vec<TokenView>, Vec<TokenView>) =
             tokens.into_iter().partition(|token| token.name == own_name);
         if let Some(other) = others.first() {
             self.revoke(&own)?;
@@ -197,8 +192,8 @@ impl<'a> Catalog<'a> {
     }
 
     /// Returns the mount tokens for a volume and for the directories in it.
-    fn tokens(&self, name: &VolumeName) -> anyhow::Result<Vec<Token>> {
-        let mut tokens: Vec<Token> = self
+    fn tokens(&self, name: &VolumeName) -> anyhow::Result<Vec<TokenView>> {
+        let mut tokens: Vec<TokenView> = self
             .node
             .get("/tokens")
             .context("cannot list the tokens as an administrator")?;
@@ -208,18 +203,18 @@ impl<'a> Catalog<'a> {
     }
 
     fn tokens_in_use(&self) -> anyhow::Result<Vec<String>> {
-        let sessions: Vec<Session> = self.node.get("/mounts")?;
+        let sessions: Vec<MountView> = self.node.get("/mounts")?;
         Ok(sessions
             .into_iter()
             .filter_map(|session| Some(session.token?.id))
             .collect())
     }
 
-    fn revoke(&self, tokens: &[Token]) -> anyhow::Result<()> {
+    fn revoke(&self, tokens: &[TokenView]) -> anyhow::Result<()> {
         for token in tokens {
             unless(
                 "no_such_token",
-                self.node.send(&Method::DELETE, &format!("/tokens/{}", token.id)),
+                self.node.delete(&format!("/tokens/{}", token.id)),
             )?;
         }
         Ok(())
@@ -240,12 +235,10 @@ fn unless<T>(code: &str, result: anyhow::Result<T>) -> anyhow::Result<Option<T>>
 }
 
 fn retry<T>(timeout: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let (start, mut pause) = (Instant::now(), PAUSE_MIN);
-    loop {
-        match attempt() {
-            Err(_) if start.elapsed() < timeout => std::thread::sleep(pause),
-            result => return result,
-        }
-        pause = PAUSE_MAX.min(2 * pause);
-    }
+    let start = Instant::now();
+    let pauses = ExponentialBuilder::new()
+        .with_min_delay(PAUSE_MIN)
+        .with_max_delay(PAUSE_MAX)
+        .without_max_times();
+    attempt.retry(pauses).when(|_| start.elapsed() < timeout).call()
 }

@@ -5,6 +5,7 @@ use std::fmt;
 
 use anyhow::{Context as _, bail};
 use bytesize::ByteSize;
+use quorumfs_api::files::QuotaRequest;
 use serde::{Deserialize, Serialize};
 
 const NAME_BYTES_MAX: usize = 255;
@@ -39,13 +40,6 @@ impl fmt::Display for VolumeName {
     }
 }
 
-/// The quota of a volume, in the form of the REST API.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Serialize)]
-pub struct Limits {
-    bytes: Option<u64>,
-    inodes: Option<u64>,
-}
-
 /// A request that concerns one volume.
 #[derive(Debug, Deserialize)]
 pub struct Request {
@@ -64,8 +58,8 @@ impl Request {
     }
 
     /// Returns the quota that the options ask for, if any.
-    pub fn limits(&self) -> anyhow::Result<Option<Limits>> {
-        let mut limits = Limits::default();
+    pub fn limits(&self) -> anyhow::Result<Option<QuotaRequest>> {
+        let mut limits = QuotaRequest::default();
         for (option, value) in self.options.iter().flatten() {
             let (limit, number, example) = match option.as_str() {
                 "size" => (
@@ -82,7 +76,7 @@ impl Request {
                 )
             })?);
         }
-        Ok((limits != Limits::default()).then_some(limits))
+        Ok((limits != QuotaRequest::default()).then_some(limits))
     }
 }
 
@@ -92,7 +86,7 @@ mod tests {
 
     use super::*;
 
-    fn parse(name: &str, options: Value) -> anyhow::Result<Option<Limits>> {
+    fn parse(name: &str, options: Value) -> anyhow::Result<Option<QuotaRequest>> {
         Request::parse(json!({"Name": name, "Opts": options}).to_string().as_bytes())?.limits()
     }
 

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
+pub use quorumfs_api::health::ClockState;
 
 /// Above this offset a clock is skewed.
 const SKEWED_US_MIN: u64 = 1_000_000;
@@ -89,21 +89,6 @@ pub fn best_estimate(estimates: Vec<Estimate>) -> Option<Estimate> {
     };
     let best = candidates.into_iter().min_by_key(|one| one.sample.delay_us);
     best.cloned()
-}
-
-/// The state of a node's clock.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum ClockState {
-    /// No NTP server is configured.
-    #[default]
-    Off,
-    /// No NTP server has responded, ever or recently.
-    Unsynchronized,
-    /// The clock was compared with an NTP server.
-    Synchronized,
-    /// Compared with an NTP server, and more than a second off.
-    Skewed,
 }
 
 /// The estimate of this node's clock over several rounds.

@@ -9,16 +9,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorumfs_api::nodes::NOT_ASKED;
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_wire as wire;
-use serde::Serialize;
 
-use super::disks::DiskSummary;
+use super::disks::{DiskSummary, decode_disk};
 use super::{HealthMonitor, REQUEST_TIMEOUT};
 use crate::config::Profile;
 use crate::replication::lost::LostChunks;
 use crate::replication::rpc;
 use quorumfs_consensus::transport::Purpose;
+
+pub use quorumfs_api::nodes::{NodeSummary, NodeView};
 
 /// Pause between rounds of status requests while there is a leader, every member participates, and none has just begun to catch up.
 const CALM_INTERVAL: Duration = Duration::from_secs(2);
@@ -33,147 +35,8 @@ const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(70);
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 /// A member whose log has not advanced for this long does not participate. The largest batch takes half as long at 2 Mbit/s.
 const STUCK_AFTER: Duration = Duration::from_secs(16);
-/// A node counts as healing once it has lacked chunks for this long. Chunks in transit are missing only briefly.
-const HEALING_AFTER: Duration = Duration::from_secs(5);
 /// After replaying the log, a node assumes that all missing chunks are in transit. It needs this long to find those that are not.
 const REPLAY_DOUBT: Duration = Duration::from_secs(3);
-
-/// The `problem` of a member that joined after the last round.
-const NOT_ASKED: &str = "it has not been polled yet";
-
-/// A member and its report.
-#[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
-pub struct NodeView {
-    /// The node's slot and incarnation.
-    #[serde(skip)]
-    pub id: NodeId,
-    /// The node ID.
-    pub slot: u16,
-    /// The `host:port` of the node's HTTP service.
-    pub http_address: String,
-    /// Whether the node is a voter.
-    pub voter: bool,
-    /// Whether the responding node considers this member the leader.
-    pub leader: bool,
-    /// Whether a new incarnation is responding in this slot and is about to replace this member.
-    pub replaced: bool,
-    /// The node's status report; null if it is unreachable.
-    pub report: Option<NodeSummary>,
-    /// Why there is no report.
-    pub problem: Option<String>,
-}
-
-/// The report of a node about itself.
-#[derive(Clone, Debug, Default, Serialize, utoipa::ToSchema)]
-pub struct NodeSummary {
-    /// Total size of the node's disks that accept file data, in bytes.
-    pub capacity_bytes: u64,
-    /// The file data that these disks could hold if they were empty, in bytes.
-    pub usable_bytes: u64,
-    /// Bytes available for data.
-    pub available_bytes: u64,
-    /// Whether the node accepts data and log entries.
-    pub has_space: bool,
-    /// Whether the node accepts file data.
-    pub has_content_space: bool,
-    /// Whether the node accepts log entries.
-    pub has_log_space: bool,
-    /// The node's disks; empty if it runs an older release.
-    pub disks: Vec<DiskSummary>,
-    /// Chunks of data on the node's disk.
-    pub chunks_held: u64,
-    /// Sum of their lengths, in bytes.
-    pub chunk_bytes_held: u64,
-    /// Chunks that the node should hold and does not.
-    pub chunks_missing: u64,
-    /// Index of the node's last applied log entry.
-    pub applied_index: u64,
-    /// File operations per second through the node, averaged over the last ten seconds.
-    pub operations_per_s: f64,
-    /// Bytes read from the node per second.
-    pub read_bytes_per_s: f64,
-    /// Bytes written to files through the node per second.
-    pub written_bytes_per_s: f64,
-    /// Median commit latency over the last ten seconds, in microseconds; 0 if there were no commands.
-    pub commit_p50_us: u64,
-    /// 99th percentile of the commit latency, in microseconds.
-    pub commit_p99_us: u64,
-    /// Host, directory and process of each mount that contacted the node recently. All mounts contact the leader.
-    pub mounts: Vec<String>,
-    /// Sum of the lengths of the missing chunks, in bytes.
-    pub bytes_missing: u64,
-    /// Estimated seconds until the missing chunks are fetched; null if nothing is being fetched.
-    pub recovery_seconds_to_go: Option<u64>,
-    /// The node's software version.
-    pub version: String,
-    /// How the node's settings differ from the cluster's membership, and how to fix them; null if they match. Informational only.
-    pub outdated_settings: Option<String>,
-    /// Why the node is not participating in consensus although it is reachable; null if it is participating.
-    pub not_participating: Option<String>,
-    /// One warning for each certificate of the node or its mounts that needs renewal.
-    pub expiring_certificates: Vec<String>,
-    /// The node's leader priority; null if it runs an older release, which counts as the default.
-    pub leader_priority: Option<u32>,
-    /// The node's round-trip time to the nearest majority of the voters, in microseconds; null if unknown, 0 on loopback.
-    pub majority_round_trip_us: Option<u64>,
-    /// Whether a flush of the node's log was slow in the last five minutes; if so, it is not made leader automatically.
-    pub slow_disk: bool,
-    /// One notice for each slow link of the node or its mounts.
-    pub slow_links: Vec<String>,
-    /// The node's settings for the layout; `None` if it runs an older release.
-    #[serde(skip)]
-    pub profile: Option<Profile>,
-    /// Start of the current run of reports with missing chunks.
-    #[serde(skip)]
-    pub lacks_since: Option<Instant>,
-    /// When the node returned from an outage or restart, or lost a disk. Cleared once it has caught up.
-    #[serde(skip)]
-    pub catches_up_since: Option<Instant>,
-    /// Whether large packets do not pass between the node and the current leader.
-    #[serde(skip)]
-    pub is_bulk_blocked: bool,
-    /// Time since the node started, in milliseconds.
-    #[serde(skip)]
-    pub uptime_ms: u64,
-    /// Chunks that the node should hold, and that no node has.
-    #[serde(skip)]
-    pub lost: Arc<LostChunks>,
-}
-
-impl NodeView {
-    /// Whether the member is unreachable and no new incarnation responds in its slot.
-    pub fn is_unreachable(&self) -> bool {
-        !self.replaced && self.problem.as_ref().is_some_and(|problem| problem != NOT_ASKED)
-    }
-
-    /// Whether the member is reachable, and is the leader or follows it.
-    pub fn participates(&self) -> bool {
-        self.report
-            .as_ref()
-            .is_some_and(|report| report.not_participating.is_none())
-    }
-
-    /// Whether the member participates, and is not in the first seconds of catching up after an outage.
-    fn is_settled(&self) -> bool {
-        let since = self.report.as_ref().and_then(|report| report.catches_up_since);
-        self.participates() && since.is_none_or(|since| since.elapsed() > HEALING_AFTER)
-    }
-}
-
-impl NodeSummary {
-    /// Whether the node lacks chunks for which it has no space.
-    pub fn is_too_full_to_heal(&self) -> bool {
-        !self.has_content_space && self.chunks_missing > 0
-    }
-
-    /// Whether the node lacks chunks that are not in transit, or has just returned and might lack some.
-    pub fn is_healing(&self) -> bool {
-        self.catches_up_since.is_some()
-            || self
-                .lacks_since
-                .is_some_and(|since| since.elapsed() >= HEALING_AFTER)
-    }
-}
 
 /// Returns [`NodeSummary::catches_up_since`] for a node that reports `status`; `previous` is its report in the round before.
 fn catches_up_since(previous: Option<&NodeSummary>, status: &wire::NodeStatusResponse) -> Option<Instant> {
@@ -181,7 +44,7 @@ fn catches_up_since(previous: Option<&NodeSummary>, status: &wire::NodeStatusRes
         .disks
         .iter()
         .cloned()
-        .map(DiskSummary::from)
+        .map(decode_disk)
         .filter(DiskSummary::is_lost)
         .count();
     let previous =
@@ -375,19 +238,23 @@ impl HealthMonitor {
                 "it runs an older version and does not appear to follow the log; upgrade it".to_string()
             }),
         };
+        let usable_bytes = if status.usable_bytes == 0 {
+            status.capacity_bytes
+        } else {
+            status.usable_bytes
+        };
+        let profile = status.profile.map(Profile::from);
+        let lost = LostChunks::from(status.lost.unwrap_or_default());
         Ok(NodeSummary {
             capacity_bytes: status.capacity_bytes,
             available_bytes: status.available_bytes,
             has_space: status.has_room,
-            lost: Arc::new(status.lost.unwrap_or_default().into()),
+            lost: Arc::new(lost.ids),
+            has_more_lost: lost.has_more,
             has_content_space: status.has_room || status.has_only_content_space,
             has_log_space: status.has_room || status.has_only_log_space,
-            usable_bytes: if status.usable_bytes == 0 {
-                status.capacity_bytes
-            } else {
-                status.usable_bytes
-            },
-            disks: status.disks.into_iter().map(DiskSummary::from).collect(),
+            usable_bytes,
+            disks: status.disks.into_iter().map(decode_disk).collect(),
             chunks_held: status.chunks_held,
             chunk_bytes_held: status.chunk_bytes_held,
             chunks_missing: status.chunks_missing,
@@ -408,7 +275,8 @@ impl HealthMonitor {
             leader_priority: status.candidacy.map(|own| own.priority),
             majority_round_trip_us: status.candidacy.and_then(|own| own.majority_round_trip_us),
             slow_disk: status.candidacy.is_some_and(|own| own.slow_disk),
-            profile: status.profile.map(Profile::from),
+            begins_table: profile.as_ref().is_some_and(|profile| profile.begins_table),
+            first_record: profile.map(|profile| profile.first_record(usable_bytes.max(1))),
             catches_up_since,
             is_bulk_blocked,
             uptime_ms: status.uptime_ms,

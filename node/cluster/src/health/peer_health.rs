@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
+pub use quorumfs_api::health::HealthState;
 
 /// Number of consecutive failures that makes a peer unhealthy.
 pub const FAILURES_MAX: u32 = 3;
@@ -18,19 +18,6 @@ const MINIMUM_WINDOW_PROBES: usize = 12;
 const MINIMUM_PROBES_MIN: usize = 3;
 /// Maximum length of a stored error message, in bytes.
 const REASON_BYTES_MAX: usize = 200;
-
-/// The health of a peer, as seen by one node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum HealthState {
-    /// Too few probes have completed to tell.
-    #[default]
-    Unknown,
-    /// At least one of the last three probes succeeded.
-    Healthy,
-    /// The last three probes failed.
-    Unhealthy,
-}
 
 /// A change of the peer's state.
 #[derive(Clone, Debug, PartialEq, Eq)]

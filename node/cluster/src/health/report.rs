@@ -2,155 +2,20 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use quorumfs_api::health::{
+    BeliefReport, ClockSummary, MergedState, NodeReport, PeerReport, ResponseReport, ViewReport,
+};
 use quorumfs_proto::NodeId;
-use serde::Serialize;
 
 use super::HealthMonitor;
 use super::merged::{AgedView, Belief, Merged};
-use super::peer_health::HealthState;
-use crate::clock::{ClockBelief, ClockReport, ClockState, whole_ms};
+use crate::clock::{ClockBelief, ClockState, whole_ms};
 use quorumfs_runtime::wall_clock::unix_ms_ago;
+
+pub use quorumfs_api::health::HealthReport;
 
 /// A clock that differs from the median of all members' clocks by more than this is reported, regardless of its NTP state.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
-
-/// The response to `GET /health/status`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct HealthReport {
-    /// The slot (node ID) of the responding node.
-    pub node: u16,
-    /// True if `problems` is empty, every node is reachable, and the cluster state is healthy.
-    pub healthy: bool,
-    /// All problems: unhealthy nodes, partitions, clocks.
-    pub problems: Vec<String>,
-    /// Nodes that are alive but do not reach each other, or only in one direction; also in `problems`.
-    pub partitions: Vec<String>,
-    /// Problems of the nodes' clocks; also in `problems`.
-    pub clock_problems: Vec<String>,
-    /// Interval between probes of each peer, in milliseconds.
-    pub probe_interval_ms: u64,
-    /// This node's own view: the results of its probes.
-    pub peers: Vec<PeerReport>,
-    /// The state of each member, merged from all recent views.
-    pub nodes: Vec<NodeReport>,
-    /// The recent view of each node, including this one.
-    pub views: Vec<ViewReport>,
-    /// This node's clock.
-    pub clock: ClockReport,
-}
-
-/// The results of this node's probes of another node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct PeerReport {
-    /// The other node's slot.
-    pub slot: u16,
-    /// The peer's incarnation, 16 hexadecimal digits.
-    pub incarnation: String,
-    /// The address that is probed.
-    pub grpc_address: String,
-    /// `unhealthy` after three consecutive failures, `healthy` after one success, `unknown` before either.
-    pub state: HealthState,
-    /// When the peer entered this state, in milliseconds since 1970 by this node's clock.
-    pub since_unix_ms: u64,
-    /// Duration of the state, in milliseconds.
-    pub since_ms_ago: u64,
-    /// Number of probes since this node started or the other joined.
-    pub probes: u64,
-    /// Number of failed probes.
-    pub failures: u64,
-    /// Number of failed probes since the last success.
-    pub failures_in_row: u32,
-    /// The reason for the last failure.
-    pub last_error: Option<String>,
-    /// Time since the last successful probe, in milliseconds.
-    pub last_success_ms_ago: Option<u64>,
-    /// Time since the peer last probed this node, in milliseconds. Shows whether the reverse direction works.
-    pub probed_us_ms_ago: Option<u64>,
-    /// Response times of the latest probes.
-    pub response: ResponseReport,
-    /// How far the peer's clock is ahead of this node's (negative: behind), in microseconds.
-    pub clock_ahead_us: Option<i64>,
-}
-
-/// Response times of the latest successful probes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct ResponseReport {
-    /// Number of values; at most 256.
-    pub count: usize,
-    /// The latest response time, in microseconds.
-    pub last_us: Option<u64>,
-    /// The mean, in microseconds.
-    pub mean_us: Option<u64>,
-    /// The 99th percentile, in microseconds.
-    pub p99_us: Option<u64>,
-}
-
-/// A member's health, merged from the views of all nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct NodeReport {
-    /// The member's slot.
-    pub slot: u16,
-    /// `healthy` if all observers reach the member, `unhealthy` if none does, `disputed` if some do, and `unknown` if there are no
-    /// probe results.
-    pub state: MergedState,
-    /// Slots of the nodes that reach the member.
-    pub reached_by: Vec<u16>,
-    /// Slots of the nodes that cannot reach the member.
-    pub not_reached_by: Vec<u16>,
-    /// The state of the member's clock, if the member has reported it recently.
-    pub clock: Option<ClockSummary>,
-}
-
-/// The merged state of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum MergedState {
-    /// All observers reach the node.
-    Healthy,
-    /// No observer reaches the node.
-    Unhealthy,
-    /// Only some observers reach the node.
-    Disputed,
-    /// There are no probe results for the node.
-    Unknown,
-}
-
-/// A node's report about its clock.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct ClockSummary {
-    /// The state, as in `clock`.
-    pub state: ClockState,
-    /// The value to add to the clock, in microseconds.
-    pub offset_us: Option<i64>,
-    /// Possible error of the offset, in microseconds.
-    pub uncertainty_us: Option<u64>,
-}
-
-/// One node's view of its peers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct ViewReport {
-    /// The slot of the observer.
-    pub observer: u16,
-    /// Age of the view, in milliseconds.
-    pub age_ms: u64,
-    /// The observer's probe result for each peer.
-    pub beliefs: Vec<BeliefReport>,
-}
-
-/// One node's probe result for one peer.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct BeliefReport {
-    /// The slot of the other node.
-    pub slot: u16,
-    /// The peer's state, according to the observer.
-    pub state: HealthState,
-    /// Duration of that state, in milliseconds.
-    pub since_ms_ago: u64,
-    /// Mean of the peer's response times, in microseconds.
-    pub mean_us: Option<u64>,
-    /// The error of the last failed probe.
-    pub last_error: Option<String>,
-}
 
 impl HealthMonitor {
     /// Returns the current report.

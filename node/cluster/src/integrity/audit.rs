@@ -19,11 +19,11 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use quorumfs_api::healing::{AuditOutcome, AuditReport};
 use quorumfs_proto::{Member, NodeId, Sha256};
 use quorumfs_runtime::Leader as _;
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
-use serde::Serialize;
 use tokio::sync::watch;
 use tracing::{debug, error, warn};
 
@@ -47,37 +47,6 @@ const QUERY_TIMEOUT_MS: u64 = 600_000;
 const LEARNER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of one query, which the peer serves from memory.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The result of an audit for this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum AuditOutcome {
-    /// This node's metadata matches that of a majority of the voters.
-    Agreed,
-    /// A majority agrees on different metadata, so this node rebuilds its own.
-    Contradicted,
-    /// No majority agrees: too few voters responded, or their metadata differs.
-    Undecided,
-}
-
-/// An audit as seen by this node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct AuditReport {
-    /// The log entry at which the nodes were compared.
-    pub index: u64,
-    /// SHA-256 of this node's metadata at that entry, in hexadecimal.
-    pub sha256: String,
-    /// The result, or null while the audit is in progress.
-    pub outcome: Option<AuditOutcome>,
-    /// Node IDs of the members whose metadata matches this node's.
-    pub same: Vec<u16>,
-    /// Node IDs of the members whose metadata differs from this node's.
-    pub different: Vec<u16>,
-    /// Time of the audit, in milliseconds since 1970.
-    pub unix_ms: u64,
-    /// Time to compute the digest, in milliseconds.
-    pub digest_ms: u64,
-}
 
 /// The auditor of a node.
 pub struct Auditor {

@@ -307,13 +307,8 @@ impl MembershipChanges {
 
     /// Whether the cluster was bootstrapped with weights and zones, and they are not in effect yet.
     pub fn awaits_table(&self) -> bool {
-        let profiles = || {
-            self.health
-                .members()
-                .into_iter()
-                .filter_map(|view| view.report?.profile)
-        };
-        self.context.placement.enabled_table().is_none() && profiles().any(|profile| profile.begins_table)
+        let reports = || self.health.members().into_iter().filter_map(|view| view.report);
+        self.context.placement.enabled_table().is_none() && reports().any(|report| report.begins_table)
     }
 
     /// Whether the member in `slot` is a witness.

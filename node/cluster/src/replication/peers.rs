@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorumfs_api::statistics::LinkStatistics;
 use quorumfs_flow::{Activity, BULK_BYTES_MIN, LinkMeter};
-use quorumfs_proto::statistics::LinkStatistics;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Member, NodeId, Sha256};
 use quorumfs_wire::calls::{CallError, NodeCalls, NodeLimits};
 use quorumfs_wire::{ChunkStatus, GetChunkRequest, GetChunkResponse, HeldChunksRequest, VerifyChunksRequest};

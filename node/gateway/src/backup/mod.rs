@@ -7,18 +7,15 @@ pub(crate) mod send;
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::DefaultBodyLimit;
-use axum::routing::{get, put};
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
+use utoipa_axum::routes;
 
 use crate::files::Service;
 
-pub(super) fn routes() -> Router<Arc<Service>> {
-    Router::new()
-        .route("/snapshots/{name}/stream", get(send::send))
-        .route(
-            "/s3-metadata/{*path}",
-            put(object_metadata::restore_s3_metadata)
-                .layer(DefaultBodyLimit::max(object_metadata::BODY_BYTES_MAX)),
-        )
+pub(super) fn routes() -> OpenApiRouter<Arc<Service>> {
+    let limit = DefaultBodyLimit::max(object_metadata::BODY_BYTES_MAX);
+    OpenApiRouter::new()
+        .routes(routes!(send::send))
+        .routes(routes!(object_metadata::restore_s3_metadata).layer(limit))
 }

@@ -12,16 +12,17 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use md5::{Digest as _, Md5};
+use quorumfs_api::errors;
+use quorumfs_api::snapshots::{RestoredMetadata, SavedMetadata};
 use quorumfs_proto::command::Target;
 use quorumfs_proto::object::{ObjectChange, ObjectDetail, ObjectLookup, ObjectRecord, Part};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Operation, Query, codec};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::connections::ClientProgress;
 use crate::files::access::{Access, if_exists, open_inode};
 use crate::files::content::Content;
-use crate::files::error::{ApiError, CallError, ErrorBody};
+use crate::files::error::{ApiError, CallError};
 use crate::files::guard::{Entry, Version, needs_newer_nodes};
 use crate::files::json_body::json_body;
 use crate::files::limiter::RequestPermit;
@@ -101,36 +102,22 @@ pub(super) async fn export(access: &Access, inode: InodeNumber) -> Result<Option
     Ok(saved.map(|saved| BASE64_STANDARD.encode(codec::encode_checked_as(FORMAT, &saved))))
 }
 
-/// The S3 metadata of one entry of a backup.
-#[derive(Deserialize, ToSchema)]
-pub(crate) struct SavedMetadata {
-    /// The value of the pax record `QUORUMFS.s3`.
-    metadata: String,
-}
-
-/// The result of restoring S3 metadata.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct RestoredMetadata {
-    /// False if the path already had S3 metadata, or is a directory whose permissions have changed.
-    restored: bool,
-}
-
 /// Restores the S3 metadata of a file or directory that was copied from a backup.
 ///
 /// The node reads the whole file to check that the metadata belongs to it.
 #[utoipa::path(
     put,
-    path = "/s3-metadata/{path}",
+    path = "/s3-metadata/{*path}",
     tag = "snapshots",
     params(("path" = String, Path, description = "The file or directory")),
     request_body = SavedMetadata,
     responses(
         (status = 200, description = "The path has S3 metadata", body = RestoredMetadata),
-        (status = 400, description = "The path or the metadata is invalid", body = ErrorBody),
-        (status = 404, description = "The path does not exist", body = ErrorBody),
-        (status = 409, description = "The metadata belongs to other data", body = ErrorBody),
-        (status = 501, description = "Not all nodes support S3 yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum or for the file's data", body = ErrorBody),
+        (status = 400, description = "The path or the metadata is invalid"),
+        errors::NoSuchPath,
+        (status = 409, description = "The metadata belongs to other data"),
+        (status = 501, description = "Not all nodes support S3 yet"),
+        (status = 503, description = "Timed out waiting for a quorum or for the file's data"),
     )
 )]
 pub(crate) async fn restore_s3_metadata(

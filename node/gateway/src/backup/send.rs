@@ -24,6 +24,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
+use quorumfs_api::errors;
 use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, InodeNumber, Timestamp};
 use serde_json::json;
@@ -36,7 +37,7 @@ use crate::connections::{ClientProgress, monitored_body};
 use crate::files::Service;
 use crate::files::access::{Access, open_inode};
 use crate::files::content::Content;
-use crate::files::error::{ApiError, CallError, ErrorBody};
+use crate::files::error::{ApiError, CallError};
 use crate::files::limiter::RequestPermit;
 use crate::files::omitted::Omitted;
 use crate::files::pairs::{Pair, Pairs, is_unchanged};
@@ -69,10 +70,10 @@ const IN_RECORD: &AsciiSet = &CONTROLS.add(b'=').add(b'%');
     ),
     responses(
         (status = 200, description = "The stream", body = Vec<u8>, content_type = "application/x-tar"),
-        (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 404, description = "There is no such snapshot", body = ErrorBody),
-        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::InvalidRequest,
+        errors::NoSuchSnapshot,
+        errors::SnapshotsUnsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn send(

@@ -12,12 +12,12 @@ use quorumfs_proto::command::{FileRange, NewInode, NewKind, Privileges, Target, 
 use quorumfs_proto::{
     Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, XattrName,
 };
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::access::Access;
 use super::error::{ApiError, CallError};
 use super::locate::display_names;
+
+pub use quorumfs_api::status::StatusCopy;
 
 /// The maximum number of concurrent copies. Each issues a long series of commands, which must not starve other clients.
 const COPIES_MAX: usize = 16;
@@ -40,21 +40,6 @@ struct Progress {
     began: Instant,
     entries: AtomicU64,
     bytes: AtomicU64,
-}
-
-/// A server-side copy or restore in progress.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct StatusCopy {
-    /// The source path.
-    from: String,
-    /// The destination path. A copy appears there only when it is complete.
-    to: String,
-    /// The number of files and directories copied so far.
-    entries: u64,
-    /// The number of bytes copied so far.
-    bytes: u64,
-    /// The elapsed time, in seconds.
-    seconds: u64,
 }
 
 impl RunningCopies {

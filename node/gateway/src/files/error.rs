@@ -6,9 +6,8 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_LENGTH, HeaderName, HeaderValue, RETRY_AFTER};
 use axum::response::{IntoResponse, Response};
+use quorumfs_api::errors::ErrorBody;
 use quorumfs_proto::FsError;
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::connections::BodyTimeout;
 
@@ -96,25 +95,13 @@ impl ApiError {
     }
 }
 
-/// The body of the response to a failed request.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct ErrorBody {
-    /// A stable, machine-readable error code.
-    #[schema(example = "not_found")]
-    code: &'static str,
-    /// A human-readable description of the problem.
-    message: String,
-    /// A suggested remedy, if there is one.
-    hint: Option<String>,
-}
-
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         if self.status == StatusCode::INTERNAL_SERVER_ERROR {
             tracing::error!(code = self.code, message = %self.message, "HTTP request failed");
         }
         let body = ErrorBody {
-            code: self.code,
+            code: self.code.to_string(),
             message: self.message,
             hint: self.hint,
         };

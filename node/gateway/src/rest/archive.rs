@@ -14,6 +14,7 @@ use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
+use quorumfs_api::errors;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 use tar::{EntryType, Header};
 
@@ -21,7 +22,7 @@ use super::list::{find_directory, no_directory};
 use crate::connections::{ClientProgress, monitored_body};
 use crate::files::access::{ATTEMPTS_MAX, Access, OpenFile, fs_result, open_inode};
 use crate::files::content::Content;
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::limiter::RequestPermit;
 use crate::files::locate::find_entry;
 use crate::files::omitted::Omitted;
@@ -39,7 +40,7 @@ const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
 /// read, the connection is aborted.
 #[utoipa::path(
     get,
-    path = "/archive/{path}",
+    path = "/archive/{*path}",
     tag = "files",
     params(
         ("path" = String, Path, description = "The directory; empty for the root"),
@@ -47,10 +48,10 @@ const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
     ),
     responses(
         (status = 200, description = "The archive", body = Vec<u8>, content_type = "application/x-tar"),
-        (status = 400, description = "A path or a parameter is invalid", body = ErrorBody),
-        (status = 404, description = "A path does not exist", body = ErrorBody),
-        (status = 409, description = "A parent component of a path is a symbolic link or a file", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 400, description = "A path or a parameter is invalid"),
+        (status = 404, description = "A path does not exist"),
+        (status = 409, description = "A parent component of a path is a symbolic link or a file"),
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn archive(

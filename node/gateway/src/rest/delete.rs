@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use quorumfs_api::errors;
 use quorumfs_proto::command::{Held, Target};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{FileKind, FsError, Operation};
 
 use crate::files::Service;
 use crate::files::access::{changed_each_time, fs_result};
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::guard::{Entry, Guard};
 use crate::files::locate::{self, display_names};
 use crate::files::path::FilePath;
@@ -21,18 +22,18 @@ const ATTEMPTS_MAX: usize = 8;
 /// Removes a file, a link or an empty directory.
 #[utoipa::path(
     delete,
-    path = "/upload/{path}",
+    path = "/upload/{*path}",
     tag = "files",
     params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
     responses(
         (status = 204, description = "The entry was removed"),
-        (status = 400, description = "The path is invalid", body = ErrorBody),
-        (status = 404, description = "The path does not exist", body = ErrorBody),
-        (status = 409, description = "The directory is not empty, or the path contains a symbolic link", body = ErrorBody),
-        (status = 412, description = "A precondition failed", body = ErrorBody),
-        (status = 423, description = "The path is locked by a WebDAV client", body = ErrorBody),
-        (status = 501, description = "Not all nodes support preconditions yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 400, description = "The path is invalid"),
+        errors::NoSuchPath,
+        (status = 409, description = "The directory is not empty, or the path contains a symbolic link"),
+        (status = 412, description = "A precondition failed"),
+        (status = 423, description = "The path is locked by a WebDAV client"),
+        (status = 501, description = "Not all nodes support preconditions yet"),
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn delete(

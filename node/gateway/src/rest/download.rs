@@ -11,13 +11,14 @@ use axum::http::header::{
 };
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
+use quorumfs_api::errors;
 use quorumfs_proto::Attributes;
 
 use crate::connections::{ClientProgress, monitored_body};
 use crate::files::access::{ATTEMPTS_MAX, Access, OpenFile, open_inode};
 use crate::files::conditional::{self, PreconditionResult};
 use crate::files::content::Content;
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::path::FilePath;
 use crate::files::range::Selected;
 use crate::files::{SMALL_BYTES_MAX, Service, locate, times};
@@ -30,7 +31,7 @@ pub(crate) const ATTEMPT_PAUSE_MS: u64 = 5;
 /// `/download/{path}` and `/upload/{path}` return the same response.
 #[utoipa::path(
     method(get, head),
-    path = "/download/{path}",
+    path = "/download/{*path}",
     tag = "files",
     params(
         ("path" = String, Path, description = "The path: percent-encoded names, separated by slashes"),
@@ -41,12 +42,12 @@ pub(crate) const ATTEMPT_PAUSE_MS: u64 = 5;
         (status = 200, description = "The whole file", body = Vec<u8>, content_type = "application/octet-stream"),
         (status = 206, description = "The requested range", body = Vec<u8>, content_type = "application/octet-stream"),
         (status = 304, description = "The file has not changed"),
-        (status = 400, description = "The path or a header is invalid", body = ErrorBody),
-        (status = 404, description = "The path does not exist", body = ErrorBody),
-        (status = 409, description = "The path is not a regular file", body = ErrorBody),
-        (status = 412, description = "The file has a different version", body = ErrorBody),
-        (status = 416, description = "The range is outside the file", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 400, description = "The path or a header is invalid"),
+        errors::NoSuchPath,
+        (status = 409, description = "The path is not a regular file"),
+        (status = 412, description = "The file has a different version"),
+        (status = 416, description = "The range is outside the file"),
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn download(

@@ -12,10 +12,10 @@ use axum::extract::{Request, State};
 use axum::http::header::{CONTENT_TYPE, HeaderName, HeaderValue, LINK};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use quorumfs_api::errors;
+use quorumfs_api::files::FileEntry;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
-use serde::Serialize;
 use serde_json::json;
-use utoipa::ToSchema;
 
 use self::parameters::ListParameters;
 use self::sorted::{OFFSET_MAX, sorted_page};
@@ -23,7 +23,7 @@ use crate::connections::ClientProgress;
 use crate::files::Service;
 use crate::files::access::{Access, if_exists};
 use crate::files::conditional::etag;
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::locate::kind_name;
 use crate::files::path::{display, encode_path, joined};
 use crate::files::times::rfc3339;
@@ -33,35 +33,6 @@ use crate::files::walk::{Step, Walk, WalkEntry};
 const NEXT_AFTER: HeaderName = HeaderName::from_static("x-next-after");
 /// The total number of entries on all pages; sent only for sorted listings.
 const TOTAL_COUNT: HeaderName = HeaderName::from_static("x-total-count");
-
-/// One entry of a listing.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct FileEntry {
-    /// The path from the root, without a leading slash; bytes that are not UTF-8 are replaced.
-    path: String,
-    /// `file`, `directory`, `symlink`, `fifo`, `socket`, `character_device` or `block_device`.
-    kind: &'static str,
-    /// The length in bytes.
-    size: u64,
-    /// The modification time (RFC 3339).
-    mtime: String,
-    /// The twelve permission bits of the mode, in octal.
-    mode: String,
-    /// The owner's user ID.
-    uid: u32,
-    /// The group ID.
-    gid: u32,
-    /// The number of hard links.
-    links: u32,
-    /// The inode number.
-    inode: u64,
-    /// The ETag; present only for regular files.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    etag: Option<String>,
-    /// The path, percent-encoded; only if the path is not UTF-8.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    path_encoded: Option<String>,
-}
 
 /// Lists files, in path order unless `sort` is given.
 ///
@@ -89,9 +60,9 @@ pub(crate) struct FileEntry {
             ("X-Next-After" = Option<String>, description = "Value of `after`, or of `offset`, for the next page"),
             ("X-Total-Count" = Option<u64>, description = "Number of entries on all pages, if they are sorted"),
         )),
-        (status = 400, description = "A parameter is invalid", body = ErrorBody),
-        (status = 404, description = "The directory does not exist", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 400, description = "A parameter is invalid"),
+        (status = 404, description = "The directory does not exist"),
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn list(
@@ -202,7 +173,7 @@ pub(crate) fn file_entry(found: &WalkEntry) -> FileEntry {
     let attributes = &found.attributes;
     FileEntry {
         path: display(&found.path).to_string(),
-        kind: kind_name(attributes.kind),
+        kind: kind_name(attributes.kind).into(),
         size: attributes.size,
         mtime: rfc3339(attributes.mtime),
         mode: format!("{:04o}", attributes.mode),

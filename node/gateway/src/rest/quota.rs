@@ -7,54 +7,17 @@ use axum::extract::rejection::BytesRejection;
 use axum::extract::{OriginalUri, State};
 use axum::http::StatusCode;
 use bytes::Bytes;
-use quorumfs_proto::quota::{Quota, QuotaLimits};
+use quorumfs_api::errors;
+use quorumfs_api::files::{QuotaRequest, QuotaView};
+use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::{FsError, InodeNumber, Name};
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::files::Service;
 use crate::files::access::{Access, fs_result};
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::json_body::json_body;
 use crate::files::locate::{self, display_names};
 use crate::files::path::FilePath;
-
-/// The limits for a directory tree.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct QuotaRequest {
-    /// The maximum total size of all files, in bytes; null means unlimited.
-    bytes: Option<u64>,
-    /// The maximum number of files, directories and other inodes; null means unlimited.
-    inodes: Option<u64>,
-}
-
-/// The quota of a directory.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct QuotaView {
-    /// The maximum total size of all files, in bytes; null means unlimited.
-    bytes: Option<u64>,
-    /// The maximum number of files, directories and other inodes; null means unlimited.
-    inodes: Option<u64>,
-    /// Bytes in use.
-    used_bytes: u64,
-    /// Inodes in use.
-    used_inodes: u64,
-    /// Whether the files that existed before the quota was set are still being counted.
-    counting: bool,
-}
-
-impl From<Quota> for QuotaView {
-    fn from(quota: Quota) -> QuotaView {
-        QuotaView {
-            bytes: quota.limits.bytes,
-            inodes: quota.limits.inodes,
-            used_bytes: quota.used.bytes,
-            used_inodes: quota.used.inodes,
-            counting: quota.is_counting,
-        }
-    }
-}
 
 /// The directory that a request names; the root if it has no path.
 struct Named {
@@ -107,15 +70,15 @@ impl Named {
 /// An empty path selects the entire filesystem.
 #[utoipa::path(
     get,
-    path = "/quota/{path}",
+    path = "/quota/{*path}",
     tag = "files",
     params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
     responses(
         (status = 200, description = "The quota", body = QuotaView),
-        (status = 400, description = "The path is invalid", body = ErrorBody),
-        (status = 404, description = "The path does not exist, or has no quota", body = ErrorBody),
-        (status = 409, description = "The path contains a symbolic link", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 400, description = "The path is invalid"),
+        (status = 404, description = "The path does not exist, or has no quota"),
+        (status = 409, description = "The path contains a symbolic link"),
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn show(
@@ -134,19 +97,18 @@ pub(crate) async fn show(
 /// Sets the quota of a directory tree.
 #[utoipa::path(
     put,
-    path = "/quota/{path}",
+    path = "/quota/{*path}",
     tag = "files",
     params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
     request_body = QuotaRequest,
     responses(
         (status = 204, description = "The quota was set"),
-        (status = 400, description = "The path or the body is invalid", body = ErrorBody),
-        (status = 404, description = "The path does not exist", body = ErrorBody),
-        (status = 409, description = "The path is not a directory, or contains a symbolic link", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 501, description = "Not all nodes support quotas yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
-        (status = 507, description = "There are too many quotas", body = ErrorBody),
+        (status = 400, description = "The path or the body is invalid"),
+        errors::NoSuchPath,
+        (status = 409, description = "The path is not a directory, or contains a symbolic link"),
+        (status = 501, description = "Not all nodes support quotas yet"),
+        errors::NoQuorum,
+        (status = 507, description = "There are too many quotas"),
     )
 )]
 pub(crate) async fn set(
@@ -162,16 +124,16 @@ pub(crate) async fn set(
 /// Removes the quota of a directory.
 #[utoipa::path(
     delete,
-    path = "/quota/{path}",
+    path = "/quota/{*path}",
     tag = "files",
     params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
     responses(
         (status = 204, description = "The quota was removed"),
-        (status = 400, description = "The path is invalid", body = ErrorBody),
-        (status = 404, description = "The path does not exist, or has no quota", body = ErrorBody),
-        (status = 409, description = "The path is not a directory, or contains a symbolic link", body = ErrorBody),
-        (status = 501, description = "Not all nodes support quotas yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 400, description = "The path is invalid"),
+        (status = 404, description = "The path does not exist, or has no quota"),
+        (status = 409, description = "The path is not a directory, or contains a symbolic link"),
+        (status = 501, description = "Not all nodes support quotas yet"),
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn remove(

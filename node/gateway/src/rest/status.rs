@@ -5,24 +5,21 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
-use serde::Serialize;
+use quorumfs_api::status::{StatusClient, StatusReport};
 use serde_json::{Value, json};
-use utoipa::ToSchema;
 
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::{ClientHandle, Service, StatusCopy, names_of};
 
-/// The state of the session that serves the file API.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct StatusClient {
-    /// Whether the node has a session with its cluster; without one, file requests fail with 503.
-    connected: bool,
-    /// Why there is no session.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<String>,
-}
-
-/// Returns the node's status, adding the session state and the running copies. The daemon supplies the OpenAPI description.
+/// Returns the status of this node.
+///
+/// The status includes the node's identity, the leader, and cluster health. It is available even without a quorum.
+#[utoipa::path(
+    get,
+    path = "/status",
+    tag = "node",
+    responses((status = 200, description = "The node's status", body = StatusReport))
+)]
 pub(crate) async fn status(State(service): State<Arc<Service>>) -> Json<Value> {
     let mut status = (service.status)();
     let reason = match &*service.client.borrow() {
@@ -38,12 +35,12 @@ pub(crate) async fn status(State(service): State<Arc<Service>>) -> Json<Value> {
 /// Returns the progress of the copies and restores that this node is running within a directory.
 #[utoipa::path(
     get,
-    path = "/copies/{path}",
+    path = "/copies/{*path}",
     tag = "files",
     params(("path" = String, Path, description = "The directory; empty for the root")),
     responses(
         (status = 200, description = "The copies and restores in progress", body = Vec<StatusCopy>),
-        (status = 400, description = "The path is invalid", body = ErrorBody),
+        (status = 400, description = "The path is invalid"),
     )
 )]
 pub(crate) async fn copies(

@@ -9,13 +9,13 @@ use axum::http::header::{
 };
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use quorumfs_api::errors;
+use quorumfs_api::files::StoredFile;
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::connections::ClientProgress;
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::guard::Guard;
 use crate::files::idempotency::{KEY_BYTES_MAX, Lookup, PendingUpload, Subject};
 use crate::files::path::{FilePath, display};
@@ -26,31 +26,12 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Marks a response that was replayed from the idempotency cache.
 const IDEMPOTENCY_REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
 
-/// A stored file.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct StoredFile {
-    /// The path from the root, without a leading slash; bytes that are not UTF-8 are replaced.
-    path: String,
-    /// The length in bytes.
-    size: u64,
-    /// The inode number.
-    inode: u64,
-    /// The file's ETag.
-    etag: String,
-    /// The SHA-256 of the file's data, in hexadecimal; present only for files of at most one chunk.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    sha256: Option<String>,
-    /// The path, percent-encoded; only if the path is not UTF-8.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    path_encoded: Option<String>,
-}
-
 /// Stores the body as a file.
 ///
 /// The upload is atomic. Missing directories are created; an existing file is replaced.
 #[utoipa::path(
     method(post, put),
-    path = "/upload/{path}",
+    path = "/upload/{*path}",
     tag = "files",
     params(
         ("path" = String, Path, description = "The path: percent-encoded names, separated by slashes"),
@@ -65,16 +46,16 @@ pub(crate) struct StoredFile {
             ("ETag" = String, description = "Entity tag of the content"),
             ("Location" = String, description = "Path for downloads"),
         )),
-        (status = 400, description = "The path or a header is invalid", body = ErrorBody),
-        (status = 409, description = "The path is not a regular file, or one of its parents is not a directory", body = ErrorBody),
-        (status = 412, description = "A precondition failed", body = ErrorBody),
-        (status = 413, description = "The body exceeds the maximum file size", body = ErrorBody),
-        (status = 415, description = "The body is a multipart form", body = ErrorBody),
-        (status = 422, description = "The key was used for a different upload", body = ErrorBody),
-        (status = 423, description = "The path is locked by a WebDAV client", body = ErrorBody),
-        (status = 501, description = "Not all nodes support preconditions yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
-        (status = 507, description = "The disks are full, or a quota is exceeded", body = ErrorBody),
+        (status = 400, description = "The path or a header is invalid"),
+        (status = 409, description = "The path is not a regular file, or one of its parents is not a directory"),
+        (status = 412, description = "A precondition failed"),
+        (status = 413, description = "The body exceeds the maximum file size"),
+        (status = 415, description = "The body is a multipart form"),
+        (status = 422, description = "The key was used for a different upload"),
+        (status = 423, description = "The path is locked by a WebDAV client"),
+        (status = 501, description = "Not all nodes support preconditions yet"),
+        errors::NoQuorum,
+        (status = 507, description = "The disks are full, or a quota is exceeded"),
     )
 )]
 pub(crate) async fn upload(

@@ -13,68 +13,13 @@ use quorumfs_proto::snapshot::{
     SnapshotKind,
 };
 use quorumfs_proto::{FsError, InodeNumber, Name, Query};
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::files::access::{Access, fs_result};
 use crate::files::error::{ApiError, CallError};
 use crate::files::guard::needs_newer_nodes;
-use crate::files::times::rfc3339;
 use crate::files::{Service, names_of};
 
-/// A snapshot.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub(crate) struct SnapshotView {
-    /// The name, as it appears in every directory's `.snapshots`.
-    name: String,
-    /// The creation time (RFC 3339).
-    time: String,
-    /// `manual`, `automatic` or `before_restore`. Manual snapshots are kept until a user deletes them; the other kinds expire.
-    kind: &'static str,
-}
-
-impl From<&Snapshot> for SnapshotView {
-    fn from(snapshot: &Snapshot) -> SnapshotView {
-        SnapshotView {
-            name: snapshot.name.to_string(),
-            time: rfc3339(snapshot.time),
-            kind: match snapshot.kind {
-                SnapshotKind::Manual => "manual",
-                SnapshotKind::Automatic => "automatic",
-                SnapshotKind::BeforeRestore => "before_restore",
-            },
-        }
-    }
-}
-
-/// A snapshot with its lock and space. These are null until all nodes support them.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct DetailedSnapshot {
-    #[serde(flatten)]
-    snapshot: SnapshotView,
-    /// The time before which nobody can delete it (RFC 3339); null if it is not locked.
-    locked_until: Option<String>,
-    /// The reason why it is never deleted early to free space, as text; null if it may be.
-    protection: Option<String>,
-    /// The bytes that deleting only this snapshot would free, not counting replicas; null until they have been counted.
-    unique_bytes: Option<u64>,
-    /// The bytes of deleted or overwritten data that it shares with other snapshots; null until they have been counted.
-    shared_bytes: Option<u64>,
-}
-
-impl DetailedSnapshot {
-    pub(crate) fn new(snapshot: &Snapshot, details: Option<&SnapshotDetails>) -> DetailedSnapshot {
-        let status = details.and_then(|details| details.states.get(&snapshot.id));
-        let status = status.cloned().unwrap_or_default();
-        DetailedSnapshot {
-            snapshot: snapshot.into(),
-            locked_until: status.locked_until.map(rfc3339),
-            protection: status.protection,
-            unique_bytes: status.unique_bytes,
-            shared_bytes: status.shared_bytes,
-        }
-    }
-}
+pub use quorumfs_api::snapshots::{DetailedSnapshot, SnapshotView};
 
 impl Service {
     /// Returns the filesystem, or 501 if the cluster does not support snapshots yet: an older leader could not decode the queries.

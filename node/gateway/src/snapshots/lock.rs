@@ -7,33 +7,20 @@ use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::Uri;
 use bytes::Bytes;
+use quorumfs_api::errors;
+use quorumfs_api::snapshots::NewSnapshotLock;
 use quorumfs_proto::snapshot::{LOCK_DAYS_MAX, SnapshotAction};
 use quorumfs_proto::{FsError, Query, Timestamp};
-use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::catalog::{DetailedSnapshot, named_in, no_snapshot};
 use crate::files::Service;
 use crate::files::access::fs_result;
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::json_body::json_body;
 
 const DAY_S: i64 = 86_400;
 /// A longer lock must be confirmed.
 const UNCONFIRMED_DAYS_MAX: i64 = 366;
-
-/// A request to lock a snapshot. It needs either `until` or `days`.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct NewSnapshotLock {
-    /// The end of the lock (RFC 3339).
-    until: Option<String>,
-    /// The duration of the lock from now, at most 3,660 days.
-    days: Option<u32>,
-    /// Confirms a lock of more than 366 days.
-    #[serde(default)]
-    allow_long: bool,
-}
 
 fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::bad_request("invalid_lock", message)
@@ -46,33 +33,32 @@ fn out_of_range() -> ApiError {
     .hint("check the date, and the clocks of the nodes")
 }
 
-impl NewSnapshotLock {
-    fn end(&self, now: Timestamp) -> Result<Timestamp, ApiError> {
-        let seconds = match (&self.until, self.days) {
-            (Some(text), None) => text
-                .parse::<jiff::Timestamp>()
-                .map_err(|_| invalid(format!("'{text}' is not a time such as 2027-06-30T00:00:00Z")))?
-                .as_second(),
-            (None, Some(days)) => now.seconds + i64::from(days) * DAY_S,
-            _ => return Err(invalid("specify either `until` or `days`")),
-        };
-        let duration_s = seconds - now.seconds;
-        if duration_s > i64::from(LOCK_DAYS_MAX) * DAY_S {
-            return Err(out_of_range());
-        }
-        if duration_s > UNCONFIRMED_DAYS_MAX * DAY_S && !self.allow_long {
-            let message = format!(
-                "this lock would last {} days, and nobody can undo it",
-                duration_s / DAY_S
-            );
-            return Err(ApiError::bad_request("long_lock", message)
-                .hint(r#"if that is intended, add --allow-long to the command, or "allow_long": true to the request"#));
-        }
-        Ok(Timestamp {
-            seconds,
-            nanoseconds: 0,
-        })
+fn end_of(lock: &NewSnapshotLock, now: Timestamp) -> Result<Timestamp, ApiError> {
+    let seconds = match (&lock.until, lock.days) {
+        (Some(text), None) => text
+            .parse::<jiff::Timestamp>()
+            .map_err(|_| invalid(format!("'{text}' is not a time such as 2027-06-30T00:00:00Z")))?
+            .as_second(),
+        (None, Some(days)) => now.seconds + i64::from(days) * DAY_S,
+        _ => return Err(invalid("specify either `until` or `days`")),
+    };
+    let duration_s = seconds - now.seconds;
+    if duration_s > i64::from(LOCK_DAYS_MAX) * DAY_S {
+        return Err(out_of_range());
     }
+    if duration_s > UNCONFIRMED_DAYS_MAX * DAY_S && !lock.allow_long {
+        let message = format!(
+            "this lock would last {} days, and nobody can undo it",
+            duration_s / DAY_S
+        );
+        return Err(ApiError::bad_request("long_lock", message).hint(
+            r#"if that is intended, add --allow-long to the command, or "allow_long": true to the request"#,
+        ));
+    }
+    Ok(Timestamp {
+        seconds,
+        nanoseconds: 0,
+    })
 }
 
 /// Locks a snapshot, or extends its lock. Nobody can delete a locked snapshot or shorten its lock.
@@ -84,12 +70,11 @@ impl NewSnapshotLock {
     request_body = NewSnapshotLock,
     responses(
         (status = 200, description = "The snapshot is locked", body = DetailedSnapshot),
-        (status = 404, description = "There is no such snapshot", body = ErrorBody),
-        (status = 409, description = "The snapshot is locked until a later time", body = ErrorBody),
-        (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::NoSuchSnapshot,
+        (status = 409, description = "The snapshot is locked until a later time"),
+        errors::InvalidRequest,
+        errors::Unsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn lock(
@@ -101,7 +86,7 @@ pub(crate) async fn lock(
     let (name, access) = (named_in(&uri)?, service.access_to_snapshots().await?);
     access.require_space_level("snapshot locks")?;
     // The state machine measures the lock from the leader's time, which may differ from this node's.
-    let until = new.end(access.query(Query::snapshot_details()).await?.now)?;
+    let until = end_of(&new, access.query(Query::snapshot_details()).await?.now)?;
     let action = SnapshotAction::Lock {
         name: name.clone(),
         until,

@@ -8,50 +8,16 @@ use axum::extract::rejection::BytesRejection;
 use axum::http::{StatusCode, Uri};
 use bytes::Bytes;
 use jiff::tz::TimeZone;
+use quorumfs_api::errors;
+use quorumfs_api::snapshots::{NewSnapshot, ScheduleView, SnapshotsView};
 use quorumfs_proto::snapshot::{Schedule, SnapshotAction, SnapshotKind};
 use quorumfs_proto::{FsError, Query};
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::catalog::{DetailedSnapshot, SnapshotView, named_in, no_snapshot, snapshot_name};
-use super::settings::SnapshotSettingsView;
 use crate::files::Service;
 use crate::files::access::fs_result;
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::json_body::{json_body, json_body_or_none};
-
-/// The retention schedule of automatic snapshots. If all three counts are 0, no automatic snapshots are created.
-#[derive(Debug, Deserialize, Serialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ScheduleView {
-    /// Keep a snapshot from the start of each minute, for this many minutes.
-    minutes: u16,
-    /// Keep a snapshot from the start of each hour, for this many hours.
-    hours: u16,
-    /// Keep a snapshot from the start of each day, for this many days.
-    days: u16,
-    /// The time zone for snapshot names and day boundaries, such as `Europe/Berlin`; null selects the leader's system time zone.
-    time_zone: Option<String>,
-}
-
-/// All snapshots.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct SnapshotsView {
-    /// The snapshots, oldest first.
-    snapshots: Vec<DetailedSnapshot>,
-    /// The schedule of automatic snapshots.
-    schedule: ScheduleView,
-    /// The settings; null until all nodes support them.
-    settings: Option<SnapshotSettingsView>,
-}
-
-/// A request to create a snapshot.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct NewSnapshot {
-    /// The snapshot's name; defaults to the current time in the schedule's time zone.
-    name: Option<String>,
-}
 
 /// Lists the snapshots, with their schedule and settings.
 #[utoipa::path(
@@ -60,8 +26,8 @@ pub(crate) struct NewSnapshot {
     tag = "snapshots",
     responses(
         (status = 200, description = "The snapshots", body = SnapshotsView),
-        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::SnapshotsUnsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn list(State(service): State<Arc<Service>>) -> Result<Json<SnapshotsView>, ApiError> {
@@ -89,11 +55,10 @@ pub(crate) async fn list(State(service): State<Arc<Service>>) -> Result<Json<Sna
     request_body = NewSnapshot,
     responses(
         (status = 201, description = "The snapshot was created", body = SnapshotView),
-        (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 409, description = "The name is taken, or the limit of 4,096 snapshots has been reached", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::InvalidRequest,
+        (status = 409, description = "The name is taken, or the limit of 4,096 snapshots has been reached"),
+        errors::SnapshotsUnsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn create(
@@ -121,10 +86,10 @@ pub(crate) async fn create(
     params(("name" = String, Path, description = "The name of the snapshot")),
     responses(
         (status = 200, description = "The snapshot", body = DetailedSnapshot),
-        (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 404, description = "There is no such snapshot", body = ErrorBody),
-        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::InvalidRequest,
+        errors::NoSuchSnapshot,
+        errors::SnapshotsUnsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn show(
@@ -143,11 +108,11 @@ pub(crate) async fn show(
     params(("name" = String, Path, description = "The name of the snapshot")),
     responses(
         (status = 204, description = "The snapshot was deleted"),
-        (status = 409, description = "The snapshot is locked", body = ErrorBody),
-        (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 404, description = "There is no such snapshot", body = ErrorBody),
-        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 409, description = "The snapshot is locked"),
+        errors::InvalidRequest,
+        errors::NoSuchSnapshot,
+        errors::SnapshotsUnsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn delete(State(service): State<Arc<Service>>, uri: Uri) -> Result<StatusCode, ApiError> {
@@ -168,10 +133,9 @@ pub(crate) async fn delete(State(service): State<Arc<Service>>, uri: Uri) -> Res
     request_body = ScheduleView,
     responses(
         (status = 204, description = "The schedule was set"),
-        (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::InvalidRequest,
+        errors::SnapshotsUnsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn set_schedule(

@@ -12,35 +12,29 @@ pub(crate) mod versions;
 
 use std::sync::Arc;
 
-use axum::Router;
-use axum::routing::{get, post, put};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
 
 use crate::files::Service;
+use crate::openapi::with_empty_path;
 
 pub use self::catalog::{named_in as snapshot_named_in, no_snapshot};
 pub use self::restore::Unprivileged;
 
-pub(super) fn routes() -> Router<Arc<Service>> {
-    Router::new()
-        .route("/snapshots", get(manage::list).post(manage::create))
-        .route("/snapshots/{name}", get(manage::show).delete(manage::delete))
-        .route("/snapshots/{name}/lock", put(lock::lock))
-        .route("/snapshot-settings", get(settings::show).put(settings::set))
-        .route("/snapshot-schedule", put(manage::set_schedule))
-        .route("/snapshot-exclusions", get(omissions::exclusions))
-        .route(
-            "/snapshot-exclusions/",
-            put(omissions::exclude).delete(omissions::include),
-        )
-        .route(
-            "/snapshot-exclusions/{*path}",
-            put(omissions::exclude).delete(omissions::include),
-        )
-        .route("/snapshot-purge", get(omissions::purge_progress))
-        .route("/snapshot-purge/", post(omissions::purge))
-        .route("/snapshot-purge/{*path}", post(omissions::purge))
-        .route("/versions/", get(versions::versions))
-        .route("/versions/{*path}", get(versions::versions))
-        .route("/restore/", post(restore::restore))
-        .route("/restore/{*path}", post(restore::restore))
+pub(super) fn routes() -> OpenApiRouter<Arc<Service>> {
+    OpenApiRouter::new()
+        .routes(routes!(manage::list, manage::create))
+        .routes(routes!(manage::show, manage::delete))
+        .routes(routes!(manage::set_schedule))
+        .routes(routes!(lock::lock))
+        .routes(routes!(settings::show, settings::set))
+        .routes(routes!(omissions::exclusions))
+        .routes(routes!(omissions::purge_progress))
+        .merge(with_empty_path(
+            routes!(omissions::exclude, omissions::include),
+            &["/"],
+        ))
+        .merge(with_empty_path(routes!(omissions::purge), &["/"]))
+        .merge(with_empty_path(routes!(versions::versions), &["/"]))
+        .merge(with_empty_path(routes!(restore::restore), &["/"]))
 }

@@ -7,78 +7,19 @@ use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::{StatusCode, Uri};
 use bytes::Bytes;
+use quorumfs_api::errors;
+use quorumfs_api::snapshots::{ExclusionView, ExclusionsView, PurgeProgress, PurgeRequest, Purged};
 use quorumfs_proto::omission::{OMISSIONS_MAX, OmitAction};
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::files::access::{Access, fs_result};
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::json_body::json_body_or_none;
 use crate::files::locate::{display_names, find_entry};
 use crate::files::path::{FilePath, display};
 use crate::files::times::rfc3339;
 use crate::files::{Service, names_of};
-
-/// A directory that is excluded from snapshots.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct ExclusionView {
-    /// The current path from the root.
-    path: String,
-    /// The time at which it was excluded (RFC 3339).
-    since: String,
-}
-
-/// All excluded directories.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct ExclusionsView {
-    /// The directories, sorted by path.
-    exclusions: Vec<ExclusionView>,
-    /// Whether an exclusion is still being applied to existing files. A snapshot taken meanwhile may retain some of their data.
-    in_progress: bool,
-}
-
-/// The options of a purge.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct PurgeRequest {
-    /// Change nothing, and report what the purge would do.
-    #[serde(default)]
-    dry_run: bool,
-    /// Leave the path in locked snapshots, instead of failing.
-    #[serde(default)]
-    skip_locked: bool,
-}
-
-/// The result of a purge.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Purged {
-    /// The path from the root.
-    path: String,
-    /// Whether this was a dry run.
-    dry_run: bool,
-    /// The snapshots from which the path is removed, oldest first.
-    snapshots: Vec<String>,
-    /// The locked snapshots, which keep the path.
-    locked: Vec<String>,
-    /// Whether the path exists in the live filesystem, in which case future snapshots contain it again.
-    live: bool,
-    /// Other paths of the same files, which are not purged: hard links, and names before or after a rename.
-    other_names: Vec<String>,
-    /// False if the search for other names reached its limit.
-    other_names_complete: bool,
-}
-
-/// The state of the background work of purges.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct PurgeProgress {
-    /// Whether the data of a purge is still being freed.
-    in_progress: bool,
-    /// Why the purge cannot be finished. Only the leader reports this.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    obstacle: Option<String>,
-}
 
 async fn access_of(service: &Service) -> Result<Access, ApiError> {
     let access = service.access_to_snapshots().await?;
@@ -139,8 +80,8 @@ async fn live_directory(access: &Access, names: &[Name]) -> Result<InodeNumber, 
     tag = "snapshots",
     responses(
         (status = 200, description = "The exclusions", body = ExclusionsView),
-        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::Unsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn exclusions(
@@ -160,16 +101,16 @@ pub(crate) async fn exclusions(
 /// Excludes a directory, which is empty in future snapshots and missing from their backups. Existing snapshots are not changed.
 #[utoipa::path(
     put,
-    path = "/snapshot-exclusions/{path}",
+    path = "/snapshot-exclusions/{*path}",
     tag = "snapshots",
     params(("path" = String, Path, description = "The directory")),
     responses(
         (status = 204, description = "The directory is excluded"),
-        (status = 400, description = "The path is invalid, or is the root", body = ErrorBody),
-        (status = 404, description = "The directory does not exist", body = ErrorBody),
-        (status = 409, description = "The path is not a directory, or there are too many exclusions", body = ErrorBody),
-        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 400, description = "The path is invalid, or is the root"),
+        (status = 404, description = "The directory does not exist"),
+        (status = 409, description = "The path is not a directory, or there are too many exclusions"),
+        errors::Unsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn exclude(State(service): State<Arc<Service>>, uri: Uri) -> Result<StatusCode, ApiError> {
@@ -182,16 +123,16 @@ pub(crate) async fn exclude(State(service): State<Arc<Service>>, uri: Uri) -> Re
 /// Includes an excluded directory in future snapshots again.
 #[utoipa::path(
     delete,
-    path = "/snapshot-exclusions/{path}",
+    path = "/snapshot-exclusions/{*path}",
     tag = "snapshots",
     params(("path" = String, Path, description = "The directory")),
     responses(
         (status = 204, description = "The exclusion has ended"),
-        (status = 400, description = "The path is invalid, or is the root", body = ErrorBody),
-        (status = 404, description = "The directory does not exist, or has no exclusion of its own", body = ErrorBody),
-        (status = 409, description = "The path is not a directory", body = ErrorBody),
-        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 400, description = "The path is invalid, or is the root"),
+        (status = 404, description = "The directory does not exist, or has no exclusion of its own"),
+        (status = 409, description = "The path is not a directory"),
+        errors::Unsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn include(State(service): State<Arc<Service>>, uri: Uri) -> Result<StatusCode, ApiError> {
@@ -204,19 +145,18 @@ pub(crate) async fn include(State(service): State<Arc<Service>>, uri: Uri) -> Re
 /// Permanently removes a file or a directory tree from all snapshots. The live filesystem is not changed.
 #[utoipa::path(
     post,
-    path = "/snapshot-purge/{path}",
+    path = "/snapshot-purge/{*path}",
     tag = "snapshots",
     params(("path" = String, Path, description = "The file or directory, which may have been deleted")),
     request_body = PurgeRequest,
     responses(
         (status = 200, description = "The result of the dry run", body = Purged),
         (status = 202, description = "The path was removed, and its data is being freed", body = Purged),
-        (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 404, description = "No snapshot contains the path", body = ErrorBody),
-        (status = 409, description = "A locked snapshot contains the path, or there are too many purges", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::InvalidRequest,
+        (status = 404, description = "No snapshot contains the path"),
+        (status = 409, description = "A locked snapshot contains the path, or there are too many purges"),
+        errors::Unsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn purge(
@@ -274,8 +214,8 @@ pub(crate) async fn purge(
     tag = "snapshots",
     responses(
         (status = 200, description = "The state", body = PurgeProgress),
-        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::Unsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn purge_progress(

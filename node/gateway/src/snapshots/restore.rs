@@ -14,16 +14,16 @@ use axum::extract::rejection::BytesRejection;
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 use bytes::Bytes;
+use quorumfs_api::errors;
+use quorumfs_api::snapshots::{RestoreRequest, Restored};
 use quorumfs_proto::command::Condition;
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotKind, Version};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Timestamp};
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use self::commands::RestoreCommands;
 use self::forecast::QuotaForecast;
-use self::preview::{Preview, RestoreChange};
+use self::preview::Preview;
 use self::rebuild::Rebuild;
 use self::spared::Spared;
 use self::survey::Survey;
@@ -31,7 +31,7 @@ use super::catalog::{SnapshotView, no_snapshot, snapshot_name};
 use super::versions::{home_of, in_no_snapshot, is_same_version, path_in};
 use crate::files::access::fs_result;
 use crate::files::confinement::PermittedDirectory;
-use crate::files::error::{ApiError, CallError, ErrorBody};
+use crate::files::error::{ApiError, CallError};
 use crate::files::json_body::json_body_or_none;
 use crate::files::locate::{self, display_names, locate_directory, no_directory};
 use crate::files::pairs::Pair;
@@ -42,67 +42,25 @@ use crate::files::{Service, names_of};
 #[derive(Clone, Copy, Debug)]
 pub struct Unprivileged;
 
-/// The options of a restore. If neither `snapshot` nor `at` is given, the newest version that differs from the current one is restored.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct RestoreRequest {
-    /// The name of the snapshot.
-    snapshot: Option<String>,
-    /// Selects the newest snapshot taken at or before this time (RFC 3339).
-    at: Option<String>,
-    /// A new destination path from the root. Its parent must exist now or in the snapshot. By default, the path is restored in place.
-    to: Option<String>,
-    /// The number of components before `.snapshots` in the path at which the version was found. This identifies the version if
-    /// directories have been renamed.
-    #[schema(maximum = 65535)]
-    depth: Option<u16>,
-    /// Change nothing, and report what the restore would do.
-    #[serde(default)]
-    dry_run: bool,
-}
-
-/// The result of a restore.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Restored {
-    /// The destination path.
-    path: String,
-    /// The source snapshot.
-    snapshot: SnapshotView,
-    /// The number of files and directories restored, excluding unchanged ones.
-    entries: u64,
-    /// The total size of those files, in bytes.
-    bytes: u64,
-    /// The number of entries removed because they are not in the snapshot. A directory tree counts as one.
-    removed: u64,
-    /// The snapshot that preserves the replaced version; null if nothing was replaced.
-    replaced_in: Option<SnapshotView>,
-    /// The directories whose contents are not restored, because they are excluded from snapshots.
-    excluded: Vec<String>,
-    /// Only with `dry_run`: the first 1000 changes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    changes: Option<Vec<RestoreChange>>,
-}
-
 /// Restores a file or directory tree from a snapshot.
 ///
 /// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is taken. `/copies` reports the
 /// progress.
 #[utoipa::path(
     post,
-    path = "/restore/{path}",
+    path = "/restore/{*path}",
     tag = "snapshots",
     params(("path" = String, Path, description = "The file or directory, which may have been deleted; empty for the root")),
     request_body = RestoreRequest,
     responses(
         (status = 200, description = "The result of the restore or dry run", body = Restored),
-        (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 404, description = "No matching snapshot contains the path", body = ErrorBody),
-        (status = 409, description = "The destination conflicts with an existing entry, or a version must be specified", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 423, description = "The path is locked by a WebDAV client", body = ErrorBody),
-        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
-        (status = 507, description = "There is no space, or a quota is exceeded", body = ErrorBody),
+        errors::InvalidRequest,
+        (status = 404, description = "No matching snapshot contains the path"),
+        (status = 409, description = "The destination conflicts with an existing entry, or a version must be specified"),
+        (status = 423, description = "The path is locked by a WebDAV client"),
+        errors::SnapshotsUnsupported,
+        errors::NoQuorum,
+        (status = 507, description = "There is no space, or a quota is exceeded"),
     )
 )]
 pub(crate) async fn restore(
@@ -129,7 +87,8 @@ pub(crate) async fn restore(
     let depth = usize::from(request.depth.unwrap_or(0))
         .max(home.len())
         .min(path.len());
-    let version = request.choose(
+    let version = choose(
+        &request,
         access.versions(&path, &path[..depth]).await?,
         &path,
         present.as_ref(),
@@ -186,66 +145,63 @@ pub(crate) async fn restore(
         .map(Json)
 }
 
-impl RestoreRequest {
-    /// Selects the requested version from `all`, which is ordered newest first. The path exists in the returned version.
-    fn choose(
-        &self,
-        all: Vec<Version>,
-        path: &[Name],
-        present: Option<&Attributes>,
-    ) -> Result<Version, ApiError> {
-        const HINT: &str = "`quorumfs history PATH` lists the versions, and --at chooses one";
-        let missing = |message: String| ApiError::not_found("no_version", message).hint(HINT);
-        if all.iter().all(|version| version.found.is_none()) {
-            return Err(in_no_snapshot(path));
+/// Selects the requested version from `all`, which is ordered newest first. The path exists in the returned version.
+fn choose(
+    request: &RestoreRequest,
+    all: Vec<Version>,
+    path: &[Name],
+    present: Option<&Attributes>,
+) -> Result<Version, ApiError> {
+    const HINT: &str = "`quorumfs history PATH` lists the versions, and --at chooses one";
+    let missing = |message: String| ApiError::not_found("no_version", message).hint(HINT);
+    if all.iter().all(|version| version.found.is_none()) {
+        return Err(in_no_snapshot(path));
+    }
+    let (mut all, path) = (all.into_iter(), display_names(path));
+    let version = match (&request.snapshot, &request.at) {
+        (Some(_), Some(_)) => {
+            return Err(ApiError::bad_request(
+                "invalid_parameter",
+                "specify either `snapshot` or `at`, not both",
+            ));
         }
-        let (mut all, path) = (all.into_iter(), display_names(path));
-        let version = match (&self.snapshot, &self.at) {
-            (Some(_), Some(_)) => {
-                return Err(ApiError::bad_request(
+        (Some(name), None) => {
+            let name = snapshot_name(name.as_bytes())?;
+            all.find(|version| version.snapshot.name == name)
+                .ok_or_else(|| no_snapshot(&name))?
+        }
+        (None, Some(text)) => {
+            let at = text.parse::<jiff::Timestamp>();
+            let at = at.map_err(|_| {
+                ApiError::bad_request(
                     "invalid_parameter",
-                    "specify either `snapshot` or `at`, not both",
-                ));
-            }
-            (Some(name), None) => {
-                let name = snapshot_name(name.as_bytes())?;
-                all.find(|version| version.snapshot.name == name)
-                    .ok_or_else(|| no_snapshot(&name))?
-            }
-            (None, Some(text)) => {
-                let at = text.parse::<jiff::Timestamp>();
-                let at = at.map_err(|_| {
-                    ApiError::bad_request(
-                        "invalid_parameter",
-                        format!("'{text}' is not an RFC 3339 timestamp"),
-                    )
-                })?;
-                let found = all.find(|version| nominal_time(&version.snapshot).seconds <= at.as_second());
-                found.ok_or_else(|| missing(format!("no snapshot was taken at or before {text}")))?
-            }
-            (None, None) if present.is_some_and(|present| present.kind == FileKind::Directory) => {
-                let message =
-                    format!("the directory '/{path}' still exists; specify the snapshot or time to restore");
-                return Err(ApiError::conflict("version_required", message).hint(HINT));
-            }
-            (None, None) => {
-                let differs =
-                    |found: &Attributes| present.is_none_or(|present| !is_same_version(present, found));
-                let found = all.find(|version| version.found.as_ref().is_some_and(differs));
-                found.ok_or_else(|| {
-                    missing(format!(
-                        "no snapshot contains a version of '/{path}' that differs from the current one"
-                    ))
-                })?
-            }
-        };
-        match version.found {
-            Some(_) => Ok(version),
-            None => Err(missing(format!(
-                "the snapshot '{}' does not contain '/{path}'",
-                version.snapshot.name
-            ))),
+                    format!("'{text}' is not an RFC 3339 timestamp"),
+                )
+            })?;
+            let found = all.find(|version| nominal_time(&version.snapshot).seconds <= at.as_second());
+            found.ok_or_else(|| missing(format!("no snapshot was taken at or before {text}")))?
         }
+        (None, None) if present.is_some_and(|present| present.kind == FileKind::Directory) => {
+            let message =
+                format!("the directory '/{path}' still exists; specify the snapshot or time to restore");
+            return Err(ApiError::conflict("version_required", message).hint(HINT));
+        }
+        (None, None) => {
+            let differs = |found: &Attributes| present.is_none_or(|present| !is_same_version(present, found));
+            let found = all.find(|version| version.found.as_ref().is_some_and(differs));
+            found.ok_or_else(|| {
+                missing(format!(
+                    "no snapshot contains a version of '/{path}' that differs from the current one"
+                ))
+            })?
+        }
+    };
+    match version.found {
+        Some(_) => Ok(version),
+        None => Err(missing(format!(
+            "the snapshot '{}' does not contain '/{path}'",
+            version.snapshot.name
+        ))),
     }
 }
 

@@ -9,56 +9,15 @@ use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
 use bytes::Bytes;
+use quorumfs_api::errors;
+use quorumfs_api::snapshots::{NewSnapshotSettings, SnapshotSettingsView};
 use quorumfs_proto::snapshot::{SettingsChange, SnapshotAction, SnapshotSettings};
 use quorumfs_proto::{FsError, Query};
-use serde::{Deserialize, Deserializer, Serialize};
-use utoipa::ToSchema;
 
 use crate::files::Service;
 use crate::files::access::fs_result;
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::json_body::json_body;
-
-/// The snapshot settings.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct SnapshotSettingsView {
-    /// The number of days for which the schedule locks each daily snapshot; 0 for no locks.
-    lock_days: u16,
-    /// The percentage of the capacity that automatic snapshots may retain; null for no cap.
-    cap_percent: Option<u8>,
-    /// Whether root on a mount may delete automatic and before-restore snapshots.
-    mounts_may_delete: bool,
-}
-
-impl From<SnapshotSettings> for SnapshotSettingsView {
-    fn from(settings: SnapshotSettings) -> Self {
-        SnapshotSettingsView {
-            lock_days: settings.lock_days,
-            cap_percent: settings.cap_percent,
-            mounts_may_delete: settings.mounts_may_delete,
-        }
-    }
-}
-
-/// A change of the snapshot settings. Omitted settings keep their values.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct NewSnapshotSettings {
-    /// The number of days for which the schedule locks each daily snapshot; 0 for no locks. Existing locks are never shortened.
-    #[schema(maximum = 366)]
-    lock_days: Option<u16>,
-    /// The percentage of the capacity that automatic snapshots may retain; null removes the cap.
-    #[serde(default, deserialize_with = "present")]
-    #[schema(value_type = Option<u8>, minimum = 1, maximum = 100)]
-    cap_percent: Option<Option<u8>>,
-    /// Whether root on a mount may delete automatic and before-restore snapshots.
-    mounts_may_delete: Option<bool>,
-}
-
-/// Distinguishes a field that is null from one that is omitted.
-fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Option<T>, D::Error> {
-    T::deserialize(field).map(Some)
-}
 
 /// Returns the snapshot settings.
 #[utoipa::path(
@@ -67,8 +26,8 @@ fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<O
     tag = "snapshots",
     responses(
         (status = 200, description = "The settings", body = SnapshotSettingsView),
-        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::Unsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn show(
@@ -89,10 +48,9 @@ pub(crate) async fn show(
     request_body = NewSnapshotSettings,
     responses(
         (status = 204, description = "The settings were changed"),
-        (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 501, description = "Not all nodes support this yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::InvalidRequest,
+        errors::Unsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn set(

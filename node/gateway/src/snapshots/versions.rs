@@ -6,57 +6,32 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::{Extension, Json};
+use quorumfs_api::errors;
+use quorumfs_api::snapshots::{VersionView, VersionsView};
 use quorumfs_proto::snapshot::{DeletedEntries, DeletedEntry, Snapshot, Version};
 use quorumfs_proto::{Attributes, FileKind, Name, Query};
-use serde::Serialize;
-use utoipa::ToSchema;
 
-use super::catalog::SnapshotView;
 use crate::files::access::{Access, fs_result};
 use crate::files::confinement::PermittedDirectory;
-use crate::files::error::{ApiError, ErrorBody};
+use crate::files::error::ApiError;
 use crate::files::locate::display_names;
 use crate::files::path::joined;
 use crate::files::walk::WalkEntry;
 use crate::files::{Service, names_of};
-use crate::rest::list::{FileEntry, file_entry};
-
-/// A version of a file or directory in a snapshot.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct VersionView {
-    /// The newest snapshot that contains this version.
-    snapshot: SnapshotView,
-    /// The entry, with the path through `.snapshots` at which it can be read.
-    entry: FileEntry,
-    /// Whether this is also the current version.
-    is_present: bool,
-}
-
-/// The version history of a path.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct VersionsView {
-    /// Whether the path currently exists.
-    exists: bool,
-    /// The versions, newest first. A file is listed once per distinct version, and a directory once per snapshot.
-    versions: Vec<VersionView>,
-    /// The last 1,000 entries that were deleted from the directory or renamed, newest first.
-    deleted: Vec<VersionView>,
-    /// The total number of deleted or renamed entries.
-    deleted_total: u64,
-}
+use crate::rest::list::file_entry;
 
 /// Lists the earlier versions of a file or directory, and the entries deleted from a directory.
 #[utoipa::path(
     get,
-    path = "/versions/{path}",
+    path = "/versions/{*path}",
     tag = "snapshots",
     params(("path" = String, Path, description = "The file or directory, which may have been deleted; empty for the root")),
     responses(
         (status = 200, description = "The versions", body = VersionsView),
-        (status = 400, description = "The request is invalid", body = ErrorBody),
-        (status = 404, description = "The path exists neither now nor in any snapshot", body = ErrorBody),
-        (status = 501, description = "Not all nodes support snapshots yet", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        errors::InvalidRequest,
+        (status = 404, description = "The path exists neither now nor in any snapshot"),
+        errors::SnapshotsUnsupported,
+        errors::NoQuorum,
     )
 )]
 pub(crate) async fn versions(

@@ -3,43 +3,8 @@
 //! Each label is an enum, so that its counter can be found by index.
 
 use quorumfs_proto::{ClientResponse, Operation, Query, Refusal};
-use serde::Serialize;
-use utoipa::ToSchema;
 
-/// Prefix of the description of a session that carries REST requests; all others are mounts.
-pub const REST_DESCRIPTION: &str = "REST of node";
-
-/// The origin of an operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Origin {
-    /// A mount of the filesystem.
-    Mount,
-    /// A node, for an HTTP client.
-    Rest,
-}
-
-impl Origin {
-    /// All origins, by index.
-    pub const ALL: [Origin; 2] = [Origin::Mount, Origin::Rest];
-
-    /// Returns the name in reports.
-    pub fn name(self) -> &'static str {
-        match self {
-            Origin::Mount => "mount",
-            Origin::Rest => "rest",
-        }
-    }
-
-    /// Derives the origin from a session's description.
-    pub fn of_description(description: &str) -> Origin {
-        if description.starts_with(REST_DESCRIPTION) {
-            Origin::Rest
-        } else {
-            Origin::Mount
-        }
-    }
-}
+pub use quorumfs_api::metrics::{Origin, REST_DESCRIPTION};
 
 /// Defines an enum with a label and a description for each variant, and a list of all variants in index order.
 macro_rules! kinds {

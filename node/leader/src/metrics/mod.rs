@@ -7,7 +7,6 @@
 //!
 //! Each node counts only the requests that reach it, so commands and queries appear on the leader.
 
-pub mod compaction;
 pub mod kinds;
 pub mod mounts;
 pub mod replication;
@@ -19,6 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
+use quorumfs_api::metrics::CompactionReport;
 use quorumfs_proto::measure::{CallCounter, CallCounterSnapshot, Ending, HistogramSnapshot};
 use quorumfs_proto::{ClientResponse, Command, SessionId};
 use quorumfs_runtime::Step;
@@ -49,8 +49,8 @@ pub struct Metrics {
     pub commits: CallCounter,
     /// Counters of the replication of chunks.
     pub replication: Arc<Replication>,
-    /// The progress of compaction.
-    pub compaction: Mutex<compaction::CompactionReport>,
+    /// The progress of compaction. Only the leader compacts, so the gauges of other nodes are zero.
+    pub compaction: Mutex<CompactionReport>,
     /// The reports of mounts.
     pub mounts: Mounts,
     origins: RwLock<HashMap<SessionId, Origin>>,

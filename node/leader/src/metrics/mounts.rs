@@ -4,30 +4,14 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorumfs_api::metrics::MountRow;
+use quorumfs_api::statistics::ClientStatistics;
 use quorumfs_proto::SessionId;
-use quorumfs_proto::statistics::ClientStatistics;
-use serde::Serialize;
-use utoipa::ToSchema;
 
 /// Maximum number of mounts that are tracked; more are not shown.
 const MOUNTS_MAX: usize = 1024;
 /// A mount that was silent for this long (several keep-alives) is not shown any more.
 const SILENCE_MS_MAX: u64 = 30_000;
-
-/// The report of one mount.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct MountRow {
-    /// The mount's session, in hexadecimal.
-    pub session: String,
-    /// Host, directory and process.
-    pub description: String,
-    /// Age of the report, in milliseconds.
-    pub age_ms: u64,
-    /// When the mount's certificate expires, in seconds since 1970; null without TLS.
-    pub certificate_expires_unix_s: Option<i64>,
-    /// The mount's statistics since it was mounted.
-    pub statistics: ClientStatistics,
-}
 
 #[derive(Debug)]
 struct Heard {

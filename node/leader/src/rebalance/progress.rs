@@ -8,34 +8,16 @@ use std::time::{Duration, Instant};
 use quorumfs_planner::balance::{Conditions, lost_replicas, transfers};
 use quorumfs_planner::departure::has_groups;
 use quorumfs_proto::layout::{Group, GroupId, MemberRecord, Participation, Slot};
-use serde::Serialize;
 
 use super::{Outlook, Rebalancer, Reports};
 use quorumfs_node_cluster::health::NodeView;
+
+pub use quorumfs_api::membership::RebalanceProgress;
 
 /// A shorter silence is probably a restart, and gets no notice.
 const NOTICE_AFTER: Duration = Duration::from_secs(5);
 /// A step that has not advanced for this long is reported as waiting.
 const STANDSTILL: Duration = Duration::from_secs(60);
-
-/// The state of a rebalance. Byte counts are estimated from the mean size of a group.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct RebalanceProgress {
-    /// Placement groups that are not on their final holders.
-    pub groups_to_move: usize,
-    /// Groups that are being copied now.
-    pub groups_moving: usize,
-    /// Groups that have too few replicas on members that respond.
-    pub groups_degraded: usize,
-    /// Bytes that remain to be copied.
-    pub bytes_to_move: u64,
-    /// Bytes copied since the responding node first saw this rebalance.
-    pub bytes_moved: u64,
-    /// Estimated seconds until the end; null if unknown.
-    pub seconds_to_go: Option<u64>,
-    /// Why nothing is being copied, and the remedy; null while the rebalance advances.
-    pub waiting_for: Option<String>,
-}
 
 /// Follows the remaining work, which is measured in groups so that new writes do not look like a setback.
 #[derive(Default)]

@@ -279,5 +279,5 @@ fn check_witness(members: &BTreeMap<Slot, MemberRecord>, slot: Slot) -> Result<(
 }
 
 fn first_record(report: &NodeSummary) -> Option<MemberRecord> {
-    Some(report.profile.as_ref()?.first_record(report.usable_bytes.max(1)))
+    report.first_record.clone()
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorumfs_node_cluster::health::encode_disk;
-use quorumfs_node_status::metrics::report::Throughput;
+use quorumfs_node_status::metrics::report::throughput;
 use quorumfs_proto::{ClientResponse, ClusterId, FsError, Member, Refusal, codec};
 use quorumfs_wire as wire;
 use quorumfs_wire::calls::ReplyStream;
@@ -520,7 +520,7 @@ impl Peer for PeerService {
             .or_else(|| parts.context.consensus.why_not_participating());
         let is_counting_missing = !parts.recovery.knows_what_is_missing();
         let (recovery, metrics) = (parts.recovery.status(), self.node.metrics());
-        let (now, mounts) = (Throughput::gather(metrics), metrics.mounts.rows());
+        let (now, mounts) = (throughput(metrics), metrics.mounts.rows());
         let (chunks_held, chunk_bytes_held) = parts.context.content.counts();
         Ok(Response::new(wire::NodeStatusResponse {
             slow_links: slow_links(

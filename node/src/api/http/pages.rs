@@ -17,6 +17,8 @@ use headers::{HeaderMapExt as _, IfNoneMatch};
 use sha2::{Digest as _, Sha256};
 
 use quorumfs_node_gateway::files::error::ApiError;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
 
 /// The page may load only embedded assets and the files that it previews, even if a file name contains markup.
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; \
@@ -47,12 +49,13 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
 
 /// Returns the routes of the pages.
 pub fn routes() -> Router {
-    Router::new()
-        .route("/", get(page))
+    OpenApiRouter::new()
+        .routes(routes!(page))
         .route("/browse", get(page))
         .route("/browse/", get(page))
         .route("/browse/{*path}", get(page))
         .route("/assets/{name}", get(asset))
+        .into()
 }
 
 /// Returns the dashboard.

@@ -3,33 +3,18 @@
 use std::sync::Arc;
 
 use bytesize::ByteSize;
+use quorumfs_api::health::{Problem, Survival};
+use quorumfs_api::nodes::{NodeSummary, NodeView};
+use quorumfs_api::status::ClusterSpace;
 use quorumfs_planner::quorum::ContentQuorum;
 use quorumfs_planner::spread::Spread;
 use quorumfs_planner::survival::{Working, tolerance};
 use quorumfs_proto::layout::Zone;
-use serde::Serialize;
 
-use super::problem::Problem;
-use quorumfs_node_cluster::health::{NodeSummary, NodeView};
-use quorumfs_node_cluster::replication::space::ClusterSpace;
+use super::problem;
 
 /// Space is low below this part of the capacity, as in the alert rules. That is before snapshots are deleted to free space.
 const LOW_SPACE_PART: u64 = 10;
-
-/// The further failures that the cluster survives now, whichever nodes they hit. Unreachable nodes and missing replicas reduce them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct Survival {
-    /// The number of disks, including those with a data directory, whose failure stops their node.
-    pub disks: usize,
-    /// The number of disks that hold only file data; null if no reachable node has such a disk.
-    pub added_disks: Option<usize>,
-    /// The number of nodes.
-    pub nodes: usize,
-    /// Whether any one zone may fail; null if no node has a zone.
-    pub zone: Option<bool>,
-    /// The zones that must not fail. A node without a zone is listed as `node SLOT`.
-    pub critical_zones: Vec<String>,
-}
 
 /// The layout and the space of the cluster.
 #[derive(Clone, Debug)]
@@ -127,7 +112,7 @@ impl Hardware {
             Problem {
                 is_severe: advice.is_some(),
                 sources: members.iter().map(|member| member.slot).collect(),
-                ..Problem::new("low space", text)
+                ..problem::about("low space", text)
             }
         })
     }
@@ -178,7 +163,7 @@ pub(super) fn disk_problems(slot: u16, report: &NodeSummary) -> Vec<Problem> {
         );
         Problem {
             is_severe: disk.is_lost(),
-            ..Problem::of_node(slot, &format!("disk {}", disk.path), text)
+            ..problem::of_node(slot, &format!("disk {}", disk.path), text)
         }
     }));
     if report.has_space {
@@ -197,6 +182,6 @@ pub(super) fn disk_problems(slot: u16, report: &NodeSummary) -> Vec<Problem> {
             ByteSize(report.bytes_missing)
         );
     }
-    problems.push(Problem::of_node(slot, "full", full));
+    problems.push(problem::of_node(slot, "full", full));
     problems
 }

@@ -204,7 +204,7 @@ fn a_lost_disk_is_named() {
     assert!(with_loss.reasons[0].contains("bring back"), "{with_loss:?}");
     let health = assess(facts);
     assert_eq!(health.reasons, ["the disk /b of node 2 is missing: mount it"]);
-    assert_eq!(health.survives.added_disks, Some(1));
+    assert_eq!(health.survives.unwrap().added_disks, Some(1));
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn low_space_is_a_problem_of_a_healthy_cluster() {
 #[test]
 fn a_certificate_keeps_its_topic() {
     let [early, late] = ["(process 1) expires within 9 days", "(process 2) has expired"].map(|end| {
-        Problem::certificate(
+        problem::certificate(
             1,
             &format!("the certificate of the mount on a:/m {end}: renew it"),
         )
@@ -266,5 +266,5 @@ fn hung_draining_disk_does_not_count() {
             ..DiskSummary::default()
         }];
     }
-    assert_eq!(assess(facts).survives.nodes, 0);
+    assert_eq!(assess(facts).survives.unwrap().nodes, 0);
 }

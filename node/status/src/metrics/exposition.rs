@@ -8,15 +8,13 @@
 
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
+use quorumfs_api::health::ClusterState;
+use quorumfs_api::metrics::{
+    ClusterIndicators, CompactionReport, HardwareReport, HttpRow, LinkRow, MetricsReport, OperationRow,
+    ReplicationReport, S3Row,
+};
+use quorumfs_api::nodes::DiskSummary;
 use quorumfs_proto::measure::HistogramSnapshot;
-
-use super::hardware::HardwareReport;
-use super::links::LinkRow;
-use super::report::{ClusterIndicators, HttpRow, MetricsReport, OperationRow, ReplicationReport};
-use super::s3::S3Row;
-use crate::cluster_health::ClusterState;
-use quorumfs_node_cluster::health::DiskSummary;
-use quorumfs_node_leader::metrics::compaction::CompactionReport;
 
 const NANOS_PER_SECOND: f64 = 1e9;
 
@@ -71,7 +69,7 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     if let Some(report) = &report.hardware {
         hardware(&mut families, report);
     }
-    report.indicators.add_to(&mut families);
+    indicators(&mut families, &report.indicators);
     let failures = report
         .tasks
         .iter()
@@ -101,39 +99,37 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     Ok(text)
 }
 
-impl ClusterIndicators {
-    fn add_to(self, families: &mut Families) {
-        table! { families.add_gauge:
-            "quorumfs_writable" "1 if writes can be acknowledged, else 0." f64::from(self.state != ClusterState::Unavailable),
-            "quorumfs_healthy" "1 if the cluster is healthy, else 0." f64::from(self.state == ClusterState::Healthy),
-            "quorumfs_well" "Deprecated alias of quorumfs_healthy." f64::from(self.state == ClusterState::Healthy),
-            "quorumfs_nodes_may_fail" "Additional nodes that the cluster can lose." self.may_fail as f64,
-            "quorumfs_peers_unreachable" "Members that are unreachable from this node." self.peers_unreachable as f64,
-            "quorumfs_peers_away" "Deprecated alias of quorumfs_peers_unreachable." self.peers_unreachable as f64,
-            "quorumfs_missing_chunks" "Chunks that this node should hold and does not." self.missing_chunks as f64,
-            "quorumfs_missing_bytes" "Bytes of the missing chunks." self.missing_bytes as f64,
-            "quorumfs_lost_chunks" "Missing chunks that no node has, as confirmed by all nodes." self.lost_chunks as f64,
-            "quorumfs_recovered_incidents" "Entries of /quorumfs-recovered, whose files await an administrator." self.recovered_incidents as f64,
-            "quorumfs_sessions" "Mounts, and nodes that serve REST." self.sessions as f64,
-            "quorumfs_locked_files" "Files with locks recorded in the cluster." self.locked_files as f64,
-            "quorumfs_leases" "Leases that this node has granted, as the leader." self.leases as f64,
-        }
-        if let Some(offset) = self.clock_offset_s {
-            table! { families.add_gauge:
-                "quorumfs_clock_offset_seconds" "Offset of this node's clock from its NTP servers." offset,
-            }
-        }
-        table! { families.add_count:
-            "quorumfs_lease_recalls_total" "Leases recalled because of a conflicting call from another session." self.recalls,
-            "quorumfs_corrupt_replicas_total" "Corrupt replicas found on this node." self.corrupt_replicas,
-            "quorumfs_corrupt_copies_total" "Deprecated alias of quorumfs_corrupt_replicas_total." self.corrupt_replicas,
-            "quorumfs_repaired_replicas_total" "Corrupt replicas that were replaced." self.repaired_replicas,
-            "quorumfs_repaired_copies_total" "Deprecated alias of quorumfs_repaired_replicas_total." self.repaired_replicas,
-        }
-        let build = gauge(&[("version", env!("CARGO_PKG_VERSION"))], 1.0);
-        let help = "This node's software version.";
-        families.add(MetricType::GAUGE, "quorumfs_build_info", help, vec![build]);
+fn indicators(families: &mut Families, report: &ClusterIndicators) {
+    table! { families.add_gauge:
+        "quorumfs_writable" "1 if writes can be acknowledged, else 0." f64::from(report.state != ClusterState::Unavailable),
+        "quorumfs_healthy" "1 if the cluster is healthy, else 0." f64::from(report.state == ClusterState::Healthy),
+        "quorumfs_well" "Deprecated alias of quorumfs_healthy." f64::from(report.state == ClusterState::Healthy),
+        "quorumfs_nodes_may_fail" "Additional nodes that the cluster can lose." report.may_fail as f64,
+        "quorumfs_peers_unreachable" "Members that are unreachable from this node." report.peers_unreachable as f64,
+        "quorumfs_peers_away" "Deprecated alias of quorumfs_peers_unreachable." report.peers_unreachable as f64,
+        "quorumfs_missing_chunks" "Chunks that this node should hold and does not." report.missing_chunks as f64,
+        "quorumfs_missing_bytes" "Bytes of the missing chunks." report.missing_bytes as f64,
+        "quorumfs_lost_chunks" "Missing chunks that no node has, as confirmed by all nodes." report.lost_chunks as f64,
+        "quorumfs_recovered_incidents" "Entries of /quorumfs-recovered, whose files await an administrator." report.recovered_incidents as f64,
+        "quorumfs_sessions" "Mounts, and nodes that serve REST." report.sessions as f64,
+        "quorumfs_locked_files" "Files with locks recorded in the cluster." report.locked_files as f64,
+        "quorumfs_leases" "Leases that this node has granted, as the leader." report.leases as f64,
     }
+    if let Some(offset) = report.clock_offset_s {
+        table! { families.add_gauge:
+            "quorumfs_clock_offset_seconds" "Offset of this node's clock from its NTP servers." offset,
+        }
+    }
+    table! { families.add_count:
+        "quorumfs_lease_recalls_total" "Leases recalled because of a conflicting call from another session." report.recalls,
+        "quorumfs_corrupt_replicas_total" "Corrupt replicas found on this node." report.corrupt_replicas,
+        "quorumfs_corrupt_copies_total" "Deprecated alias of quorumfs_corrupt_replicas_total." report.corrupt_replicas,
+        "quorumfs_repaired_replicas_total" "Corrupt replicas that were replaced." report.repaired_replicas,
+        "quorumfs_repaired_copies_total" "Deprecated alias of quorumfs_repaired_replicas_total." report.repaired_replicas,
+    }
+    let build = gauge(&[("version", env!("CARGO_PKG_VERSION"))], 1.0);
+    let help = "This node's software version.";
+    families.add(MetricType::GAUGE, "quorumfs_build_info", help, vec![build]);
 }
 
 #[derive(Default)]
@@ -225,10 +221,12 @@ fn histogram(labels: Labels<'_>, snapshot: &HistogramSnapshot, bounds: &[u64], u
 }
 
 fn operations(families: &mut Families, rows: &[OperationRow]) {
-    let labels = |row: &OperationRow| [("kind", row.kind), ("origin", row.origin.name())];
+    fn labels(row: &OperationRow) -> [(&str, &str); 2] {
+        [("kind", &row.kind), ("origin", &row.origin)]
+    }
     let each =
         |value: fn(&OperationRow) -> u64| rows.iter().map(|row| counter(&labels(row), value(row))).collect();
-    let durations = rows.iter().map(|row| duration(&labels(row), &row.latency));
+    let durations = rows.iter().map(|row| duration(&labels(row), &row.durations));
     table! { families.add_counter:
         "quorumfs_operations_total" "Operations on files, by kind and origin." each(|row| row.count),
         "quorumfs_operation_failures_total" "Operations that returned an error." each(|row| row.failures),

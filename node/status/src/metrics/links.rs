@@ -1,26 +1,15 @@
 //! The links over which this node and its mounts transfer chunks, and which of them are slow.
 
 use bytesize::ByteSize;
-use quorumfs_proto::statistics::LinkStatistics;
-use serde::Serialize;
-use utoipa::ToSchema;
+use quorumfs_api::metrics::{LinkRow, MountRow};
+use quorumfs_api::statistics::LinkStatistics;
 
 use quorumfs_node_cluster::replication::PeerChunks;
-use quorumfs_node_leader::metrics::mounts::MountRow;
 
 /// The status reports a link as slow below this throughput, which is a quarter of Fast Ethernet.
 const SLOW_BYTES_PER_S: u64 = 3 << 20;
 /// Maximum number of slow mount links in the status.
 const SLOW_MOUNTS_MAX: usize = 5;
-
-/// The pushes of chunks from this node to another.
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
-pub struct LinkRow {
-    /// The slot of the receiving node.
-    pub to_slot: u16,
-    /// The measurements. They include the time that the receiver needs to store a chunk.
-    pub pushes: LinkStatistics,
-}
 
 /// Returns a row for each node that this one has contacted.
 pub fn rows(peers: &PeerChunks) -> Vec<LinkRow> {

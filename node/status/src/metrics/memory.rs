@@ -3,45 +3,25 @@
 //! The components' numbers exclude the binary (about 45 MiB), openraft's histogram tables (25 MiB), data in transit between nodes,
 //! and the allocator's per-thread caches.
 
+use quorumfs_api::metrics::MemoryReport;
 use quorumfs_consensus::{Consensus, ConsensusMemory};
 use quorumfs_node_storage::Disks;
-use serde::Serialize;
-use utoipa::ToSchema;
 
-/// The memory of a node, in bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
-pub struct MemoryReport {
-    /// Resident memory of the process, including the binary.
-    pub resident_bytes: u64,
-    /// Threads of the process; the allocator keeps some memory for each.
-    pub threads: u64,
-    /// The cached log entries and the log's index.
-    pub log_bytes: u64,
-    /// Metadata that was applied and is not in the database yet.
-    pub metadata_overlay_bytes: u64,
-    /// Pages of the metadata database.
-    pub metadata_cache_bytes: u64,
-    /// The index of the chunk store.
-    pub content_index_bytes: u64,
-}
-
-impl MemoryReport {
-    /// Collects the numbers from the components and the kernel.
-    pub fn gather(consensus: &Consensus, content: &Disks) -> MemoryReport {
-        let (resident_bytes, threads) = of_process();
-        let ConsensusMemory {
-            log_bytes,
-            overlay_bytes,
-            cache_bytes,
-        } = consensus.memory();
-        MemoryReport {
-            resident_bytes,
-            threads,
-            log_bytes,
-            metadata_overlay_bytes: overlay_bytes,
-            metadata_cache_bytes: cache_bytes,
-            content_index_bytes: content.index_bytes(),
-        }
+/// Collects the numbers from the components and the kernel.
+pub fn gather(consensus: &Consensus, content: &Disks) -> MemoryReport {
+    let (resident_bytes, threads) = of_process();
+    let ConsensusMemory {
+        log_bytes,
+        overlay_bytes,
+        cache_bytes,
+    } = consensus.memory();
+    MemoryReport {
+        resident_bytes,
+        threads,
+        log_bytes,
+        metadata_overlay_bytes: overlay_bytes,
+        metadata_cache_bytes: cache_bytes,
+        content_index_bytes: content.index_bytes(),
     }
 }
 

@@ -2,7 +2,6 @@
 //! ([`tradeoffs`]) and the periodic log line ([`summary`]) are all derived from that report.
 
 pub mod exposition;
-pub mod hardware;
 pub mod links;
 pub mod memory;
 pub mod report;

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use quorumfs_api::metrics::{HttpRow, MetricsReport, OperationRow};
+use quorumfs_api::statistics::Latency;
 use tracing::info;
 
-use super::report::{HttpRow, MetricsReport, NOT_ON_FILES, OperationRow, WRITING};
+use super::report::{NOT_ON_FILES, WRITING, is_of};
 use quorumfs_node_leader::metrics::kinds::{Endpoint, OperationKind};
 
 /// Logs one line if there was activity in the `interval` since the totals were `before`.
@@ -24,8 +26,8 @@ pub fn log(report: &MetricsReport, interval: Duration, before: &mut [u64; 7]) {
     ] = std::array::from_fn(|at| now[at] - before[at]);
     *before = now;
     let (quorum, commit) = (
-        report.replication.time_to_quorum.latency(),
-        report.raft.commit_latency.latency(),
+        Latency::of(&report.replication.time_to_quorum),
+        Latency::of(&report.raft.commit_latency),
     );
     info!(
         seconds = interval.as_secs(),
@@ -46,10 +48,10 @@ pub fn log(report: &MetricsReport, interval: Duration, before: &mut [u64; 7]) {
 
 /// Returns the totals in the order of the log line. Keep-alives and status requests are excluded, because they also occur when idle.
 fn totals(operations: &[OperationRow], http: &[HttpRow], chunks: u64) -> [u64; 7] {
-    let on_files = || operations.iter().filter(|row| !row.is_of(&NOT_ON_FILES));
+    let on_files = || operations.iter().filter(|row| !is_of(row, &NOT_ON_FILES));
     let bytes = |kinds| {
         on_files()
-            .filter(|row| row.is_of(kinds))
+            .filter(|row| is_of(row, kinds))
             .map(|row| row.bytes)
             .sum()
     };

@@ -11,9 +11,8 @@
 
 mod advice;
 
+use quorumfs_api::tradeoffs::{LatencyMeasurement, Measurement, Setting, Source, Tolerance, Tradeoffs};
 use quorumfs_proto::measure::HistogramSnapshot;
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use self::advice::{advice, notes};
 
@@ -56,122 +55,6 @@ pub struct Inputs {
     pub copied_bytes: u64,
     /// Usable free space of the cluster, in bytes.
     pub available_bytes: u64,
-}
-
-/// The analysis of the current and other settings.
-#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
-pub struct Tradeoffs {
-    /// The current setting.
-    pub present: Setting,
-    /// Other settings, each different from the current one in one respect.
-    pub alternatives: Vec<Setting>,
-    /// Suggested changes, with their benefits and costs.
-    pub advice: Vec<Advice>,
-    /// How the estimates are made and what they ignore.
-    pub notes: Vec<String>,
-}
-
-/// One configuration of the cluster.
-#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
-pub struct Setting {
-    /// Short name of the setting.
-    pub name: String,
-    /// Number of voters.
-    pub nodes: usize,
-    /// Number of nodes that hold each chunk.
-    pub replica_count: usize,
-    /// Number of nodes that must have a write on disk before it is acknowledged.
-    pub quorum: usize,
-    /// Whether a write is flushed to stable storage before it is acknowledged.
-    pub flush: bool,
-    /// Maximum size of inline data in a command, in bytes.
-    pub inline_bytes_max: u32,
-    /// How to get this setting, or why it is not offered.
-    pub how: String,
-    /// Failures that the setting tolerates.
-    pub tolerates: Tolerance,
-    /// Time from `close` of a new file of 16 KiB to its acknowledgement, at the leader.
-    pub small_write: LatencyMeasurement,
-    /// Time for one chunk of a large file and the command that references it, at the leader.
-    pub chunk_write: LatencyMeasurement,
-    /// Time of a query for names or attributes, at the leader.
-    pub metadata_read: LatencyMeasurement,
-    /// Time to read a range of a chunk, at the node that serves the read.
-    pub content_read: LatencyMeasurement,
-    /// Bytes on all disks for each byte of data.
-    pub space_factor: Measurement,
-    /// Bytes written to all disks for each byte of a file of 16 KiB (the log, then the chunk store).
-    pub small_write_factor: Measurement,
-    /// Bytes of data that still fit.
-    pub available: Measurement,
-}
-
-/// The failures that a setting tolerates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct Tolerance {
-    /// Nodes that may be down while writes continue.
-    pub down_for_writes: usize,
-    /// Nodes that may be down while reads continue.
-    pub down_for_reads: usize,
-    /// Number of nodes that can be lost permanently without losing an acknowledged write.
-    pub lost_permanently: usize,
-    /// Whether acknowledged writes survive a simultaneous power loss on all nodes.
-    pub power_loss_everywhere: bool,
-}
-
-/// How a number was obtained.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Source {
-    /// Measured on this node since it started.
-    Measured,
-    /// Derived from measurements, as the basis says.
-    Estimated,
-    /// Known by construction.
-    Known,
-    /// Unknown, because too little was measured.
-    Unknown,
-}
-
-/// A number and its source.
-#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
-#[schema(as = Figure)]
-pub struct Measurement {
-    /// The value; null if unknown.
-    pub value: Option<f64>,
-    /// `bytes` or `factor`.
-    pub unit: &'static str,
-    /// The source of the value.
-    pub source: Source,
-    /// The basis of the value.
-    pub basis: String,
-}
-
-/// A latency and its source; null if unknown.
-#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
-#[schema(as = LatencyFigure)]
-pub struct LatencyMeasurement {
-    /// The median, in microseconds.
-    pub p50_us: Option<u64>,
-    /// The 99th percentile, in microseconds.
-    pub p99_us: Option<u64>,
-    /// The source of the values.
-    pub source: Source,
-    /// The basis of the values.
-    pub basis: String,
-}
-
-/// A possible gain and its cost.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct Advice {
-    /// The goal.
-    pub wish: String,
-    /// The suggested change.
-    pub change: String,
-    /// The expected benefit.
-    pub gain: String,
-    /// The cost of the change.
-    pub cost: String,
 }
 
 /// The parameters of a setting to evaluate.
@@ -276,7 +159,7 @@ fn evaluate(inputs: &Inputs, now: Choice, choice: Choice, name: &str, how: &str)
     let commit = commit_latency(inputs, now, choice);
     let to_quorum = quorum_latency(inputs, now, choice);
     let is_inline = SMALL_FILE_BYTES <= choice.inline_bytes_max;
-    let with_chunk = commit.plus(&to_quorum);
+    let with_chunk = preceded_by(&commit, &to_quorum);
     let is_measured = |snapshot: &HistogramSnapshot, what: &str| {
         let measured = measured(snapshot, what);
         if choice == now || measured.source == Source::Unknown {
@@ -358,35 +241,33 @@ fn space_factor(inputs: &Inputs, now: Choice, choice: Choice) -> Measurement {
     }
 }
 
-impl LatencyMeasurement {
-    fn unknown(why: String) -> LatencyMeasurement {
-        LatencyMeasurement {
-            p50_us: None,
-            p99_us: None,
-            source: Source::Unknown,
-            basis: why,
-        }
+fn unknown(why: String) -> LatencyMeasurement {
+    LatencyMeasurement {
+        p50_us: None,
+        p99_us: None,
+        source: Source::Unknown,
+        basis: why,
     }
+}
 
-    /// Adds the latency of a preceding step. Summing the 99th percentiles gives a conservative estimate.
-    fn plus(&self, next: &LatencyMeasurement) -> LatencyMeasurement {
-        let sum = |a: Option<u64>, b: Option<u64>| Some(a? + b?);
-        let source = match (self.source, next.source) {
-            (Source::Unknown, _) | (_, Source::Unknown) => Source::Unknown,
-            _ => Source::Estimated,
-        };
-        LatencyMeasurement {
-            p50_us: sum(self.p50_us, next.p50_us),
-            p99_us: sum(self.p99_us, next.p99_us),
-            source,
-            basis: format!("{}, preceded by {}", self.basis, next.basis),
-        }
+/// Adds the latency of a preceding step. Summing the 99th percentiles gives a conservative estimate.
+fn preceded_by(last: &LatencyMeasurement, first: &LatencyMeasurement) -> LatencyMeasurement {
+    let sum = |a: Option<u64>, b: Option<u64>| Some(a? + b?);
+    let source = match (last.source, first.source) {
+        (Source::Unknown, _) | (_, Source::Unknown) => Source::Unknown,
+        _ => Source::Estimated,
+    };
+    LatencyMeasurement {
+        p50_us: sum(last.p50_us, first.p50_us),
+        p99_us: sum(last.p99_us, first.p99_us),
+        source,
+        basis: format!("{}, preceded by {}", last.basis, first.basis),
     }
 }
 
 fn measured(snapshot: &HistogramSnapshot, what: &str) -> LatencyMeasurement {
     if snapshot.count() < SAMPLES_MIN {
-        return LatencyMeasurement::unknown(format!(
+        return unknown(format!(
             "{} {what} so far, {SAMPLES_MIN} are needed",
             snapshot.count()
         ));
@@ -412,7 +293,7 @@ fn changed(
         |quantile, micros: Option<u64>| Some(change(quantile, micros? * NANOS_PER_MICRO)? / NANOS_PER_MICRO);
     let (p50_us, p99_us) = (apply(0.50, figure.p50_us), apply(0.99, figure.p99_us));
     if p50_us.is_none() || p99_us.is_none() {
-        return LatencyMeasurement::unknown(format!(
+        return unknown(format!(
             "{basis}: fewer than {SAMPLES_MIN} replica writes were measured on other nodes"
         ));
     }

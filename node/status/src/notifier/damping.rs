@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use quorumfs_api::health::Problem;
+
 use super::message::Changes;
-use crate::cluster_health::Problem;
 
 /// Long enough for a restart or an election to pass unannounced, and for the nodes to agree on the sender.
 pub(super) const SETTLE_TICKS: u32 = 30;
@@ -130,7 +131,7 @@ mod tests {
         let is_due = |tick: &u32| {
             let problem = severity(*tick).map(|is_severe| Problem {
                 is_severe,
-                ..Problem::new("disk", tick.to_string())
+                ..crate::cluster_health::problem::about("disk", tick.to_string())
             });
             damping.observe(problem.as_slice(), &announced, |_| is_visible(*tick));
             damping.announce(&mut announced).is_some()

@@ -5,10 +5,10 @@
 
 use std::collections::VecDeque;
 
+use quorumfs_api::health::Problem;
 use serde::{Deserialize, Serialize};
 
 use super::message::Message;
-use crate::cluster_health::Problem;
 
 /// Maximum number of messages that wait for the receiver. The oldest is dropped, because each lists the ongoing problems.
 const UNSENT_MAX: usize = 8;

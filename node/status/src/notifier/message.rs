@@ -4,13 +4,13 @@ use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use quorumfs_api::health::ClusterState;
 use quorumfs_flow::RESOLVER;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, RequestBuilder};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::cluster_health::ClusterState;
 use quorumfs_node_cluster::config::{Webhook, WebhookFormat};
 use quorumfs_node_cluster::replication::rpc::without_errno;
 

@@ -4,30 +4,20 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
 use tracing::{debug, warn};
 
-use super::{LastError, Repair};
+use super::{Repair, error_now};
 use crate::rate::Pacer;
 use quorumfs_metadata::{Checked, StorageFault};
 use quorumfs_runtime::wall_clock::unix_ms;
 use quorumfs_runtime::{Step, StepResult};
 
+pub use quorumfs_api::healing::MetadataCheck;
+
 /// Time from the end of one check to the start of the next.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Bytes of rows read between two checks of the rate.
 const SLICE_BYTES: u64 = 1 << 20;
-
-/// The result of the last check of the metadata.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct MetadataCheck {
-    /// End of the check, in milliseconds since 1970.
-    pub unix_ms: u64,
-    /// Number of rows read.
-    pub rows: u64,
-    /// Bytes of these rows.
-    pub bytes: u64,
-}
 
 impl Repair {
     /// Checks the metadata, and records the result for the status.
@@ -39,7 +29,7 @@ impl Repair {
             }
             Err(message) => {
                 warn!(message, "cannot check the metadata on the disk");
-                self.state.lock().last_error = Some(LastError::now(message));
+                self.state.lock().last_error = Some(error_now(message));
             }
         }
         Ok(Step::Idle)

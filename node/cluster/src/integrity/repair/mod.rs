@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
+use quorumfs_api::healing::LastError;
 use quorumfs_proto::ChunkId;
 use quorumfs_runtime::atomic_file::Flush;
 use quorumfs_runtime::{Step, StepResult};
@@ -61,21 +62,10 @@ const BUSY_SLOWDOWN: u64 = 4;
 /// Interval between checks for replacement replicas.
 const SETTLE_TICK: Duration = Duration::from_millis(100);
 
-/// The most recent error.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, utoipa::ToSchema)]
-pub struct LastError {
-    /// Time, in milliseconds since 1970.
-    pub unix_ms: u64,
-    /// Description of the problem.
-    pub message: String,
-}
-
-impl LastError {
-    fn now(message: String) -> LastError {
-        LastError {
-            unix_ms: unix_ms(),
-            message,
-        }
+fn error_now(message: String) -> LastError {
+    LastError {
+        unix_ms: unix_ms(),
+        message,
     }
 }
 
@@ -219,7 +209,7 @@ impl Repair {
         let fits = {
             let mut state = self.state.lock();
             state.found_corrupt += 1;
-            state.last_error = Some(LastError::now(format!("chunk {id}: {reason}")));
+            state.last_error = Some(error_now(format!("chunk {id}: {reason}")));
             let fits = state.under_repair.len() < UNDER_REPAIR_MAX;
             if fits {
                 state.under_repair.insert(id, reason.to_string());
@@ -349,7 +339,7 @@ impl Repair {
             _ => 1,
         };
         state.unreadable = Some((id, attempts));
-        state.last_error = Some(LastError::now(format!("chunk {id} cannot be read: {reason}")));
+        state.last_error = Some(error_now(format!("chunk {id} cannot be read: {reason}")));
         attempts >= READ_ATTEMPTS_MAX
     }
 
@@ -406,7 +396,7 @@ impl Repair {
         // The panic hook has already logged any panic.
         if let Ok(Err(failed)) = quorumfs_runtime::blocking(move || pass.save(&file, flush)).await {
             let message = format!("cannot store the progress of the scrub: {failed}");
-            self.state.lock().last_error = Some(LastError::now(message));
+            self.state.lock().last_error = Some(error_now(message));
         }
     }
 

@@ -3,70 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use serde::Serialize;
-
-use super::{LastError, MetadataCheck, Repair, cost_bytes};
+use super::{Repair, cost_bytes};
 use crate::replication::lost::LostChunks;
 
-/// Scrub progress and repair statistics.
-#[derive(Clone, Debug, PartialEq, Serialize, utoipa::ToSchema)]
-pub struct RepairStatus {
-    /// Whether a scrub pass is running.
-    pub running: bool,
-    /// Number of successful SHA-256 checks of local replicas since the node started. A replica counts each time it is checked.
-    pub verified_chunks: u64,
-    /// Bytes of these replicas.
-    pub verified_bytes: u64,
-    /// Replicas on this node that were found to be corrupt since it started; each counts once.
-    pub found_corrupt: u64,
-    /// Corrupt replicas for which an intact replica has been written.
-    pub repaired: u64,
-    /// Corrupt replicas that were dropped because this node no longer needs the chunk.
-    pub obsolete: u64,
-    /// Corrupt replicas without a good replacement.
-    pub under_repair: u64,
-    /// Chunks of which every node has confirmed that it has no intact replica, including those that other members should hold.
-    pub unrepairable_chunks: u64,
-    /// The files that contain these chunks, found by a bounded search (at most 1000).
-    pub unrepairable_files: Vec<String>,
-    /// Whether `unrepairable_files` is complete.
-    pub unrepairable_files_complete: bool,
-    /// Percentage of all held bytes that this scrub pass has verified.
-    pub progress_percent: f64,
-    /// Number of chunks that this scrub pass has verified.
-    pub progress_chunks: u64,
-    /// Bytes of these chunks.
-    pub progress_bytes: u64,
-    /// Start of this scrub pass, in milliseconds since 1970; null between two scrub passes.
-    pub scrub_pass_began_unix_ms: Option<u64>,
-    /// Seconds until this scrub pass ends at the configured rate limit; null between passes.
-    pub scrub_pass_seconds_to_go: Option<u64>,
-    /// Seconds that a full scrub pass takes at the rate limit. Every chunk is verified within this time plus the scrub interval.
-    pub scrub_pass_seconds: u64,
-    /// Seconds between the starts of two passes. Unless it is configured, it grows with the stored data.
-    pub scrub_interval_seconds: u64,
-    /// Seconds until the next pass starts; null during a pass.
-    pub next_scrub_pass_in_seconds: Option<u64>,
-    /// Scrub passes completed since the data directory was created.
-    pub scrub_passes_completed: u64,
-    /// End of the last completed scrub pass, in milliseconds since 1970.
-    pub last_scrub_pass_unix_ms: Option<u64>,
-    /// Duration of the last completed pass in milliseconds, including restarts.
-    pub last_scrub_pass_duration_ms: Option<u64>,
-    /// Number of chunks in the last completed pass.
-    pub last_scrub_pass_chunks: Option<u64>,
-    /// Maximum number of bytes verified per second.
-    pub bytes_per_s_max: u64,
-    /// Chunk store files that could not be read completely. They were quarantined, but may still contain readable chunks, so delete
-    /// them only when no chunk is missing.
-    pub files_quarantined: Vec<String>,
-    /// The last corrupt replica or failure.
-    pub last_error: Option<LastError>,
-    /// The last check of the metadata on this node's disk that found it intact; null before the first.
-    pub metadata_check: Option<MetadataCheck>,
-    /// Why this node's state, and therefore this report, is unreliable; null if no problem is known.
-    pub trouble: Option<String>,
-}
+pub use quorumfs_api::healing::RepairStatus;
 
 impl Repair {
     /// Returns how many replicas on this node were found to be corrupt since it started, and how many of them were replaced.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use quorumfs_api::healing::{ChunkVerdict, FileResult, FileState, NodeResult, ReplicaResult, ReplicaState};
 use quorumfs_proto::{Attributes, ChunkId, FsError, InodeNumber, Member, Name, NodeId};
-use serde::Serialize;
 use tracing::debug;
 
 use super::{LocalCheck, Repair};
@@ -45,104 +45,6 @@ impl From<Failure> for VerifyError {
             Failure::Fault(fault) => VerifyError::Fault(fault),
         }
     }
-}
-
-/// The state of a file as a whole.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum FileState {
-    /// Every member has an intact replica of every chunk that it should hold.
-    Healthy,
-    /// Some replicas were corrupt or missing; intact ones have been written.
-    Repaired,
-    /// Some replicas are still corrupt or missing, or could not be examined, but every chunk has an intact replica.
-    Degraded,
-    /// At least one chunk has no intact replica on any reachable node.
-    Damaged,
-}
-
-/// The state of a replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-#[schema(as = CopyState)]
-pub enum ReplicaState {
-    /// The replica matches the SHA-256 recorded in the metadata.
-    Healthy,
-    /// The node has no replica.
-    Missing,
-    /// The node has no replica, and other nodes should hold this chunk.
-    Elsewhere,
-    /// The replica is corrupt.
-    Corrupt,
-    /// The replica could not be examined: the node did not respond, or is stopping.
-    Unknown,
-}
-
-/// The verification results of one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[schema(as = NodeVerdict)]
-pub struct NodeResult {
-    /// Slot of the node.
-    pub slot: u16,
-    /// Number of replicas that were intact when first read.
-    pub healthy: u64,
-    /// Number of corrupt replicas.
-    pub corrupt: u64,
-    /// Number of missing replicas.
-    pub missing: u64,
-    /// Number of replicas that could not be examined.
-    pub unknown: u64,
-    /// Number of corrupt or missing replicas that were repaired during the request.
-    pub repaired: u64,
-    /// Why replicas could not be examined; null if all were.
-    pub error: Option<String>,
-}
-
-/// A node's replica of a chunk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[schema(as = CopyVerdict)]
-pub struct ReplicaResult {
-    /// Slot of the node.
-    pub slot: u16,
-    /// The state of the replica when it was read.
-    pub state: ReplicaState,
-    /// A description of the mismatch or read error; null for an intact replica.
-    pub detail: Option<String>,
-    /// Whether the replica has been repaired.
-    pub repaired: bool,
-}
-
-/// A chunk of the file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct ChunkVerdict {
-    /// ID of the chunk.
-    pub chunk: String,
-    /// Offset of the chunk's first extent in the file.
-    pub file_offset: u64,
-    /// The chunk's length in bytes.
-    pub length: u32,
-    /// The replicas of all members.
-    pub replica_results: Vec<ReplicaResult>,
-}
-
-/// The result of verifying a file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[schema(as = FileVerdict)]
-pub struct FileResult {
-    /// The path, as in the request.
-    pub file_path: String,
-    /// The file's inode number.
-    pub inode: u64,
-    /// The file's size in bytes.
-    pub size: u64,
-    /// The state of the file.
-    pub state: FileState,
-    /// Offset up to which data was verified; less than `size` if the file has more chunks than one request can verify.
-    pub verified_to: u64,
-    /// The result of each member.
-    pub nodes: Vec<NodeResult>,
-    /// Each chunk and its replicas, by offset in the file.
-    pub chunks: Vec<ChunkVerdict>,
 }
 
 /// The file according to the metadata.

@@ -7,13 +7,14 @@
 //! - A walk of all referenced chunks is requested if and only if something may have been missed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
 use std::time::{Duration, Instant};
 
 use quorumfs_planner::gate::Whereabouts;
 use quorumfs_proto::ChunkId;
 
 use quorumfs_metadata::NamedChange;
+
+pub use quorumfs_api::healing::WalkReason;
 
 /// Maximum number of missing chunks that are tracked, 40 bytes each, not counting those that no node has. A walk finds the others
 /// later.
@@ -46,40 +47,6 @@ impl Totals {
     fn subtract(&mut self, length: u32) {
         self.chunks = self.chunks.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(u64::from(length));
-    }
-}
-
-/// Why all referenced chunks must be compared with the held ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum WalkReason {
-    /// The node has started.
-    Start,
-    /// The metadata was replaced by a Raft snapshot.
-    SnapshotInstalled,
-    /// The queue that notifies recovery of applied entries overflowed, or the metadata lookup of a new chunk failed.
-    EffectsDropped,
-    /// The chunk store lost chunks whose IDs are unknown, or the metadata lookup of a missing chunk failed.
-    ContentLost,
-    /// There were too many missing or excess chunks to track, or inline data was stored after its log entry had been applied.
-    MoreMissing,
-    /// The placement assigns other chunks to this node than before.
-    PlacementChanged,
-    /// An administrator requested it.
-    Requested,
-}
-
-impl fmt::Display for WalkReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            WalkReason::Start => "start",
-            WalkReason::SnapshotInstalled => "snapshot_installed",
-            WalkReason::EffectsDropped => "effects_dropped",
-            WalkReason::ContentLost => "content_lost",
-            WalkReason::MoreMissing => "more_missing",
-            WalkReason::PlacementChanged => "placement_changed",
-            WalkReason::Requested => "requested",
-        })
     }
 }
 

@@ -4,106 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
-
-use super::ledger::WalkReason;
 use super::{CATCH_UP_MS_MAX, Recovery};
 use crate::replication::names::CHUNKS_MAX;
+
+pub use quorumfs_api::healing::{PassKind, PassReport, RecoveryStatus, SyncReport};
 
 /// Maximum number of file names in a status.
 const FILES_NAMED_MAX: usize = 10;
 /// How often a status request checks whether recovery has caught up with the applied entries.
 const CATCH_UP_TICK_MS: u64 = 2;
-
-/// The scope of a pass.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum PassKind {
-    /// All chunks that the metadata refers to.
-    Complete,
-    /// The known missing chunks.
-    Changes,
-}
-
-/// A completed pass.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct PassReport {
-    /// The scope of the pass.
-    pub kind: PassKind,
-    /// The reason for a complete pass; null otherwise.
-    pub reason: Option<WalkReason>,
-    /// When the pass started, in milliseconds since 1970.
-    pub began_unix_ms: u64,
-    /// The duration of the pass, in milliseconds.
-    pub duration_ms: u64,
-    /// The number of chunks checked.
-    pub chunks_checked: u64,
-    /// The number of chunks missing at the end of the pass.
-    pub chunks_missing: u64,
-}
-
-/// The response to a request for a pass.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct SyncReport {
-    /// Whether this request starts a pass.
-    pub started: bool,
-    /// Whether a complete pass was running or about to start; this request then only retries the missing chunks.
-    pub already_running: bool,
-    /// The scope of the pass.
-    pub began: PassKind,
-    /// The time of the request, in milliseconds since 1970.
-    pub requested_unix_ms: u64,
-}
-
-/// The progress of recovery.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub struct RecoveryStatus {
-    /// Whether chunks are being fetched or compared.
-    pub running: bool,
-    /// Whether a complete comparison has taken place; before that the other numbers are preliminary.
-    pub counted: bool,
-    /// Number of files, directories and other inodes, without the root.
-    pub total_files: u64,
-    /// Number of inodes without missing data on this node; null if the files of the missing chunks are not known.
-    pub local_files: Option<u64>,
-    /// Chunks that files refer to.
-    pub referenced_chunks: u64,
-    /// Sum of their lengths, in bytes.
-    pub referenced_bytes: u64,
-    /// Chunks on this node's disk, including unreferenced ones.
-    pub held_chunks: u64,
-    /// Sum of their lengths, in bytes.
-    pub held_bytes: u64,
-    /// Number of replicas of each chunk.
-    pub replica_count: usize,
-    /// Chunks held here but assigned to other nodes; they are deleted when those nodes hold them (at most 262144 are
-    /// counted).
-    pub excess_chunks: u64,
-    /// Referenced chunks that should be held here and are missing.
-    pub missing_chunks: u64,
-    /// Sum of their lengths, in bytes.
-    pub missing_bytes: u64,
-    /// Missing chunks that no node has, as confirmed by all nodes (at most 4096 are counted).
-    pub lost_chunks: u64,
-    /// Some of the files with missing data on this node, as far as a bounded search finds them.
-    pub missing_files: Vec<String>,
-    /// Chunks fetched since the node started.
-    pub fetched_chunks: u64,
-    /// Sum of their lengths, in bytes.
-    pub fetched_bytes: u64,
-    /// Bytes fetched per second, averaged over the last five seconds.
-    pub bytes_per_s: u64,
-    /// Remaining seconds at this rate; null if nothing is being fetched.
-    pub seconds_to_go: Option<u64>,
-    /// The most recent pass of either kind.
-    pub last_pass: Option<PassReport>,
-    /// The most recent pass over all referenced chunks.
-    pub last_complete_pass: Option<PassReport>,
-    /// Number of complete passes since the node started.
-    pub complete_passes: u64,
-    /// Why the state of this node, and thus these numbers, cannot be trusted; null if they can.
-    pub trouble: Option<String>,
-}
 
 impl Recovery {
     /// Whether all missing chunks were just written and are still in transit.

@@ -7,29 +7,10 @@ use std::sync::atomic::Ordering;
 
 use quorumfs_planner::space::{Claims, SpaceView};
 use quorumfs_proto::limits::QUEUE_BYTES_MAX;
-use serde::Serialize;
 
 use super::SpaceMonitor;
 
-/// The space of the whole cluster, in bytes of file data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[schema(as = StatusClusterSpace)]
-pub struct ClusterSpace {
-    /// Used plus free space, in bytes.
-    pub capacity_bytes: u64,
-    /// Bytes available for new file data: `fully_replicated_bytes`, or if that is 0, what fits until writes fail.
-    pub available_bytes: u64,
-    /// Bytes that files and snapshots use or have reserved.
-    pub used_bytes: u64,
-    /// Bytes that fit before a full node costs new data a replica, or a witness must store it.
-    pub fully_replicated_bytes: u64,
-    /// The data node that is full or will fill first.
-    pub limiting_node: Option<u16>,
-    /// Bytes that the witnesses can still take in place of an absent node; null if no witness is reachable.
-    pub witness_available_bytes: Option<u64>,
-    /// Whether so many data nodes are unreachable that writes depend on a witness.
-    pub needs_witness: bool,
-}
+pub use quorumfs_api::status::ClusterSpace;
 
 impl SpaceMonitor {
     /// Returns the space of the cluster.

@@ -2,9 +2,8 @@
 
 use std::collections::HashMap;
 
+use quorumfs_api::snapshots::{RestoreAction, RestoreChange};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::spared::Spared;
 use super::survey::{Survey, Tally};
@@ -16,27 +15,6 @@ use crate::files::pairs::{Pair, is_hard_linked};
 
 /// Maximum number of changes that are listed.
 const CHANGES_MAX: usize = 1000;
-
-/// The action that a restore would take on an entry.
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum RestoreAction {
-    /// The entry exists only in the snapshot. A directory's contents are not listed separately.
-    Add,
-    /// The entry differs from its version in the snapshot.
-    Replace,
-    /// The entry is not in the snapshot. A directory's contents are not listed separately.
-    Remove,
-}
-
-/// A change that a restore would make.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct RestoreChange {
-    /// The path from the root.
-    path: String,
-    /// The action that the restore would take.
-    action: RestoreAction,
-}
 
 /// The result of the comparison.
 #[derive(Debug, Default)]

@@ -3,68 +3,19 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use quorumfs_api::errors;
+use quorumfs_api::nodes::{DiskRequest, LocalDisk, LocalDisks};
 
 use super::parts;
 use crate::node::Node;
 use quorumfs_node_cluster::config::disk_path;
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_storage::DiskError;
-
-/// A disk of this node.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct LocalDisk {
-    /// The disk's directory.
-    path: String,
-    /// Whether this is the data directory, which also has the log and the metadata.
-    home: bool,
-    /// One of `active`, `read-only`, `draining`, `drained`, `missing` and `failed`.
-    state: &'static str,
-    /// The cause and the remedy if the disk is read-only, missing or failed, or if its drain cannot continue; otherwise null.
-    problem: Option<String>,
-    /// The size of the filesystem.
-    capacity_bytes: u64,
-    /// The free space for file data; 0 unless the disk is active.
-    available_bytes: u64,
-    /// The size of the chunks on the disk.
-    stored_bytes: u64,
-    /// The number of chunks on the disk.
-    chunks: u64,
-}
-
-/// The disks of this node.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct LocalDisks {
-    /// The node ID.
-    slot: u16,
-    /// The data directory, and then the other disks by path.
-    disks: Vec<LocalDisk>,
-}
-
-/// The disk to change.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct DiskRequest {
-    /// The absolute path of the disk's directory on the node.
-    path: String,
-    /// Add a directory on the root filesystem, or forget a disk that is not drained. It has no effect on a drain.
-    #[serde(default)]
-    force: bool,
-}
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new()
-        .route("/disks", get(list))
-        .route("/disks/add", post(add))
-        .route("/disks/drain", post(drain))
-        .route("/disks/forget", post(forget))
-}
 
 /// Lists the disks of this node.
 #[utoipa::path(
@@ -73,7 +24,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     tag = "node",
     responses(
         (status = 200, description = "The disks", body = LocalDisks),
-        (status = 503, description = "The node is starting", body = ErrorBody),
+        errors::Starting,
     )
 )]
 pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisks>, ApiError> {
@@ -85,7 +36,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisk
         .map(|disk| LocalDisk {
             path: disk.path.display().to_string(),
             home: disk.is_home,
-            state: disk.state.name(),
+            state: disk.state.name().into(),
             problem: disk.problem,
             capacity_bytes: disk.capacity_bytes,
             available_bytes: disk.free_bytes,
@@ -108,10 +59,8 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisk
     request_body = DiskRequest,
     responses(
         (status = 200, description = "The disk is active", body = LocalDisks),
-        (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 409, description = "The directory cannot be used", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 503, description = "The node is starting", body = ErrorBody),
+        (status = 409, description = "The directory cannot be used"),
+        errors::Starting,
     )
 )]
 pub(super) async fn add(
@@ -135,11 +84,9 @@ pub(super) async fn add(
     request_body = DiskRequest,
     responses(
         (status = 200, description = "The drain has begun", body = LocalDisks),
-        (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 404, description = "The node has no such disk", body = ErrorBody),
-        (status = 409, description = "The chunks do not fit, or the disk is not in service", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 503, description = "The node is starting", body = ErrorBody),
+        (status = 404, description = "The node has no such disk"),
+        (status = 409, description = "The chunks do not fit, or the disk is not in service"),
+        errors::Starting,
     )
 )]
 pub(super) async fn drain(
@@ -159,11 +106,9 @@ pub(super) async fn drain(
     request_body = DiskRequest,
     responses(
         (status = 200, description = "The disk is forgotten", body = LocalDisks),
-        (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 404, description = "The node has no such disk", body = ErrorBody),
-        (status = 409, description = "The disk is in service and not drained", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 503, description = "The node is starting", body = ErrorBody),
+        (status = 404, description = "The node has no such disk"),
+        (status = 409, description = "The disk is in service and not drained"),
+        errors::Starting,
     )
 )]
 pub(super) async fn forget(

@@ -1,52 +1,24 @@
-//! `/health/status`: reachability and clocks of the nodes. `/healthz` and `/readyz`: liveness and readiness, for
+//! Monitoring: the nodes' reports, reachability and clocks, the history, and the test of the webhook. `/healthz` and `/readyz` are for
 //! systems that only evaluate the status code.
+//!
+//! The webhook's receiver comes only from the node's settings, and its URL is never returned.
 
 use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Extension, Json, Router};
-use serde::Serialize;
+use axum::{Extension, Json};
+use quorumfs_api::errors;
+use quorumfs_api::health::{Alive, ClusterState, Health, Ready, WebhookTest};
+use quorumfs_api::history::HistoryReport;
+use quorumfs_api::nodes::NodeView;
 use tokio::sync::watch;
 
 use super::parts;
 use crate::node::Node;
-use quorumfs_node_cluster::health::HealthReport;
 use quorumfs_node_gateway::files::ClientHandle;
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
-use quorumfs_node_status::cluster_health::{ClusterHealth, ClusterState};
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new()
-        .route("/health/status", get(status))
-        .route("/healthz", get(alive))
-        .route("/readyz", get(ready))
-}
-
-/// The response to `GET /healthz` while the process serves requests.
-#[derive(Clone, Copy, Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct Alive {
-    /// Always true while the process serves requests.
-    alive: bool,
-}
-
-/// The response to `GET /readyz` if the node is ready.
-#[derive(Clone, Copy, Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct Ready {
-    /// Always true; a node that is not ready responds with 503 and the reason in `message`.
-    ready: bool,
-}
-
-/// The response to `GET /health/status`.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct Health {
-    /// The overall health of the cluster.
-    health: ClusterHealth,
-    #[serde(flatten)]
-    probes: HealthReport,
-}
+use quorumfs_node_gateway::files::error::ApiError;
 
 /// Returns reachability, response times and clocks of the nodes, with a list of problems.
 #[utoipa::path(
@@ -55,7 +27,7 @@ pub(super) struct Health {
     tag = "node",
     responses(
         (status = 200, description = "The view of this node, and the combined view of all nodes", body = Health),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
+        errors::Starting,
     )
 )]
 pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<Health>, ApiError> {
@@ -84,7 +56,7 @@ pub(super) async fn alive() -> Json<Alive> {
     tag = "node",
     responses(
         (status = 200, description = "The node is ready", body = Ready),
-        (status = 503, description = "The node is not ready; the message gives the reason", body = ErrorBody),
+        (status = 503, description = "The node is not ready; the message gives the reason"),
     )
 )]
 pub(super) async fn ready(
@@ -112,4 +84,62 @@ async fn readiness(node: &Node, client: &watch::Receiver<ClientHandle>) -> Resul
             Err(format!("this node has no session with the cluster yet: {reason}"))
         }
     }
+}
+
+/// Returns the status of every member.
+#[utoipa::path(
+    get,
+    path = "/nodes",
+    tag = "membership",
+    responses(
+        (status = 200, description = "All members, sorted by node ID", body = Vec<NodeView>),
+        errors::Starting,
+    )
+)]
+pub(super) async fn nodes(State(node): State<Arc<Node>>) -> Result<Json<Vec<NodeView>>, ApiError> {
+    let health = &parts(&node)?.health;
+    health.refresh().await;
+    Ok(Json(health.members()))
+}
+
+/// Returns the last hour of activity rates, and recent events.
+///
+/// Each node keeps its own history of the cluster, based on what it observed.
+#[utoipa::path(
+    get,
+    path = "/history",
+    tag = "node",
+    responses((status = 200, description = "The last hour of samples, and recent events", body = HistoryReport))
+)]
+pub(super) async fn history(State(node): State<Arc<Node>>) -> Json<HistoryReport> {
+    Json(node.history().report())
+}
+
+/// Sends a test message to this node's webhook.
+#[utoipa::path(
+    post,
+    path = "/webhook/test",
+    tag = "node",
+    responses(
+        (status = 200, description = "The receiver has accepted the message", body = WebhookTest),
+        (status = 409, description = "This node has no webhook"),
+        (status = 502, description = "The receiver is unreachable, or has rejected the message"),
+    )
+)]
+pub(super) async fn test_webhook(State(node): State<Arc<Node>>) -> Result<Json<WebhookTest>, ApiError> {
+    let slot = node.own().id.slot;
+    let notifier = node.notifier().ok_or_else(|| {
+        ApiError::conflict("no_webhook", format!("node {slot} has no webhook"))
+            .hint("set `webhook` in its settings and restart it")
+    })?;
+    notifier.test(&node.observation()).await.map_err(|reason| {
+        ApiError::new(
+            StatusCode::BAD_GATEWAY,
+            "webhook_failed",
+            format!("node {slot} {reason}"),
+        )
+        .hint("check the receiver and the node's `webhook` setting")
+    })?;
+    let host = notifier.host().to_string();
+    Ok(Json(WebhookTest { slot, host }))
 }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, Path, Request, State};
@@ -12,49 +13,27 @@ use axum::http::StatusCode;
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
-use axum::routing::post;
-use axum::{Json, Router};
+use quorumfs_api::errors;
+use quorumfs_api::healing::{Deleted, Replicated};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, SessionId, Sha256};
-use serde::Serialize;
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
+use utoipa_axum::routes;
 
 use super::parts;
 use crate::node::Node;
 use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_node_cluster::integrity::sweep::DeleteError;
 use quorumfs_node_cluster::replication::recovery::{OfferError, OfferOutcome};
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::error::ApiError;
 
 /// Header with the SHA-256 of the body, in hexadecimal.
 const SHA256_HEADER: &str = "x-content-sha256";
 
-/// The result of uploading a replica.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct Replicated {
-    /// The chunk ID.
-    chunk: String,
-    /// The length, in bytes.
-    bytes: u64,
-    /// Whether the chunk was missing and is now stored; `false` if it was already held.
-    stored: bool,
-}
-
-/// The response to a deletion.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct Deleted {
-    /// The chunk ID.
-    chunk: String,
-    /// The disk space freed immediately, in bytes. The remaining space is freed when the chunk's segment file is removed.
-    freed_bytes: u64,
-}
-
-pub(super) fn routes(secret: Option<ClusterSecret>) -> Router<Arc<Node>> {
-    Router::new()
-        .route(
-            "/replicate/{name}",
-            post(replicate).layer(DefaultBodyLimit::max(CHUNK_BYTES_MAX as usize)),
-        )
-        .route("/delete-content/{name}", post(delete_content))
+pub(super) fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
+    OpenApiRouter::new()
+        .routes(routes!(replicate).layer(DefaultBodyLimit::max(CHUNK_BYTES_MAX as usize)))
+        .routes(routes!(delete_content))
         .layer(from_fn_with_state(Arc::new(secret), require_secret))
 }
 
@@ -101,14 +80,14 @@ async fn require_secret(
     responses(
         (status = 200, description = "The node already has the chunk", body = Replicated),
         (status = 201, description = "The chunk is stored", body = Replicated),
-        (status = 400, description = "The name is invalid, or the digest differs", body = ErrorBody),
-        (status = 401, description = "The secret is missing", body = ErrorBody),
-        (status = 403, description = "The secret is wrong, or the node has none", body = ErrorBody),
-        (status = 404, description = "No file refers to the chunk", body = ErrorBody),
-        (status = 409, description = "The data does not match the chunk's metadata", body = ErrorBody),
-        (status = 413, description = "The body is larger than a chunk", body = ErrorBody),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
-        (status = 507, description = "The disk is full", body = ErrorBody),
+        (status = 400, description = "The name is invalid, or the digest differs"),
+        (status = 401, description = "The secret is missing"),
+        (status = 403, description = "The secret is wrong, or the node has none"),
+        (status = 404, description = "No file refers to the chunk"),
+        (status = 409, description = "The data does not match the chunk's metadata"),
+        (status = 413, description = "The body is larger than a chunk"),
+        errors::Starting,
+        (status = 507, description = "The disk is full"),
     )
 )]
 pub(super) async fn replicate(
@@ -157,12 +136,12 @@ pub(super) async fn replicate(
     params(("name" = String, Path, description = "The chunk ID, as reported by /repair/verify")),
     responses(
         (status = 200, description = "The replica was deleted", body = Deleted),
-        (status = 400, description = "The name is invalid", body = ErrorBody),
-        (status = 401, description = "The secret is missing", body = ErrorBody),
-        (status = 403, description = "The secret is wrong, or the node has none", body = ErrorBody),
-        (status = 404, description = "This node has no replica", body = ErrorBody),
-        (status = 409, description = "The chunk is referenced, or may still become referenced", body = ErrorBody),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
+        (status = 400, description = "The name is invalid"),
+        (status = 401, description = "The secret is missing"),
+        (status = 403, description = "The secret is wrong, or the node has none"),
+        (status = 404, description = "This node has no replica"),
+        (status = 409, description = "The chunk is referenced, or may still become referenced"),
+        errors::Starting,
     )
 )]
 pub(super) async fn delete_content(

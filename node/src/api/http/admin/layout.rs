@@ -5,79 +5,26 @@
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use bytes::Bytes;
+use quorumfs_api::errors;
+use quorumfs_api::membership::{
+    EnableRequest, LayoutView, MaintenanceRequest, RebuildAfterRequest, SetMemberRequest,
+};
 use quorumfs_wire as wire;
 use quorumfs_wire::change_layout_request::Change;
-use serde::{Deserialize, Deserializer};
 use tonic::{Code, Status};
 
-use super::layout_view::LayoutView;
+use super::layout_view::layout_view;
 use super::membership::call_leader;
 use super::parts;
 use crate::node::Node;
 use quorumfs_consensus::transport::Peer;
 use quorumfs_node_cluster::config::{check_weight, check_zone};
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
-
-/// The request has no fields. A body such as `{"enabled": false}` must not enable the table.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct EnableRequest {}
-
-/// The time after which the data of a silent member is rebuilt.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RebuildAfterRequest {
-    /// The time in seconds, or null for never.
-    #[serde(deserialize_with = "Option::deserialize")]
-    #[schema(value_type = Option<u32>, minimum = 1, required)]
-    seconds: Option<NonZeroU32>,
-}
-
-/// A member and the length of its maintenance.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct MaintenanceRequest {
-    /// The node ID.
-    slot: u16,
-    /// The length from now, in seconds; 0 ends the maintenance.
-    seconds: u32,
-}
-
-/// A change of a member. Omitted fields keep their values.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-#[allow(clippy::option_option, reason = "an omitted field differs from null")]
-pub(super) struct SetMemberRequest {
-    /// The node ID.
-    slot: u16,
-    /// The zone; null makes the member a zone of its own.
-    #[serde(default, deserialize_with = "present")]
-    #[schema(value_type = Option<String>)]
-    zone: Option<Option<String>>,
-    /// The weight; null makes it follow the size of the disks, and 0 makes the member a witness.
-    #[serde(default, deserialize_with = "present")]
-    #[schema(value_type = Option<u64>)]
-    weight_bytes: Option<Option<u64>>,
-}
-
-fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Option<T>, D::Error> {
-    T::deserialize(field).map(Some)
-}
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new()
-        .route("/layout", get(show))
-        .route("/layout/enable", post(enable))
-        .route("/layout/rebuild-after", post(set_rebuild_after))
-        .route("/membership/maintenance", post(set_maintenance))
-        .route("/membership/set", post(set_member))
-}
 
 /// Returns the members' zones, weights and shares of the data, and the progress of a rebalance.
 #[utoipa::path(
@@ -86,13 +33,13 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     tag = "membership",
     responses(
         (status = 200, description = "The layout as this node knows it", body = LayoutView),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
+        errors::Starting,
     )
 )]
 pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<LayoutView>, ApiError> {
     let parts = parts(&node)?;
     parts.rebalancer.refresh().await;
-    Ok(Json(LayoutView::of(parts)))
+    Ok(Json(layout_view(parts)))
 }
 
 /// Gives an upgraded cluster a layout table.
@@ -105,10 +52,9 @@ pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<LayoutVie
     request_body = EnableRequest,
     responses(
         (status = 200, description = "The cluster has a layout table", body = LayoutView),
-        (status = 400, description = "The body is not empty", body = ErrorBody),
-        (status = 409, description = "Not all members are upgraded", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 503, description = "There is no leader, or a voter does not respond", body = ErrorBody),
+        (status = 400, description = "The body is not empty"),
+        (status = 409, description = "Not all members are upgraded"),
+        (status = 503, description = "There is no leader, or a voter does not respond"),
     )
 )]
 pub(super) async fn enable(
@@ -127,10 +73,8 @@ pub(super) async fn enable(
     request_body = RebuildAfterRequest,
     responses(
         (status = 200, description = "The time was set", body = LayoutView),
-        (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 409, description = "The cluster has no layout table", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 409, description = "The cluster has no layout table"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn set_rebuild_after(
@@ -155,10 +99,8 @@ pub(super) async fn set_rebuild_after(
     request_body = MaintenanceRequest,
     responses(
         (status = 200, description = "The maintenance has begun or ended", body = LayoutView),
-        (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 409, description = "There is no such member, or no layout table", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 409, description = "There is no such member, or no layout table"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn set_maintenance(
@@ -179,10 +121,8 @@ pub(super) async fn set_maintenance(
     request_body = SetMemberRequest,
     responses(
         (status = 200, description = "The member was changed", body = LayoutView),
-        (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 409, description = "The change is not allowed", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 409, description = "The change is not allowed"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn set_member(
@@ -239,5 +179,5 @@ async fn forward(node: &Node, slot: u16, change: Change) -> Result<Json<LayoutVi
         ))
     })?;
     parts.rebalancer.refresh().await;
-    Ok(Json(LayoutView::of(parts)))
+    Ok(Json(layout_view(parts)))
 }

@@ -1,4 +1,4 @@
-//! `/membership`: lists, adds and removes nodes, and sets the replica count.
+//! `/membership`: lists, adds and removes nodes, sets the replica count, and transfers leadership.
 //!
 //! Any node accepts a change and forwards it to the leader, retrying with the new leader after an election.
 
@@ -7,110 +7,36 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use bytes::Bytes;
+use quorumfs_api::errors;
+use quorumfs_api::membership::{
+    AddRequest, MemberView, MembershipView, RemoveRequest, ReplicasRequest, TransferRequest, TransferView,
+};
 use quorumfs_proto::Member;
 use quorumfs_wire as wire;
-use serde::{Deserialize, Serialize};
-use tonic::Code;
+use tonic::{Code, Status};
 
 use super::parts;
 use crate::node::Node;
 use quorumfs_consensus::transport::{Peer, Purpose};
 use quorumfs_node_cluster::config::is_host_and_port;
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
-use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
 
 /// The timeout of a change. It is long because a removal may have to re-replicate data first.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(150);
 /// Delay between attempts while leadership changes.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// Maximum time to wait until this node has heard from the new leader.
+const NEWS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum replica count.
 const REPLICAS_MAX: u8 = 9;
 /// How long to keep retrying while there is no leader.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A member of the cluster.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct MemberView {
-    /// The node ID.
-    slot: u16,
-    /// The random ID of the node's data directory, in hexadecimal.
-    incarnation: String,
-    /// The `host:port` of its gRPC service, for nodes and mounts.
-    grpc_address: String,
-    /// The `host:port` of its HTTP service.
-    http_address: String,
-    /// Whether the node is a voter, rather than a learner.
-    voter: bool,
-    /// Whether the node is a learner that is expected to become a voter.
-    awaits_vote: bool,
-    /// The member's replication lag, in log entries; null unless the responding node is the leader.
-    behind_entries: Option<u64>,
-}
-
-/// The cluster's members and replica count.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct MembershipView {
-    /// The members, sorted by node ID.
-    members: Vec<MemberView>,
-    /// Number of voters that may fail at the same time.
-    failures_tolerated: usize,
-    /// The configured number of replicas of each chunk.
-    replicas: u8,
-    /// The effective number of replicas: `replicas`, but at least a majority of the voters and at most the nodes that store data.
-    replica_count: usize,
-    /// The older name of `replica_count`.
-    #[schema(deprecated)]
-    copies: usize,
-    /// The reason why a removal is still pending, or null. Without a layout table, only the leader and the removal request report it.
-    removal: Option<String>,
-    /// In the response to a removal: how it lowers the replica count or the fault tolerance. Otherwise null.
-    warning: Option<String>,
-}
-
-/// The node to add.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct AddRequest {
-    /// The gRPC address (`HOST:PORT`) of a node that is waiting to join.
-    grpc_address: String,
-}
-
-/// The replica count to configure.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ReplicasRequest {
-    /// From 1 to 9. The effective count is at least a majority of the voters.
-    #[schema(minimum = 1, maximum = 9)]
-    replicas: u8,
-}
-
-/// The members to remove.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RemoveRequest {
-    /// The IDs of the nodes.
-    slots: BTreeSet<u16>,
-    /// Whether to cancel the removal of these nodes instead.
-    #[serde(default)]
-    cancel: bool,
-    /// Whether the nodes are permanently lost, and should be removed even if some data has no other replica. Needs a layout table.
-    #[serde(default)]
-    accept_loss: bool,
-}
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new()
-        .route("/membership", get(show))
-        .route("/membership/add", post(add))
-        .route("/membership/remove", post(remove))
-        .route("/membership/replicas", post(set_replicas))
-}
 
 /// Returns the members of the cluster.
 #[utoipa::path(
@@ -119,7 +45,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     tag = "membership",
     responses(
         (status = 200, description = "All members, sorted by node ID", body = MembershipView),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
+        errors::Starting,
     )
 )]
 pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<MembershipView>, ApiError> {
@@ -139,7 +65,7 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
             slot: member.id.slot,
             incarnation: format!("{:016x}", member.id.incarnation),
             voter: voters.contains(&member.id),
-            awaits_vote: !voters.contains(&member.id) && wanted.contains(&member.id.slot),
+            awaits_vote: Some(!voters.contains(&member.id) && wanted.contains(&member.id.slot)),
             behind_entries: consensus.lag_of(member.id),
             grpc_address: member.addresses.grpc,
             http_address: member.addresses.http,
@@ -170,11 +96,9 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
     request_body = AddRequest,
     responses(
         (status = 202, description = "The node is a learner now", body = MembershipView),
-        (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 409, description = "The change is not allowed", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 422, description = "No node is reachable at the address", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 409, description = "The change is not allowed"),
+        (status = 422, description = "No node is reachable at the address"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn add(
@@ -219,10 +143,8 @@ pub(super) async fn add(
     responses(
         (status = 200, description = "The members were removed", body = MembershipView),
         (status = 202, description = "The members will be removed once their data has been re-replicated", body = MembershipView),
-        (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 409, description = "The change is not allowed", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 409, description = "The change is not allowed"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn remove(
@@ -327,9 +249,7 @@ async fn cancel_removal(
     request_body = ReplicasRequest,
     responses(
         (status = 200, description = "The replica count was set", body = MembershipView),
-        (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn set_replicas(
@@ -411,4 +331,50 @@ where
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     Err(ApiError::unavailable(reason))
+}
+
+/// Transfers leadership to another voter.
+///
+/// For one hour, the new leader does not transfer leadership automatically because of priority or latency. Naming the
+/// current leader succeeds, and starts that hour again.
+#[utoipa::path(
+    post,
+    path = "/membership/transfer-leader",
+    tag = "membership",
+    request_body = TransferRequest,
+    responses(
+        (status = 200, description = "The node is the leader", body = TransferView),
+        (status = 409, description = "The node is not a voter, or cannot lead now; nothing was changed"),
+        (status = 503, description = "There is no leader, or the node did not take over"),
+    )
+)]
+pub(super) async fn transfer(
+    State(node): State<Arc<Node>>,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<Json<TransferView>, ApiError> {
+    let TransferRequest { slot } = json_body_or_none(body, r#"{"slot": 2}"#)?;
+    let ask = |mut leader: Peer| async move {
+        let slot = slot.map(u32::from);
+        match leader.move_leadership(wire::MoveLeadershipRequest { slot }).await {
+            Ok(response) => Ok(Some(response.into_inner()).filter(|response| !response.not_leader)),
+            Err(status) if status.code() == Code::Unimplemented => Err(Status::failed_precondition(
+                "the leader runs an older release that cannot transfer leadership on request; upgrade it",
+            )),
+            Err(status) => Err(status),
+        }
+    };
+    let response = call_leader(&node, ask).await?;
+    if !response.failure.is_empty() {
+        return Err(ApiError::unavailable(response.failure));
+    }
+    // A status request that follows this one should show the new leader.
+    let consensus = &parts(&node)?.context.consensus;
+    let known_leader = || consensus.leader().map(|leader| u32::from(leader.id.slot));
+    consensus
+        .within(NEWS_TIMEOUT, || known_leader() == Some(response.slot))
+        .await;
+    Ok(Json(TransferView {
+        leader: response.slot,
+        previous_leader: response.previous_slot,
+    }))
 }

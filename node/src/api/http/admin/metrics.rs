@@ -2,38 +2,25 @@
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::header::{ACCEPT, CONTENT_TYPE, VARY};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Json, Router};
+use quorumfs_api::errors;
+use quorumfs_api::metrics::{FormatQuery, MetricsReport};
+use quorumfs_api::tradeoffs::Tradeoffs;
 use quorumfs_proto::limits::INLINE_BYTES_MAX;
-use quorumfs_proto::measure::Distribution;
-use serde::Deserialize;
-use utoipa::IntoParams;
+use quorumfs_proto::measure::HistogramSnapshot;
 
 use super::layout_view::hardware_report;
 use super::parts;
 use crate::node::{Components, Node};
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_leader::metrics::kinds::OperationKind;
 use quorumfs_node_status::metrics::exposition;
-use quorumfs_node_status::metrics::report::MetricsReport;
-use quorumfs_node_status::metrics::tradeoffs::{self, Inputs, Tradeoffs};
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new()
-        .route("/metrics", get(metrics))
-        .route("/metrics/tradeoffs", get(tradeoffs))
-}
-
-#[derive(Debug, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-pub(super) struct FormatQuery {
-    /// `json` or `prometheus`; takes precedence over the `Accept` header.
-    format: Option<String>,
-}
+use quorumfs_node_status::metrics::report::is_of;
+use quorumfs_node_status::metrics::tradeoffs::{self, Inputs};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Format {
@@ -85,8 +72,8 @@ impl Format {
             (MetricsReport = "application/json"),
             (String = "text/plain"),
         )),
-        (status = 400, description = "The format is unknown", body = ErrorBody),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
+        (status = 400, description = "The format is unknown"),
+        errors::Starting,
     )
 )]
 pub(super) async fn metrics(
@@ -124,7 +111,7 @@ pub(super) async fn metrics(
     tag = "metrics",
     responses(
         (status = 200, description = "The analysis", body = Tradeoffs),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
+        errors::Starting,
     )
 )]
 pub(super) async fn tradeoffs(State(node): State<Arc<Node>>) -> Result<Json<Tradeoffs>, ApiError> {
@@ -139,9 +126,9 @@ fn reading(node: &Node) -> Result<MetricsReport, ApiError> {
 
 fn inputs(report: MetricsReport, parts: &Components) -> Inputs {
     let durations_of = |kinds: &[OperationKind]| {
-        let rows = report.operations.iter().filter(|row| row.is_of(kinds));
-        rows.fold(Distribution::new().snapshot(), |all, row| {
-            all.merged(&row.latency)
+        let rows = report.operations.iter().filter(|row| is_of(row, kinds));
+        rows.fold(HistogramSnapshot::default(), |all, row| {
+            all.merged(&row.durations)
         })
     };
     Inputs {

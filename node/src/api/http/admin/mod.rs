@@ -1,36 +1,31 @@
 //! The administration and monitoring endpoints.
 //!
-//! Each submodule has the routes for one topic. The handlers decode requests, call the node's components and encode the results.
+//! Each submodule has the handlers for one topic. They decode requests, call the node's components and encode the results.
 //! Errors have the same format as in the file API.
 
 mod cluster_key;
 mod disks;
+mod healing;
 mod health;
-mod history;
 mod internal;
 mod layout;
 mod layout_view;
-mod leadership;
 mod membership;
 mod metrics;
 mod mount_requests;
 mod mount_tokens;
 mod mounts;
-mod nodes;
 mod openapi;
-mod recovery;
-mod repair;
 mod s3_credentials;
 mod shares;
 mod snapshot_space;
 mod tokens;
 mod usage;
-mod webhook;
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::DefaultBodyLimit;
+use axum::{Extension, Router};
 use tower_http::timeout::RequestBodyTimeoutLayer;
 
 use crate::node::{Components, Node};
@@ -38,8 +33,11 @@ use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_metadata::{Failure, View};
 use quorumfs_node_gateway::connections::ClientTimeouts;
 use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::openapi::with_empty_path;
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
+use utoipa_axum::routes;
 
 pub use self::shares::share_downloads;
 
@@ -57,31 +55,56 @@ pub struct Urls {
 
 /// Returns the routes for `node`; `secret` authenticates the internal endpoints.
 pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
-    Router::new()
-        .merge(disks::routes())
-        .merge(health::routes())
-        .merge(history::routes())
-        .merge(layout::routes())
-        .merge(leadership::routes())
-        .merge(membership::routes())
-        .merge(metrics::routes())
-        .merge(mounts::routes())
-        .merge(nodes::routes())
-        .merge(openapi::routes())
-        .merge(internal::routes(secret))
-        .merge(recovery::routes())
-        .merge(repair::routes())
-        .merge(s3_credentials::routes())
-        .merge(shares::routes())
-        .merge(snapshot_space::routes())
-        .merge(tokens::routes())
-        .merge(usage::routes())
-        .merge(webhook::routes())
+    Router::from(routes(secret))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(RequestBodyTimeoutLayer::new(
             ClientTimeouts::default().close_after,
         ))
         .with_state(node)
+}
+
+/// Lists the handlers. Those in one `routes!` must have the same path.
+fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
+    let usage = routes!(usage::usage).layer(Extension(usage::SharedCache::default()));
+    OpenApiRouter::new()
+        .routes(routes!(disks::list))
+        .routes(routes!(disks::add))
+        .routes(routes!(disks::drain))
+        .routes(routes!(disks::forget))
+        .routes(routes!(health::status))
+        .routes(routes!(health::alive))
+        .routes(routes!(health::ready))
+        .routes(routes!(health::nodes))
+        .routes(routes!(health::history))
+        .routes(routes!(health::test_webhook))
+        .routes(routes!(layout::show))
+        .routes(routes!(layout::enable))
+        .routes(routes!(layout::set_rebuild_after))
+        .routes(routes!(layout::set_maintenance))
+        .routes(routes!(layout::set_member))
+        .routes(routes!(membership::show))
+        .routes(routes!(membership::add))
+        .routes(routes!(membership::remove))
+        .routes(routes!(membership::set_replicas))
+        .routes(routes!(membership::transfer))
+        .routes(routes!(metrics::metrics))
+        .routes(routes!(metrics::tradeoffs))
+        .routes(routes!(mounts::list))
+        .routes(routes!(mounts::evict))
+        .routes(routes!(openapi::openapi))
+        .routes(routes!(healing::recovery_status))
+        .routes(routes!(healing::sync))
+        .routes(routes!(healing::repair_status))
+        .routes(routes!(healing::verify))
+        .routes(routes!(healing::audit, healing::begin_audit))
+        .routes(routes!(s3_credentials::of_caller))
+        .routes(routes!(s3_credentials::of_token))
+        .routes(routes!(shares::create))
+        .routes(routes!(tokens::list, tokens::create))
+        .routes(routes!(tokens::revoke))
+        .routes(routes!(snapshot_space::space).layer(Extension(snapshot_space::ScanLock::default())))
+        .merge(with_empty_path(usage, &["", "/"]))
+        .merge(internal::routes(secret))
 }
 
 /// Returns the node's components, or 503 if it is still starting.

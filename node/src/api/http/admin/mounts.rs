@@ -7,58 +7,25 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::node::Node;
+use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::{delete, get};
-use axum::{Json, Router};
+use quorumfs_api::access::MountView;
+use quorumfs_api::errors;
+use quorumfs_api::metrics::Origin;
+use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{Failure, View, level};
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
-use quorumfs_node_gateway::files::times::rfc3339;
-use quorumfs_node_leader::metrics::kinds::Origin;
+use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_proto::SessionId;
 use quorumfs_wire::MountContact;
 use quorumfs_wire::administer_mounts_request::Action;
-use serde::Serialize;
 
 use super::mount_requests::{confirmed_view, forward, require_support};
-use super::tokens::TokenView;
+use super::tokens::mount_token_view;
 use super::{parts, refusal};
 
 /// The locked files of a mount are counted up to this number, to bound the cost of a listing.
 const LOCKED_FILES_MAX: usize = 10_000;
-
-/// A mount. It reports its own location, version and traffic; the nodes determine the other fields.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct MountView {
-    /// The mount's session, in hexadecimal.
-    session: String,
-    /// `HOST:MOUNTPOINT`, or the description of a client that does not follow this form.
-    location: String,
-    /// The version of the mount; null if it reports none.
-    version: Option<String>,
-    /// The IP address from which it connects; null if it has not called the current leader.
-    address: Option<String>,
-    /// The token that confines the mount; null if it may access all files.
-    token: Option<TokenView>,
-    /// When the session was opened (RFC 3339).
-    opened: String,
-    /// Seconds since it last called the leader. An idle mount calls every five seconds.
-    silent_s: u64,
-    /// Bytes that applications have read since it was mounted, except from the page cache; null without a recent report.
-    read_bytes: Option<u64>,
-    /// Bytes that applications have written since it was mounted; null without a recent report.
-    written_bytes: Option<u64>,
-    /// The number of files on which it holds locks, or manages them as their only user; counted up to 10,000.
-    locked_files: usize,
-    /// A problem with the mount, and its remedy.
-    warning: Option<String>,
-}
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new()
-        .route("/mounts", get(list))
-        .route("/mounts/{session}", delete(evict))
-}
 
 /// Returns all mounts.
 #[utoipa::path(
@@ -67,7 +34,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     tag = "mounts",
     responses(
         (status = 200, description = "The mounts, ordered by location", body = Vec<MountView>),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<MountView>>, ApiError> {
@@ -105,7 +72,7 @@ fn describe(
     // A client chooses its description, so a confined one must not be able to hide by posing as a node.
     let token = match view.session_token(session) {
         Some(id) => match view.mount_token(id) {
-            Some(token) => Some(TokenView::of_mount_token(id, token, true)),
+            Some(token) => Some(mount_token_view(id, token, true)),
             // The token was revoked, and the session is about to end.
             None => return Ok(None),
         },
@@ -157,9 +124,9 @@ fn location_and_version(description: &str) -> (&str, Option<&str>) {
     params(("session" = String, Path, description = "The mount's session, in hexadecimal")),
     responses(
         (status = 204, description = "The session has ended"),
-        (status = 404, description = "No mount has this session", body = ErrorBody),
-        (status = 501, description = "Not all nodes are upgraded", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 404, description = "No mount has this session"),
+        (status = 501, description = "Not all nodes are upgraded"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn evict(

@@ -1,22 +1,19 @@
 //! `/openapi.json`: the description of all endpoints, generated from their code.
 //!
-//! A handler is described by its `#[utoipa::path]` and listed in [`Document`]; a test compares the document with the
-//! routes in the code.
+//! A handler is described by its `#[utoipa::path]`. This module adds what follows from rules: the errors of authorization and of
+//! JSON bodies, and the body of every error.
 
-use std::sync::Arc;
-
-use axum::routing::get;
-use axum::{Json, Router};
+use axum::Json;
 use utoipa::OpenApi;
 use utoipa::openapi::path::Operation;
-use utoipa::openapi::{Content, PathItem, Ref, Response, ResponseBuilder};
+use utoipa::openapi::{Content, PathItem, Ref, RefOr, Response};
 
 use crate::api::http::authorization::login;
 use crate::api::http::authorization::requirement::is_public;
-use crate::api::http::{pages, status};
-use crate::node::Node;
-use quorumfs_node_gateway::files::error::ErrorBody;
-use quorumfs_node_gateway::openapi::FilesDocument;
+use crate::api::http::pages;
+use quorumfs_api::errors::ErrorBody;
+
+const JSON: &str = "application/json";
 
 #[derive(OpenApi)]
 #[openapi(
@@ -25,55 +22,8 @@ use quorumfs_node_gateway::openapi::FilesDocument;
         description = "Access to the files of a QuorumFS cluster, and administration of its nodes. Any node can serve any file \
          request. Errors are JSON with a code, a message and a hint."
     ),
-    paths(
-        super::disks::add,
-        super::disks::drain,
-        super::disks::forget,
-        super::disks::list,
-        super::health::alive,
-        super::health::ready,
-        super::health::status,
-        super::history::history,
-        super::internal::delete_content,
-        super::internal::replicate,
-        super::layout::enable,
-        super::layout::set_maintenance,
-        super::layout::set_member,
-        super::layout::set_rebuild_after,
-        super::layout::show,
-        super::leadership::transfer,
-        super::membership::add,
-        super::membership::remove,
-        super::membership::set_replicas,
-        super::membership::show,
-        super::mounts::evict,
-        super::mounts::list,
-        super::nodes::nodes,
-        super::recovery::status,
-        super::recovery::sync,
-        super::repair::audit,
-        super::repair::begin_audit,
-        super::repair::status,
-        super::repair::verify,
-        super::metrics::metrics,
-        super::metrics::tradeoffs,
-        super::s3_credentials::of_caller,
-        super::s3_credentials::of_token,
-        super::shares::create,
-        super::shares::download,
-        super::snapshot_space::space,
-        super::tokens::create,
-        super::tokens::list,
-        super::tokens::revoke,
-        super::usage::usage,
-        super::webhook::send_test,
-        login::permission,
-        login::login,
-        login::logout,
-        pages::page,
-        status::status,
-        openapi,
-    ),
+    // These routes have routers of their own, with other layers.
+    paths(super::shares::download, login::permission, login::login, login::logout, pages::page),
     components(schemas(ErrorBody)),
     tags(
         (name = "files", description = "Files and directories"),
@@ -89,10 +39,6 @@ use quorumfs_node_gateway::openapi::FilesDocument;
 )]
 struct Document;
 
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new().route("/openapi.json", get(openapi))
-}
-
 /// Returns this document.
 #[utoipa::path(
     get,
@@ -100,15 +46,21 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     tag = "node",
     responses((status = 200, description = "An OpenAPI 3.1 document", content_type = "application/json"))
 )]
-async fn openapi() -> Json<utoipa::openapi::OpenApi> {
+pub(super) async fn openapi() -> Json<utoipa::openapi::OpenApi> {
     Json(document())
 }
 
 /// Returns the complete document.
 fn document() -> utoipa::openapi::OpenApi {
     let mut document = Document::openapi();
-    document.merge(FilesDocument::openapi());
+    document.merge(super::routes(None).into_openapi());
+    document.merge(quorumfs_node_gateway::document());
     let paths = &mut document.paths.paths;
+    // OpenAPI has no wildcards.
+    *paths = std::mem::take(paths)
+        .into_iter()
+        .map(|(path, item)| (path.replace('*', ""), item))
+        .collect();
     // Both paths have the same handler for reads, but a handler is described under one path only.
     let read = paths.get("/download/{path}").cloned();
     if let (Some(read), Some(upload)) = (read, paths.get_mut("/upload/{path}")) {
@@ -121,25 +73,39 @@ fn document() -> utoipa::openapi::OpenApi {
         let is_public = is_public(path.split('/').nth(1).unwrap_or_default());
         for (method, operation) in operations(item) {
             operation.operation_id = Some(format!("{method}_{name}"));
-            if !is_public {
-                let responses = &mut operation.responses.responses;
-                responses.insert("401".into(), refusal("The token is missing or invalid").into());
-                responses.insert(
-                    "403".into(),
-                    refusal("The token does not permit this request").into(),
-                );
-            }
+            add_errors(operation, is_public);
         }
     }
     document
 }
 
-fn refusal(description: &str) -> Response {
-    let body = Content::new(Some(Ref::from_schema_name("ErrorBody")));
-    ResponseBuilder::new()
-        .description(description)
-        .content("application/json", body)
-        .build()
+fn add_errors(operation: &mut Operation, is_public: bool) {
+    let responses = &mut operation.responses.responses;
+    let mut add = |status: &str, description: &str| {
+        responses
+            .entry(status.into())
+            .or_insert(Response::new(description).into());
+    };
+    if !is_public {
+        add("401", "The token is missing or invalid");
+        add("403", "The token does not permit this request");
+    }
+    if let Some(RefOr::T(body)) = &operation.request_body
+        && body.content.contains_key(JSON)
+    {
+        add("400", "The body is invalid");
+        add("413", "The body is too large");
+    }
+    for (status, response) in responses {
+        if let RefOr::T(response) = response
+            && status.starts_with(['4', '5'])
+        {
+            response.content.insert(
+                JSON.into(),
+                Content::new(Some(Ref::from_schema_name("ErrorBody"))).into(),
+            );
+        }
+    }
 }
 
 /// Returns the existing operations of a path, with their methods.
@@ -161,8 +127,8 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::path::Path;
 
-    /// Routes that the document omits: variants without a path, WebDAV (described by RFC 4918), and those that only the dashboard uses.
-    const BARE: [&str; 21] = [
+    /// Routes that the document omits: WebDAV (described by RFC 4918), and those that only the dashboard uses.
+    const BARE: [&str; 7] = [
         "/assets/{name}",
         "/browse",
         "/browse/",
@@ -170,23 +136,9 @@ mod tests {
         "/dav",
         "/dav/",
         "/dav/{path}",
-        "/upload",
-        "/upload/",
-        "/download",
-        "/download/",
-        "/quota",
-        "/quota/",
-        "/usage",
-        "/usage/",
-        "/archive/",
-        "/copies/",
-        "/versions/",
-        "/restore/",
-        "/snapshot-exclusions/",
-        "/snapshot-purge/",
     ];
 
-    /// The literal first arguments of `.route(` in the sources below `folder`, tests left out.
+    /// The paths of `#[utoipa::path]` and `.route(` in the sources below `folder`, tests left out.
     fn routes_in(folder: &Path, found: &mut BTreeSet<String>) {
         for entry in std::fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
@@ -199,7 +151,11 @@ mod tests {
             }
             let text = std::fs::read_to_string(&path).unwrap();
             let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-            for call in code.split(".route(").skip(1) {
+            for call in code
+                .split(".route(")
+                .skip(1)
+                .chain(code.split("\n    path = ").skip(1))
+            {
                 if let Some(literal) = call.trim_start().strip_prefix('"') {
                     found.insert(literal.split('"').next().unwrap().replace("{*", "{"));
                 }
@@ -234,6 +190,10 @@ mod tests {
                 *names.entry(operation.operation_id.clone().unwrap()).or_default() += 1;
                 assert!(operation.summary.is_some(), "{:?}", operation.operation_id);
                 assert!(!operation.responses.responses.is_empty());
+                for (status, response) in &operation.responses.responses {
+                    let has_error_body = serde_json::to_string(response).unwrap().contains("ErrorBody");
+                    assert_eq!(has_error_body, status.as_str() >= "400");
+                }
             }
         }
         assert!(names.values().all(|count| *count == 1), "{names:?}");

@@ -7,45 +7,24 @@ use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::http::header::CACHE_CONTROL;
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
-use axum::{Extension, Json, Router};
+use axum::{Extension, Json};
+use quorumfs_api::access::S3Credentials;
+use quorumfs_api::errors;
 use quorumfs_metadata::{ClusterKey, Token, TokenId};
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
-use serde::Serialize;
+use quorumfs_node_gateway::files::error::ApiError;
 
 use super::cluster_key::key_and_view;
 use super::{Urls, parts, refusal};
 use crate::api::http::authorization::Authorizer;
 use crate::api::http::authorization::derived::{NO_SECRET, parse_token_id, s3_secret};
 
-/// The settings of an S3 client.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct S3Credentials {
-    /// The access key, which is the token's ID.
-    access_key_id: String,
-    /// The secret key.
-    secret_access_key: String,
-    /// The URL of this node's S3 service; null if it is off. The keys work on every node.
-    endpoint: Option<String>,
-    /// A region for clients that need one. The nodes accept any region.
-    region: &'static str,
-}
-
-impl S3Credentials {
-    pub(super) fn new(key: &ClusterKey, id: TokenId, token: &Token, urls: Urls) -> S3Credentials {
-        S3Credentials {
-            access_key_id: format!("{:016x}", id.0),
-            secret_access_key: s3_secret(key, id, &token.secret),
-            endpoint: urls.s3,
-            region: "us-east-1",
-        }
+pub(super) fn credentials_of(key: &ClusterKey, id: TokenId, token: &Token, urls: Urls) -> S3Credentials {
+    S3Credentials {
+        access_key_id: format!("{:016x}", id.0),
+        secret_access_key: s3_secret(key, id, &token.secret),
+        endpoint: urls.s3,
+        region: "us-east-1".into(),
     }
-}
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new()
-        .route("/s3-credentials", get(of_caller))
-        .route("/tokens/{id}/s3-credentials", get(of_token))
 }
 
 /// Returns the S3 keys of the token in the `Authorization` header.
@@ -55,11 +34,11 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     tag = "tokens",
     responses(
         (status = 200, description = "The keys", body = S3Credentials),
-        (status = 401, description = "The token is missing or invalid", body = ErrorBody),
-        (status = 404, description = "The token has just been revoked", body = ErrorBody),
-        (status = 409, description = "A node's own admin token has no keys", body = ErrorBody),
-        (status = 501, description = "Not all nodes support S3", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 401, description = "The token is missing or invalid"),
+        (status = 404, description = "The token has just been revoked"),
+        (status = 409, description = "A node's own admin token has no keys"),
+        (status = 501, description = "Not all nodes support S3"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn of_caller(
@@ -79,9 +58,9 @@ pub(super) async fn of_caller(
     params(("id" = String, Path, description = "The token ID, in hexadecimal")),
     responses(
         (status = 200, description = "The keys", body = S3Credentials),
-        (status = 404, description = "There is no such token, or it is a mount token", body = ErrorBody),
-        (status = 501, description = "Not all nodes support S3", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 404, description = "There is no such token, or it is a mount token"),
+        (status = 501, description = "Not all nodes support S3"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn of_token(
@@ -99,7 +78,7 @@ async fn respond(node: &Node, id: TokenId, urls: Urls) -> Result<Response, ApiEr
     let token = token
         .filter(|token| token.secret != NO_SECRET)
         .ok_or_else(no_such_token)?;
-    let credentials = S3Credentials::new(&key, id, &token, urls);
+    let credentials = credentials_of(&key, id, &token, urls);
     Ok(([(CACHE_CONTROL, "no-store")], Json(credentials)).into_response())
 }
 

@@ -12,18 +12,20 @@ use axum::extract::{Request, State};
 use axum::http::header::ACCEPT;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use bytes::Bytes;
+use quorumfs_api::access::{NewShare, ShareRequest};
+use quorumfs_api::errors;
+use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::files::PermittedDirectory;
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
-use quorumfs_node_gateway::files::times::rfc3339;
 use quorumfs_node_gateway::files::{Gateway, names_of};
 use quorumfs_node_gateway::rest::share::{Share, invalid_link};
 use quorumfs_proto::Timestamp;
-use serde::{Deserialize, Serialize};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
 
 use super::cluster_key::key_and_view;
 use super::{Urls, parts, refusal, tokens};
@@ -35,54 +37,28 @@ const PREFIX: &str = "/shared/";
 const SECONDS_DEFAULT: u64 = 7 * 86_400;
 const SECONDS_MAX: u64 = tokens::DAYS_MAX as u64 * 86_400;
 
-/// A request to create a share link.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ShareRequest {
-    /// Number of seconds until the link expires: at most a century, and seven days by default.
-    #[schema(minimum = 1)]
-    seconds: Option<u64>,
-}
-
-/// A new share link.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct NewShare {
-    /// The link, with this node's address.
-    url: String,
-    /// The link without a scheme and address. It works on every node.
-    path: String,
-    /// The expiry time (RFC 3339). It is earlier than requested if the token expires first.
-    expires: String,
-    /// The token whose revocation ends the link; null if this node requires no tokens.
-    token_id: Option<String>,
-}
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new().route("/shares/{*path}", post(create))
-}
-
 /// Returns the route that serves links. It is separate, because the layers of the other routes rewrite JSON responses.
 pub fn share_downloads(authorizer: Arc<Authorizer>, gateway: Gateway) -> Router {
-    Router::new()
-        .route("/shared/{*link}", get(download))
+    OpenApiRouter::new()
+        .routes(routes!(download))
         .with_state((authorizer, gateway))
+        .into()
 }
 
 /// Creates a link with which anybody can download a file or directory.
 #[utoipa::path(
     post,
-    path = "/shares/{path}",
+    path = "/shares/{*path}",
     tag = "files",
     params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
     request_body = ShareRequest,
     responses(
         (status = 201, description = "The link", body = NewShare),
-        (status = 400, description = "The path or the body is invalid", body = ErrorBody),
-        (status = 404, description = "The path does not exist", body = ErrorBody),
-        (status = 409, description = "The path is neither a file nor a directory, or there are too many tokens", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 501, description = "Not all nodes support share links", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 400, description = "The path or the body is invalid"),
+        errors::NoSuchPath,
+        (status = 409, description = "The path is neither a file nor a directory, or there are too many tokens"),
+        (status = 501, description = "Not all nodes support share links"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn create(
@@ -161,19 +137,19 @@ async fn issuer_for(node: &Node, view: View, caller: Caller) -> Result<(TokenId,
 /// The link is the only credential. Ranges and conditions work as in `/download/{path}`.
 #[utoipa::path(
     method(get, head),
-    path = "/shared/{link}",
+    path = "/shared/{*link}",
     tag = "files",
     params(("link" = String, Path, description = "The rest of the link that `POST /shares/{path}` returned")),
     responses(
         (status = 200, description = "The file or archive", body = Vec<u8>, content_type = "application/octet-stream"),
         (status = 206, description = "The requested range", body = Vec<u8>, content_type = "application/octet-stream"),
         (status = 304, description = "The file has not changed"),
-        (status = 403, description = "The link is invalid, or its token was revoked", body = ErrorBody),
-        (status = 404, description = "The file or directory no longer exists", body = ErrorBody),
-        (status = 410, description = "The link has expired", body = ErrorBody),
-        (status = 412, description = "The file has a different version", body = ErrorBody),
-        (status = 416, description = "The range is outside the file", body = ErrorBody),
-        (status = 503, description = "Timed out waiting for a quorum", body = ErrorBody),
+        (status = 403, description = "The link is invalid, or its token was revoked"),
+        (status = 404, description = "The file or directory no longer exists"),
+        (status = 410, description = "The link has expired"),
+        (status = 412, description = "The file has a different version"),
+        (status = 416, description = "The range is outside the file"),
+        errors::NoQuorum,
     )
 )]
 pub(super) async fn download(

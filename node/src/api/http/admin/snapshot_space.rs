@@ -6,49 +6,21 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::Uri;
-use axum::routing::get;
-use axum::{Extension, Json, Router};
-use serde::Serialize;
+use axum::{Extension, Json};
+use quorumfs_api::errors;
+use quorumfs_api::snapshots::{RetainedInDirectory, SnapshotSpaceReport};
 use tokio::sync::Mutex;
 
 use super::{current_view, parts, refusal};
 use crate::node::Node;
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::display;
 use quorumfs_node_gateway::snapshots::{no_snapshot, snapshot_named_in};
 
 /// The maximum number of directories in a response.
 const DIRECTORIES_MAX: usize = 50;
 
-type ScanLock = Arc<Mutex<()>>;
-
-/// The deleted or overwritten data of the files directly in one directory.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct RetainedInDirectory {
-    /// The directory's path in the snapshot; empty for the root. Null stands for all other directories, and files without a name.
-    path: Option<String>,
-    /// The bytes that only this snapshot retains.
-    unique_bytes: u64,
-    /// The bytes that it retains together with other snapshots.
-    shared_bytes: u64,
-}
-
-/// The response of `GET /snapshots/{name}/space`. Replicas are not counted.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct SnapshotSpaceReport {
-    /// The bytes that deleting only this snapshot would free.
-    unique_bytes: u64,
-    /// The bytes that it retains together with other snapshots.
-    shared_bytes: u64,
-    /// The 50 largest directories, followed by the remainder.
-    directories: Vec<RetainedInDirectory>,
-}
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new()
-        .route("/snapshots/{name}/space", get(space))
-        .layer(Extension(ScanLock::default()))
-}
+pub(super) type ScanLock = Arc<Mutex<()>>;
 
 /// Returns the space that a snapshot retains, by directory.
 #[utoipa::path(
@@ -58,9 +30,9 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     params(("name" = String, Path, description = "The name of the snapshot")),
     responses(
         (status = 200, description = "The retained bytes", body = SnapshotSpaceReport),
-        (status = 400, description = "The name is invalid", body = ErrorBody),
-        (status = 404, description = "There is no such snapshot", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 400, description = "The name is invalid"),
+        errors::NoSuchSnapshot,
+        errors::NoLeader,
     )
 )]
 pub(super) async fn space(

@@ -6,27 +6,27 @@ use std::time::{Duration, SystemTime};
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::{delete, get};
-use axum::{Extension, Json, Router};
+use axum::{Extension, Json};
 use bytes::Bytes;
+use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
+use quorumfs_api::errors;
 use quorumfs_metadata::{MountToken, Token, TokenId, TokenScope};
 use quorumfs_proto::{Name, Timestamp, codec};
 use quorumfs_wire as wire;
-use serde::{Deserialize, Serialize};
 
 use super::cluster_key::key_and_view;
 use super::membership::call_leader;
 use super::mount_requests::confirmed_view;
-use super::s3_credentials::S3Credentials;
+use super::s3_credentials::credentials_of;
 use super::{Urls, existing_directory, mount_tokens, parts};
 use crate::api::http::authorization::scope_name;
 use crate::api::token_text::TokenText;
 use crate::node::{Components, Node};
+use quorumfs_api::time::rfc3339;
 use quorumfs_consensus::transport::Peer;
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{ListPrefix, display, joined};
-use quorumfs_node_gateway::files::times::rfc3339;
 
 const NAME_BYTES_MAX: usize = 100;
 /// The maximum validity period of a token: a century.
@@ -34,130 +34,37 @@ pub(super) const DAYS_MAX: u32 = 36_525;
 /// How long to wait for this node to apply a change that the leader has acknowledged.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The permissions of a token. Each scope includes the preceding ones.
-#[derive(Clone, Copy, Debug, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-enum Scope {
-    /// Read files and cluster status.
-    Read,
-    /// Also modify files.
-    Write,
-    /// Also administer the cluster.
-    Admin,
-}
-
-impl From<Scope> for TokenScope {
-    fn from(scope: Scope) -> TokenScope {
-        match scope {
-            Scope::Read => TokenScope::Read,
-            Scope::Write => TokenScope::Write,
-            Scope::Admin => TokenScope::Admin,
-        }
+fn token_view(id: TokenId, token: &Token) -> TokenView {
+    TokenView {
+        id: format!("{:016x}", id.0),
+        name: token.name.clone(),
+        scope: scope_name(token.scope).into(),
+        directory: display(&joined(&token.directory)),
+        created: rfc3339(token.created),
+        expires: token.expires.map(rfc3339),
+        mount: false,
+        owner: None,
+        ready: true,
     }
 }
 
-/// A request to create a token.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct TokenRequest {
-    /// A label that describes the token's purpose; at most 100 bytes.
-    name: String,
-    /// Permissions to grant.
-    scope: Scope,
-    /// Restrict the token to this directory tree. By default, it is unrestricted.
-    directory: Option<String>,
-    /// Number of days until the token expires. By default, it never expires.
-    #[schema(minimum = 1, maximum = 36_525)]
-    days: Option<u32>,
-    /// Create a mount token, which permits mounting the directory and gives no access over HTTP. The directory must exist, and the
-    /// scope must be `read` or `write`.
-    #[serde(default)]
-    mount: bool,
-    /// Only with `mount`: the owner of everything that the mount creates, as `UID:GID`.
-    owner: Option<String>,
-    /// Also return the token's S3 keys. A mount token has none.
-    #[serde(default)]
-    s3: bool,
-}
-
-/// A token, without its secret.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct TokenView {
-    /// The token ID, in hexadecimal.
-    id: String,
-    /// A label that describes the token's purpose.
-    name: String,
-    /// `read`, `write` or `admin`.
-    scope: &'static str,
-    /// The directory to which the token is restricted; empty if it is unrestricted.
-    directory: String,
-    /// The creation time (RFC 3339).
-    created: String,
-    /// The expiry time (RFC 3339); null if the token never expires.
-    expires: Option<String>,
-    /// Whether this is a mount token. Its `directory` is the path at its creation; the token follows a renamed directory.
-    mount: bool,
-    /// The fixed owner of a mount token, as `UID:GID`.
-    owner: Option<String>,
-    /// False while a new mount token does not work yet, because the nodes are counting the files in its directory.
-    ready: bool,
-}
-
-/// A new token.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct NewToken {
-    /// The secret token; for a mount token, the mount string, which includes addresses and the CA. It cannot be retrieved again.
-    token: String,
-    /// Present if the directory does not exist yet, or if the cluster also admits clients without the mount token.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<String>,
-    /// The S3 keys, if they were requested.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    s3: Option<S3Credentials>,
-    /// The token's stored attributes.
-    #[serde(flatten)]
-    view: TokenView,
-}
-
-impl TokenView {
-    fn new(id: TokenId, token: &Token) -> TokenView {
-        TokenView {
-            id: format!("{:016x}", id.0),
-            name: token.name.clone(),
-            scope: scope_name(token.scope),
-            directory: display(&joined(&token.directory)),
-            created: rfc3339(token.created),
-            expires: token.expires.map(rfc3339),
-            mount: false,
-            owner: None,
-            ready: true,
-        }
+pub(super) fn mount_token_view(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
+    let scope = if token.scope.is_read_only {
+        TokenScope::Read
+    } else {
+        TokenScope::Write
+    };
+    TokenView {
+        id: format!("{:016x}", id.0),
+        name: token.name.clone(),
+        scope: scope_name(scope).into(),
+        directory: display(&joined(&token.directory)),
+        created: rfc3339(token.created),
+        expires: token.expires.map(rfc3339),
+        mount: true,
+        owner: token.scope.owner.map(|owner| owner.to_string()),
+        ready,
     }
-
-    pub(super) fn of_mount_token(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
-        let scope = if token.scope.is_read_only {
-            TokenScope::Read
-        } else {
-            TokenScope::Write
-        };
-        TokenView {
-            id: format!("{:016x}", id.0),
-            name: token.name.clone(),
-            scope: scope_name(scope),
-            directory: display(&joined(&token.directory)),
-            created: rfc3339(token.created),
-            expires: token.expires.map(rfc3339),
-            mount: true,
-            owner: token.scope.owner.map(|owner| owner.to_string()),
-            ready,
-        }
-    }
-}
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new()
-        .route("/tokens", get(list).post(create))
-        .route("/tokens/{id}", delete(revoke))
 }
 
 /// Returns all tokens.
@@ -167,18 +74,18 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     tag = "tokens",
     responses(
         (status = 200, description = "The tokens, without their secrets", body = Vec<TokenView>),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
+        errors::Starting,
     )
 )]
 pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, ApiError> {
     let view = parts(&node)?.context.metadata.view().map_err(unreadable)?;
     let mut tokens = Vec::new();
     for (id, token) in view.tokens().map_err(unreadable)? {
-        tokens.push((token.created, TokenView::new(id, &token)));
+        tokens.push((token.created, token_view(id, &token)));
     }
     for (id, token) in view.mount_tokens() {
         let ready = view.is_mount_token_ready(id);
-        tokens.push((token.created, TokenView::of_mount_token(id, &token, ready)));
+        tokens.push((token.created, mount_token_view(id, &token, ready)));
     }
     tokens.sort_by_key(|(created, _)| *created);
     Ok(Json(tokens.into_iter().map(|(_, token)| token).collect()))
@@ -192,12 +99,10 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Token
     request_body = TokenRequest,
     responses(
         (status = 201, description = "The token was created for the whole cluster", body = NewToken),
-        (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 404, description = "The directory of a mount token does not exist", body = ErrorBody),
-        (status = 409, description = "There are too many tokens", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 501, description = "Not all nodes support mount tokens or S3", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 404, description = "The directory of a mount token does not exist"),
+        (status = 409, description = "There are too many tokens"),
+        (status = 501, description = "Not all nodes support mount tokens or S3"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn create(
@@ -222,7 +127,11 @@ pub(super) async fn create(
     let token = Token {
         secret: text.digest(),
         name: request.name,
-        scope: request.scope.into(),
+        scope: match request.scope {
+            Scope::Read => TokenScope::Read,
+            Scope::Write => TokenScope::Write,
+            Scope::Admin => TokenScope::Admin,
+        },
         directory: directory(request.directory.as_deref().unwrap_or_default())?,
         created: now,
         expires: request
@@ -243,7 +152,7 @@ pub(super) async fn create(
             token: mount_tokens::mount_string(parts, text.to_string()),
             warning: mount_tokens::warning(&node, parts),
             s3: None,
-            view: TokenView::of_mount_token(text.id, &token, ready),
+            view: mount_token_view(text.id, &token, ready),
         };
         return Ok((StatusCode::CREATED, Json(created)));
     }
@@ -269,12 +178,12 @@ pub(super) async fn create(
     }
     let s3 = if request.s3 {
         let (key, _) = key_and_view(parts(&node)?).await?;
-        Some(S3Credentials::new(&key, text.id, &token, urls))
+        Some(credentials_of(&key, text.id, &token, urls))
     } else {
         None
     };
     set(&node, text.id, Some(&token)).await?;
-    let view = TokenView::new(text.id, &token);
+    let view = token_view(text.id, &token);
     Ok((
         StatusCode::CREATED,
         Json(NewToken {
@@ -302,8 +211,8 @@ fn directory(path: &str) -> Result<Vec<Name>, ApiError> {
     params(("id" = String, Path, description = "The token ID, in hexadecimal")),
     responses(
         (status = 204, description = "The token was revoked"),
-        (status = 404, description = "There is no such token", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 404, description = "There is no such token"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn revoke(

@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
-use axum::routing::get;
-use axum::{Extension, Json, Router};
+use axum::{Extension, Json};
 use headers::{CacheControl, HeaderMapExt as _};
+use quorumfs_api::errors;
+use quorumfs_api::files::{DirectoryUsage, UsageReport};
 use quorumfs_metadata::{CountedTrees, Failure, Usage, View};
 use quorumfs_proto::{InodeNumber, Name};
-use serde::Serialize;
 use tokio::sync::Mutex;
 
 use super::{existing_directory, parts, refusal};
 use crate::node::Node;
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::names_of;
 use quorumfs_node_gateway::files::path::display;
 
@@ -38,47 +38,15 @@ pub(super) struct UsageCache {
 }
 
 /// The lock is held while counting, so that concurrent requests reuse the result.
-type SharedCache = Arc<Mutex<UsageCache>>;
+pub(super) type SharedCache = Arc<Mutex<UsageCache>>;
 
-/// The totals of a directory tree.
-#[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct DirectoryUsage {
-    /// The name; empty for the root.
-    name: String,
-    /// The size of all files in bytes, excluding holes and replication. A file's size is divided equally among its hard links.
-    bytes: u64,
-    /// The number of entries other than directories.
-    files: u64,
-    /// Number of directories.
-    directories: u64,
-}
-
-/// The response of `GET /usage/{path}`.
-#[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
-pub(super) struct UsageReport {
-    /// The directory itself.
-    total: DirectoryUsage,
-    /// The subdirectories, the largest first; at most 10,000.
-    largest: Vec<DirectoryUsage>,
-}
-
-impl DirectoryUsage {
-    fn of(name: Option<&Name>, usage: Usage) -> DirectoryUsage {
-        DirectoryUsage {
-            name: name.map(|name| display(name.as_bytes())).unwrap_or_default(),
-            bytes: usage.bytes,
-            files: usage.files,
-            directories: usage.directories,
-        }
+fn named(name: Option<&Name>, usage: Usage) -> DirectoryUsage {
+    DirectoryUsage {
+        name: name.map(|name| display(name.as_bytes())).unwrap_or_default(),
+        bytes: usage.bytes,
+        files: usage.files,
+        directories: usage.directories,
     }
-}
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new()
-        .route("/usage", get(usage))
-        .route("/usage/", get(usage))
-        .route("/usage/{*path}", get(usage))
-        .layer(Extension(SharedCache::default()))
 }
 
 /// Returns the disk usage of a directory and of each of its subdirectories.
@@ -86,14 +54,14 @@ pub(super) fn routes() -> Router<Arc<Node>> {
 /// Totals for large directories are cached for up to a minute; `Cache-Control: max-age=0` bypasses the cache.
 #[utoipa::path(
     get,
-    path = "/usage/{path}",
+    path = "/usage/{*path}",
     tag = "files",
     params(("path" = String, Path, description = "The directory; empty for the root")),
     responses(
         (status = 200, description = "Bytes, files and directories, in total and for the 10,000 largest subdirectories", body = UsageReport),
-        (status = 400, description = "The path is invalid", body = ErrorBody),
-        (status = 404, description = "The directory does not exist", body = ErrorBody),
-        (status = 503, description = "There is no leader", body = ErrorBody),
+        (status = 400, description = "The path is invalid"),
+        (status = 404, description = "The directory does not exist"),
+        errors::NoLeader,
     )
 )]
 pub(super) async fn usage(
@@ -132,7 +100,7 @@ impl UsageCache {
         }
         let mut largest = Vec::new();
         let total = view.usage(directory, &mut self.trees, |name, usage| {
-            largest.push(DirectoryUsage::of(Some(&name), usage));
+            largest.push(named(Some(&name), usage));
             if largest.len() == 2 * LARGEST_MAX {
                 keep_largest(&mut largest);
             }
@@ -140,7 +108,7 @@ impl UsageCache {
         self.since.get_or_insert_with(Instant::now);
         keep_largest(&mut largest);
         let report = UsageReport {
-            total: DirectoryUsage::of(name, total?),
+            total: named(name, total?),
             largest,
         };
         if view.attributes(directory)?.size >= WIDE_ENTRIES_MIN {

@@ -8,17 +8,18 @@ use axum::http::StatusCode;
 use axum::http::header::{HeaderMap, HeaderValue, SET_COOKIE};
 use axum::middleware::from_fn;
 use axum::response::IntoResponse;
-use axum::routing::post;
 use axum::{Json, Router};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use quorumfs_api::access::{LoginRequest, Permitted};
+use quorumfs_api::errors;
 
 use super::{Authorizer, COOKIE_NAME, refused, request_token, scope_name};
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::origin::reject_cross_site;
 use quorumfs_node_gateway::files::path::{display, joined};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
 
 /// The cookie's lifetime: 30 days.
 const AGE_S_MAX: u32 = 30 * 86_400;
@@ -26,20 +27,13 @@ const BODY_BYTES_MAX: usize = 1 << 10;
 /// This route needs no authentication, so a client must not be able to hold a connection for hours by trickling the body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A login request.
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(in crate::api) struct LoginRequest {
-    /// The token.
-    token: String,
-}
-
 pub(super) fn routes(authorizer: Arc<Authorizer>) -> Router {
-    Router::new()
-        .route("/login", post(login).get(permission).delete(logout))
+    OpenApiRouter::new()
+        .routes(routes!(login, permission, logout))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn(reject_cross_site))
         .with_state(authorizer)
+        .into()
 }
 
 /// Logs a browser in by storing its token in a cookie.
@@ -50,10 +44,8 @@ pub(super) fn routes(authorizer: Arc<Authorizer>) -> Router {
     request_body = LoginRequest,
     responses(
         (status = 204, description = "The cookie is set"),
-        (status = 400, description = "The body is invalid", body = ErrorBody),
-        (status = 401, description = "The token is unknown", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
+        (status = 401, description = "The token is unknown"),
+        errors::Starting,
     )
 )]
 pub(in crate::api) async fn login(
@@ -70,15 +62,6 @@ pub(in crate::api) async fn login(
     Ok(cookie(&authorizer, &token.to_string(), AGE_S_MAX))
 }
 
-/// The permissions of a token.
-#[derive(Serialize, ToSchema)]
-pub(in crate::api) struct Permitted {
-    /// `read`, `write` or `admin`.
-    scope: &'static str,
-    /// The directory to which the token is restricted; empty if it is unrestricted.
-    directory: String,
-}
-
 /// Returns the permissions of the request's token.
 #[utoipa::path(
     get,
@@ -86,9 +69,9 @@ pub(in crate::api) struct Permitted {
     tag = "tokens",
     responses(
         (status = 200, description = "The token's scope and directory", body = Permitted),
-        (status = 401, description = "The token is missing or invalid", body = ErrorBody),
-        (status = 404, description = "Authentication is disabled on this node", body = ErrorBody),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
+        (status = 401, description = "The token is missing or invalid"),
+        (status = 404, description = "Authentication is disabled on this node"),
+        errors::Starting,
     )
 )]
 pub(in crate::api) async fn permission(

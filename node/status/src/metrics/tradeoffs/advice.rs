@@ -1,6 +1,8 @@
 //! Generates the suggestions and caveats of the trade-off analysis.
 
-use super::{Advice, Inputs, LatencyMeasurement, NANOS_PER_MICRO, SAMPLES_MIN, Setting};
+use quorumfs_api::tradeoffs::{Advice, LatencyMeasurement, Setting};
+
+use super::{Inputs, NANOS_PER_MICRO, SAMPLES_MIN};
 
 pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting]) -> Vec<Advice> {
     let of_nodes = |nodes: Option<usize>| alternatives.iter().find(|s| Some(s.nodes) == nodes);

@@ -1,8 +1,10 @@
 //! Client statistics. A mount shows them to its users and sends them to the leader with its keep-alives.
 
-use crate::measure::Latency;
-use serde::{Deserialize, Serialize};
+use quorumfs_proto::measure::HistogramSnapshot;
+use serde::{Deserialize, Serialize, Serializer};
 use utoipa::ToSchema;
+
+const NANOS_PER_MICRO: u64 = 1_000;
 
 /// A client's activity since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -72,4 +74,56 @@ pub struct CacheStatistics {
     pub misses: u64,
     /// Bytes currently cached.
     pub bytes: u64,
+}
+
+/// Durations of one kind of work, in microseconds; all 0 if there was none. Quantiles are known to about 3 %.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Latency {
+    /// The mean duration.
+    pub mean_us: u64,
+    /// Half of the durations are at most this.
+    pub p50_us: u64,
+    /// 90 % of the durations are at most this.
+    pub p90_us: u64,
+    /// 99 % of the durations are at most this.
+    pub p99_us: u64,
+    /// The longest duration.
+    pub max_us: u64,
+}
+
+impl Latency {
+    /// Summarizes durations that were recorded in nanoseconds.
+    pub fn of(durations: &HistogramSnapshot) -> Latency {
+        let micros = |nanos: u64| nanos / NANOS_PER_MICRO;
+        Latency {
+            mean_us: micros(durations.mean() as u64),
+            p50_us: micros(durations.quantile(0.50)),
+            p90_us: micros(durations.quantile(0.90)),
+            p99_us: micros(durations.quantile(0.99)),
+            max_us: micros(durations.max()),
+        }
+    }
+}
+
+/// Serializes durations as their [`Latency`].
+pub(crate) fn as_latency<S: Serializer>(
+    durations: &HistogramSnapshot,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    Latency::of(durations).serialize(serializer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quantiles_are_ordered() {
+        let durations = quorumfs_proto::measure::Distribution::new();
+        assert_eq!(Latency::of(&durations.snapshot()), Latency::default());
+        (1..=100_000).for_each(|value| durations.record(10 * value));
+        let latency = Latency::of(&durations.snapshot());
+        assert!([latency.p50_us, latency.p90_us, latency.p99_us, latency.max_us].is_sorted());
+        assert_eq!(latency.max_us, 1000);
+    }
 }

@@ -1,47 +1,29 @@
-//! `/repair/…`: this node's scrub results, on-demand verification of a file, and metadata audits.
+//! `/recovery/…` and `/repair/…`: this node's missing replicas and scrub results, verification of a file, and metadata audits.
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
-use axum::routing::{get, post};
-use axum::{Json, Router};
+use quorumfs_api::errors;
+use quorumfs_api::healing::{
+    AuditReport, FileResult, RecoveryStatus, RepairStatus, SyncReport, VerifyRequest,
+};
 use quorumfs_proto::{FsError, Name};
 use quorumfs_wire as wire;
-use serde::Deserialize;
 
 use super::membership::call_leader;
 use super::parts;
 use crate::node::Node;
 use quorumfs_consensus::transport::Peer;
-use quorumfs_node_cluster::integrity::audit::AuditReport;
-use quorumfs_node_cluster::integrity::repair::RepairStatus;
-use quorumfs_node_cluster::integrity::repair::verify::{FileResult, VerifyError};
-use quorumfs_node_gateway::files::error::{ApiError, ErrorBody};
+use quorumfs_node_cluster::integrity::repair::verify::VerifyError;
+use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
 
 /// The maximum length of a decoded path (Linux's PATH_MAX).
 const PATH_BYTES_MAX: usize = 4096;
-
-/// The file to verify.
-#[derive(Debug, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-struct VerifyRequest {
-    /// Path of the file from the root, with `/` between names; a leading `/` is allowed.
-    file_path: String,
-    /// Offset in the file from which to verify, in bytes; 0 by default.
-    #[serde(default)]
-    from: u64,
-}
-
-pub(super) fn routes() -> Router<Arc<Node>> {
-    Router::new()
-        .route("/repair/status", get(status))
-        .route("/repair/verify", post(verify))
-        .route("/repair/audit", get(audit).post(begin_audit))
-}
 
 /// Returns the progress and the results of the scrub on this node.
 #[utoipa::path(
@@ -50,10 +32,10 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     tag = "healing",
     responses(
         (status = 200, description = "Progress and results of the scrub", body = RepairStatus),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
+        errors::Starting,
     )
 )]
-pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<RepairStatus>, ApiError> {
+pub(super) async fn repair_status(State(node): State<Arc<Node>>) -> Result<Json<RepairStatus>, ApiError> {
     let parts = parts(&node)?;
     let (repair, lost) = (Arc::clone(&parts.repair), parts.lost_chunks());
     let status = quorumfs_runtime::blocking(move || repair.status(lost)).await;
@@ -69,7 +51,7 @@ pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<RepairS
     tag = "healing",
     responses(
         (status = 200, description = "The last audit; null if none has run", body = Option<AuditReport>),
-        (status = 503, description = "The node is still starting", body = ErrorBody),
+        errors::Starting,
     )
 )]
 pub(super) async fn audit(State(node): State<Arc<Node>>) -> Result<Json<Option<AuditReport>>, ApiError> {
@@ -85,7 +67,7 @@ pub(super) async fn audit(State(node): State<Arc<Node>>) -> Result<Json<Option<A
     tag = "healing",
     responses(
         (status = 202, description = "The audit has started; GET returns its result"),
-        (status = 503, description = "There is no leader, or not all members support audits", body = ErrorBody),
+        (status = 503, description = "There is no leader, or not all members support audits"),
     )
 )]
 pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusCode, ApiError> {
@@ -105,11 +87,10 @@ pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusC
     request_body = VerifyRequest,
     responses(
         (status = 200, description = "The result of each node for each chunk, and the repairs", body = FileResult),
-        (status = 400, description = "The body or the path is invalid", body = ErrorBody),
-        (status = 404, description = "The file does not exist", body = ErrorBody),
-        (status = 409, description = "The path is not a regular file", body = ErrorBody),
-        (status = 413, description = "The body is too large", body = ErrorBody),
-        (status = 503, description = "The node is still starting, or cannot read the metadata", body = ErrorBody),
+        (status = 400, description = "The body or the path is invalid"),
+        (status = 404, description = "The file does not exist"),
+        (status = 409, description = "The path is not a regular file"),
+        (status = 503, description = "The node is still starting, or cannot read the metadata"),
     )
 )]
 pub(super) async fn verify(
@@ -152,6 +133,36 @@ fn names(path: &str) -> Result<Vec<Name>, ApiError> {
             checked.map_err(|error| invalid(format!("'{name}' is not a valid name: {error}")))
         })
         .collect()
+}
+
+/// Returns how much data this node is missing, and the progress of its recovery.
+///
+/// The result includes every change that was applied before the request.
+#[utoipa::path(
+    get,
+    path = "/recovery/status",
+    tag = "healing",
+    responses(
+        (status = 200, description = "The amounts of stored and missing data", body = RecoveryStatus),
+        errors::Starting,
+    )
+)]
+pub(super) async fn recovery_status(State(node): State<Arc<Node>>) -> Result<Json<RecoveryStatus>, ApiError> {
+    Ok(Json(parts(&node)?.recovery.status_now().await))
+}
+
+/// Starts a recovery pass over all referenced chunks, unless one is already running.
+#[utoipa::path(
+    post,
+    path = "/recovery/sync",
+    tag = "healing",
+    responses(
+        (status = 202, description = "A pass has started, or was already running", body = SyncReport),
+        errors::Starting,
+    )
+)]
+pub(super) async fn sync(State(node): State<Arc<Node>>) -> Result<(StatusCode, Json<SyncReport>), ApiError> {
+    Ok((StatusCode::ACCEPTED, Json(parts(&node)?.recovery.sync())))
 }
 
 #[cfg(test)]

@@ -1,0 +1,165 @@
+//! Who has access: tokens, S3 keys, share links and mounts.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::fields::yes;
+
+/// The permissions of a token. Each scope includes the preceding ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Scope {
+    /// Read files and cluster status.
+    Read,
+    /// Also modify files.
+    Write,
+    /// Also administer the cluster.
+    Admin,
+}
+
+/// A request to create a token.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TokenRequest {
+    /// A label that describes the token's purpose; at most 100 bytes.
+    pub name: String,
+    /// Permissions to grant.
+    pub scope: Scope,
+    /// Restrict the token to this directory tree. By default, it is unrestricted.
+    pub directory: Option<String>,
+    /// Number of days until the token expires. By default, it never expires.
+    #[schema(minimum = 1, maximum = 36_525)]
+    pub days: Option<u32>,
+    /// Create a mount token, which permits mounting the directory and gives no access over HTTP. The directory must exist, and the
+    /// scope must be `read` or `write`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub mount: bool,
+    /// Only with `mount`: the owner of everything that the mount creates, as `UID:GID`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    /// Also return the token's S3 keys. A mount token has none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub s3: bool,
+}
+
+/// A token, without its secret.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct TokenView {
+    /// The token ID, in hexadecimal.
+    pub id: String,
+    /// A label that describes the token's purpose.
+    pub name: String,
+    /// `read`, `write` or `admin`.
+    pub scope: String,
+    /// The directory to which the token is restricted; empty if it is unrestricted.
+    pub directory: String,
+    /// The creation time (RFC 3339).
+    pub created: String,
+    /// The expiry time (RFC 3339); null if the token never expires.
+    pub expires: Option<String>,
+    /// Whether this is a mount token. Its `directory` is the path at its creation; the token follows a renamed directory.
+    #[serde(default)]
+    #[schema(required)]
+    pub mount: bool,
+    /// The fixed owner of a mount token, as `UID:GID`.
+    pub owner: Option<String>,
+    /// False while a new mount token does not work yet, because the nodes are counting the files in its directory.
+    #[serde(default = "yes")]
+    #[schema(required)]
+    pub ready: bool,
+}
+
+/// A new token.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct NewToken {
+    /// The secret token; for a mount token, the mount string, which includes addresses and the CA. It cannot be retrieved again.
+    pub token: String,
+    /// Present if the directory does not exist yet, or if the cluster also admits clients without the mount token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+    /// The S3 keys, if they were requested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub s3: Option<S3Credentials>,
+    /// The token's stored attributes.
+    #[serde(flatten)]
+    pub view: TokenView,
+}
+
+/// A mount. It reports its own location, version and traffic; the nodes determine the other fields.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct MountView {
+    /// The mount's session, in hexadecimal.
+    pub session: String,
+    /// `HOST:MOUNTPOINT`, or the description of a client that does not follow this form.
+    pub location: String,
+    /// The version of the mount; null if it reports none.
+    pub version: Option<String>,
+    /// The IP address from which it connects; null if it has not called the current leader.
+    pub address: Option<String>,
+    /// The token that confines the mount; null if it may access all files.
+    pub token: Option<TokenView>,
+    /// When the session was opened (RFC 3339).
+    pub opened: String,
+    /// Seconds since it last called the leader. An idle mount calls every five seconds.
+    pub silent_s: u64,
+    /// Bytes that applications have read since it was mounted, except from the page cache; null without a recent report.
+    pub read_bytes: Option<u64>,
+    /// Bytes that applications have written since it was mounted; null without a recent report.
+    pub written_bytes: Option<u64>,
+    /// The number of files on which it holds locks, or manages them as their only user; counted up to 10,000.
+    pub locked_files: usize,
+    /// A problem with the mount, and its remedy.
+    pub warning: Option<String>,
+}
+
+/// The settings of an S3 client.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct S3Credentials {
+    /// The access key, which is the token's ID.
+    pub access_key_id: String,
+    /// The secret key.
+    pub secret_access_key: String,
+    /// The URL of this node's S3 service; null if it is off. The keys work on every node.
+    pub endpoint: Option<String>,
+    /// A region for clients that need one. The nodes accept any region.
+    pub region: String,
+}
+
+/// A request to create a share link.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ShareRequest {
+    /// Number of seconds until the link expires: at most a century, and seven days by default.
+    #[schema(minimum = 1)]
+    pub seconds: Option<u64>,
+}
+
+/// A new share link.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct NewShare {
+    /// The link, with this node's address.
+    pub url: String,
+    /// The link without a scheme and address. It works on every node.
+    pub path: String,
+    /// The expiry time (RFC 3339). It is earlier than requested if the token expires first.
+    pub expires: String,
+    /// The token whose revocation ends the link; null if this node requires no tokens.
+    pub token_id: Option<String>,
+}
+
+/// A login request.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LoginRequest {
+    /// The token.
+    pub token: String,
+}
+
+/// The permissions of a token.
+#[derive(Serialize, ToSchema)]
+pub struct Permitted {
+    /// `read`, `write` or `admin`.
+    pub scope: &'static str,
+    /// The directory to which the token is restricted; empty if it is unrestricted.
+    pub directory: String,
+}

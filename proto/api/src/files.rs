@@ -1,0 +1,180 @@
+//! Files and directories: listings, uploads, usage, quotas and durability.
+
+use std::borrow::Cow;
+
+use quorumfs_proto::Durability;
+use quorumfs_proto::quota::Quota;
+use serde::{Deserialize, Serialize};
+use utoipa::openapi::schema::AdditionalProperties;
+use utoipa::openapi::{RefOr, Schema};
+use utoipa::{PartialSchema, ToSchema};
+
+use crate::fields::present;
+
+/// One entry of a listing.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct FileEntry {
+    /// The path from the root, without a leading slash; bytes that are not UTF-8 are replaced.
+    pub path: String,
+    /// `file`, `directory`, `symlink`, `fifo`, `socket`, `character_device` or `block_device`.
+    pub kind: Cow<'static, str>,
+    /// The length in bytes.
+    pub size: u64,
+    /// The modification time (RFC 3339).
+    pub mtime: String,
+    /// The twelve permission bits of the mode, in octal.
+    pub mode: String,
+    /// The owner's user ID.
+    pub uid: u32,
+    /// The group ID.
+    pub gid: u32,
+    /// The number of hard links.
+    pub links: u32,
+    /// The inode number.
+    pub inode: u64,
+    /// The ETag; present only for regular files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub etag: Option<String>,
+    /// The path, percent-encoded; only if the path is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path_encoded: Option<String>,
+}
+
+/// The durability settings of the cluster.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct DurabilityView {
+    /// The default mode for mounts without the `durability` option. With `close`, a change is durable when close, mkdir or rename
+    /// returns. With `fsync`, it is durable after fsync(2) or within a second.
+    #[schema(value_type = String, pattern = "^(close|fsync)$")]
+    pub durability: Durability,
+    /// How long a mount may be unresponsive before it loses its write leases, in seconds. Other mounts may wait that long for it.
+    #[schema(minimum = 3, maximum = 60, value_type = u32, required)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub eviction_s: Option<u32>,
+    /// Whether mounts in `fsync` mode may defer small O_APPEND writes, which makes logging much faster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = bool, required)]
+    pub defer_appends: Option<bool>,
+}
+
+/// The body of `PUT /durability`. It rejects `null`, which could mean either "reset" or "keep".
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DurabilityChange {
+    /// See [`DurabilityView::durability`].
+    #[serde(
+        default,
+        deserialize_with = "present",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub durability: Option<Durability>,
+    /// See [`DurabilityView::eviction_s`].
+    #[serde(
+        default,
+        deserialize_with = "present",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub eviction_s: Option<i64>,
+    /// See [`DurabilityView::defer_appends`].
+    #[serde(
+        default,
+        deserialize_with = "present",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub defer_appends: Option<bool>,
+}
+
+// Built from the schema of [`DurabilityView`], so that both have the same field descriptions and bounds.
+impl PartialSchema for DurabilityChange {
+    fn schema() -> RefOr<Schema> {
+        let mut schema = DurabilityView::schema();
+        if let RefOr::T(Schema::Object(object)) = &mut schema {
+            object.description =
+                Some("The settings to change, at least one. The others keep their values.".to_string());
+            object.required.clear();
+            object.min_properties = Some(1);
+            object.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
+        }
+        schema
+    }
+}
+
+impl ToSchema for DurabilityChange {}
+
+/// The limits for a directory tree.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QuotaRequest {
+    /// The maximum total size of all files, in bytes; null means unlimited.
+    pub bytes: Option<u64>,
+    /// The maximum number of files, directories and other inodes; null means unlimited.
+    pub inodes: Option<u64>,
+}
+
+/// The quota of a directory.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct QuotaView {
+    /// The maximum total size of all files, in bytes; null means unlimited.
+    pub bytes: Option<u64>,
+    /// The maximum number of files, directories and other inodes; null means unlimited.
+    pub inodes: Option<u64>,
+    /// Bytes in use.
+    pub used_bytes: u64,
+    /// Inodes in use.
+    pub used_inodes: u64,
+    /// Whether the files that existed before the quota was set are still being counted.
+    pub counting: bool,
+}
+
+impl From<Quota> for QuotaView {
+    fn from(quota: Quota) -> QuotaView {
+        QuotaView {
+            bytes: quota.limits.bytes,
+            inodes: quota.limits.inodes,
+            used_bytes: quota.used.bytes,
+            used_inodes: quota.used.inodes,
+            counting: quota.is_counting,
+        }
+    }
+}
+
+/// A stored file.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct StoredFile {
+    /// The path from the root, without a leading slash; bytes that are not UTF-8 are replaced.
+    pub path: String,
+    /// The length in bytes.
+    pub size: u64,
+    /// The inode number.
+    pub inode: u64,
+    /// The file's ETag.
+    pub etag: String,
+    /// The SHA-256 of the file's data, in hexadecimal; present only for files of at most one chunk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sha256: Option<String>,
+    /// The path, percent-encoded; only if the path is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path_encoded: Option<String>,
+}
+
+/// The totals of a directory tree.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct DirectoryUsage {
+    /// The name; empty for the root.
+    pub name: String,
+    /// The size of all files in bytes, excluding holes and replication. A file's size is divided equally among its hard links.
+    pub bytes: u64,
+    /// The number of entries other than directories.
+    pub files: u64,
+    /// Number of directories.
+    pub directories: u64,
+}
+
+/// The response of `GET /usage/{path}`.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct UsageReport {
+    /// The directory itself.
+    pub total: DirectoryUsage,
+    /// The subdirectories, the largest first; at most 10,000.
+    pub largest: Vec<DirectoryUsage>,
+}

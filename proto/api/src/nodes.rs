@@ -1,0 +1,247 @@
+//! `/nodes` and `/disks`: what the members report about themselves and their disks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorumfs_proto::layout::MemberRecord;
+use quorumfs_proto::{ChunkId, NodeId};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// A node counts as healing once it has lacked chunks for this long. Chunks in transit are missing only briefly.
+const HEALING_AFTER: Duration = Duration::from_secs(5);
+/// The `problem` of a member that joined after the last round.
+pub const NOT_ASKED: &str = "it has not been polled yet";
+
+/// A member and its report.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct NodeView {
+    /// The node's slot and incarnation.
+    #[serde(skip)]
+    pub id: NodeId,
+    /// The node ID.
+    pub slot: u16,
+    /// The `host:port` of the node's HTTP service.
+    pub http_address: String,
+    /// Whether the node is a voter.
+    pub voter: bool,
+    /// Whether the responding node considers this member the leader.
+    pub leader: bool,
+    /// Whether a new incarnation is responding in this slot and is about to replace this member.
+    #[serde(default)]
+    #[schema(required)]
+    pub replaced: bool,
+    /// The node's status report; null if it is unreachable.
+    pub report: Option<NodeSummary>,
+    /// Why there is no report.
+    pub problem: Option<String>,
+}
+
+impl NodeView {
+    /// Whether the member is unreachable and no new incarnation responds in its slot.
+    pub fn is_unreachable(&self) -> bool {
+        !self.replaced && self.problem.as_ref().is_some_and(|problem| problem != NOT_ASKED)
+    }
+
+    /// Whether the member is reachable, and is the leader or follows it.
+    pub fn participates(&self) -> bool {
+        self.report
+            .as_ref()
+            .is_some_and(|report| report.not_participating.is_none())
+    }
+
+    /// Whether the member participates, and is not in the first seconds of catching up after an outage.
+    pub fn is_settled(&self) -> bool {
+        let since = self.report.as_ref().and_then(|report| report.catches_up_since);
+        self.participates() && since.is_none_or(|since| since.elapsed() > HEALING_AFTER)
+    }
+}
+
+/// The report of a node about itself.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct NodeSummary {
+    /// Total size of the node's disks that accept file data, in bytes.
+    pub capacity_bytes: u64,
+    /// The file data that these disks could hold if they were empty, in bytes.
+    #[serde(default)]
+    #[schema(required)]
+    pub usable_bytes: u64,
+    /// Bytes available for data.
+    pub available_bytes: u64,
+    /// Whether the node accepts data and log entries.
+    pub has_space: bool,
+    /// Whether the node accepts file data.
+    #[serde(default)]
+    #[schema(required)]
+    pub has_content_space: bool,
+    /// Whether the node accepts log entries.
+    #[serde(default)]
+    #[schema(required)]
+    pub has_log_space: bool,
+    /// The node's disks; empty if it runs an older release.
+    #[serde(default)]
+    #[schema(required)]
+    pub disks: Vec<DiskSummary>,
+    /// Chunks of data on the node's disk.
+    pub chunks_held: u64,
+    /// Sum of their lengths, in bytes.
+    pub chunk_bytes_held: u64,
+    /// Chunks that the node should hold and does not.
+    pub chunks_missing: u64,
+    /// Index of the node's last applied log entry.
+    pub applied_index: u64,
+    /// File operations per second through the node, averaged over the last ten seconds.
+    pub operations_per_s: f64,
+    /// Bytes read from the node per second.
+    pub read_bytes_per_s: f64,
+    /// Bytes written to files through the node per second.
+    pub written_bytes_per_s: f64,
+    /// Median commit latency over the last ten seconds, in microseconds; 0 if there were no commands.
+    pub commit_p50_us: u64,
+    /// 99th percentile of the commit latency, in microseconds.
+    pub commit_p99_us: u64,
+    /// Host, directory and process of each mount that contacted the node recently. All mounts contact the leader.
+    #[serde(default)]
+    #[schema(required)]
+    pub mounts: Vec<String>,
+    /// Sum of the lengths of the missing chunks, in bytes.
+    #[serde(default)]
+    #[schema(required)]
+    pub bytes_missing: u64,
+    /// Estimated seconds until the missing chunks are fetched; null if nothing is being fetched.
+    pub recovery_seconds_to_go: Option<u64>,
+    /// The node's software version.
+    #[serde(default)]
+    #[schema(required)]
+    pub version: String,
+    /// How the node's settings differ from the cluster's membership, and how to fix them; null if they match. Informational only.
+    pub outdated_settings: Option<String>,
+    /// Why the node is not participating in consensus although it is reachable; null if it is participating.
+    pub not_participating: Option<String>,
+    /// One warning for each certificate of the node or its mounts that needs renewal.
+    #[serde(default)]
+    #[schema(required)]
+    pub expiring_certificates: Vec<String>,
+    /// The node's leader priority; null if it runs an older release, which counts as the default.
+    pub leader_priority: Option<u32>,
+    /// The node's round-trip time to the nearest majority of the voters, in microseconds; null if unknown, 0 on loopback.
+    pub majority_round_trip_us: Option<u64>,
+    /// Whether a flush of the node's log was slow in the last five minutes; if so, it is not made leader automatically.
+    #[serde(default)]
+    #[schema(required)]
+    pub slow_disk: bool,
+    /// One notice for each slow link of the node or its mounts.
+    #[serde(default)]
+    #[schema(required)]
+    pub slow_links: Vec<String>,
+    /// The record with which the node would enter the layout table; `None` if it runs a release without tables.
+    #[serde(skip)]
+    pub first_record: Option<MemberRecord>,
+    /// Whether the node has bootstrapped the cluster with a layout table.
+    #[serde(skip)]
+    pub begins_table: bool,
+    /// Start of the current run of reports with missing chunks.
+    #[serde(skip)]
+    pub lacks_since: Option<Instant>,
+    /// When the node returned from an outage or restart, or lost a disk. Cleared once it has caught up.
+    #[serde(skip)]
+    pub catches_up_since: Option<Instant>,
+    /// Whether large packets do not pass between the node and the current leader.
+    #[serde(skip)]
+    pub is_bulk_blocked: bool,
+    /// Time since the node started, in milliseconds.
+    #[serde(skip)]
+    pub uptime_ms: u64,
+    /// Chunks that the node should hold, and that no node has.
+    #[serde(skip)]
+    pub lost: Arc<BTreeSet<ChunkId>>,
+    /// Whether the node has left chunks out of `lost`.
+    #[serde(skip)]
+    pub has_more_lost: bool,
+}
+
+impl NodeSummary {
+    /// Whether the node lacks chunks for which it has no space.
+    pub fn is_too_full_to_heal(&self) -> bool {
+        !self.has_content_space && self.chunks_missing > 0
+    }
+
+    /// Whether the node lacks chunks that are not in transit, or has just returned and might lack some.
+    pub fn is_healing(&self) -> bool {
+        self.catches_up_since.is_some()
+            || self
+                .lacks_since
+                .is_some_and(|since| since.elapsed() >= HEALING_AFTER)
+    }
+}
+
+/// One disk of a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DiskSummary {
+    /// The disk's directory on the member's machine.
+    pub path: String,
+    /// Whether this is the data directory, which also has the log and the metadata.
+    pub home: bool,
+    /// One of `active`, `read-only`, `draining`, `drained`, `missing` and `failed`.
+    pub state: String,
+    /// The cause and the remedy, if the disk is lost, is read-only, does not respond or cannot be drained.
+    pub problem: Option<String>,
+    /// Size of the filesystem, in bytes; 0 if the disk is not in use.
+    pub capacity_bytes: u64,
+    /// Bytes available for file data.
+    pub available_bytes: u64,
+    /// Bytes of the replicas on the disk.
+    pub stored_bytes: u64,
+    /// Whether the disk does not respond.
+    #[serde(skip)]
+    pub is_silent: bool,
+}
+
+impl DiskSummary {
+    /// Whether the member has lost the disk's space, and unless it is read-only, its chunks.
+    pub fn is_lost(&self) -> bool {
+        matches!(self.state.as_str(), "missing" | "failed" | "read-only")
+    }
+}
+
+/// A disk of this node.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct LocalDisk {
+    /// The disk's directory.
+    pub path: String,
+    /// Whether this is the data directory, which also has the log and the metadata.
+    pub home: bool,
+    /// One of `active`, `read-only`, `draining`, `drained`, `missing` and `failed`.
+    pub state: String,
+    /// The cause and the remedy if the disk is read-only, missing or failed, or if its drain cannot continue; otherwise null.
+    pub problem: Option<String>,
+    /// The size of the filesystem.
+    pub capacity_bytes: u64,
+    /// The free space for file data; 0 unless the disk is active.
+    pub available_bytes: u64,
+    /// The size of the chunks on the disk.
+    pub stored_bytes: u64,
+    /// The number of chunks on the disk.
+    pub chunks: u64,
+}
+
+/// The disks of this node.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct LocalDisks {
+    /// The node ID.
+    pub slot: u16,
+    /// The data directory, and then the other disks by path.
+    pub disks: Vec<LocalDisk>,
+}
+
+/// The disk to change.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DiskRequest {
+    /// The absolute path of the disk's directory on the node.
+    pub path: String,
+    /// Add a directory on the root filesystem, or forget a disk that is not drained. It has no effect on a drain.
+    #[serde(default)]
+    pub force: bool,
+}
