@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, get, options};
@@ -12,7 +12,7 @@ use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
 use utoipa_axum::routes;
 
 use crate::files::error::{self, ApiError};
-use crate::files::{Gateway, RestState, Service, confinement, origin};
+use crate::files::{Gateway, RestState, Service, origin};
 use crate::openapi::with_empty_path;
 use crate::rest::{archive, delete, download, durability, list, quota, status, upload};
 use crate::{backup, dav, s3, snapshots};
@@ -28,7 +28,18 @@ pub fn router(state: RestState) -> Router {
 impl Gateway {
     /// Returns the routes of REST and WebDAV, together with `admin`.
     pub fn rest(&self, admin: Router) -> Router {
-        rest_router(Arc::clone(&self.0), admin)
+        Router::from(routes())
+            .layer(axum::middleware::map_response_with_state(
+                self.0.clone(),
+                explain_full_disks,
+            ))
+            .with_state(self.0.clone())
+            .merge(admin)
+            .fallback(not_found)
+            .method_not_allowed_fallback(method_not_allowed)
+            .layer(DefaultBodyLimit::disable())
+            .layer(axum::middleware::from_fn(origin::reject_cross_site))
+            .layer(CatchPanicLayer::custom(panicked))
     }
 
     /// Returns the router of the S3 port.
@@ -68,25 +79,9 @@ fn routes() -> OpenApiRouter<Arc<Service>> {
         )
 }
 
-fn rest_router(service: Arc<Service>, admin: Router) -> Router {
-    Router::from(routes())
-        .layer(axum::middleware::from_fn(confinement::note_home))
-        .layer(axum::middleware::map_response_with_state(
-            service.clone(),
-            explain_full_disks,
-        ))
-        .with_state(service)
-        .merge(admin)
-        .fallback(not_found)
-        .method_not_allowed_fallback(method_not_allowed)
-        .layer(DefaultBodyLimit::disable())
-        .layer(axum::middleware::from_fn(origin::reject_cross_site))
-        .layer(CatchPanicLayer::custom(panicked))
-}
-
 async fn explain_full_disks(State(service): State<Arc<Service>>, response: Response) -> Response {
     error::with_space_advice(response, || {
-        (service.status)()["space_advice"].as_str().map(String::from)
+        (service.node.status)()["space_advice"].as_str().map(String::from)
     })
 }
 
@@ -96,8 +91,8 @@ async fn not_found(uri: Uri) -> ApiError {
         .hint("the main endpoints are /upload/PATH, /download/PATH, /files and /status; /openapi.json describes all of them")
 }
 
-async fn method_not_allowed(method: Method, request: Request) -> ApiError {
-    let message = format!("{} does not support {method}", request.uri().path());
+async fn method_not_allowed(method: Method, uri: Uri) -> ApiError {
+    let message = format!("{} does not support {method}", uri.path());
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
         .hint("the Allow header lists the supported methods")
 }

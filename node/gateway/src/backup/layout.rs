@@ -5,7 +5,6 @@
 //! Invariant: every byte of the file that is in neither list of a [`Layout`] is zero. The lists may overlap.
 
 use std::collections::VecDeque;
-use std::io;
 use std::ops::Range;
 
 use quorumfs_proto::limits::EXTENTS_REPLY_MAX;
@@ -45,7 +44,7 @@ impl Layout {
         access: &Access,
         file: &Attributes,
         earlier: Option<&Attributes>,
-    ) -> io::Result<Layout> {
+    ) -> anyhow::Result<Layout> {
         let (mut layout, mut new, mut old) = (Layout::default(), Extents::of(file), earlier.map(Extents::of));
         let mut at = 0;
         while let Some(extent) = new.first_from(access, at).await? {
@@ -116,7 +115,7 @@ impl Extents<'_> {
     }
 
     /// Returns the first extent, or part of one, from `offset` on. The offset must not decrease between calls.
-    async fn first_from(&mut self, access: &Access, offset: u64) -> io::Result<Option<Extent>> {
+    async fn first_from(&mut self, access: &Access, offset: u64) -> anyhow::Result<Option<Extent>> {
         let size = self.file.size;
         loop {
             while let Some(first) = self.page.front() {
@@ -130,7 +129,7 @@ impl Extents<'_> {
                 return Ok(None);
             }
             let query = Query::extents(self.file.inode, from, size, EXTENTS_REPLY_MAX);
-            let page = access.query(query).await.map_err(io::Error::other)?;
+            let page = access.query(query).await?;
             (self.page, self.known_to) = (page.extents.into(), page.known_to);
         }
     }

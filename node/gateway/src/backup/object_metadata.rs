@@ -3,15 +3,13 @@
 //! Invariant: a record with an MD5 returns only to data that has that MD5. The node reads the file, and the command that stores the
 //! record requires the version that was read.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{FromRequest as _, Request, State};
+use axum::extract::rejection::BytesRejection;
+use axum::http::Uri;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use futures::StreamExt as _;
-use md5::{Digest as _, Md5};
 use quorumfs_api::errors;
 use quorumfs_api::snapshots::{RestoredMetadata, SavedMetadata};
 use quorumfs_proto::command::Target;
@@ -19,15 +17,15 @@ use quorumfs_proto::object::{ObjectChange, ObjectDetail, ObjectLookup, ObjectRec
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Operation, Query, codec};
 use serde::{Deserialize, Serialize};
 
-use crate::connections::ClientProgress;
-use crate::files::access::{Access, if_exists, open_inode};
+use crate::files::access::{Access, Caller, if_exists, needs_newer_nodes};
+use crate::files::conditional::{Entry, Version};
 use crate::files::content::Content;
 use crate::files::error::{ApiError, CallError};
-use crate::files::guard::{Entry, Version, needs_newer_nodes};
 use crate::files::json_body::json_body;
-use crate::files::limiter::RequestPermit;
-use crate::files::{Service, names_of};
+use crate::files::names_of;
+use crate::s3::hashing::digests_of;
 use crate::s3::syntax::checksums;
+use crate::s3::syntax::checksums::Expected;
 
 /// The maximum size of a request. An object with 10,000 parts needs about 600 KiB.
 pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
@@ -121,27 +119,23 @@ pub(super) async fn export(access: &Access, inode: InodeNumber) -> Result<Option
     )
 )]
 pub(crate) async fn restore_s3_metadata(
-    State(service): State<Arc<Service>>,
-    request: Request,
+    caller: Caller,
+    uri: Uri,
+    body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<RestoredMetadata>, ApiError> {
-    let path = names_of(request.uri())?;
-    let progress = ClientProgress::of(&request, service.timeouts);
-    let body: SavedMetadata = json_body(
-        Bytes::from_request(request, &()).await,
-        r#"{"metadata": "BASE64"}"#,
-    )?;
+    let path = names_of(&uri)?;
+    let body: SavedMetadata = json_body(body, r#"{"metadata": "BASE64"}"#)?;
     let saved = Saved::decode(&body.metadata).ok_or_else(|| {
         ApiError::bad_request(
             "invalid_metadata",
             "the saved metadata is corrupt, or is from a newer release",
         )
     })?;
-    let access = service.access().await?;
+    let access = caller.access().await?;
     if !access.has_objects {
         return Err(needs_newer_nodes("S3 objects"));
     }
-    let query = Query::object(InodeNumber::ROOT, path.clone(), ObjectDetail::default());
-    let lookup = access.query(query).await?;
+    let lookup = access.object(InodeNumber::ROOT, path.clone()).await?;
     let (Some(parent), Some(object)) = (lookup.directories.last(), &lookup.found) else {
         return Err(
             ApiError::not_found("not_found", "the path does not exist").hint("copy it from the backup first")
@@ -168,10 +162,7 @@ pub(crate) async fn restore_s3_metadata(
             FileKind::File,
         ) if size == found.size => {
             let is_same = match record.md5 {
-                Some(md5) => {
-                    let permit = Arc::new(service.permit(&service.downloads, &progress).await?);
-                    md5 == etag_digest(&access, found, &parts, permit).await?
-                }
+                Some(md5) => md5 == etag_digest(&access, found, &parts).await?,
                 None => mtime_s == found.mtime.seconds,
             };
             if !is_same {
@@ -202,14 +193,15 @@ fn differs() -> ApiError {
 }
 
 /// Reads `file`, and returns its MD5, or the MD5 of the MD5s of its `parts` if there are any.
-async fn etag_digest(
-    access: &Access,
-    file: &Attributes,
-    parts: &[Part],
-    permit: Arc<RequestPermit>,
-) -> Result<[u8; 16], ApiError> {
+async fn etag_digest(access: &Access, file: &Attributes, parts: &[Part]) -> Result<[u8; 16], ApiError> {
+    let permit = &Arc::new(access.permit(|limits| &limits.downloads).await?);
+    let md5_of = |range| async move {
+        let opened = access.open(file.inode).await?.ok_or_else(differs)?;
+        let content = Content::new(access, opened, file, permit.clone());
+        Ok(digests_of(content, range, &Expected::default()).await?.md5)
+    };
     if parts.is_empty() {
-        return md5_of(access, file, 0..file.size, permit).await;
+        return md5_of(0..file.size).await;
     }
     if parts
         .iter()
@@ -220,31 +212,8 @@ async fn etag_digest(
     }
     let (mut digests, mut start) = (Vec::<u8>::new(), 0);
     for part in parts {
-        digests.extend(md5_of(access, file, start..start + part.size, permit.clone()).await?);
+        digests.extend(md5_of(start..start + part.size).await?);
         start += part.size;
     }
     Ok(checksums::md5(&digests))
-}
-
-async fn md5_of(
-    access: &Access,
-    of: &Attributes,
-    range: Range<u64>,
-    permit: Arc<RequestPermit>,
-) -> Result<[u8; 16], ApiError> {
-    let (file, _) = open_inode(access, of.inode).await?.ok_or_else(differs)?;
-    let content = Content {
-        access: access.clone(),
-        file,
-        version: of.content_version,
-        range,
-        permit,
-    };
-    let (mut chunks, mut hasher) = (Box::pin(content.stream()), Md5::new());
-    while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(|error| ApiError::unavailable(error.to_string()))?;
-        let hashed = quorumfs_runtime::blocking(move || hasher.chain_update(&chunk)).await;
-        hasher = hashed.map_err(|error| ApiError::internal(format!("cannot hash a file: {error}")))?;
-    }
-    Ok(hasher.finalize().into())
 }

@@ -4,12 +4,12 @@
 //! all directories, searches them for the moved inodes. Memory is bounded; a file whose old path is not found is sent in full.
 
 use std::collections::{HashMap, HashSet};
-use std::io;
 
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Timestamp};
 
 use crate::files::access::Access;
 use crate::files::entries::Entries;
+use crate::files::path::child_path;
 
 /// Maximum number of entries in each table, about 30 MiB. Once a table of files is half full, it accepts only large files.
 const ENTRIES_MAX: usize = 128 << 10;
@@ -26,6 +26,7 @@ pub(super) struct Base {
     pub(super) attributes: Attributes,
 }
 
+#[derive(Default)]
 pub(super) struct Origins {
     since: Timestamp,
     files: HashMap<InodeNumber, Base>,
@@ -47,8 +48,7 @@ impl Origins {
     pub(super) fn new(since: Timestamp) -> Origins {
         Origins {
             since,
-            files: HashMap::new(),
-            directories: Vec::new(),
+            ..Origins::default()
         }
     }
 
@@ -74,18 +74,15 @@ impl Origins {
         mut self,
         access: &Access,
         mut sought: HashSet<InodeNumber>,
-    ) -> io::Result<HashMap<InodeNumber, Base>> {
+    ) -> anyhow::Result<HashMap<InodeNumber, Base>> {
         self.files.retain(|inode, _| sought.remove(inode));
         while let Some((above, directory)) = self.directories.pop().filter(|_| !sought.is_empty()) {
             let mut entries = Entries::of(directory);
-            while let Some(entry) = entries.next(access).await.map_err(io::Error::other)? {
+            while let Some(entry) = entries.next(access).await? {
                 let Some(attributes) = entry.attributes else {
                     continue;
                 };
-                let (path, inode) = (
-                    [&above[..], b"/", entry.name.as_bytes()].concat(),
-                    attributes.inode,
-                );
+                let (path, inode) = (child_path(&above, &entry.name), attributes.inode);
                 if attributes.kind == FileKind::Directory {
                     self.directories.push((path, inode));
                 } else if sought.remove(&inode.in_present()) {

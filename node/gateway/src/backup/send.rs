@@ -13,12 +13,12 @@
 //! directory is therefore preceded by an empty file of the same name if it must not keep such contents.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::io;
 use std::sync::Arc;
 
+use anyhow::{Context as _, anyhow};
 use async_stream::try_stream;
-use axum::extract::{Request, State};
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
+use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse as _, Response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
@@ -33,16 +33,15 @@ use tar::{Builder, EntryType, Header};
 use super::layout::Layout;
 use super::object_metadata;
 use super::origins::{Base, Origins};
-use crate::connections::{ClientProgress, monitored_body};
-use crate::files::Service;
-use crate::files::access::{Access, open_inode};
+use crate::connections::monitored_body;
+use crate::files::access::{Access, Caller};
 use crate::files::content::Content;
 use crate::files::error::{ApiError, CallError};
 use crate::files::limiter::RequestPermit;
 use crate::files::omitted::Omitted;
-use crate::files::pairs::{Pair, Pairs, is_unchanged};
-use crate::files::path::{display, query_value};
-use crate::files::tar_head::{ZEROS, padding, push_head, push_sparse_head};
+use crate::files::pairs::{Compared, Comparison, Pair, Pairs, is_unchanged};
+use crate::files::path::{child_path, display, query_value};
+use crate::files::tar_head::{ZEROS, header_of, padding, push_head, push_sparse_head};
 use crate::snapshots::catalog::{SnapshotView, named_in, snapshot_name};
 
 /// A list of removed paths is sent once it reaches this size.
@@ -76,13 +75,9 @@ const IN_RECORD: &AsciiSet = &CONTROLS.add(b'=').add(b'%');
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn send(
-    State(service): State<Arc<Service>>,
-    request: Request,
-) -> Result<Response, ApiError> {
-    let name = named_in(request.uri())?;
-    let since = match request
-        .uri()
+pub(crate) async fn send(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
+    let name = named_in(&uri)?;
+    let since = match uri
         .query()
         .filter(|query| !query.is_empty())
         .map(|query| query.strip_prefix("since="))
@@ -96,13 +91,9 @@ pub(crate) async fn send(
             ));
         }
     };
-    let progress = ClientProgress::of(&request, service.timeouts);
-    let reuses = request
-        .headers()
-        .get(ACCEPT)
-        .is_some_and(|accepted| accepted == FORMAT_2);
-    drop(request);
-    let access = service.access_to_snapshots().await?;
+    let reuses = headers.get(ACCEPT).is_some_and(|accepted| accepted == FORMAT_2);
+    let progress = Arc::clone(&caller.progress);
+    let access = caller.access_to_snapshots().await?;
     let snapshot = access.snapshot(&name).await?;
     let since = match since {
         Some(since) => Some(access.snapshot(&since).await?),
@@ -110,9 +101,10 @@ pub(crate) async fn send(
     };
     let sender = Sender {
         omitted: omitted_in(&access, &snapshot, since.as_ref()).await?,
+        _walking: access.permit(|limits| &limits.archives).await?,
+        reading: Arc::new(access.permit(|limits| &limits.downloads).await?),
         access,
-        _walking: service.permit(&service.archives, &progress).await?,
-        reading: Arc::new(service.permit(&service.downloads, &progress).await?),
+        comparison: Comparison::default(),
         linked: HashMap::new(),
         last: Vec::new(),
         lists: 0,
@@ -157,6 +149,7 @@ struct Sender {
     access: Access,
     _walking: RequestPermit,
     reading: Arc<RequestPermit>,
+    comparison: Comparison,
     /// For each hard-linked file, a path at which the receiver already has it.
     linked: HashMap<InodeNumber, Vec<u8>>,
     /// Files to send at the end: hard-linked files wait until their unchanged links are known, and possibly renamed files until all
@@ -166,9 +159,6 @@ struct Sender {
     /// The state of rename detection; present only in format 2.
     origins: Option<Origins>,
 }
-
-/// A directory's path in the stream, its new attributes, and its attributes in the receiver's snapshot.
-type Directory = (Vec<u8>, Attributes, Option<Attributes>);
 
 /// The source from which the receiver gets an entry's data.
 enum Body {
@@ -207,7 +197,7 @@ impl Sender {
         mut self,
         snapshot: Snapshot,
         since: Option<Snapshot>,
-    ) -> impl Stream<Item = io::Result<Bytes>> {
+    ) -> impl Stream<Item = anyhow::Result<Bytes>> {
         try_stream! {
             let format = if self.origins.is_some() { 2 } else { 1 };
             let excluded = Vec::from_iter(self.omitted.sent.excluded_below(InodeNumber::ROOT).take(EXCLUDED_MAX).map(|path| display(&path)));
@@ -219,9 +209,9 @@ impl Sender {
                 None => None,
             };
             let root = self.root_of(&snapshot).await?;
-            let mut left = vec![(b"files".to_vec(), root, before)];
-            while let Some(directory) = left.pop() {
-                for await bytes in self.directory(directory, &mut left) {
+            self.comparison.enter(b"files".to_vec(), &root, before.as_ref());
+            while let Some((directory, pairs)) = self.comparison.next_directory() {
+                for await bytes in self.directory(directory, pairs) {
                     yield bytes?;
                 }
             }
@@ -236,29 +226,28 @@ impl Sender {
                     yield bytes?;
                 }
             }
-            if omitted_in(&self.access, &snapshot, since.as_ref()).await.map_err(io::Error::other)? != self.omitted {
-                Err(io::Error::other("a path was purged during the transfer"))?;
+            if omitted_in(&self.access, &snapshot, since.as_ref()).await? != self.omitted {
+                Err(anyhow!("a path was purged during the transfer"))?;
             }
             yield note("end", b"")?;
             yield Bytes::from_static(&ZEROS);
         }
     }
 
-    async fn root_of(&self, snapshot: &Snapshot) -> io::Result<Attributes> {
+    async fn root_of(&self, snapshot: &Snapshot) -> Result<Attributes, CallError> {
         self.access
             .attributes(InodeNumber::ROOT.in_snapshot(snapshot.id))
             .await
-            .map_err(io::Error::other)
     }
 
-    /// Streams the changes in one directory, and adds its subdirectories to `left`.
+    /// Streams the changes in one directory, and enters its subdirectories.
     fn directory(
         &mut self,
-        (path, wanted, before): Directory,
-        left: &mut Vec<Directory>,
-    ) -> impl Stream<Item = io::Result<Bytes>> {
+        directory: Compared,
+        mut pairs: Pairs,
+    ) -> impl Stream<Item = anyhow::Result<Bytes>> {
         try_stream! {
-            let mut pairs = Pairs::of(wanted.inode, before.as_ref().map(|before| before.inode));
+            let Compared { path, wanted, other: before } = directory;
             // Always send a directory that its owner cannot search: a non-root receiver must change its mode to reach the entries
             // below it.
             let is_closed = wanted.mode & 0o100 == 0;
@@ -271,13 +260,13 @@ impl Sender {
             if let Some(before) = &before {
                 purged.extend(self.omitted.base.purged_in(before.inode).cloned());
             }
-            while let Some(pair) = pairs.next(&self.access).await.map_err(io::Error::other)? {
-                let below = [&path[..], b"/", pair.name.as_bytes()].concat();
+            while let Some(pair) = pairs.next(&self.access).await? {
+                let below = child_path(&path, &pair.name);
                 let has_leftovers = purged.remove(&pair.name) || pair.other.as_ref().is_some_and(|other| self.omitted.base.is_excluded(other.inode));
                 if let Some((wanted, before)) = pair.directories() {
                     let keeps_last_copy = self.omitted.sent.is_excluded(wanted.inode) && wanted.inode.in_present() == before.inode.in_present();
                     if keeps_last_copy || !has_leftovers {
-                        left.push((below, wanted.clone(), (!keeps_last_copy).then(|| before.clone())));
+                        self.comparison.enter(below, wanted, (!keeps_last_copy).then_some(before));
                         continue;
                     }
                 } else if pair.is_unchanged() {
@@ -296,7 +285,7 @@ impl Sender {
                             let empty = Attributes { kind: FileKind::File, mode: 0o600, xattr_count: 0, ..wanted.clone() };
                             yield self.header(&below, &empty, &Body::Own).await?;
                         }
-                        left.push((below, wanted, None));
+                        self.comparison.enter(below, &wanted, None);
                     }
                     Some(wanted) if wanted.links > 1 || (base.is_none() && self.may_have_moved(&wanted)) => self.last.push((below, wanted)),
                     Some(wanted) => {
@@ -344,7 +333,7 @@ impl Sender {
             .is_some_and(|origins| origins.may_have_moved(file, self.last.len()))
     }
 
-    fn list(&mut self, removed: Vec<u8>) -> io::Result<Bytes> {
+    fn list(&mut self, removed: Vec<u8>) -> anyhow::Result<Bytes> {
         self.lists += 1;
         note(&format!("removed/{}", self.lists), &removed)
     }
@@ -354,7 +343,7 @@ impl Sender {
         path: Vec<u8>,
         attributes: Attributes,
         base: Option<Base>,
-    ) -> impl Stream<Item = io::Result<Bytes>> {
+    ) -> impl Stream<Item = anyhow::Result<Bytes>> {
         try_stream! {
             let first = (attributes.links > 1).then(|| self.linked.entry(attributes.inode).or_insert_with(|| path.clone()).clone());
             let first = first.filter(|first| *first != path);
@@ -372,10 +361,8 @@ impl Sender {
             yield self.header(&path, &attributes, &body).await?;
             if let Body::Content(layout, _) = body && !layout.sent.is_empty() {
                 let sent_bytes = layout.sent_bytes();
-                let opened = open_inode(&self.access, attributes.inode).await.map_err(io::Error::other)?;
-                let (file, _) = opened.ok_or_else(|| io::Error::other("the snapshot was deleted"))?;
-                let (access, permit) = (self.access.clone(), self.reading.clone());
-                let content = Content { access, file, version: attributes.content_version, range: 0..attributes.size, permit };
+                let file = self.access.open(attributes.inode).await?.context("the snapshot was deleted")?;
+                let content = Content::new(&self.access, file, &attributes, self.reading.clone());
                 for await bytes in content.stream_ranges(layout.sent) {
                     yield bytes?;
                 }
@@ -385,67 +372,34 @@ impl Sender {
     }
 
     /// Returns the pax and tar headers of an entry.
-    async fn header(&self, path: &[u8], of: &Attributes, body: &Body) -> io::Result<Bytes> {
+    async fn header(&self, path: &[u8], of: &Attributes, body: &Body) -> anyhow::Result<Bytes> {
         let mut records = vec![("mtime".to_string(), decimal(of.mtime))];
         records.extend(body.records());
-        let (first, layout) = match body {
-            Body::Link(first) => (Some(&first[..]), None),
-            Body::Content(layout, _) => (None, Some(layout)),
-            Body::Own | Body::Same(_) => (None, None),
-        };
         // This leaves out special files, and the empty file that precedes a directory.
         if of.kind == FileKind::Directory || !matches!(body, Body::Own) {
-            let saved = object_metadata::export(&self.access, of.inode)
-                .await
-                .map_err(io::Error::other)?;
+            let saved = object_metadata::export(&self.access, of.inode).await?;
             records.extend(saved.map(|saved| ("QUORUMFS.s3".to_string(), saved)));
         }
-        if of.xattr_count > 0 {
-            for (name, value) in self.access.xattrs(of.inode).await.map_err(io::Error::other)? {
-                if let Some(kind) = AclKind::of(&name)
-                    && let Ok(Some(acl)) = Acl::decode(&value)
-                {
-                    // Without this record, tar would give the owning group the permissions of the mask.
-                    let kind = if kind == AclKind::Access {
-                        "access"
-                    } else {
-                        "default"
-                    };
-                    records.push((format!("SCHILY.acl.{kind}"), acl.to_string()));
-                }
-                // Use libarchive's base64 form. GNU tar's form is binary, and some readers mistake a line feed in it for the end of
-                // the record.
-                let key = format!("LIBARCHIVE.xattr.{}", percent_encode(name.as_bytes(), IN_RECORD));
-                records.push((key, BASE64_STANDARD.encode(value)));
+        for (name, value) in self.access.xattrs(of).await? {
+            if let Some(kind) = AclKind::of(&name)
+                && let Ok(Some(acl)) = Acl::decode(&value)
+            {
+                // Without this record, tar would give the owning group the permissions of the mask.
+                let kind = if kind == AclKind::Access {
+                    "access"
+                } else {
+                    "default"
+                };
+                records.push((format!("SCHILY.acl.{kind}"), acl.to_string()));
             }
+            // Use libarchive's base64 form. GNU tar's form is binary, and some readers mistake a line feed in it for the end of
+            // the record.
+            let key = format!("LIBARCHIVE.xattr.{}", percent_encode(name.as_bytes(), IN_RECORD));
+            records.push((key, BASE64_STANDARD.encode(value)));
         }
-        let mut header = Header::new_gnu();
-        header.set_entry_type(match of.kind {
-            _ if first.is_some() => EntryType::Link,
-            FileKind::Directory => EntryType::Directory,
-            FileKind::Symlink => EntryType::Symlink,
-            FileKind::Fifo => EntryType::Fifo,
-            FileKind::CharacterDevice => EntryType::Char,
-            FileKind::BlockDevice => EntryType::Block,
-            FileKind::File | FileKind::Socket => EntryType::Regular,
-        });
-        header.set_size(layout.map_or(0, Layout::sent_bytes));
-        header.set_mode(of.mode.into());
-        header.set_uid(of.uid.into());
-        header.set_gid(of.gid.into());
-        header.set_mtime(of.mtime.seconds.try_into().unwrap_or_default());
+        let mut header = header_of(of);
         header.set_device_major(libc::major(of.rdev.into()))?;
         header.set_device_minor(libc::minor(of.rdev.into()))?;
-        let target = match first {
-            None if of.kind == FileKind::Symlink => Some(
-                self.access
-                    .read_link(of.inode)
-                    .await
-                    .map_err(io::Error::other)?
-                    .into(),
-            ),
-            first => first.map(Bytes::copy_from_slice),
-        };
         let mut archive = Builder::new(Vec::new());
         archive.append_pax_extensions(
             records
@@ -453,9 +407,23 @@ impl Sender {
                 .map(|(key, value)| (key.as_str(), value.as_bytes())),
         )?;
         let mut out = std::mem::take(archive.get_mut());
-        match layout.filter(|layout| layout.sent_bytes() < of.size) {
-            Some(layout) => push_sparse_head(&mut out, header, path, &layout.sent, of.size),
-            None => push_head(&mut out, header, path, target.as_deref()),
+        match body {
+            Body::Link(first) => {
+                header.set_entry_type(EntryType::Link);
+                push_head(&mut out, header, path, Some(first));
+            }
+            Body::Content(layout, _) if layout.sent_bytes() < of.size => {
+                push_sparse_head(&mut out, header, path, &layout.sent, of.size)
+            }
+            Body::Content(layout, _) => {
+                header.set_size(layout.sent_bytes());
+                push_head(&mut out, header, path, None);
+            }
+            _ if of.kind == FileKind::Symlink => {
+                let target = self.access.read_link(of.inode).await?;
+                push_head(&mut out, header, path, Some(target.as_bytes()));
+            }
+            Body::Own | Body::Same(_) => push_head(&mut out, header, path, None),
         }
         Ok(out.into())
     }
@@ -473,7 +441,7 @@ fn decimal(time: Timestamp) -> String {
 }
 
 /// Returns a complete control member, such as `snapshot.json` or a removal list.
-fn note(path: &str, content: &[u8]) -> io::Result<Bytes> {
+fn note(path: &str, content: &[u8]) -> anyhow::Result<Bytes> {
     let (mut archive, mut header) = (Builder::new(Vec::new()), Header::new_gnu());
     header.set_size(content.len() as u64);
     header.set_mode(0o644);

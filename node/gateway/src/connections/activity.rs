@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// The client to which limits apply: an IPv4 address, or the /64 network of an IPv6 address, which usually belongs to
 /// one machine.
@@ -49,6 +50,8 @@ pub struct Activity {
     acknowledged_bytes: AtomicU64,
     has_unacknowledged: AtomicBool,
     descriptor: AtomicI32,
+    /// Cancelled when the connection is evicted and must close.
+    pub(super) evicted: CancellationToken,
 }
 
 impl Activity {
@@ -64,6 +67,7 @@ impl Activity {
             acknowledged_bytes: AtomicU64::new(0),
             has_unacknowledged: AtomicBool::new(false),
             descriptor: AtomicI32::new(CLOSED),
+            evicted: CancellationToken::new(),
         }
     }
 
@@ -103,7 +107,10 @@ impl Activity {
 
     /// Returns the time since the client last sent or acknowledged a byte.
     pub fn since_progress(&self) -> Duration {
-        self.since(&self.progress_at_ms)
+        Duration::from_millis(
+            self.now_ms()
+                .saturating_sub(self.progress_at_ms.load(Ordering::Relaxed)),
+        )
     }
 
     /// Queries the kernel for acknowledged bytes. Called periodically by the task of the connection.
@@ -121,10 +128,6 @@ impl Activity {
 
     fn note_progress(&self) {
         self.progress_at_ms.store(self.now_ms(), Ordering::Relaxed);
-    }
-
-    fn since(&self, at_ms: &AtomicU64) -> Duration {
-        Duration::from_millis(self.now_ms().saturating_sub(at_ms.load(Ordering::Relaxed)))
     }
 
     fn now_ms(&self) -> u64 {

@@ -19,6 +19,7 @@ pub use activity::{Activity, ClientAddress};
 pub use isolated::serve_isolated;
 pub use progress::{ClientProgress, ClientTimeouts, monitored_body};
 pub use request_body::BodyTimeout;
+pub(crate) use request_body::lingering;
 pub use tls::{IdentifyClient, Tls};
 
 use std::convert::Infallible;
@@ -30,6 +31,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::CONTENT_LENGTH;
+use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderValue, Version};
 use axum::response::Response;
 use http_body::Body as HttpBody;
@@ -39,8 +41,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use tower::Service as _;
 
 use activity::{Metered, RequestGuard};
@@ -109,7 +111,7 @@ pub async fn serve(
         limits.per_client_max,
         limits.timeouts.preempt_after,
     );
-    let (stopping, stopped) = watch::channel(false);
+    let stopping = CancellationToken::new();
     let mut connections = JoinSet::new();
     tokio::pin!(stop);
     loop {
@@ -125,7 +127,7 @@ pub async fn serve(
                     let served = ServerState {
                         router: router.clone(),
                         timeouts: limits.timeouts,
-                        stopped: stopped.clone(),
+                        stopping: stopping.child_token(),
                     };
                     connections.spawn(serve_connection(stream, tls.clone(), slot, served));
                 }
@@ -139,7 +141,7 @@ pub async fn serve(
         }
     }
     drop(listener);
-    let _ = stopping.send(true);
+    stopping.cancel();
     while connections.join_next().await.is_some() {}
 }
 
@@ -163,37 +165,26 @@ fn refuse(stream: TcpStream) {
 struct ServerState {
     router: Router,
     timeouts: ClientTimeouts,
-    stopped: watch::Receiver<bool>,
+    stopping: CancellationToken,
 }
 
-async fn serve_connection(
-    mut stream: TcpStream,
-    tls: Option<Tls>,
-    slot: ConnectionSlot,
-    served: ServerState,
-) {
+async fn serve_connection(stream: TcpStream, tls: Option<Tls>, slot: ConnectionSlot, served: ServerState) {
     // Without TCP_NODELAY the end of a response may wait for the client's acknowledgement. A failure only costs time.
     let _ = stream.set_nodelay(true);
     let Some(tls) = tls else {
         let metered = Metered::new(stream, Arc::clone(&slot.activity));
         return serve_stream(metered, Extensions::new(), slot, served).await;
     };
-    let handshake = async {
-        if tls::begins_tls(&mut stream).await {
-            Some(tls.accept(Metered::new(stream, Arc::clone(&slot.activity))).await)
-        } else {
-            None
-        }
-    };
+    let handshake = tls.accept(stream, Arc::clone(&slot.activity));
     let accepted = tokio::select! {
         accepted = tokio::time::timeout(served.timeouts.close_after, handshake) => accepted,
-        () = slot.evicted.cancelled() => return,
+        () = slot.activity.evicted.cancelled() => return,
     };
     match accepted {
-        Ok(Some(Ok((stream, identity)))) => serve_stream(stream, identity, slot, served).await,
+        Ok(Ok(Some((stream, identity)))) => serve_stream(stream, identity, slot, served).await,
         // For example, a browser does not trust the CA. The browser tells its user why, so the debug level is enough.
-        Ok(Some(Err(error))) => tracing::debug!(%error, "a TLS handshake failed"),
-        Ok(None) | Err(_) => {}
+        Ok(Err(error)) => tracing::debug!(%error, "a TLS handshake failed"),
+        Ok(Ok(None)) | Err(_) => {}
     }
 }
 
@@ -206,16 +197,16 @@ async fn serve_stream(
     let ServerState {
         router,
         timeouts,
-        mut stopped,
+        stopping,
     } = served;
     let activity = &slot.activity;
     let service = {
         let activity = Arc::clone(activity);
         service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-            let mut request =
-                request.map(|body| request_body::with_timeout(Body::new(body), timeouts.close_after));
-            request.extensions_mut().extend(identity.clone());
-            respond(request, router.clone(), Arc::clone(&activity), timeouts)
+            let (mut head, body) = request.into_parts();
+            head.extensions.extend(identity.clone());
+            let body = request_body::with_timeout(Body::new(body), timeouts.close_after);
+            respond(head, body, router.clone(), Arc::clone(&activity), timeouts)
         })
     };
     let mut builder = Builder::new(TokioExecutor::new());
@@ -240,8 +231,8 @@ async fn serve_stream(
         let is_stopping = tokio::select! {
             // The result of the connection is irrelevant to the server.
             _ = &mut connection => break,
-            () = slot.evicted.cancelled() => break,
-            stopping = stopped.wait_for(|stopped| *stopped), if !is_shutting_down => stopping.is_ok(),
+            () = slot.activity.evicted.cancelled() => break,
+            () = stopping.cancelled(), if !is_shutting_down => true,
             _ = checks.tick() => false,
         };
         activity.update();
@@ -258,22 +249,22 @@ async fn serve_stream(
     }
 }
 
-/// Passes `request` to `router`, and counts it as in progress until the response has been delivered.
+/// Passes a request to `router`, and counts it as in progress until the response has been delivered.
 async fn respond(
-    mut request: Request,
+    mut head: Parts,
+    body: Body,
     mut router: Router,
     activity: Arc<Activity>,
     timeouts: ClientTimeouts,
 ) -> Result<Response, Infallible> {
     let guard = activity.request();
-    request.extensions_mut().insert(activity);
-    let is_shared = request.version() == Version::HTTP_2;
-    let progress = is_shared.then(|| ClientProgress::of(&request, timeouts));
-    let response = router.call(request).await?;
-    Ok(match progress {
-        Some(progress) => with_guard(monitored(response, progress), guard),
-        None => with_guard(response, guard),
-    })
+    head.extensions.insert(activity);
+    let progress = (head.version == Version::HTTP_2).then(|| ClientProgress::of(&head, timeouts));
+    let mut response = router.call(Request::from_parts(head, body)).await?;
+    if let Some(progress) = progress {
+        response = monitored(response, progress);
+    }
+    Ok(with_guard(response, guard))
 }
 
 /// Wraps the body of `response`, so that it ends with an error if the client does not read it.

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use axum::BoxError;
 use axum::body::Body;
-use axum::extract::Request;
 use axum::http::Version;
+use axum::http::request::Parts;
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, stream};
+use futures::{Stream, TryStreamExt as _, stream};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -60,10 +61,10 @@ pub struct ClientProgress {
 
 impl ClientProgress {
     /// Starts tracking the client of `request`.
-    pub fn of(request: &Request, timeouts: ClientTimeouts) -> Arc<ClientProgress> {
-        let connection = request.extensions().get::<Arc<Activity>>().cloned();
+    pub fn of(request: &Parts, timeouts: ClientTimeouts) -> Arc<ClientProgress> {
+        let connection = request.extensions.get::<Arc<Activity>>().cloned();
         let address = connection.as_ref().map(|activity| activity.address());
-        let shared = request.version() == Version::HTTP_2;
+        let shared = request.version == Version::HTTP_2;
         Arc::new(ClientProgress::new(
             timeouts,
             address,
@@ -143,12 +144,6 @@ impl ClientProgress {
     }
 }
 
-enum BodyEvent {
-    Frame(Bytes),
-    Failed(axum::BoxError),
-    End,
-}
-
 /// Returns a body with the bytes of `source`. If the client times out, `source` is dropped and the body ends with an
 /// error.
 pub fn monitored_body<E>(
@@ -156,31 +151,25 @@ pub fn monitored_body<E>(
     progress: Arc<ClientProgress>,
 ) -> Body
 where
-    E: Into<axum::BoxError> + Send + 'static,
+    E: Into<BoxError> + Send + 'static,
 {
     let (frames, events) = mpsc::channel(1);
-    quorumfs_runtime::spawn(forward(source, progress, frames));
-    Body::from_stream(stream::unfold(Some(events), async |events| {
-        let mut events = events?;
-        match events.recv().await {
-            Some(BodyEvent::Frame(frame)) => Some((Ok(frame), Some(events))),
-            Some(BodyEvent::Failed(error)) => Some((Err(error), None)),
-            Some(BodyEvent::End) => None,
-            None => {
-                let timed_out = io::Error::from(io::ErrorKind::TimedOut);
-                Some((Err(axum::BoxError::from(timed_out)), None))
-            }
-        }
+    quorumfs_runtime::spawn(forward(source.err_into(), progress, frames));
+    Body::from_stream(stream::try_unfold(events, async |mut events| {
+        let event = events
+            .recv()
+            .await
+            .ok_or(io::Error::from(io::ErrorKind::TimedOut))?;
+        event.map(|frame| frame.map(|frame| (frame, events)))
     }))
 }
 
-async fn forward<E>(
-    source: impl Stream<Item = Result<Bytes, E>> + Send,
+/// Passes on the frames of `source`, and then its error or `None`. A channel that closes before that means a timeout.
+async fn forward(
+    source: impl Stream<Item = Result<Bytes, BoxError>>,
     progress: Arc<ClientProgress>,
-    frames: mpsc::Sender<BodyEvent>,
-) where
-    E: Into<axum::BoxError> + Send,
-{
+    frames: mpsc::Sender<Result<Option<Bytes>, BoxError>>,
+) {
     let frame_bytes_max = match progress.connection {
         Some(_) => EXCLUSIVE_FRAME_BYTES_MAX,
         None => SHARED_FRAME_BYTES_MAX,
@@ -188,29 +177,20 @@ async fn forward<E>(
     tokio::pin!(source);
     loop {
         let next = tokio::select! {
-            next = source.next() => next,
+            next = source.try_next() => next,
             // The client has disconnected.
             () = frames.closed() => return,
         };
-        let mut event = match next {
-            Some(Ok(bytes)) => BodyEvent::Frame(bytes),
-            Some(Err(error)) => BodyEvent::Failed(error.into()),
-            None => BodyEvent::End,
-        };
-        while let BodyEvent::Frame(bytes) = &mut event {
-            if bytes.is_empty() {
-                break;
-            }
-            let frame = bytes.split_to(bytes.len().min(frame_bytes_max));
-            match progress.wait_for_client(frames.reserve()).await {
-                Some(Ok(slot)) => slot.send(BodyEvent::Frame(frame)),
-                Some(Err(_)) | None => return,
-            }
-        }
-        if !matches!(event, BodyEvent::Frame(_)) {
-            // This is the last event. The source has ended, so waiting for the client holds nothing but this event.
-            let _ = progress.wait_for_client(frames.send(event)).await;
+        let Ok(Some(mut bytes)) = next else {
+            // The source has ended, so waiting for the client holds nothing but this event.
+            let _ = progress.wait_for_client(frames.send(next)).await;
             return;
+        };
+        while !bytes.is_empty() {
+            let Some(Ok(slot)) = progress.wait_for_client(frames.reserve()).await else {
+                return;
+            };
+            slot.send(Ok(Some(bytes.split_to(bytes.len().min(frame_bytes_max)))));
         }
     }
 }
@@ -218,6 +198,7 @@ async fn forward<E>(
 #[cfg(test)]
 mod tests {
     use axum::body::to_bytes;
+    use futures::StreamExt as _;
 
     use super::*;
 

@@ -3,6 +3,7 @@
 //! Idle connections are evicted before those whose client has stopped reading. A client at its own limit loses one of its own
 //! connections; at the total limit, the client with the most connections loses one. Among those, the longest unused goes first.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,7 +11,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::activity::{Activity, ClientAddress};
 
@@ -27,15 +27,9 @@ pub struct ConnectionSlots {
 
 #[derive(Debug, Default)]
 struct Taken {
-    connections: HashMap<u64, Connection>,
+    connections: HashMap<u64, Arc<Activity>>,
     per_client: HashMap<ClientAddress, usize>,
     next: u64,
-}
-
-#[derive(Debug)]
-struct Connection {
-    activity: Arc<Activity>,
-    evicted: CancellationToken,
 }
 
 /// A connection's slot, which is released on drop.
@@ -45,8 +39,6 @@ pub struct ConnectionSlot {
     number: u64,
     /// The activity of the client.
     pub activity: Arc<Activity>,
-    /// Cancelled when the connection is evicted and must close.
-    pub evicted: CancellationToken,
 }
 
 impl ConnectionSlots {
@@ -79,18 +71,12 @@ impl ConnectionSlots {
         let number = taken.next;
         taken.next += 1;
         let activity = Arc::new(Activity::new(address));
-        let evicted = CancellationToken::new();
-        let connection = Connection {
-            activity: Arc::clone(&activity),
-            evicted: evicted.clone(),
-        };
-        taken.connections.insert(number, connection);
+        taken.connections.insert(number, Arc::clone(&activity));
         *taken.per_client.entry(address).or_insert(0) += 1;
         Some(ConnectionSlot {
             slots: Arc::clone(self),
             number,
             activity,
-            evicted,
         })
     }
 
@@ -107,25 +93,23 @@ impl Taken {
         let candidates = self
             .connections
             .iter()
-            .filter(|(_, connection)| client.is_none_or(|client| client == connection.activity.address()));
+            .filter(|(_, connection)| client.is_none_or(|client| client == connection.address()));
         candidates
             .filter_map(|(number, connection)| {
-                let (is_idle, unused) = match connection.activity.idle_at(now) {
+                let (is_idle, unused) = match connection.idle_at(now) {
                     Some(idle) => (true, idle),
-                    None => (false, connection.activity.stalled()),
+                    None => (false, connection.stalled()),
                 };
-                let of_client = self.per_client.get(&connection.activity.address());
-                (is_idle || unused >= preempt_after).then_some((is_idle, of_client, unused, *number))
+                let of_client = self.per_client.get(&connection.address());
+                (is_idle || unused >= preempt_after).then_some((is_idle, of_client, unused, Reverse(*number)))
             })
-            .max_by_key(|(is_idle, of_client, unused, number)| {
-                (*is_idle, *of_client, *unused, std::cmp::Reverse(*number))
-            })
-            .map(|(.., number)| number)
+            .max()
+            .map(|(.., Reverse(number))| number)
     }
 
-    fn remove(&mut self, number: u64) -> Option<Connection> {
+    fn remove(&mut self, number: u64) -> Option<Arc<Activity>> {
         let connection = self.connections.remove(&number)?;
-        let address = connection.activity.address();
+        let address = connection.address();
         if let Some(count) = self.per_client.get_mut(&address) {
             *count -= 1;
             if *count == 0 {
@@ -163,10 +147,10 @@ mod tests {
         drop(first.activity.request());
         let third = slots.admit(A).unwrap();
         assert!(
-            second.evicted.is_cancelled(),
+            second.activity.evicted.is_cancelled(),
             "it has been idle longer than the first"
         );
-        assert!(!first.evicted.is_cancelled() && !other.evicted.is_cancelled());
+        assert!(!first.activity.evicted.is_cancelled() && !other.activity.evicted.is_cancelled());
         assert_eq!(slots.taken(), 3);
         drop((first, second, third, other));
         assert_eq!(slots.taken(), 0);
@@ -180,7 +164,7 @@ mod tests {
         std::thread::sleep(PAUSE);
         let (first, _second) = (slots.admit(A).unwrap(), slots.admit(A).unwrap());
         let _new = slots.admit(B).unwrap();
-        assert!(first.evicted.is_cancelled() && !old.evicted.is_cancelled());
+        assert!(first.activity.evicted.is_cancelled() && !old.activity.evicted.is_cancelled());
     }
 
     #[test]

@@ -10,7 +10,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
-use super::activity::Metered;
+use super::activity::{Activity, Metered};
 
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
@@ -41,25 +41,27 @@ impl Tls {
     }
 
     /// Performs the handshake, and returns the stream and the extensions for the client's requests.
-    pub(super) async fn accept(&self, stream: Metered) -> io::Result<(TlsStream<Metered>, Extensions)> {
+    ///
+    /// Returns `None` if the client does not start a handshake. A client that sends anything else gets an HTTP error.
+    pub(super) async fn accept(
+        &self,
+        mut stream: TcpStream,
+        activity: Arc<Activity>,
+    ) -> io::Result<Option<(TlsStream<Metered>, Extensions)>> {
+        let mut first = [0];
+        let Ok(peeked_bytes) = stream.peek(&mut first).await else {
+            return Ok(None);
+        };
+        if peeked_bytes == 1 && first[0] != HANDSHAKE {
+            // Best effort: the connection is closed in any case.
+            let _ = stream.write_all(NOT_HTTP).await;
+            return Ok(None);
+        }
+        let stream = Metered::new(stream, activity);
         let stream = self.certificates.acceptor(Port::Http).accept(stream).await?;
         let certificates = stream.get_ref().1.peer_certificates();
         let shown = certificates.and_then(|shown| shown.first());
         let identity = shown.map(self.identify).unwrap_or_default();
-        Ok((stream, identity))
-    }
-}
-
-/// Whether the client starts a TLS handshake. A client that sends anything else gets an HTTP error. Also true if the client closes
-/// the connection without sending anything; the handshake then fails.
-pub(super) async fn begins_tls(stream: &mut TcpStream) -> bool {
-    let mut first = [0];
-    match stream.peek(&mut first).await {
-        Ok(1) if first[0] != HANDSHAKE => {
-            // Best effort: the connection is closed in any case.
-            let _ = stream.write_all(NOT_HTTP).await;
-            false
-        }
-        begun => begun.is_ok(),
+        Ok(Some((stream, identity)))
     }
 }

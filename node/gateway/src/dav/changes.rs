@@ -1,22 +1,19 @@
 //! MKCOL, DELETE and MOVE. Each is a single atomic command, regardless of the size of the directory.
 
-use std::sync::Arc;
-
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use quorumfs_proto::command::{Held, NewInode, NewKind, RenameMode, Target};
+use quorumfs_proto::command::{Held, NewKind, RenameMode, Target};
 use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::{FileKind, FsError, Name, Operation};
+use quorumfs_proto::{Attributes, FileKind, FsError, Name, Operation};
 
 use super::resource::{Resource, destination};
 use super::syntax::headers::{Depth, overwrite};
 use super::{Call, bad_header};
-use crate::files::access::{ATTEMPTS_MAX, changed_each_time, fs_result, is_outdated};
+use crate::files::access::{ATTEMPTS_MAX, changed_each_time, fs_result, is_outdated, needs_newer_nodes};
+use crate::files::conditional::{Entry, Guard};
 use crate::files::error::ApiError;
-use crate::files::guard::{Entry, Guard, needs_newer_nodes};
 use crate::files::locate::display_names;
 use crate::files::omitted::{Omitted, would_lose_excluded};
-use crate::files::store::{DIRECTORY_MODE, UMASK};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
@@ -33,14 +30,6 @@ pub(super) struct SourceAndDestination {
     pub(super) may_replace: bool,
 }
 
-/// Returns the operation that removes `entry` recursively.
-pub(super) fn removal(entry: &Entry) -> Operation {
-    Operation::Remove {
-        parent: Target::Inode(entry.parent),
-        name: entry.name(),
-    }
-}
-
 impl Call {
     pub(super) async fn mkcol(self, resource: Resource, body: &[u8]) -> Result<Response, ApiError> {
         if !body.is_empty() {
@@ -53,18 +42,9 @@ impl Call {
         let (entry, parent) = self.entry(&resource).await?;
         let guard = self.guard(&resource).await?;
         let required = guard.requirements(&self.access, &entry, PathUse::Adds)?;
-        let new = NewInode {
-            kind: NewKind::Directory,
-            mode: DIRECTORY_MODE,
-            uid: parent.uid,
-            gid: parent.gid,
-        };
-        let name = entry.name();
-        let made = self.access.change(|filesystem| async move {
-            filesystem
-                .make_node(entry.parent, name.as_bytes(), new, UMASK, &required)
-                .await
-        });
+        let made = self
+            .access
+            .create(&parent, entry.name(), NewKind::Directory, required);
         match fs_result(made.await)? {
             Ok(_) => Ok(StatusCode::CREATED.into_response()),
             Err(FsError::Exists) => Err(exists_already(&resource.names)),
@@ -74,26 +54,17 @@ impl Call {
 
     pub(super) async fn delete(self, mut resource: Resource) -> Result<Response, ApiError> {
         for _ in 0..ATTEMPTS_MAX {
-            let Some(kind) = resource.found.as_ref().map(|found| found.kind) else {
-                resource.existing()?;
-                return Err(FsError::NotFound.into());
-            };
-            let depth = self.header("depth")?.map(Depth::parse);
-            if kind == FileKind::Directory && !matches!(depth, None | Some(Some(Depth::Infinity))) {
+            let kind = resource.found.as_ref().ok_or_else(|| resource.not_found())?.kind;
+            if self.depth()? != Some(Depth::Infinity) && kind == FileKind::Directory {
                 return Err(bad_header("Depth", "deleting a directory requires infinity"));
             }
             let (entry, _) = self.entry(&resource).await?;
             let guard = self.guard(&resource).await?;
             let mut operations = guard.requirements(&self.access, &entry, PathUse::Removes)?;
-            let (parent, name) = (Target::Inode(entry.parent), entry.name());
-            operations.push(match (self.access.has_conditions, kind) {
-                (true, _) => removal(&entry),
-                (false, FileKind::Directory) => Operation::RemoveDirectory { parent, name },
-                (false, _) => Operation::Unlink {
-                    parent,
-                    name,
-                    held: Held::Open,
-                },
+            operations.push(if self.access.has_conditions {
+                entry.removal()
+            } else {
+                entry.unlinking()
             });
             match fs_result(self.access.apply(operations).await)? {
                 Ok(_) => return Ok(StatusCode::NO_CONTENT.into_response()),
@@ -114,14 +85,14 @@ impl Call {
             Some(value) => overwrite(value).ok_or_else(|| bad_header("Overwrite", "expected T or F"))?,
         };
         let source = from.existing()?;
-        let depth = self.header("depth")?.map_or(Some(Depth::Infinity), Depth::parse);
-        let depth = depth.ok_or_else(|| bad_header("Depth", "expected 0 or infinity"))?;
-        let is_permitted = match (transfer, source.kind) {
-            (_, kind) if kind != FileKind::Directory => true,
-            (Transfer::Move, _) => depth == Depth::Infinity,
-            (Transfer::Copy, _) => depth != Depth::One,
+        let depth = self
+            .depth()?
+            .ok_or_else(|| bad_header("Depth", "expected 0 or infinity"))?;
+        let is_permitted = match transfer {
+            Transfer::Move => depth == Depth::Infinity,
+            Transfer::Copy => depth != Depth::One,
         };
-        if !is_permitted {
+        if source.kind == FileKind::Directory && !is_permitted {
             return Err(bad_header(
                 "Depth",
                 "moving a directory requires infinity, and copying one requires 0 or infinity",
@@ -151,7 +122,7 @@ impl Call {
         };
         let is_new = match transfer {
             Transfer::Move => self.move_to(paths).await?,
-            Transfer::Copy => Arc::new(self).copy(paths, depth).await?,
+            Transfer::Copy => self.copy(paths, depth).await?,
         };
         Ok(if is_new {
             (StatusCode::CREATED, excluded).into_response()
@@ -163,25 +134,17 @@ impl Call {
     /// Performs the move. Returns `true` if the destination did not exist before.
     async fn move_to(self, mut paths: SourceAndDestination) -> Result<bool, ApiError> {
         for _ in 0..ATTEMPTS_MAX {
-            let source = paths.from.existing()?.clone();
+            let source = paths.from.existing()?;
             let (from, _) = self.entry(&paths.from).await?;
-            let (into, replaced) = self.destination_entry(&paths).await?;
+            let (into, _) = self.destination_entry(&paths).await?;
             let guard = self.guard(&paths.from).await?;
             let mut operations = guard.requirements(&self.access, &from, PathUse::Removes)?;
             operations.extend(self.requirements_of_destination(&guard, &into)?);
             let mut mode = RenameMode::NoReplace;
-            let rename = |mode| Operation::Rename {
-                from_parent: Target::Inode(from.parent),
-                from_name: from.name(),
-                to_parent: Target::Inode(into.parent),
-                to_name: into.name(),
-                mode,
-                held: Held::Open,
-            };
-            match replaced {
+            match &into.found {
                 None => {}
                 // Both names are hard links to the same file, so a plain rename would keep both.
-                Some(found) if found.inode == source.inode => operations.push(removal(&into)),
+                Some(found) if found.inode == source.inode => operations.push(into.removal()),
                 // Replace by rename, so that the name is never missing, even within the command.
                 Some(found) if found.kind != FileKind::Directory && source.kind != FileKind::Directory => {
                     mode = RenameMode::Replace;
@@ -189,9 +152,16 @@ impl Call {
                 Some(_) if !self.access.has_conditions => {
                     return Err(needs_newer_nodes("replacing a directory"));
                 }
-                Some(_) => operations.push(removal(&into)),
+                Some(_) => operations.push(into.removal()),
             }
-            operations.push(rename(mode));
+            operations.push(Operation::Rename {
+                from_parent: Target::Inode(from.parent),
+                from_name: from.name(),
+                to_parent: Target::Inode(into.parent),
+                to_name: into.name(),
+                mode,
+                held: Held::Open,
+            });
             match fs_result(self.access.apply(operations).await)? {
                 Ok(_) => return Ok(into.found.is_none()),
                 // Do not fall back to copy and delete, which could lose concurrent writes to the source.
@@ -207,19 +177,18 @@ impl Call {
         Err(changed_each_time())
     }
 
-    /// Returns the destination and the inode that it would replace. Fails with 412 if it exists and must not be overwritten.
+    /// Returns the destination and its parent. Fails with 412 if it exists and must not be overwritten.
     pub(super) async fn destination_entry(
         &self,
         paths: &SourceAndDestination,
-    ) -> Result<(Entry, Option<quorumfs_proto::Attributes>), ApiError> {
-        let (into, _) = self.entry(&paths.to).await?;
-        let replaced = into.found.clone();
-        if replaced.is_some() && !paths.may_replace {
+    ) -> Result<(Entry, Attributes), ApiError> {
+        let (into, parent) = self.entry(&paths.to).await?;
+        if into.found.is_some() && !paths.may_replace {
             let message = format!("'{}' already exists", display_names(&into.path));
             Err(ApiError::new(StatusCode::PRECONDITION_FAILED, "exists", message)
                 .hint("send Overwrite: T to replace it"))
         } else {
-            Ok((into, replaced))
+            Ok((into, parent))
         }
     }
 

@@ -11,30 +11,30 @@ use std::sync::Arc;
 
 use quorumfs_client::Client;
 use quorumfs_fs::{Destination, Detached, NewFile};
-use quorumfs_proto::command::{AttributeChanges, Condition, IfExists, NewInode, NewKind, SetTime, Target};
+use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, SetTime, Target};
 use quorumfs_proto::query::DirectoryEntry;
-use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome};
+use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Operation, Outcome};
 
 use super::Call;
-use super::changes::{SourceAndDestination, removal};
+use super::changes::SourceAndDestination;
 use super::syntax::headers::Depth;
 use crate::files::access::{
-    ATTEMPTS_MAX, Access, OpenFile, changed_each_time, fs_result, if_present, is_outdated,
+    ATTEMPTS_MAX, Access, OpenFile, Xattrs, changed_each_time, fs_result, if_present, needs_newer_nodes,
+    unless_outdated,
 };
+use crate::files::conditional::Version;
 use crate::files::copying::{
-    COMMAND_BYTES_MAX, Copier, CopyProgress, OPERATIONS_MAX, Xattrs, is_unprivileged_xattr, share_range,
-    xattrs_of,
+    COMMAND_BYTES_MAX, Copier, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr, share_range,
 };
 use crate::files::entries::Entries;
 use crate::files::error::{ApiError, CallError};
-use crate::files::guard::{Version, needs_newer_nodes};
 use crate::files::locate::display_names;
 use crate::files::omitted::Omitted;
 
 /// A copy in progress.
 struct Running {
-    call: Arc<Call>,
-    listed: CopyProgress,
+    call: Call,
+    listed: Arc<CopyProgress>,
     /// The destination's parent directory, whose owner the copies get.
     parent: Attributes,
     /// The default ACL of `parent`.
@@ -49,17 +49,17 @@ enum Unnamed {
 
 impl Call {
     /// Performs the copy. Returns `true` if the destination did not exist before.
-    pub(super) async fn copy(
-        self: Arc<Self>,
-        paths: SourceAndDestination,
-        depth: Depth,
-    ) -> Result<bool, ApiError> {
-        let listed = self.service.copies.begin(&paths.from.names, &paths.to.names)?;
+    pub(super) async fn copy(self, paths: SourceAndDestination, depth: Depth) -> Result<bool, ApiError> {
+        let listed = self
+            .access
+            .caller
+            .service
+            .copies
+            .begin(&paths.from.names, &paths.to.names)?;
         // Use a separate task, so that the copy continues if the client disconnects.
         let copied = quorumfs_runtime::spawn(async move {
             let source = paths.from.existing()?.clone();
-            self.destination_entry(&paths).await?;
-            let (_, parent) = self.entry(&paths.to).await?;
+            let (_, parent) = self.destination_entry(&paths).await?;
             let default_acl = self.access.default_acl(&parent).await?;
             let running = Running {
                 call: self,
@@ -92,9 +92,10 @@ impl Running {
             _ => return Err(FsError::NotSupported.into()),
         };
         for _ in 0..ATTEMPTS_MAX {
-            let (into, replaced) = call.destination_entry(&paths).await?;
+            let (into, _) = call.destination_entry(&paths).await?;
+            let replaced = into.found.as_ref();
             // This is checked after copying, because a path may have been purged meanwhile.
-            if let Some(replaced) = &replaced {
+            if let Some(replaced) = replaced {
                 let omitted = Omitted::in_source(&call.access, source.inode).await?;
                 omitted
                     .protect_purged(&call.access, source.inode, replaced, &paths.to.names)
@@ -103,20 +104,23 @@ impl Running {
             let guard = call.guard(&paths.from).await?;
             let (from, _) = call.entry(&paths.from).await?;
             if from.found.as_ref().map(|found| found.inode) != Some(source.inode) {
-                return Err(removed_meanwhile(&paths.from.names));
+                return Err(removed_meanwhile(&format!("'{}'", display_names(&from.path))));
             }
             let mut before = guard.preconditions(&call.access, &from)?;
             if from.parent.is_past() {
                 // A snapshot is immutable, and commands must not refer to its directories, so drop the condition on the source.
-                before.retain(|required| !matches!(required, Operation::Require(Condition::Entry { parent, .. }) if *parent == Target::Inode(from.parent)));
+                before.clear();
             } else if call.access.has_conditions {
                 before.push(from.unchanged(Version::Any));
             }
             before.extend(call.requirements_of_destination(&guard, &into)?);
-            let is_directory = |found: &Attributes| found.kind == FileKind::Directory;
             let named = match &copy {
                 Unnamed::File(file, new) => {
-                    before.extend(replaced.filter(is_directory).map(|_| removal(&into)));
+                    before.extend(
+                        replaced
+                            .filter(|found| found.kind == FileKind::Directory)
+                            .map(|_| into.removal()),
+                    );
                     let (handle, new) = (file.handle, *new);
                     let destination = Destination {
                         directory: into.parent,
@@ -136,7 +140,7 @@ impl Running {
                     linked.await.map(drop)
                 }
                 Unnamed::Tree(tree) => {
-                    before.extend(replaced.map(|_| removal(&into)));
+                    before.extend(replaced.map(|_| into.removal()));
                     before.push(Operation::Link {
                         inode: Target::Inode(tree.inode),
                         parent: Target::Inode(into.parent),
@@ -146,16 +150,13 @@ impl Running {
                     call.access.apply(before).await.map(drop)
                 }
             };
-            match fs_result(named)? {
-                Ok(()) => {
-                    if let Unnamed::Tree(tree) = copy {
-                        tree.named();
-                    }
-                    return Ok(into.found.is_none());
+            if unless_outdated(named)?.is_some() {
+                if let Unnamed::Tree(tree) = copy {
+                    tree.named();
                 }
-                Err(other) if is_outdated(other) => call.resolve_again(&mut paths).await?,
-                Err(other) => return Err(other.into()),
+                return Ok(into.found.is_none());
             }
+            call.resolve_again(&mut paths).await?;
         }
         Err(changed_each_time())
     }
@@ -174,7 +175,7 @@ impl Running {
             let copy = file.attributes()?.inode;
             let before = access.attributes(source.inode).await?;
             share_range(access, source.inode, 0..before.size, copy, 0).await?;
-            let xattrs = xattrs_of(access, &before).await?;
+            let xattrs = access.xattrs(&before).await?;
             let inherited = self.inherited_acl(&before, &xattrs, AclKind::Access);
             self.set_xattrs(&before, xattrs, copy).await?;
             if access.attributes(source.inode).await?.content_version == before.content_version {
@@ -207,19 +208,19 @@ impl Running {
             .await?;
         self.copy_xattrs(source, tree.inode).await?;
         self.listed.count(1, 0);
+        let lost = || removed_meanwhile("a subdirectory of the source");
         let mut left = vec![(source.inode, tree.inode)];
         while let (Some((from, to)), Depth::Infinity) = (left.pop(), depth) {
             let mut entries = Entries::of(from);
-            while !entries.is_finished() {
-                let page = if_present(entries.next_page(access).await)?;
-                let mut page = page.ok_or_else(|| removed_meanwhile(&[]))?.into_iter();
+            while let Some(page) = if_present(entries.next_page(access).await)?.ok_or_else(lost)? {
+                let mut page = page.into_iter();
                 while page.len() > 0 {
                     self.copy_batch(&mut page, to, &mut left).await?;
                 }
             }
             // A removed directory is emptied gradually. If this one is still linked, its listing was complete.
             if fs_result(access.attributes(from).await)?.map_or(0, |found| found.links) == 0 {
-                return Err(removed_meanwhile(&[]));
+                return Err(lost());
             }
         }
         Ok(tree)
@@ -304,12 +305,7 @@ impl Copier for Running {
 }
 
 /// Creates the 409 for a source that was removed during the copy.
-fn removed_meanwhile(path: &[Name]) -> ApiError {
-    let what = if path.is_empty() {
-        "a subdirectory of the source".to_string()
-    } else {
-        format!("'{}'", display_names(path))
-    };
+fn removed_meanwhile(what: &str) -> ApiError {
     let message = format!("{what} was removed or replaced while it was being copied; no copy was created");
     ApiError::conflict("removed_meanwhile", message)
 }

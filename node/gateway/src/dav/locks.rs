@@ -6,11 +6,10 @@
 use std::collections::HashMap;
 use std::time::SystemTime;
 
-use axum::body::Body;
 use axum::http::StatusCode;
-use axum::http::header::{HeaderName, HeaderValue};
+use axum::http::header::HeaderName;
 use axum::response::{IntoResponse as _, Response};
-use quorumfs_proto::command::{NewInode, NewKind};
+use quorumfs_proto::command::NewKind;
 use quorumfs_proto::lock::LockMode;
 use quorumfs_proto::path_lock::{LockToken, LockedPath, PathLock, PathLockAction, PathUse};
 use quorumfs_proto::{FileKind, FsError, Name, Operation, Timestamp};
@@ -19,14 +18,12 @@ use super::resource::{Resource, is_shown, names_in, url_of};
 use super::syntax::bodies::{WantedLock, owner_text, wanted_lock};
 use super::syntax::conditions::{IfHeader, State};
 use super::syntax::headers::{Depth, timeout_seconds};
-use super::syntax::responses::{ActiveLock, lock_reply};
-use super::{Call, bad_header, bad_xml, xml};
-use crate::files::access::{Access, changed_each_time, fs_result};
-use crate::files::conditional::{etag, precondition_error};
+use super::syntax::responses::{active_lock, lock_reply};
+use super::{Call, bad_header, xml};
+use crate::files::access::{Access, changed_each_time, fs_result, needs_newer_nodes};
+use crate::files::conditional::{Guard, etag, precondition_error};
 use crate::files::error::ApiError;
-use crate::files::guard::{Guard, needs_newer_nodes};
-use crate::files::locate::{display_names, reject_unless_file};
-use crate::files::store::{FILE_MODE, UMASK};
+use crate::files::locate::{display_names, require_file};
 use crate::files::times;
 
 /// The lock timeout if the client requests none.
@@ -72,15 +69,12 @@ impl KnownLocks {
         let mut out = String::new();
         for LockedPath { path: root, lock } in self.on(path) {
             let (token, root) = (text_of(lock.token), url_of(root, FileKind::File));
-            let active = ActiveLock {
-                token: &token,
-                is_shared: lock.mode == LockMode::Shared,
-                covers_below: lock.covers_below,
-                seconds_left: (lock.expires.seconds - self.now.seconds).max(0).unsigned_abs(),
-                owner: std::str::from_utf8(&lock.owner).unwrap_or_default(),
-                root: &root,
-            };
-            active.push(&mut out);
+            out += &active_lock(
+                lock,
+                &token,
+                &root,
+                (lock.expires.seconds - self.now.seconds).max(0),
+            );
         }
         out
     }
@@ -127,7 +121,7 @@ impl Call {
         };
         let header = IfHeader::parse(value).map_err(|error| bad_header("If", error))?;
         guard.tokens = header.tokens().filter_map(token_of).collect();
-        let mut states: HashMap<Option<&str>, (Option<String>, Vec<String>)> = HashMap::new();
+        let mut states: HashMap<Option<&str>, Vec<State>> = HashMap::new();
         for subject in header.subjects() {
             if states.contains_key(&subject) {
                 continue;
@@ -141,22 +135,22 @@ impl Call {
                 },
             };
             let locks = KnownLocks::of(&self.access, &about.names).await?;
-            let tokens = locks.on(&about.names).map(|locked| text_of(locked.lock.token));
-            let state = (about.found.as_ref().map(etag), tokens.collect());
-            states.insert(subject, state);
+            let tokens = locks
+                .on(&about.names)
+                .map(|locked| State::Token(text_of(locked.lock.token)));
+            states.insert(
+                subject,
+                tokens
+                    .chain(about.found.as_ref().map(etag).map(State::Tag))
+                    .collect(),
+            );
         }
-        let is_met = header.is_met(|about, state| {
-            let known = states.get(&about);
-            known.is_some_and(|(tag, tokens)| match state {
-                State::Tag(wanted) => tag.as_ref() == Some(wanted),
-                State::Token(wanted) => tokens.contains(wanted),
-            })
-        });
+        let is_met =
+            header.is_met(|about, state| states.get(&about).is_some_and(|known| known.contains(state)));
         guard.is_about_version = header.has_tags();
-        let has_lock = states
-            .values()
-            .flat_map(|(_, tokens)| tokens)
-            .any(|token| header.tokens().any(|shown| shown == token));
+        let mut known = states.values().flatten();
+        let has_lock = known
+            .any(|state| matches!(state, State::Token(token) if header.tokens().any(|shown| shown == token)));
         if is_met {
             Ok(guard)
         } else if !guard.tokens.is_empty() && !has_lock {
@@ -172,7 +166,7 @@ impl Call {
         if !self.access.has_conditions {
             return Err(needs_newer_nodes("locks"));
         }
-        let wanted = wanted_lock(body).map_err(|error| bad_xml(&error))?;
+        let wanted = wanted_lock(body)?;
         let seconds = match self.header("timeout")? {
             None => LOCK_SECONDS,
             Some(value) => timeout_seconds(value).unwrap_or(LOCK_SECONDS_MAX),
@@ -191,9 +185,9 @@ impl Call {
         wanted: WantedLock,
         expires: Timestamp,
     ) -> Result<Response, ApiError> {
-        let covers_below = match self.header("depth")?.map(Depth::parse) {
-            None | Some(Some(Depth::Infinity)) => true,
-            Some(Some(Depth::Zero)) => false,
+        let covers_below = match self.depth()? {
+            Some(Depth::Infinity) => true,
+            Some(Depth::Zero) => false,
             _ => return Err(bad_header("Depth", "expected 0 or infinity")),
         };
         let token = LockToken(rand::random());
@@ -215,11 +209,10 @@ impl Call {
                 action: PathLockAction::Take(lock.clone()),
             };
             let taken = match &resource.found {
-                Some(found) if !is_shown(found.kind) => {
-                    let error = reject_unless_file(&self.access, &resource.names, found).await;
-                    return Err(error.unwrap_or_else(|| FsError::NotFound.into()));
-                }
-                Some(_) => {
+                Some(found) => {
+                    if !is_shown(found.kind) {
+                        require_file(&self.access, &resource.names, found).await?;
+                    }
                     let mut operations = if resource.names.is_empty() {
                         Vec::new()
                     } else {
@@ -233,29 +226,14 @@ impl Call {
                     let (entry, parent) = self.entry(&resource).await?;
                     let mut then = guard.requirements(&self.access, &entry, PathUse::Adds)?;
                     then.push(take);
-                    let new = NewInode {
-                        kind: NewKind::File,
-                        mode: FILE_MODE,
-                        uid: parent.uid,
-                        gid: parent.gid,
-                    };
-                    let made = self.access.change(|filesystem| async move {
-                        let name = entry.name();
-                        filesystem
-                            .make_node(entry.parent, name.as_bytes(), new, UMASK, &then)
-                            .await
-                    });
+                    let made = self.access.create(&parent, entry.name(), NewKind::File, then);
                     fs_result(made.await)?.map(|_| StatusCode::CREATED)
                 }
             };
             match taken {
                 Ok(status) => {
-                    let mut response = self.show(&resource, status).await?;
-                    let token = HeaderValue::try_from(format!("<{}>", text_of(token)));
-                    response
-                        .headers_mut()
-                        .extend(token.ok().map(|token| (LOCK_TOKEN, token)));
-                    return Ok(response);
+                    let header = [(LOCK_TOKEN, format!("<{}>", text_of(token)))];
+                    return Ok((header, self.show(&resource, status).await?).into_response());
                 }
                 Err(FsError::Exists | FsError::Stale | FsError::NotFound) => {
                     resource = self.resource(resource.names).await?;
@@ -293,11 +271,9 @@ impl Call {
             .ok_or_else(|| bad_header("Lock-Token", "it is missing"))?;
         let token = value.trim().trim_start_matches('<').trim_end_matches('>');
         let locks = KnownLocks::of(&self.access, &resource.names).await?;
-        let known = token_of(token).and_then(|token| {
-            locks
-                .on(&resource.names)
-                .find(|locked| locked.lock.token == token)
-        });
+        let known = locks
+            .on(&resource.names)
+            .find(|locked| Some(locked.lock.token) == token_of(token));
         let Some(LockedPath { path, lock }) = known.cloned() else {
             return Err(ApiError::conflict(
                 "not_locked",
@@ -312,7 +288,7 @@ impl Call {
     async fn change_lock(&self, path: Vec<Name>, action: PathLockAction) -> Result<(), ApiError> {
         // A client whose API token is restricted to a directory can discover the token of a lock on an ancestor of that directory,
         // but must not refresh or release that lock.
-        if path.len() < self.permitted.len() {
+        if path.len() < self.access.caller.home.len() {
             let message = "the lock is on a parent of the directory to which the API token is restricted";
             return Err(ApiError::forbidden("not_permitted", message));
         }
@@ -327,10 +303,7 @@ impl Call {
     /// Returns a response that lists the locks on a path.
     async fn show(&self, resource: &Resource, status: StatusCode) -> Result<Response, ApiError> {
         let locks = KnownLocks::of(&self.access, &resource.names).await?;
-        Ok(xml(
-            status,
-            Body::from(lock_reply(&locks.describe(&resource.names))),
-        ))
+        Ok(xml(status, lock_reply(&locks.describe(&resource.names))))
     }
 }
 
@@ -340,21 +313,14 @@ fn not_locked(message: &str) -> ApiError {
 
 /// Returns a token as a URI.
 fn text_of(LockToken(bytes): LockToken) -> String {
-    let hex: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    let groups = [&hex[..4], &hex[4..6], &hex[6..8], &hex[8..10], &hex[10..]];
-    format!("{TOKEN_PREFIX}{}", groups.map(<[String]>::concat).join("-"))
+    let groups = [0..4, 4..6, 6..8, 8..10, 10..16].map(|group| hex::encode(&bytes[group]));
+    format!("{TOKEN_PREFIX}{}", groups.join("-"))
 }
 
 /// Parses a lock token URI. Returns `None` if it is not in the format that this server issues.
 fn token_of(text: &str) -> Option<LockToken> {
-    let digits: String = text
-        .strip_prefix(TOKEN_PREFIX)?
-        .chars()
-        .filter(|c| *c != '-')
-        .collect();
-    let is_number = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-    let number = u128::from_str_radix(&digits, 16).ok().filter(|_| is_number)?;
-    Some(LockToken(number.to_be_bytes()))
+    let digits = text.strip_prefix(TOKEN_PREFIX)?.replace('-', "");
+    hex::FromHex::from_hex(digits).ok().map(LockToken)
 }
 
 #[cfg(test)]

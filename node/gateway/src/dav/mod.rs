@@ -2,7 +2,7 @@
 //! The protocol's syntax, its headers and XML, is in [`self::syntax`].
 //!
 //! Each modifying method takes effect through a single command, so it is atomic even if a node or the client fails. Its
-//! preconditions and lock checks are part of that command; see [`crate::files::guard`].
+//! preconditions and lock checks are part of that command; see [`crate::files::conditional::Guard`].
 //!
 //! GET and PUT reuse the handlers of `/download/` and `/upload/`. Symbolic links are hidden, because a client would resolve them on
 //! its own machine. As with uploads, a new entry belongs to the owner of its parent directory.
@@ -24,24 +24,23 @@ mod properties;
 mod resource;
 pub mod syntax;
 
-use std::sync::Arc;
-
 use axum::body::{Body, Bytes};
-use axum::extract::{Request, State};
-use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderName, HeaderValue};
+use axum::extract::Request;
+use axum::http::header::{ALLOW, CONTENT_TYPE, ETAG, HeaderName, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use http_body_util::{BodyExt as _, Limited};
-use quorumfs_proto::{FileKind, Name, Timestamp};
+use quorumfs_proto::{FileKind, Timestamp};
 
-use crate::connections::{BodyTimeout, ClientProgress};
-use crate::files::access::Access;
+use self::syntax::headers::Depth;
+use self::syntax::xml::BadXml;
+use crate::connections::BodyTimeout;
+use crate::files::access::{Access, Caller};
 use crate::files::conditional::etag;
-use crate::files::confinement::PermittedDirectory;
 use crate::files::error::ApiError;
+use crate::files::locate;
 use crate::files::path::FilePath;
 use crate::files::store::Parents;
-use crate::files::{Service, locate};
 use crate::rest::download::download_from;
 use crate::rest::upload;
 
@@ -58,45 +57,31 @@ const MTIME: HeaderName = HeaderName::from_static("x-oc-mtime");
 
 /// A request in progress.
 struct Call {
-    service: Arc<Service>,
     access: Access,
     headers: HeaderMap,
-    progress: Arc<ClientProgress>,
-    /// The directory to which the client is restricted; empty if it is unrestricted.
-    permitted: Vec<Name>,
 }
 
 /// Handles OPTIONS. Clients probe for capabilities at any path; Windows does so at the server's root.
 pub(super) async fn options() -> Response {
     let headers = [
-        (HeaderName::from_static("dav"), HeaderValue::from_static("1, 2")),
-        (ALLOW, HeaderValue::from_static(METHODS)),
+        ("dav", "1, 2"),
+        ("allow", METHODS),
         // Without it Windows tries another protocol first.
-        (
-            HeaderName::from_static("ms-author-via"),
-            HeaderValue::from_static("DAV"),
-        ),
-        (CONTENT_LENGTH, HeaderValue::from_static("0")),
+        ("ms-author-via", "DAV"),
+        ("content-length", "0"),
     ];
-    (StatusCode::OK, headers).into_response()
+    headers.into_response()
 }
 
 /// Handles every request under `/dav/`.
-pub(super) async fn serve(
-    State(service): State<Arc<Service>>,
-    request: Request,
-) -> Result<Response, ApiError> {
-    if request.method().as_str() == "OPTIONS" {
+pub(super) async fn serve(caller: Caller, request: Request) -> Result<Response, ApiError> {
+    if request.method() == "OPTIONS" {
         return Ok(options().await);
     }
     let names = crate::files::names_of(request.uri())?;
-    let permitted = request.extensions().get::<PermittedDirectory>();
     let call = Call {
-        access: service.access().await?,
+        access: caller.access().await?,
         headers: request.headers().clone(),
-        progress: ClientProgress::of(&request, service.timeouts),
-        permitted: permitted.map(|permitted| permitted.0.clone()).unwrap_or_default(),
-        service,
     };
     let resource = call.resource(names).await?;
     let mut changed = vec![resource.names.clone()];
@@ -115,14 +100,14 @@ impl Call {
         match request.method().as_str() {
             "GET" | "HEAD" => match &resource.found {
                 Some(found) if found.kind == FileKind::Directory => {
-                    let found = found.clone();
-                    self.index(resource.names, found, request.method().as_str() == "HEAD")
+                    self.index(resource.names, found.inode, request.method() == "HEAD")
                         .await
                 }
                 _ => {
                     let path =
                         FilePath::from_names(resource.names).ok_or_else(|| locate::is_directory(&[]))?;
-                    download_from(self.service, path, request).await
+                    let (head, _) = request.into_parts();
+                    download_from(self.access.caller, path, head).await
                 }
             },
             "PUT" => self.put(resource, request).await,
@@ -148,16 +133,20 @@ impl Call {
         let guard = self.guard(&resource).await?;
         let path = FilePath::from_names(resource.names).ok_or_else(|| locate::is_directory(&[]))?;
         let mtime = self.client_mtime();
-        let stored = upload::store(&self.service, request, &path, guard, Parents::Required, mtime);
+        let stored = upload::store(
+            self.access.caller,
+            request,
+            &path,
+            guard,
+            Parents::Required,
+            mtime,
+        );
         let (stored, _) = stored.await?;
         let mut response = if stored.is_new {
             upload::created(&path, &stored)
         } else {
-            StatusCode::NO_CONTENT.into_response()
+            (StatusCode::NO_CONTENT, [(ETAG, etag(&stored.attributes))]).into_response()
         };
-        if let Ok(tag) = HeaderValue::try_from(etag(&stored.attributes)) {
-            response.headers_mut().insert(ETAG, tag);
-        }
         if mtime.is_some() {
             response
                 .headers_mut()
@@ -179,22 +168,29 @@ impl Call {
 
     /// Returns a header's value. Fails with 400 if it is not UTF-8.
     fn header(&self, name: &'static str) -> Result<Option<&str>, ApiError> {
-        let Some(value) = self.headers.get(name) else {
-            return Ok(None);
-        };
-        match std::str::from_utf8(value.as_bytes()) {
-            Ok(text) => Ok(Some(text)),
-            Err(_) => Err(bad_header(name, "it is not valid UTF-8")),
-        }
+        text_header(&self.headers, name)
     }
+
+    /// Returns the `Depth` header, which is infinity by default; `None` if it is invalid.
+    fn depth(&self) -> Result<Option<Depth>, ApiError> {
+        Ok(self.header("depth")?.map_or(Some(Depth::Infinity), Depth::parse))
+    }
+}
+
+fn text_header<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, ApiError> {
+    let text = headers.get(name).map(|value| str::from_utf8(value.as_bytes()));
+    text.transpose()
+        .map_err(|_| bad_header(name, "it is not valid UTF-8"))
 }
 
 fn bad_header(name: &str, why: impl std::fmt::Display) -> ApiError {
     ApiError::bad_request("invalid_header", format!("invalid {name} header: {why}"))
 }
 
-fn bad_xml(error: &self::syntax::xml::BadXml) -> ApiError {
-    ApiError::bad_request("invalid_xml", error.to_string())
+impl From<BadXml> for ApiError {
+    fn from(error: BadXml) -> ApiError {
+        ApiError::bad_request("invalid_xml", error.to_string())
+    }
 }
 
 /// Reads an XML request body, up to the size limit.
@@ -211,7 +207,7 @@ async fn body_of(request: Request) -> Result<Bytes, ApiError> {
 }
 
 /// Creates an XML response.
-fn xml(status: StatusCode, body: Body) -> Response {
+fn xml(status: StatusCode, body: impl Into<Body>) -> Response {
     let content_type = HeaderValue::from_static("application/xml; charset=utf-8");
-    (status, [(CONTENT_TYPE, content_type)], body).into_response()
+    (status, [(CONTENT_TYPE, content_type)], body.into()).into_response()
 }

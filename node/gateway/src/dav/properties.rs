@@ -6,21 +6,20 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
 use quorumfs_fs::FreeSpace;
 use quorumfs_proto::command::{AttributeChanges, SetTime, Target, XattrMode};
 use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Timestamp, XattrName};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, XattrName};
 
 use super::locks::KnownLocks;
 use super::resource::{Resource, url_of};
 use super::syntax::bodies::{PropertyChange, WantedProperties, property_changes};
 use super::syntax::responses::{BEGIN, END, Properties};
-use super::syntax::xml::{DAV, XmlName, push_text, stored_element};
-use super::{Call, bad_xml, xml};
+use super::syntax::xml::{DAV, XmlName, escaped, stored_element};
+use super::{Call, xml};
 use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, fs_result, is_outdated};
 use crate::files::conditional::etag;
 use crate::files::error::{ApiError, CallError};
@@ -144,10 +143,7 @@ impl Propfind {
         if name.namespace != DAV {
             return Ok(None);
         }
-        let shown = || {
-            let name = names.last().map(|name| String::from_utf8_lossy(name.as_bytes()));
-            name.unwrap_or_default().into_owned()
-        };
+        let shown = || names.last().map(Name::to_string).unwrap_or_default();
         Ok(match name.local.as_str() {
             "resourcetype" if is_directory => Some("<D:collection/>".to_string()),
             "resourcetype" => Some(String::new()),
@@ -187,15 +183,7 @@ async fn free_space(access: &Access, directory: InodeNumber) -> Result<FreeSpace
 
 /// Returns a file's dead properties as XML elements.
 async fn client_properties(access: &Access, found: &Attributes) -> Result<Vec<(XmlName, String)>, CallError> {
-    if found.xattr_count == 0 {
-        return Ok(Vec::new());
-    }
-    let all = match access.xattrs(found.inode).await {
-        Ok(all) => all,
-        // The file was removed concurrently.
-        Err(CallError::Rejected(FsError::Stale)) => Vec::new(),
-        Err(other) => return Err(other),
-    };
+    let all = access.xattrs_unless_removed(found).await?;
     let property = |(name, value): (XattrName, Bytes)| {
         // An application can set any extended attribute through a mount, and must not be able to forge a live property.
         let name = property_name(&name).filter(|name| !is_live(name))?;
@@ -225,23 +213,8 @@ fn xattr_name(name: &XmlName) -> Option<XattrName> {
     XattrName::new(text.into_bytes()).ok()
 }
 
-fn escaped(text: &str) -> String {
-    let mut out = String::new();
-    push_text(&mut out, text);
-    out
-}
-
-/// The effect of a PROPPATCH on one property.
-enum Effect {
-    /// Sets a timestamp of the file.
-    Attributes(AttributeChanges),
-    Set(XattrName, Bytes),
-    Remove(XattrName),
-    /// The change is rejected with this HTTP status.
-    Refused(u16),
-}
-
-fn effect_of(change: &PropertyChange) -> Effect {
+/// Returns the operation that makes a change to `inode`, or the HTTP status with which the change is rejected.
+fn operation_for(change: &PropertyChange, inode: Target) -> Result<Operation, u16> {
     let name = &change.name;
     let is_mtime = name.is_dav("getlastmodified")
         || name.is_dav("lastmodified")
@@ -252,33 +225,35 @@ fn effect_of(change: &PropertyChange) -> Effect {
             .value
             .as_ref()
             .and_then(|value| httpdate::parse_http_date(value.text.trim()).ok());
-        let Some(time) = time.map(|time| SetTime::At(Timestamp::from(time))) else {
-            return Effect::Refused(409);
-        };
-        return Effect::Attributes(AttributeChanges {
+        let time = SetTime::At(time.ok_or(409u16)?.into());
+        let changes = AttributeChanges {
             mtime: is_mtime.then_some(time),
             atime: is_atime.then_some(time),
             ..AttributeChanges::default()
-        });
+        };
+        return Ok(Operation::SetAttributes { inode, changes });
     }
     if is_live(name) {
-        return Effect::Refused(403);
+        return Err(403);
     }
     match (xattr_name(name), &change.value) {
-        (None, _) => Effect::Refused(507),
-        (Some(xattr), Some(value)) => Effect::Set(xattr, Bytes::from(value.element.clone())),
-        (Some(xattr), None) => Effect::Remove(xattr),
+        (None, _) => Err(507),
+        (Some(name), Some(value)) => Ok(Operation::SetXattr {
+            inode,
+            name,
+            value: value.element.clone().into(),
+            mode: XattrMode::Set,
+        }),
+        (Some(name), None) => Ok(Operation::RemoveXattr { inode, name }),
     }
 }
 
 impl Call {
     /// Applies all property changes in the body atomically.
     pub(super) async fn proppatch(self, mut resource: Resource, body: &[u8]) -> Result<Response, ApiError> {
-        let changes = property_changes(body).map_err(|error| bad_xml(&error))?;
-        let refused = |change: &PropertyChange| match effect_of(change) {
-            Effect::Refused(status) => Some(status),
-            _ => None,
-        };
+        let changes = property_changes(body)?;
+        let inode = Target::Inode(resource.existing()?.inode);
+        let refused = |change| operation_for(change, inode).err();
         let is_refused = changes.iter().any(|change| refused(change).is_some());
         let mut response = Properties::default();
         let mut seen = HashSet::new();
@@ -293,7 +268,7 @@ impl Call {
         let mut out = BEGIN.to_string();
         response.push_response(&mut out, &url_of(&resource.names, found.kind));
         out.push_str(END);
-        Ok(xml(StatusCode::MULTI_STATUS, Body::from(out)))
+        Ok(xml(StatusCode::MULTI_STATUS, out))
     }
 
     async fn change_properties(
@@ -319,27 +294,16 @@ impl Call {
                     .call(move |filesystem| async move { filesystem.list_xattrs(found.inode).await });
                 known.extend(names.await?);
             }
-            for change in changes {
-                match effect_of(change) {
-                    Effect::Attributes(changes) => {
-                        operations.push(Operation::SetAttributes { inode, changes })
-                    }
-                    Effect::Set(name, value) => {
+            for operation in changes.iter().flat_map(|change| operation_for(change, inode)) {
+                match &operation {
+                    Operation::SetXattr { name, .. } => {
                         known.insert(name.clone());
-                        let mode = XattrMode::Set;
-                        operations.push(Operation::SetXattr {
-                            inode,
-                            name,
-                            value,
-                            mode,
-                        });
                     }
                     // Removing a property that does not exist succeeds without an operation.
-                    Effect::Remove(name) if known.remove(&name) => {
-                        operations.push(Operation::RemoveXattr { inode, name });
-                    }
-                    Effect::Remove(_) | Effect::Refused(_) => {}
+                    Operation::RemoveXattr { name, .. } if !known.remove(name) => continue,
+                    _ => {}
                 }
+                operations.push(operation);
             }
             if operations.is_empty() {
                 return Ok(());

@@ -8,12 +8,12 @@ use axum::http::HeaderMap;
 use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
-use super::{Call, bad_header};
+use super::Call;
 use crate::files::access::if_exists;
+use crate::files::conditional::Entry;
 use crate::files::error::ApiError;
-use crate::files::guard::Entry;
 use crate::files::locate;
-use crate::files::path::{FilePath, encode_path, joined};
+use crate::files::path::{decode_names, encode_path, joined};
 
 const PREFIX: &str = "/dav";
 
@@ -33,10 +33,12 @@ impl Resource {
     /// Returns the attributes. Fails with 404 if the resource is missing or hidden.
     pub(super) fn existing(&self) -> Result<&Attributes, ApiError> {
         let found = self.found.as_ref().filter(|found| is_shown(found.kind));
-        found.ok_or_else(|| {
-            let message = format!("'{}' does not exist", locate::display_names(&self.names));
-            ApiError::not_found("not_found", message)
-        })
+        found.ok_or_else(|| self.not_found())
+    }
+
+    pub(super) fn not_found(&self) -> ApiError {
+        let message = format!("'{}' does not exist", locate::display_names(&self.names));
+        ApiError::not_found("not_found", message)
     }
 }
 
@@ -47,7 +49,7 @@ impl Call {
             None => self.resolve_normalized(names).await?,
             found => Resource { names, found },
         };
-        if resource.names.starts_with(&self.permitted) {
+        if resource.names.starts_with(&self.access.caller.home) {
             Ok(resource)
         } else {
             let message = format!(
@@ -65,22 +67,16 @@ impl Call {
             return Ok(resource);
         }
         let mut directory = InodeNumber::ROOT;
-        for at in 0..resource.names.len() {
-            let mut found = None;
-            for form in forms(&resource.names[at]) {
-                found = if_exists(self.access.lookup(directory, &form).await)?;
-                if found.is_some() {
-                    resource.names[at] = form;
+        for name in &mut resource.names {
+            for form in forms(name) {
+                resource.found = if_exists(self.access.lookup(directory, &form).await)?;
+                if resource.found.is_some() {
+                    *name = form;
                     break;
                 }
             }
-            let Some(attributes) = found else {
-                return Ok(resource);
-            };
-            directory = attributes.inode;
-            if at + 1 == resource.names.len() {
-                resource.found = Some(attributes);
-            }
+            let Some(found) = &resource.found else { break };
+            directory = found.inode;
         }
         Ok(resource)
     }
@@ -94,8 +90,10 @@ impl Call {
                 "the root directory cannot be created, moved, replaced or deleted",
             ));
         };
-        let parent = if_exists(self.access.resolve(parents).await)?
-            .filter(|parent| parent.kind == FileKind::Directory)
+        let parent = self
+            .access
+            .find_directory(parents)
+            .await?
             .ok_or_else(|| locate::no_directory(parents))?;
         let entry = Entry {
             path: resource.names.clone(),
@@ -110,15 +108,11 @@ impl Call {
 fn forms(name: &Name) -> Vec<Name> {
     let mut forms = vec![name.clone()];
     if let Ok(text) = std::str::from_utf8(name.as_bytes()) {
-        let composed = ComposingNormalizerBorrowed::new_nfc()
-            .normalize(text)
-            .into_owned();
-        let decomposed = DecomposingNormalizerBorrowed::new_nfd()
-            .normalize(text)
-            .into_owned();
+        let composed = ComposingNormalizerBorrowed::new_nfc().normalize(text);
+        let decomposed = DecomposingNormalizerBorrowed::new_nfd().normalize(text);
         for form in [composed, decomposed] {
             // Normalization may make the name exceed the length limit.
-            let form = Name::new(form.into_bytes()).ok();
+            let form = Name::new(form.into_owned()).ok();
             forms.extend(form.filter(|form| !forms.contains(form)));
         }
     }
@@ -136,12 +130,9 @@ pub fn is_same_name(one: &Name, other: &Name) -> bool {
 /// # Errors
 /// 400 if the header is not UTF-8, has a query or fragment, or is not a valid path under `/dav/`.
 pub fn destination(headers: &HeaderMap) -> Result<Option<Vec<Name>>, ApiError> {
-    let Some(value) = headers.get("destination") else {
-        return Ok(None);
-    };
-    let value = std::str::from_utf8(value.as_bytes())
-        .map_err(|_| bad_header("Destination", "it is not valid UTF-8"))?;
-    names_in(value).map(Some)
+    super::text_header(headers, "Destination")?
+        .map(names_in)
+        .transpose()
 }
 
 /// Returns the path components of an absolute URL or URL path under `/dav/`.
@@ -163,11 +154,7 @@ pub(super) fn names_in(url: &str) -> Result<Vec<Name>, ApiError> {
             format!("'{url}' is not a path below {PREFIX}/ of this server"),
         ));
     };
-    let below = below.strip_prefix('/').unwrap_or(below);
-    match below.strip_suffix('/').unwrap_or(below) {
-        "" => Ok(Vec::new()),
-        path => Ok(FilePath::from_url(path)?.names().to_vec()),
-    }
+    decode_names(below.strip_prefix('/').unwrap_or(below))
 }
 
 /// Returns the URL of a path, with a trailing slash for a directory.

@@ -4,43 +4,132 @@
 //! call finishes in the background so that nothing is left half done. Waits without side effects are interrupted; a mutation that
 //! was already sent is either voided or awaited before the next one is sent.
 
+use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract::FromRequestParts;
+use axum::http::StatusCode;
+use axum::http::request::Parts;
 use bytes::Bytes;
 use quorumfs_client::Client;
 use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
 use quorumfs_fs::{Filesystem, Handle, NewFile, OpenFlags, Pending};
+use quorumfs_proto::command::{NewInode, NewKind};
+use quorumfs_proto::object::{ObjectDetail, ObjectLookup};
 use quorumfs_proto::query::TypedQuery;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
-    Acl, Attributes, FsError, InodeNumber, Name, Operation, Outcome, SymlinkTarget, XattrName,
+    Acl, Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome, Query, SymlinkTarget,
+    XattrName, level,
 };
 use quorumfs_runtime::ToEnd;
 use tokio::runtime;
 
-use super::StatusSource;
 use super::error::{ApiError, CallError};
+use super::limiter::{RequestLimiter, RequestPermit};
+use super::{ClientHandle, Service};
+use crate::connections::ClientProgress;
+
+pub(crate) const FILE_MODE: u16 = 0o666;
+pub(crate) const DIRECTORY_MODE: u16 = 0o777;
+/// The umask for these modes. It does not apply if the directory has a default ACL.
+pub(crate) const UMASK: u16 = 0o022;
+
+/// Extended attributes with their values.
+pub(crate) type Xattrs = Vec<(XattrName, Bytes)>;
+
+/// The directory to which a request is restricted. The authorization layer attaches it as a request extension.
+#[derive(Clone, Debug)]
+pub struct PermittedDirectory(pub Vec<Name>);
+
+/// The client on whose behalf a handler works.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    pub(crate) service: Arc<Service>,
+    pub(crate) progress: Arc<ClientProgress>,
+    /// The directory to which the client's token is restricted; empty if it is unrestricted.
+    ///
+    /// A directory that is moved into it brings along its `.snapshots`, which expose what it contained at its old location.
+    /// Path-based authorization cannot detect this, so [`Access`] checks every lookup that enters a snapshot.
+    pub(crate) home: Arc<[Name]>,
+}
+
+impl FromRequestParts<Arc<Service>> for Caller {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(head: &mut Parts, service: &Arc<Service>) -> Result<Caller, Infallible> {
+        let home = head.extensions.get::<PermittedDirectory>();
+        Ok(Caller {
+            service: Arc::clone(service),
+            progress: ClientProgress::of(head, service.node.timeouts),
+            home: home.map(|home| home.0.as_slice().into()).unwrap_or_default(),
+        })
+    }
+}
+
+impl Caller {
+    /// Returns a caller that transfers no data, and therefore needs no connection.
+    pub(crate) fn internal(service: &Arc<Service>, home: Vec<Name>) -> Caller {
+        Caller {
+            service: Arc::clone(service),
+            progress: Arc::new(ClientProgress::new(service.node.timeouts, None, None)),
+            home: home.into(),
+        }
+    }
+
+    /// Returns the filesystem; 503 if the node does not connect in time.
+    pub(crate) async fn access(self) -> Result<Access, ApiError> {
+        let node = &self.service.node;
+        let mut client = node.client.clone();
+        let ready = client.wait_for(|handle| matches!(handle, ClientHandle::Ready(_)));
+        let handle = match tokio::time::timeout(node.request_timeout, ready).await {
+            Ok(Ok(handle)) => handle.clone(),
+            Ok(Err(_)) | Err(_) => node.client.borrow().clone(),
+        };
+        let filesystem = match handle {
+            ClientHandle::Ready(filesystem) => filesystem,
+            ClientHandle::Connecting { reason } => return Err(ApiError::unavailable(reason)),
+        };
+        let feature_level = (node.feature_level)();
+        Ok(Access {
+            filesystem,
+            timeout: node.request_timeout,
+            has_conditions: feature_level >= level::CONDITIONS,
+            has_space_level: feature_level >= level::SPACE,
+            has_objects: feature_level >= level::OBJECTS,
+            caller: self,
+        })
+    }
+}
 
 /// The filesystem as used by one request.
 #[derive(Clone)]
 pub(crate) struct Access {
+    pub(crate) caller: Caller,
     pub(crate) filesystem: Arc<Filesystem<Client>>,
     pub(crate) timeout: Duration,
-    pub(crate) status: StatusSource,
     /// Whether all nodes support conditional commands.
     pub(crate) has_conditions: bool,
-    /// Whether all nodes support [`quorumfs_proto::level::SPACE`].
+    /// Whether all nodes support [`level::SPACE`].
     pub(crate) has_space_level: bool,
-    /// Whether all nodes support [`quorumfs_proto::level::OBJECTS`].
+    /// Whether all nodes support [`level::OBJECTS`].
     pub(crate) has_objects: bool,
-    /// The directory to which the request's token is restricted. Snapshot contents that were outside it are hidden from the request.
-    pub(crate) home: Option<Arc<[Name]>>,
 }
 
 impl Access {
+    /// Waits for a permit of one of the node's limiters.
+    pub(crate) async fn permit(
+        &self,
+        limiter: fn(&Service) -> &Arc<RequestLimiter>,
+    ) -> Result<RequestPermit, ApiError> {
+        limiter(&self.caller.service)
+            .acquire(&self.caller.progress, self.timeout)
+            .await
+    }
+
     /// Runs `call` with the request's timeout. A call may have to wait for buffered writes, so the timeout runs only while no chunk
     /// upload makes progress.
     pub(crate) async fn call<T: 'static, Work: Pending<T>>(
@@ -90,8 +179,8 @@ impl Access {
 
     /// Returns the reason from the node's status if there is one, and otherwise a timeout message.
     fn unavailable_reason(&self) -> String {
-        let status = (self.status)();
-        match status.get("reason").and_then(|reason| reason.as_str()) {
+        let status = (self.caller.service.node.status)();
+        match status["reason"].as_str() {
             Some(reason) if !reason.is_empty() => reason.to_string(),
             _ => format!(
                 "no quorum responded within {} ms, or an unresponsive mount has uncommitted changes to these files",
@@ -124,7 +213,7 @@ impl Access {
 
     /// Returns the attributes of the inode at `path` from the root; symbolic links are not followed.
     pub(crate) async fn resolve(&self, path: &[Name]) -> Result<Attributes, CallError> {
-        if self.home.is_some() {
+        if !self.caller.home.is_empty() {
             // A real directory may also be named `.snapshots`, so continue until a component actually enters a snapshot.
             for end in (2..=path.len()).filter(|end| path[end - 2].is_of_snapshots()) {
                 let top = self.resolve_anywhere(&path[..end]).await?.inode;
@@ -145,9 +234,10 @@ impl Access {
         directory: InodeNumber,
         snapshot: SnapshotId,
     ) -> Result<bool, CallError> {
-        let Some(home) = self.home.clone() else {
+        if self.caller.home.is_empty() {
             return Ok(true);
-        };
+        }
+        let home = self.caller.home.clone();
         self.call(|filesystem| async move {
             let home = filesystem.resolve(&home).await?.inode;
             let mut inode = directory.in_present();
@@ -174,6 +264,53 @@ impl Access {
         }
     }
 
+    /// Returns the directory at `path`, if there is one.
+    pub(crate) async fn find_directory(&self, path: &[Name]) -> Result<Option<Attributes>, ApiError> {
+        Ok(if_exists(self.resolve(path).await)?.filter(|found| found.kind == FileKind::Directory))
+    }
+
+    /// Follows `path` from the directory `from` as far as it exists, with the S3 record of each component.
+    pub(crate) async fn object(
+        &self,
+        from: InodeNumber,
+        path: Vec<Name>,
+    ) -> Result<Box<ObjectLookup>, CallError> {
+        self.query(Query::object(from, path, ObjectDetail::default()))
+            .await
+    }
+
+    /// Opens a file for reading. Returns `None` if it no longer exists.
+    pub(crate) async fn open(&self, inode: InodeNumber) -> Result<Option<OpenFile>, CallError> {
+        let opened = self.call(|filesystem| async move {
+            let opened = filesystem.open(inode, OpenFlags::from(libc::O_RDONLY)).await?;
+            Ok(OpenFile::new(filesystem, opened.handle))
+        });
+        if_present(opened.await)
+    }
+
+    /// Creates an empty file or directory that belongs to the owner of `parent`. The command ends with `then`.
+    pub(crate) async fn create(
+        &self,
+        parent: &Attributes,
+        name: Name,
+        kind: NewKind,
+        then: Vec<Operation>,
+    ) -> Result<Attributes, CallError> {
+        let mode = if kind == NewKind::Directory {
+            DIRECTORY_MODE
+        } else {
+            FILE_MODE
+        };
+        let Attributes { inode, uid, gid, .. } = *parent;
+        let new = NewInode { kind, mode, uid, gid };
+        self.change(|filesystem| async move {
+            filesystem
+                .make_node(inode, name.as_bytes(), new, UMASK, &then)
+                .await
+        })
+        .await
+    }
+
     async fn resolve_anywhere(&self, path: &[Name]) -> Result<Attributes, CallError> {
         let path = path.to_vec();
         self.call(|filesystem| async move { filesystem.resolve(&path).await })
@@ -195,9 +332,21 @@ impl Access {
     }
 
     /// Returns the extended attributes with their values.
-    pub(crate) async fn xattrs(&self, inode: InodeNumber) -> Result<Vec<(XattrName, Bytes)>, CallError> {
+    pub(crate) async fn xattrs(&self, of: &Attributes) -> Result<Xattrs, CallError> {
+        if of.xattr_count == 0 {
+            return Ok(Vec::new());
+        }
+        let inode = of.inode;
         self.call(|filesystem| async move { filesystem.xattrs(inode).await })
             .await
+    }
+
+    /// Like [`Access::xattrs`], but a file that was removed concurrently has none.
+    pub(crate) async fn xattrs_unless_removed(&self, of: &Attributes) -> Result<Xattrs, CallError> {
+        match self.xattrs(of).await {
+            Err(CallError::Rejected(FsError::Stale)) => Ok(Vec::new()),
+            result => result,
+        }
     }
 
     /// Returns the default access control list of `directory`.
@@ -222,9 +371,13 @@ impl OpenFile {
         OpenFile { filesystem, handle }
     }
 
-    /// Returns the write-back error, if buffered data was lost.
-    pub(crate) fn failure(&self) -> Result<(), FsError> {
-        self.filesystem.failure(self.handle)
+    /// Returns an error if written bytes of this unnamed file were lost.
+    pub(crate) fn check_written(&self) -> Result<(), ApiError> {
+        match self.filesystem.failure(self.handle) {
+            // The file has no name, so if it does not exist, the session was lost.
+            Err(FsError::NotFound) => Err(FsError::Stale.into()),
+            result => Ok(result?),
+        }
     }
 
     /// Returns the last known attributes.
@@ -287,21 +440,17 @@ pub(crate) fn changed_each_time() -> ApiError {
     ApiError::unavailable("the path kept changing during the request")
 }
 
-/// Opens a file for reading. Returns `None` if it no longer exists.
-pub(crate) async fn open_inode(
-    access: &Access,
-    inode: InodeNumber,
-) -> Result<Option<(OpenFile, Attributes)>, ApiError> {
-    let opened = access.call(|filesystem| async move {
-        let opened = filesystem.open(inode, OpenFlags::from(libc::O_RDONLY)).await?;
-        Ok(OpenFile::new(filesystem, opened.handle))
-    });
-    match fs_result(opened.await)? {
-        Ok(file) => {
-            let attributes = file.attributes()?;
-            Ok(Some((file, attributes)))
-        }
-        Err(FsError::NotFound | FsError::Stale) => Ok(None),
-        Err(other) => Err(other.into()),
+/// Converts the errors that a concurrent change may have caused into `None`.
+pub(crate) fn unless_outdated<T>(result: Result<T, CallError>) -> Result<Option<T>, CallError> {
+    match result {
+        Err(CallError::Rejected(error)) if is_outdated(error) => Ok(None),
+        result => result.map(Some),
     }
+}
+
+/// Creates the 501 for a feature that some nodes are too old to support.
+pub(crate) fn needs_newer_nodes(what: &str) -> ApiError {
+    let message = format!("some nodes run an older version that does not support {what}");
+    ApiError::new(StatusCode::NOT_IMPLEMENTED, "not_supported", message)
+        .hint("finish the upgrade; `quorumfs status` shows the version of each node")
 }

@@ -1,4 +1,4 @@
-//! Entity tags, and the preconditions of RFC 9110, section 13.
+//! Entity tags, the preconditions of RFC 9110, section 13, and the conditions with which a command enforces them.
 //!
 //! The tag of a file consists of its inode and content version: equal versions have equal bytes, so it is a strong
 //! tag. A file that replaces another has a new inode, so a tag is never reused. The `headers` crate parses and
@@ -10,11 +10,13 @@ use std::time::SystemTime;
 use axum::http::header::{ETAG, HeaderValue, IF_MATCH, IF_NONE_MATCH, RANGE};
 use axum::http::{HeaderMap, StatusCode};
 use headers::{ETag, HeaderMapExt as _, IfMatch, IfModifiedSince, IfNoneMatch, IfRange, IfUnmodifiedSince};
-use quorumfs_proto::{Attributes, Timestamp};
+use quorumfs_proto::command::{Condition, Held, SeenInode, Target};
+use quorumfs_proto::path_lock::{LockToken, PathUse};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, Timestamp};
 
+use super::access::{Access, needs_newer_nodes};
 use super::error::ApiError;
 use super::range::{self, Selected};
-use super::times;
 
 /// Returns the entity tag of a file's data.
 pub(crate) fn etag(attributes: &Attributes) -> String {
@@ -46,8 +48,7 @@ pub(crate) fn evaluate_with_tag(
     let tag: ETag = tag
         .parse()
         .expect("hexadecimal digits and a dash between quotes are an entity tag");
-    // Compared as `Timestamp`, because the time of a file may be outside the range of HTTP dates.
-    let modified_after = |limit: SystemTime| times::whole_seconds(attributes.mtime) > Timestamp::from(limit);
+    let modified_after = |limit| attributes.mtime.seconds > limit;
     let is_met = match headers.typed_get::<IfMatch>() {
         Some(listed) => listed.precondition_passes(&tag),
         None => !date::<IfUnmodifiedSince>(headers).is_some_and(modified_after),
@@ -69,8 +70,9 @@ pub(crate) fn evaluate_with_tag(
     })
 }
 
-fn date<Condition: headers::Header + Into<SystemTime>>(headers: &HeaderMap) -> Option<SystemTime> {
-    headers.typed_get::<Condition>().map(Into::into)
+/// Returns the date of a condition in Unix seconds, because the time of a file may be outside the range of HTTP dates.
+fn date<Condition: headers::Header + Into<SystemTime>>(headers: &HeaderMap) -> Option<i64> {
+    Some(Timestamp::from(headers.typed_get::<Condition>()?.into()).seconds)
 }
 
 /// Whether the range applies under `If-Range`. Only an equal tag proves that the client has parts of the same version,
@@ -83,56 +85,63 @@ fn range_applies(headers: &HeaderMap, tag: &ETag) -> bool {
     }
 }
 
-/// Whether a change must fail if the file is modified after its preconditions were evaluated.
+/// Whether a condition requires the file's data to be unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Depends {
-    OnVersion,
-    /// No precondition refers to the file's version.
-    OnNothing,
+pub(crate) enum Version {
+    Same,
+    Any,
 }
 
 /// Evaluates the preconditions for changing `found`, which is `None` if the path does not exist. Fails with 412 if they are not met.
-pub(crate) fn permits_change(headers: &HeaderMap, found: Option<&Attributes>) -> Result<Depends, ApiError> {
+fn permits_change(headers: &HeaderMap, found: Option<&Attributes>) -> Result<Version, ApiError> {
     let tag = found.map(|found| -> ETag { etag(found).parse().expect("as in `evaluate`") });
-    let mut depends = Depends::OnNothing;
+    let mut version = Version::Any;
     let mut is_met = true;
     if headers.contains_key(IF_MATCH) {
-        depends = Depends::OnVersion;
-        let listed = headers.typed_get::<IfMatch>();
-        is_met = match (listed, &tag) {
-            (Some(listed), Some(tag)) => listed.precondition_passes(tag),
-            _ => false,
-        };
+        version = Version::Same;
+        let listed = headers.typed_get::<IfMatch>().zip(tag.as_ref());
+        is_met = listed.is_some_and(|(listed, tag)| listed.precondition_passes(tag));
     } else if let (Some(limit), Some(found)) = (date::<IfUnmodifiedSince>(headers), found) {
-        depends = Depends::OnVersion;
-        is_met = times::whole_seconds(found.mtime) <= Timestamp::from(limit);
+        version = Version::Same;
+        is_met = found.mtime.seconds <= limit;
     }
     if wants_absent(headers) {
         // No version check is needed: the command creates the name exclusively, and fails if it exists.
         is_met &= found.is_none();
     } else if let (Some(listed), Some(tag)) = (headers.typed_get::<IfNoneMatch>(), &tag) {
-        depends = Depends::OnVersion;
+        version = Version::Same;
         is_met &= listed.precondition_passes(tag);
     }
     if is_met {
-        Ok(depends)
+        Ok(version)
     } else {
         Err(precondition_error(found))
     }
 }
 
-/// Creates a 412 that describes the current state of the path.
+/// Creates the 412 of a change.
 pub(crate) fn precondition_error(found: Option<&Attributes>) -> ApiError {
-    let message = match found {
-        Some(found) => format!("precondition failed: the file's ETag is {}", etag(found)),
-        None => "precondition failed: the file does not exist".to_string(),
+    precondition_failed(found).hint("another client has changed it; read it again before you replace it")
+}
+
+/// Creates a 412 that describes the current state of the path.
+pub(crate) fn precondition_failed(found: Option<&Attributes>) -> ApiError {
+    let failed = |why: &str| {
+        ApiError::new(
+            StatusCode::PRECONDITION_FAILED,
+            "precondition_failed",
+            format!("precondition failed: {why}"),
+        )
     };
-    let error = ApiError::new(StatusCode::PRECONDITION_FAILED, "precondition_failed", message)
-        .hint("another client has changed it; read it again before you replace it");
-    match found.and_then(|found| HeaderValue::try_from(etag(found)).ok()) {
-        Some(tag) => error.header(ETAG, tag),
-        None => error,
+    match found.map(etag) {
+        Some(tag) => failed(&format!("the file's ETag is {tag}")).header(ETAG, ascii(tag)),
+        None => failed("the file does not exist"),
     }
+}
+
+/// Converts text that the gateway has generated into a header value.
+pub(crate) fn ascii(text: String) -> HeaderValue {
+    HeaderValue::try_from(text).expect("tags, dates, numbers and media types are visible ASCII")
 }
 
 /// Whether the request has `If-None-Match: *`, which stores a file only if the path does not exist. A repeated `*`
@@ -142,6 +151,141 @@ pub(crate) fn wants_absent(headers: &HeaderMap) -> bool {
         .get_all(IF_NONE_MATCH)
         .iter()
         .any(|value| value.as_bytes().trim_ascii() == b"*")
+}
+
+/// Turns a request's preconditions and WebDAV lock tokens into conditions of the command that makes the change.
+///
+/// Preconditions are evaluated here, and the command then requires that the entry is unchanged, so no other writer can intervene.
+/// Locks are checked only by the command.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Guard {
+    headers: HeaderMap,
+    /// The lock tokens that the client submitted.
+    pub(crate) tokens: Vec<LockToken>,
+    /// Whether the WebDAV `If` header also has a condition on the file's ETag.
+    pub(crate) is_about_version: bool,
+}
+
+/// A name in a directory.
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    /// The path components from the root; never empty.
+    pub(crate) path: Vec<Name>,
+    /// The directory that contains the entry, or will contain it.
+    pub(crate) parent: InodeNumber,
+    /// The inode that the name refers to, if it exists.
+    pub(crate) found: Option<Attributes>,
+}
+
+impl Entry {
+    pub(crate) fn name(&self) -> Name {
+        self.path.last().expect("an entry has a name").clone()
+    }
+
+    /// Returns the condition that the name still refers to the same inode, or is still absent.
+    pub(crate) fn unchanged(&self, version: Version) -> Operation {
+        unchanged(self.parent, self.name(), self.found.as_ref(), version)
+    }
+
+    /// Returns the operation that removes the entry, unless it is a directory with entries.
+    pub(crate) fn unlinking(&self) -> Operation {
+        let (parent, name) = (Target::Inode(self.parent), self.name());
+        match &self.found {
+            Some(found) if found.kind == FileKind::Directory => Operation::RemoveDirectory { parent, name },
+            _ => Operation::Unlink {
+                parent,
+                name,
+                held: Held::Open,
+            },
+        }
+    }
+
+    /// Returns the operation that removes the entry recursively.
+    pub(crate) fn removal(&self) -> Operation {
+        Operation::Remove {
+            parent: Target::Inode(self.parent),
+            name: self.name(),
+        }
+    }
+}
+
+/// Returns the condition that `name` still refers to `seen`.
+pub(crate) fn unchanged(
+    parent: InodeNumber,
+    name: Name,
+    seen: Option<&Attributes>,
+    version: Version,
+) -> Operation {
+    Operation::Require(Condition::Entry {
+        parent: Target::Inode(parent),
+        name,
+        seen: seen.map(|seen| SeenInode {
+            inode: seen.inode,
+            content_version: (version == Version::Same).then_some(seen.content_version),
+        }),
+    })
+}
+
+/// Returns the condition that no WebDAV lock forbids `change` to `path`, for a client that cannot submit lock tokens.
+pub(crate) fn unlocked(path: Vec<Name>, change: PathUse) -> Operation {
+    Operation::Require(Condition::Unlocked {
+        path,
+        change,
+        tokens: Vec::new(),
+    })
+}
+
+impl Guard {
+    /// Returns the conditions in `headers`.
+    pub(crate) fn of(headers: &HeaderMap) -> Guard {
+        Guard {
+            headers: headers.clone(),
+            ..Guard::default()
+        }
+    }
+
+    /// Returns a guard with only the lock tokens, for a path other than the request's target.
+    pub(crate) fn of_locks(&self) -> Guard {
+        Guard {
+            tokens: self.tokens.clone(),
+            ..Guard::default()
+        }
+    }
+
+    /// Checks the preconditions for applying `change` to `entry`, and returns the conditions to include in the command.
+    ///
+    /// # Errors
+    /// 412 if a precondition is not met; 501 if there are preconditions and some nodes are too old to support them.
+    pub(crate) fn requirements(
+        &self,
+        access: &Access,
+        entry: &Entry,
+        change: PathUse,
+    ) -> Result<Vec<Operation>, ApiError> {
+        let mut required = self.preconditions(access, entry)?;
+        if !access.has_conditions {
+            return Ok(required);
+        }
+        let unlocked = Condition::Unlocked {
+            path: entry.path.clone(),
+            change,
+            tokens: self.tokens.clone(),
+        };
+        required.push(Operation::Require(unlocked));
+        Ok(required)
+    }
+
+    /// Like [`Guard::requirements`], for a request that only reads `entry` and is therefore not affected by locks.
+    pub(crate) fn preconditions(&self, access: &Access, entry: &Entry) -> Result<Vec<Operation>, ApiError> {
+        let version = permits_change(&self.headers, entry.found.as_ref())?;
+        if version == Version::Any && !self.is_about_version {
+            Ok(Vec::new())
+        } else if access.has_conditions {
+            Ok(vec![entry.unchanged(Version::Same)])
+        } else {
+            Err(needs_newer_nodes("conditional writes"))
+        }
+    }
 }
 
 #[cfg(test)]
@@ -315,11 +459,8 @@ mod tests {
             )]);
             permits_change(&headers, exists.then_some(&file())).ok()
         };
-        let seen = Some(Depends::OnVersion);
-        assert_eq!(
-            permits_change(&HeaderMap::new(), None).unwrap(),
-            Depends::OnNothing
-        );
+        let seen = Some(Version::Same);
+        assert_eq!(permits_change(&HeaderMap::new(), None).unwrap(), Version::Any);
         assert_eq!(permits("if-match", "\"1f-a\"", true), seen);
         assert_eq!(permits("if-match", "*", true), seen);
         for (value, exists) in [
@@ -330,7 +471,7 @@ mod tests {
         ] {
             assert_eq!(permits("if-match", value, exists), None, "{value}");
         }
-        assert_eq!(permits("if-none-match", "*", false), Some(Depends::OnNothing));
+        assert_eq!(permits("if-none-match", "*", false), Some(Version::Any));
         assert_eq!(permits("if-none-match", "*", true), None);
         assert_eq!(permits("if-none-match", "\"1f-a\"", true), None);
         assert_eq!(permits("if-none-match", "\"1f-9\"", true), seen);

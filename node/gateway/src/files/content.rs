@@ -4,84 +4,75 @@
 //! replacing or removing it has no effect. If it is modified in place, the stream fails and the response ends short of its
 //! `Content-Length`.
 
-use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use anyhow::{Context as _, anyhow};
 use async_stream::try_stream;
 use bytes::Bytes;
 use futures::Stream;
 use quorumfs_fs::readahead::{READAHEAD_CHUNKS_MAX, ReadaheadLimits};
-use quorumfs_proto::FsError;
+use quorumfs_proto::Attributes;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
-use super::access::{Access, OpenFile};
+use super::access::{Access, OpenFile, if_present};
 use super::error::CallError;
 use super::limiter::RequestPermit;
 use super::{CACHE_BYTES, DOWNLOADS_MAX};
 
 const CHUNK: u64 = CHUNK_BYTES_MAX as u64;
 
-/// A range of an open file to stream.
+/// One version of an open file.
 pub(crate) struct Content {
-    pub(crate) access: Access,
-    pub(crate) file: OpenFile,
+    access: Access,
+    file: OpenFile,
     /// The content version; equal versions have equal bytes.
-    pub(crate) version: u64,
-    pub(crate) range: Range<u64>,
+    version: u64,
     /// The permit of the download, held until the stream ends.
-    pub(crate) permit: Arc<RequestPermit>,
-}
-
-#[derive(Debug, thiserror::Error)]
-enum ReadError {
-    #[error("the file changed during the download")]
-    Changed,
-    #[error("cannot read the file: {0}")]
-    Call(CallError),
+    permit: Arc<RequestPermit>,
 }
 
 impl Content {
-    /// Reads the entire range, which must not exceed one chunk, and releases the permit. Returns `None` if the version no longer exists.
-    pub(crate) async fn whole(self) -> Result<Option<Bytes>, CallError> {
-        match self.read(self.range.start, self.range.end).await {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(ReadError::Changed) => Ok(None),
-            Err(ReadError::Call(error)) => Err(error),
+    /// Prepares to read the version of `file` that has the attributes `seen`.
+    pub(crate) fn new(
+        access: &Access,
+        file: OpenFile,
+        seen: &Attributes,
+        permit: Arc<RequestPermit>,
+    ) -> Content {
+        Content {
+            access: access.clone(),
+            file,
+            version: seen.content_version,
+            permit,
         }
     }
 
-    /// Streams exactly the range, or ends with an error.
-    pub(crate) fn stream(self) -> impl Stream<Item = Result<Bytes, io::Error>> + Send + 'static {
-        let ranges = vec![self.range.clone()];
-        self.stream_ranges(ranges)
+    /// Streams exactly `range`, or ends with an error.
+    pub(crate) fn stream(self, range: Range<u64>) -> impl Stream<Item = anyhow::Result<Bytes>> {
+        self.stream_ranges(vec![range])
     }
 
-    /// Like [`Content::stream`], but streams `ranges` instead of `self.range`.
-    pub(crate) fn stream_ranges(
-        mut self,
-        ranges: Vec<Range<u64>>,
-    ) -> impl Stream<Item = Result<Bytes, io::Error>> + Send + 'static {
+    /// Like [`Content::stream`], for several ranges.
+    pub(crate) fn stream_ranges(self, ranges: Vec<Range<u64>>) -> impl Stream<Item = anyhow::Result<Bytes>> {
         try_stream! {
-            for range in ranges {
-                self.range = range;
-                let mut at = self.range.start;
-                while at < self.range.end {
-                    let end = (at / CHUNK + 1) * CHUNK;
-                    let read = self.read(at, end.min(self.range.end)).await;
-                    if let Err(error) = &read {
-                        tracing::warn!(handle = self.file.handle, %error, "a download was aborted");
-                    }
-                    let bytes = read.map_err(io::Error::other)?;
-                    at += bytes.len() as u64;
-                    yield bytes;
+            for Range { mut start, end } in ranges {
+                while start < end {
+                    let to = end.min((start / CHUNK + 1) * CHUNK);
+                    let read = match self.read(start, to, end).await {
+                        Ok(bytes) => bytes.context("the file changed during the download"),
+                        Err(error) => Err(anyhow!("cannot read the file: {error}")),
+                    };
+                    yield read.inspect_err(|error| tracing::warn!(handle = self.file.handle, %error, "a download was aborted"))?;
+                    start = to;
                 }
             }
         }
     }
 
-    /// Reads the bytes `from..to`, at most the length of a chunk.
-    async fn read(&self, from: u64, to: u64) -> Result<Bytes, ReadError> {
+    /// Reads the bytes `from..to`, at most the length of a chunk, and reads ahead up to `end`. Returns `None` if the version no
+    /// longer exists.
+    pub(crate) async fn read(&self, from: u64, to: u64, end: u64) -> Result<Option<Bytes>, CallError> {
         let (handle, version) = (self.file.handle, self.version);
         let length = (to - from) as u32;
         // Divide the cache among the downloads, so that their combined readahead fits.
@@ -89,7 +80,7 @@ impl Content {
         let ahead = ReadaheadLimits {
             // The window reaches up to one chunk further.
             chunks: (share / 2).saturating_sub(1).clamp(1, READAHEAD_CHUNKS_MAX),
-            end: Some(self.range.end),
+            end: Some(end),
         };
         let progress = self.access.filesystem.cluster().read_progress();
         let read = self.access.call_while(progress, |filesystem| async move {
@@ -97,10 +88,6 @@ impl Content {
                 .read_version(handle, version, from, length, ahead)
                 .await
         });
-        match read.await {
-            Ok(bytes) if bytes.len() == length as usize => Ok(bytes),
-            Ok(_) | Err(CallError::Rejected(FsError::Stale | FsError::NotFound)) => Err(ReadError::Changed),
-            Err(error) => Err(ReadError::Call(error)),
-        }
+        Ok(if_present(read.await)?.filter(|bytes| bytes.len() == length as usize))
     }
 }

@@ -1,19 +1,17 @@
 //! Code shared by server-side copies and restores: copying inodes, whose data is cloned by sharing its chunks, and progress reporting.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use quorumfs_proto::command::{FileRange, NewInode, NewKind, Privileges, Target, XattrMode};
 use quorumfs_proto::{
     Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, XattrName,
 };
 
-use super::access::Access;
+use super::access::{Access, Xattrs};
 use super::error::{ApiError, CallError};
 use super::locate::display_names;
 
@@ -28,13 +26,10 @@ pub(crate) const COMMAND_BYTES_MAX: u64 = 64 << 20;
 
 /// The copies in progress.
 #[derive(Debug, Default)]
-pub(crate) struct RunningCopies {
-    running: Mutex<BTreeMap<u64, Arc<Progress>>>,
-    began: AtomicU64,
-}
+pub(crate) struct RunningCopies(Mutex<Vec<Weak<CopyProgress>>>);
 
-#[derive(Debug)]
-struct Progress {
+/// The progress of a copy, which is registered until this is dropped.
+pub(crate) struct CopyProgress {
     from: Vec<Name>,
     to: Vec<Name>,
     began: Instant,
@@ -44,33 +39,29 @@ struct Progress {
 
 impl RunningCopies {
     /// Registers a new copy. Fails with 503 if too many are running.
-    pub(crate) fn begin(self: &Arc<Self>, from: &[Name], to: &[Name]) -> Result<CopyProgress, ApiError> {
-        let mut running = self.running.lock();
+    pub(crate) fn begin(&self, from: &[Name], to: &[Name]) -> Result<Arc<CopyProgress>, ApiError> {
+        let mut running = self.0.lock();
+        running.retain(|copy| copy.strong_count() > 0);
         if running.len() >= COPIES_MAX {
             return Err(ApiError::unavailable(format!(
                 "this node is already running {COPIES_MAX} copies or restores"
             )));
         }
-        let progress = Arc::new(Progress {
+        let progress = Arc::new(CopyProgress {
             from: from.to_vec(),
             to: to.to_vec(),
             began: Instant::now(),
             entries: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
         });
-        let number = self.began.fetch_add(1, Ordering::Relaxed);
-        running.insert(number, Arc::clone(&progress));
-        Ok(CopyProgress {
-            copies: Arc::clone(self),
-            number,
-            progress,
-        })
+        running.push(Arc::downgrade(&progress));
+        Ok(progress)
     }
 
     /// Returns the running copies whose source and destination are both inside `directory`.
     pub(crate) fn running(&self, directory: &[Name]) -> Vec<StatusCopy> {
-        let running = self.running.lock();
-        let status = |progress: &Arc<Progress>| StatusCopy {
+        let running = self.0.lock();
+        let status = |progress: Arc<CopyProgress>| StatusCopy {
             from: display_names(&progress.from),
             to: display_names(&progress.to),
             entries: progress.entries.load(Ordering::Relaxed),
@@ -78,36 +69,24 @@ impl RunningCopies {
             seconds: progress.began.elapsed().as_secs(),
         };
         running
-            .values()
+            .iter()
+            .filter_map(Weak::upgrade)
             .filter(|copy| copy.from.starts_with(directory) && copy.to.starts_with(directory))
             .map(status)
             .collect()
     }
 }
 
-/// Keeps a copy registered until dropped.
-pub(crate) struct CopyProgress {
-    copies: Arc<RunningCopies>,
-    number: u64,
-    progress: Arc<Progress>,
-}
-
 impl CopyProgress {
     /// Adds to the progress counters.
     pub(crate) fn count(&self, entries: u64, bytes: u64) {
-        self.progress.entries.fetch_add(entries, Ordering::Relaxed);
-        self.progress.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.entries.fetch_add(entries, Ordering::Relaxed);
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Returns the numbers of entries and bytes copied so far.
     pub(crate) fn done(&self) -> [u64; 2] {
-        [&self.progress.entries, &self.progress.bytes].map(|count| count.load(Ordering::Relaxed))
-    }
-}
-
-impl Drop for CopyProgress {
-    fn drop(&mut self) {
-        self.copies.running.lock().remove(&self.number);
+        [&self.entries, &self.bytes].map(|count| count.load(Ordering::Relaxed))
     }
 }
 
@@ -174,7 +153,7 @@ pub(crate) trait Copier {
     }
 
     async fn copy_xattrs(&self, source: &Attributes, to: InodeNumber) -> Result<(), CallError> {
-        self.set_xattrs(source, xattrs_of(self.access(), source).await?, to)
+        self.set_xattrs(source, self.access().xattrs(source).await?, to)
             .await
     }
 
@@ -197,16 +176,6 @@ pub(crate) trait Copier {
             self.apply(vec![set]).await?;
         }
         Ok(())
-    }
-}
-
-/// Extended attributes with their values.
-pub(crate) type Xattrs = Vec<(XattrName, Bytes)>;
-
-pub(crate) async fn xattrs_of(access: &Access, source: &Attributes) -> Result<Xattrs, CallError> {
-    match source.xattr_count {
-        0 => Ok(Vec::new()),
-        _ => access.xattrs(source.inode).await,
     }
 }
 
@@ -260,7 +229,7 @@ pub(crate) fn processed(result: Option<&OperationResult>) -> u64 {
 }
 
 /// Returns the operation that clones `range` of `from` into `to`.
-fn share(from: InodeNumber, range: Range<u64>, to: Target, to_offset: u64) -> Operation {
+pub(crate) fn share(from: InodeNumber, range: Range<u64>, to: Target, to_offset: u64) -> Operation {
     Operation::CopyRange {
         from: Target::Inode(from),
         range: FileRange {

@@ -4,9 +4,9 @@
 
 use std::collections::VecDeque;
 
+use quorumfs_proto::InodeNumber;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage};
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{Attributes, FileKind, InodeNumber};
 
 use super::access::Access;
 use super::error::CallError;
@@ -89,31 +89,12 @@ impl Entries {
         Ok(self.pop())
     }
 
-    /// Returns as many entries as one request yields; none at the end.
+    /// Returns as many entries as one request yields, at least one.
     pub(crate) async fn next_page(
         &mut self,
         source: &impl Directories,
-    ) -> Result<Vec<DirectoryEntry>, CallError> {
-        self.peek(source).await?;
-        Ok(std::mem::take(&mut self.page).into())
+    ) -> Result<Option<VecDeque<DirectoryEntry>>, CallError> {
+        let has_entries = self.peek(source).await?.is_some();
+        Ok(has_entries.then(|| std::mem::take(&mut self.page)))
     }
-}
-
-/// Calls `visit` with `top` and everything below it, in no particular order.
-pub(crate) async fn visit_tree(
-    access: &Access,
-    top: &Attributes,
-    mut visit: impl FnMut(&Attributes),
-) -> Result<(), CallError> {
-    let mut enter = |found: &Attributes| {
-        visit(found);
-        (found.kind == FileKind::Directory).then_some(found.inode)
-    };
-    let mut left = Vec::from_iter(enter(top));
-    while let Some(mut entries) = left.pop().map(Entries::of) {
-        while let Some(entry) = entries.next(access).await? {
-            left.extend(entry.attributes.as_ref().and_then(&mut enter));
-        }
-    }
-    Ok(())
 }

@@ -12,16 +12,15 @@ pub fn json_body<T: DeserializeOwned>(
     body: Result<Bytes, BytesRejection>,
     example: &str,
 ) -> Result<T, ApiError> {
+    let hint = || format!("expected a body such as {example}");
     let body = body.map_err(|rejected| {
         if BodyTimeout::is_cause_of(&rejected) {
             return ApiError::body_timeout();
         }
-        ApiError::new(rejected.status(), "body_refused", rejected.body_text())
-            .hint(format!("expected a body such as {example}"))
+        ApiError::new(rejected.status(), "body_refused", rejected.body_text()).hint(hint())
     })?;
     serde_json::from_slice(&body).map_err(|error| {
-        ApiError::bad_request("invalid_json", format!("the body is not valid: {error}"))
-            .hint(format!("expected a body such as {example}"))
+        ApiError::bad_request("invalid_json", format!("the body is not valid: {error}")).hint(hint())
     })
 }
 

@@ -27,9 +27,7 @@ pub(crate) enum Directory {
 
 /// Resolves the directory `names`.
 pub(crate) async fn locate_directory(access: &Access, names: &[Name]) -> Result<Directory, ApiError> {
-    if let Some(found) = if_exists(access.resolve(names).await)?
-        && found.kind == FileKind::Directory
-    {
+    if let Some(found) = access.find_directory(names).await? {
         return Ok(Directory::Found(found));
     }
     // The path does not resolve to a directory: find out where it ends.
@@ -92,28 +90,30 @@ pub(crate) fn no_directory(names: &[Name]) -> ApiError {
 
 /// Creates a 409: the path `names` is a directory, but a file is required.
 pub(crate) fn is_directory(names: &[Name]) -> ApiError {
-    let path = joined(names);
-    ApiError::conflict("is_a_directory", format!("'{}' is a directory", display(&path)))
-        .hint("specify a file inside it")
+    ApiError::conflict(
+        "is_a_directory",
+        format!("'{}' is a directory", display_names(names)),
+    )
+    .hint("specify a file inside it")
 }
 
-/// Returns a 409 unless `found` is a regular file.
-pub(crate) async fn reject_unless_file(
+/// Fails with 409 unless `found` is a regular file.
+pub(crate) async fn require_file(
     access: &Access,
     names: &[Name],
     found: &Attributes,
-) -> Option<ApiError> {
+) -> Result<(), ApiError> {
     match found.kind {
-        FileKind::File => None,
-        FileKind::Directory => Some(is_directory(names)),
-        FileKind::Symlink => Some(is_symlink(access, names, found).await),
+        FileKind::File => Ok(()),
+        FileKind::Directory => Err(is_directory(names)),
+        FileKind::Symlink => Err(is_symlink(access, names, found).await),
         FileKind::Fifo | FileKind::Socket | FileKind::CharacterDevice | FileKind::BlockDevice => {
             let message = format!(
                 "'{}' is a {}, not a file",
                 display_names(names),
                 kind_name(found.kind)
             );
-            Some(ApiError::conflict("not_a_file", message))
+            Err(ApiError::conflict("not_a_file", message))
         }
     }
 }

@@ -6,16 +6,13 @@
 
 pub(crate) mod access;
 pub(crate) mod conditional;
-pub(crate) mod confinement;
 pub(crate) mod content;
 pub(crate) mod copying;
 pub(crate) mod entries;
 pub mod error;
-pub(crate) mod guard;
 pub(crate) mod idempotency;
 pub mod json_body;
 pub(crate) mod limiter;
-pub(crate) mod linger;
 pub(crate) mod locate;
 pub(crate) mod omitted;
 pub mod origin;
@@ -36,21 +33,19 @@ use axum::Router;
 use axum::http::Uri;
 use quorumfs_client::Client;
 use quorumfs_fs::{Filesystem, FsOptions};
-use quorumfs_proto::{Name, level};
+use quorumfs_proto::Name;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use super::connections::{ClientProgress, ClientTimeouts};
-use access::Access;
+use super::connections::ClientTimeouts;
 use copying::RunningCopies;
 use error::ApiError;
 use idempotency::IdempotencyCache;
-use limiter::{RequestLimiter, RequestPermit};
-use path::FilePath;
+use limiter::RequestLimiter;
 use store::Stored;
 use upload_turns::UploadTurns;
 
-pub use confinement::PermittedDirectory;
+pub use access::PermittedDirectory;
 pub use copying::StatusCopy;
 
 /// Default time for which a request waits for a quorum.
@@ -126,12 +121,7 @@ impl Gateway {
     /// Creates the shared state. Must be called in a tokio runtime.
     pub fn new(state: &RestState) -> Gateway {
         Gateway(Arc::new(Service {
-            client: state.client.clone(),
-            status: state.status.clone(),
-            feature_level: state.feature_level.clone(),
-            purge_obstacle: state.purge_obstacle.clone(),
-            request_timeout: state.request_timeout,
-            timeouts: state.timeouts,
+            node: state.clone(),
             idempotency: Arc::new(IdempotencyCache::new()),
             uploads: RequestLimiter::new("uploads", UPLOADS_MAX),
             upload_turns: UploadTurns::new(DIRTY_BYTES_MAX as usize),
@@ -141,7 +131,7 @@ impl Gateway {
             lists: RequestLimiter::new("listings", LISTINGS_MAX),
             archives: RequestLimiter::new("archives", ARCHIVES_MAX),
             documents: RequestLimiter::new("large XML requests", DOCUMENTS_MAX),
-            copies: Arc::default(),
+            copies: RunningCopies::default(),
         }))
     }
 }
@@ -149,12 +139,7 @@ impl Gateway {
 /// The state that all requests share.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub(crate) struct Service {
-    pub(crate) client: watch::Receiver<ClientHandle>,
-    pub(crate) status: StatusSource,
-    pub(crate) feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
-    pub(crate) purge_obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
-    pub(crate) request_timeout: Duration,
-    pub(crate) timeouts: ClientTimeouts,
+    pub(crate) node: RestState,
     pub(crate) idempotency: Arc<IdempotencyCache<Stored>>,
     pub(crate) uploads: Arc<RequestLimiter>,
     upload_turns: Arc<UploadTurns>,
@@ -164,42 +149,7 @@ pub(crate) struct Service {
     pub(crate) lists: Arc<RequestLimiter>,
     pub(crate) archives: Arc<RequestLimiter>,
     pub(crate) documents: Arc<RequestLimiter>,
-    pub(crate) copies: Arc<RunningCopies>,
-}
-
-impl Service {
-    /// Returns the filesystem; 503 if the node does not connect in time.
-    pub(crate) async fn access(&self) -> Result<Access, ApiError> {
-        let mut client = self.client.clone();
-        let ready = client.wait_for(|handle| matches!(handle, ClientHandle::Ready(_)));
-        let handle = match tokio::time::timeout(self.request_timeout, ready).await {
-            Ok(Ok(handle)) => handle.clone(),
-            Ok(Err(_)) | Err(_) => self.client.borrow().clone(),
-        };
-        let filesystem = match handle {
-            ClientHandle::Ready(filesystem) => filesystem,
-            ClientHandle::Connecting { reason } => return Err(ApiError::unavailable(reason)),
-        };
-        let feature_level = (self.feature_level)();
-        Ok(Access {
-            filesystem,
-            timeout: self.request_timeout,
-            status: Arc::clone(&self.status),
-            has_conditions: feature_level >= level::CONDITIONS,
-            has_space_level: feature_level >= level::SPACE,
-            has_objects: feature_level >= level::OBJECTS,
-            home: confinement::home(),
-        })
-    }
-
-    /// Waits for a permit of `limiter`.
-    pub(crate) async fn permit(
-        &self,
-        limiter: &Arc<RequestLimiter>,
-        progress: &Arc<ClientProgress>,
-    ) -> Result<RequestPermit, ApiError> {
-        limiter.acquire(progress, self.request_timeout).await
-    }
+    pub(crate) copies: RunningCopies,
 }
 
 /// Returns the path components that follow the first segment of a URL.
@@ -207,12 +157,7 @@ impl Service {
 /// # Errors
 /// 400 if the path is invalid.
 pub fn names_of(uri: &Uri) -> Result<Vec<Name>, ApiError> {
-    let path = path_of(uri);
-    // WebDAV directory URLs end in a slash.
-    match path.strip_suffix('/').unwrap_or(path) {
-        "" => Ok(Vec::new()),
-        path => Ok(FilePath::from_url(path)?.names().to_vec()),
-    }
+    path::decode_names(path_of(uri))
 }
 
 /// Returns the path after the first segment of a URL, percent-encoded.

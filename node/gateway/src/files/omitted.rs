@@ -3,19 +3,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{HeaderMap, HeaderName};
 use quorumfs_proto::omission::{ExcludedDirectory, OmissionList};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Query};
 
 use super::access::{Access, if_present};
+use super::conditional::ascii;
 use super::entries::Entries;
 use super::error::{ApiError, CallError};
 use super::locate::display_names;
 use super::path::encode_path;
 
 /// The response header that lists the excluded directories in a copy.
-const EXCLUDED_HEADER: &str = "quorumfs-excluded";
+const EXCLUDED_HEADER: HeaderName = HeaderName::from_static("quorumfs-excluded");
 /// No more paths are added to the header once it has this size, because proxies limit headers.
 const HEADER_BYTES_MAX: usize = 2048;
 
@@ -147,13 +148,8 @@ impl Omitted {
                 text += &format!("{} ", encode_path(&path));
             }
         }
-        let mut headers = HeaderMap::new();
-        if let Ok(value) = HeaderValue::from_str(text.trim_end())
-            && !value.is_empty()
-        {
-            headers.insert(EXCLUDED_HEADER, value);
-        }
-        headers
+        let header = (!text.is_empty()).then(|| (EXCLUDED_HEADER, ascii(text.trim_end().to_string())));
+        HeaderMap::from_iter(header)
     }
 }
 

@@ -1,4 +1,6 @@
-//! Iterates over two versions of a directory in step, pairing entries by name. Only one page of each is kept in memory.
+//! Compares two versions of a tree, for restores, their dry runs and backups.
+//!
+//! The two versions of a directory are read in step, pairing entries by name. Only one page of each is kept in memory.
 
 use std::cmp::Ordering;
 
@@ -24,10 +26,10 @@ impl Pair {
         both.filter(|(wanted, other)| [wanted.kind, other.kind] == [FileKind::Directory; 2])
     }
 
-    /// Whether this is a hard-linked file that restoring a tree leaves in place.
-    pub(crate) fn is_kept_hard_link(&self) -> bool {
+    /// Returns both inodes if this is a hard-linked file that restoring a tree leaves in place.
+    pub(crate) fn kept_hard_link(&self) -> Option<(&Attributes, &Attributes)> {
         let both = self.wanted.as_ref().zip(self.other.as_ref());
-        both.is_some_and(|(wanted, present)| {
+        both.filter(|(wanted, present)| {
             is_hard_linked(wanted) && (self.is_unchanged() || differs_only_in_names(wanted, present))
         })
     }
@@ -94,5 +96,39 @@ impl Pairs {
             wanted: take(wanted, order.is_le()),
             other: take(other, order.is_ge()),
         }))
+    }
+}
+
+/// A directory that a [`Comparison`] has reached.
+pub(crate) struct Compared {
+    pub(crate) path: Vec<u8>,
+    pub(crate) wanted: Attributes,
+    /// `None` compares `wanted` with an empty directory.
+    pub(crate) other: Option<Attributes>,
+}
+
+/// A depth-first walk of both versions. Its user decides which subdirectories to enter; they follow the last entry of their parent.
+#[derive(Default)]
+pub(crate) struct Comparison {
+    left: Vec<Compared>,
+}
+
+impl Comparison {
+    pub(crate) fn enter(&mut self, path: Vec<u8>, wanted: &Attributes, other: Option<&Attributes>) {
+        self.left.push(Compared {
+            path,
+            wanted: wanted.clone(),
+            other: other.cloned(),
+        });
+    }
+
+    /// Returns the next directory and its entries.
+    pub(crate) fn next_directory(&mut self) -> Option<(Compared, Pairs)> {
+        let directory = self.left.pop()?;
+        let pairs = Pairs::of(
+            directory.wanted.inode,
+            directory.other.as_ref().map(|other| other.inode),
+        );
+        Some((directory, pairs))
     }
 }

@@ -3,8 +3,10 @@
 //! A path is bytes, not UTF-8. Nothing is normalized: components that a browser would resolve (`..`, `//`) are rejected, so that a
 //! request always refers to the file that it appears to name.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use quorumfs_proto::limits::NAME_BYTES_MAX;
 use quorumfs_proto::{FsError, Name};
 
@@ -111,10 +113,27 @@ impl FilePath {
     }
 }
 
+/// Parses a path in a URL, which is empty for the root.
+pub(crate) fn decode_names(encoded: &str) -> Result<Vec<Name>, ApiError> {
+    // WebDAV directory URLs end in a slash.
+    match encoded.strip_suffix('/').unwrap_or(encoded) {
+        "" => Ok(Vec::new()),
+        path => Ok(FilePath::from_url(path)?.names),
+    }
+}
+
 /// Joins names with `/`.
 pub fn joined(names: &[Name]) -> Vec<u8> {
     let names: Vec<&[u8]> = names.iter().map(Name::as_bytes).collect();
     names.join(&b'/')
+}
+
+/// Returns the path of `name` in `directory`, which is empty for the root.
+pub(crate) fn child_path(directory: &[u8], name: &Name) -> Vec<u8> {
+    match directory {
+        [] => name.as_bytes().to_vec(),
+        _ => [directory, b"/", name.as_bytes()].concat(),
+    }
 }
 
 /// Percent-encodes a path, except its separators.
@@ -128,7 +147,7 @@ pub fn display(path: &[u8]) -> String {
 }
 
 /// The prefix of a listing: all paths that begin with `directory` and `partial`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListPrefix {
     /// The complete components.
     pub directory: Vec<Name>,
@@ -160,16 +179,12 @@ impl ListPrefix {
 }
 
 /// Decodes `%xx`; an invalid escape is an error.
-fn percent_decoded(text: &str) -> Result<Vec<u8>, PathError> {
-    let bytes = text.as_bytes();
-    let escaped = |at: usize| {
-        let digits = bytes.get(at + 1..at + 3);
-        digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
-    };
-    if (0..bytes.len()).any(|at| bytes[at] == b'%' && !escaped(at)) {
+pub(crate) fn percent_decoded(text: &str) -> Result<Vec<u8>, PathError> {
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !text.split('%').skip(1).all(is_escape) {
         return Err(PathError::BadEscape);
     }
-    Ok(percent_decode(bytes).collect())
+    Ok(Cow::from(percent_decode_str(text)).into_owned())
 }
 
 /// Decodes the value of a parameter in a query. HTML forms encode a space as '+'.

@@ -27,43 +27,25 @@ pub(crate) fn select(header: &str, size_bytes: u64) -> Selected {
     let Some((first, last)) = ranges.trim().split_once('-') else {
         return Selected::Whole;
     };
-    match (position(first), position(last)) {
-        (Some(Position::At(start)), Some(last)) => {
-            let end = match last {
-                Position::At(last) if last < start => return Selected::Whole,
-                Position::At(last) => last.saturating_add(1).min(size_bytes),
-                Position::Open => size_bytes,
-            };
-            if start >= size_bytes {
-                return Selected::Unsatisfiable;
-            }
-            Selected::Part { start, end }
-        }
-        (Some(Position::Open), Some(Position::At(0))) => Selected::Unsatisfiable,
+    let (start, end) = match (position(first), position(last)) {
+        (Some(start), None) if last.is_empty() => (start, size_bytes),
+        (Some(start), Some(last)) if start <= last => (start, last.saturating_add(1).min(size_bytes)),
         // A suffix of an empty file is the entire file, which a 206 cannot express.
-        (Some(Position::Open), Some(Position::At(_))) if size_bytes == 0 => Selected::Whole,
-        (Some(Position::Open), Some(Position::At(suffix))) => Selected::Part {
-            start: size_bytes.saturating_sub(suffix),
-            end: size_bytes,
-        },
-        _ => Selected::Whole,
+        (None, Some(1..)) if size_bytes == 0 => return Selected::Whole,
+        (None, Some(suffix)) if first.is_empty() => (size_bytes.saturating_sub(suffix), size_bytes),
+        _ => return Selected::Whole,
+    };
+    if start < size_bytes {
+        Selected::Part { start, end }
+    } else {
+        Selected::Unsatisfiable
     }
 }
 
-enum Position {
-    At(u64),
-    Open,
-}
-
-fn position(text: &str) -> Option<Position> {
-    if text.is_empty() {
-        return Some(Position::Open);
-    }
-    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
+fn position(text: &str) -> Option<u64> {
+    let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     // A position that does not fit into a u64 is after the end of every file.
-    Some(Position::At(text.parse().unwrap_or(u64::MAX)))
+    is_number.then(|| text.parse().unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

@@ -17,44 +17,30 @@ use quorumfs_fs::{Destination, Handle, NewFile, Order, WritePosition};
 use quorumfs_proto::attributes::Attributes;
 use quorumfs_proto::command::{IfExists, Privileges};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
-use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::{
-    Acl, AclKind, FileKind, FsError, InodeNumber, Name, Operation, Query, Sha256, Timestamp, XattrName,
-};
+use quorumfs_proto::{Acl, AclKind, FileKind, FsError, Name, Query, Sha256, Timestamp};
 
-use super::access::{ATTEMPTS_MAX, Access, OpenFile, changed_each_time, fs_result, if_exists, is_outdated};
+use super::SMALL_BYTES_MAX;
+use super::access::{
+    ATTEMPTS_MAX, Access, DIRECTORY_MODE, FILE_MODE, OpenFile, UMASK, Xattrs, changed_each_time, if_exists,
+    unless_outdated,
+};
+use super::conditional::{Entry, Guard};
 use super::error::ApiError;
-use super::guard::{Entry, Guard};
 use super::limiter::RequestPermit;
 use super::locate::{self, Directory, display_names};
 use super::path::FilePath;
 use super::upload_body::UploadBody;
-use super::{SMALL_BYTES_MAX, Service};
-use crate::connections::ClientProgress;
 
 /// Age after which the target of an upload is resolved again, because it may have changed.
 const TARGET_AGE_MAX: Duration = Duration::from_millis(100);
 
-pub(crate) const FILE_MODE: u16 = 0o666;
-pub(crate) const DIRECTORY_MODE: u16 = 0o777;
-/// The umask for these modes. It does not apply if the directory has a default ACL.
-pub(crate) const UMASK: u16 = 0o022;
 /// Mode bits that are kept from a replaced file: only the permissions. Setuid and setgid must not apply to new data.
 const KEPT_MODE_BITS: u16 = 0o777;
 
 /// The maximum number and total size of the extended attributes that are kept from a replaced file.
 const KEPT_ATTRIBUTES_MAX: usize = 128;
 const KEPT_ATTRIBUTES_BYTES_MAX: usize = 512 << 10;
-
-/// Whether an upload may replace a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Replace {
-    /// An existing file is replaced.
-    Allowed,
-    /// 412 if the path exists (`If-None-Match: *`).
-    Never,
-}
 
 /// How an upload handles missing parent directories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,10 +54,9 @@ pub(crate) enum Parents {
 /// An upload that was accepted.
 pub(crate) struct Upload {
     pub(crate) access: Access,
-    pub(crate) service: Arc<Service>,
-    pub(crate) progress: Arc<ClientProgress>,
     pub(crate) path: FilePath,
-    pub(crate) replace: Replace,
+    /// Whether to fail with 412 if the path exists (`If-None-Match: *`).
+    pub(crate) wants_absent: bool,
     pub(crate) parents: Parents,
     pub(crate) guard: Guard,
     /// The modification time that the client supplied, if any.
@@ -91,20 +76,10 @@ pub(crate) struct Stored {
 
 /// The target of an upload: where the name is created, and the attributes of the file.
 pub(crate) struct Target {
-    /// The deepest existing directory.
-    directory: InodeNumber,
-    /// Directories to create below it.
-    missing: Vec<Name>,
+    /// Its extended attributes are the replaced file's `user.` attributes and ACL, or an inherited ACL.
+    pub(crate) destination: Destination,
     /// Owner and mode. The owner is that of the replaced file, or otherwise of the directory.
-    new_file: NewFile,
-    /// The extended attributes to set: the replaced file's `user.` attributes and ACL, or an inherited ACL.
-    attributes: Vec<(XattrName, Bytes)>,
-    /// The default access control list of the directory, if the file is new.
-    default_acl: Option<Acl>,
-    /// The conditions to include in the command.
-    pub(crate) required: Vec<Operation>,
-    /// The record of an S3 object.
-    pub(crate) object: Option<ObjectChange>,
+    pub(crate) new_file: NewFile,
     is_new: bool,
     replaced_bytes: u64,
     resolved: Instant,
@@ -177,14 +152,17 @@ impl Upload {
         body: Body,
         inspector: &mut impl Inspect,
     ) -> Result<Staged, ApiError> {
-        let mut body = UploadBody::new(body, self.announced_bytes, Arc::clone(&self.progress));
+        let mut body = UploadBody::new(
+            body,
+            self.announced_bytes,
+            Arc::clone(&self.access.caller.progress),
+        );
         // Receive a small body before taking a permit, so that an inactive client cannot hold one.
-        let limiter = if body.fits_in(SMALL_BYTES_MAX).await? {
-            &self.service.small_uploads
+        let permit = if body.fits_in(SMALL_BYTES_MAX).await? {
+            self.access.permit(|limits| &limits.small_uploads).await?
         } else {
-            &self.service.uploads
+            self.access.permit(|limits| &limits.uploads).await?
         };
-        let permit = self.service.permit(limiter, &self.progress).await?;
         let mut chunk = body.next_chunk().await?;
         let data = if body.has_more().await? {
             let file = self.create_within_quota(target).await?;
@@ -193,7 +171,7 @@ impl Upload {
                 inspector.inspect(&chunk).await?;
                 let length = chunk.len() as u64;
                 let written = self.write_in_turn(file.handle, offset, chunk).await;
-                if let Err(error) = written.and_then(|()| check_written(&file)) {
+                if let Err(error) = written.and_then(|()| file.check_written()) {
                     // Without the response, the client would take a lack of space for a broken connection, and try again.
                     if error.status == axum::http::StatusCode::INSUFFICIENT_STORAGE {
                         body.discard();
@@ -224,7 +202,11 @@ impl Upload {
         if bytes <= target.replaced_bytes.max(CHUNK_BYTES_MAX.into()) {
             return Ok(());
         }
-        let quotas = if_exists(self.access.query(Query::quotas(target.directory)).await)?;
+        let quotas = if_exists(
+            self.access
+                .query(Query::quotas(target.destination.directory))
+                .await,
+        )?;
         let mut limits = quotas.iter().flatten().filter_map(|quota| quota.limits.bytes);
         if limits.any(|limit| bytes > limit) {
             return Err(FsError::QuotaExceeded.into());
@@ -235,7 +217,7 @@ impl Upload {
     /// Writes `chunk` at `offset` when it is this upload's turn.
     async fn write_in_turn(&self, handle: Handle, offset: u64, chunk: Bytes) -> Result<(), ApiError> {
         let remaining_bytes = self.announced_bytes.map_or(u64::MAX, |bytes| bytes - offset);
-        let turn = Arc::clone(&self.service.upload_turns).next(remaining_bytes);
+        let turn = Arc::clone(&self.access.caller.service.upload_turns).next(remaining_bytes);
         let written = self.access.change(|filesystem| async move {
             let permit = interruptible(turn.map(|permit| permit.ok_or(FsError::TimedOut))).await?;
             let position = WritePosition::At(offset);
@@ -250,7 +232,7 @@ impl Upload {
 
     /// Creates the file that receives the body, limited by the quotas of its destination.
     async fn create_within_quota(&self, target: &Target) -> Result<OpenFile, ApiError> {
-        let (new, mut directory) = (target.new_file, target.directory);
+        let (new, mut directory) = (target.new_file, target.destination.directory);
         for _ in 0..ATTEMPTS_MAX {
             let created = self.access.change(|filesystem| async move {
                 let handle = filesystem.create_unnamed_in(directory, new).await?;
@@ -262,15 +244,10 @@ impl Upload {
             // The directory was removed meanwhile, as S3 does when its last object is deleted.
             directory = match locate::locate_directory(&self.access, self.path.split().0).await? {
                 Directory::Found(nearest) | Directory::Missing { nearest, .. } => nearest.inode,
-                Directory::Blocked { .. } => self.resolve_target().await?.directory,
+                Directory::Blocked { .. } => self.resolve_target().await?.destination.directory,
             };
         }
         Err(changed_each_time())
-    }
-
-    /// Creates a file for a copy, which shares its data and therefore needs no quota until it is linked.
-    pub(crate) async fn create_unnamed(&self, target: &Target) -> Result<OpenFile, ApiError> {
-        Ok(self.access.create_unnamed(target.new_file).await?)
     }
 
     /// Checks the path and returns the target.
@@ -314,78 +291,61 @@ impl Upload {
         existing: Option<Attributes>,
         default_acl: Option<Acl>,
     ) -> Result<Target, ApiError> {
-        let mut target = Target {
-            directory: directory.inode,
-            missing,
-            new_file: NewFile {
-                uid: directory.uid,
-                gid: directory.gid,
-                mode: FILE_MODE & !UMASK,
-                umask: 0,
-            },
-            default_acl: None,
-            attributes: Vec::new(),
-            required: Vec::new(),
-            object: None,
-            is_new: true,
-            replaced_bytes: existing.as_ref().map_or(0, |found| found.allocated_bytes),
-            resolved: Instant::now(),
+        let owner = existing.as_ref().unwrap_or(directory);
+        let mut new_file = NewFile {
+            uid: owner.uid,
+            gid: owner.gid,
+            mode: FILE_MODE & !UMASK,
+            umask: 0,
         };
+        let (is_new, mut attributes, mut replaced_bytes) = (existing.is_none(), Vec::new(), 0);
+        let resolved = Instant::now();
         if let Some(found) = &existing {
-            if self.replace == Replace::Never {
+            if self.wants_absent {
                 return Err(exists(&self.path));
             }
-            if let Some(error) = locate::reject_unless_file(&self.access, self.path.names(), found).await {
-                return Err(error);
-            }
-            (target.new_file.uid, target.new_file.gid) = (found.uid, found.gid);
-            target.new_file.mode = found.mode & KEPT_MODE_BITS;
-            if found.xattr_count > 0 {
-                target.attributes = self.kept_attributes(found.inode).await?;
-            }
-            target.is_new = false;
-        }
-        if target.is_new
-            && let Some(default) = default_acl
-        {
+            locate::require_file(&self.access, self.path.names(), found).await?;
+            new_file.mode = found.mode & KEPT_MODE_BITS;
+            attributes = kept_attributes(self.access.xattrs_unless_removed(found).await?);
+            replaced_bytes = found.allocated_bytes;
+        } else if let Some(default) = &default_acl {
             let access = default.inherited(FILE_MODE);
-            target.new_file.mode = access.merged_into(FILE_MODE);
-            target.attributes = vec![(AclKind::Access.name(), access.encode())];
-            target.default_acl = Some(default);
+            new_file.mode = access.merged_into(FILE_MODE);
+            attributes.push((AclKind::Access.name(), access.encode()));
         }
         let entry = Entry {
             path: self.path.names().to_vec(),
-            parent: target.directory,
+            parent: directory.inode,
             found: existing,
         };
-        let change = if target.is_new {
-            PathUse::Adds
-        } else {
-            PathUse::Changes
-        };
-        target.required = self.guard.requirements(&self.access, &entry, change)?;
-        Ok(target)
-    }
-
-    async fn kept_attributes(&self, inode: InodeNumber) -> Result<Vec<(XattrName, Bytes)>, ApiError> {
-        let mut found = match fs_result(self.access.xattrs(inode).await)? {
-            Ok(found) => found,
-            Err(FsError::Stale) => Vec::new(),
-            Err(other) => return Err(other.into()),
-        };
-        // Drop attributes that describe the old data, such as file capabilities and signatures. The rest must fit into one command.
-        let mut bytes = 0;
-        found.retain(|(name, value)| {
-            let is_kept = name.as_bytes().starts_with(b"user.") || AclKind::of(name) == Some(AclKind::Access);
-            bytes += if is_kept {
-                name.as_bytes().len() + value.len()
+        let change = if is_new { PathUse::Adds } else { PathUse::Changes };
+        let destination = Destination {
+            directory: directory.inode,
+            missing,
+            new_directory: NewFile {
+                mode: DIRECTORY_MODE,
+                umask: UMASK,
+                ..new_file
+            },
+            default_acl: default_acl.filter(|_| is_new),
+            name: entry.name(),
+            attributes,
+            mtime: self.mtime,
+            object: None,
+            before: self.guard.requirements(&self.access, &entry, change)?,
+            existing: if self.wants_absent {
+                IfExists::Refuse
             } else {
-                0
-            };
-            is_kept && bytes <= KEPT_ATTRIBUTES_BYTES_MAX
-        });
-        found.truncate(KEPT_ATTRIBUTES_MAX);
-        Ok(found)
+                IfExists::Open
+            },
+        };
+        Ok(Target {
+            destination,
+            new_file,
+            is_new,
+            replaced_bytes,
+            resolved,
+        })
     }
 
     /// Gives `staged` its name. Returns `None` if the target has changed concurrently, and must be resolved again.
@@ -394,7 +354,7 @@ impl Upload {
         staged: &Staged,
         target: &Target,
     ) -> Result<Option<Stored>, ApiError> {
-        let (new, destination) = (target.new_file, self.destination(target));
+        let (new, destination) = (target.new_file, target.destination.clone());
         let linked = match &staged.data {
             Data::Buffered(content) => {
                 let content = content.clone();
@@ -413,57 +373,34 @@ impl Upload {
                 linked.await.map(|attributes| (attributes, None))
             }
         };
-        match fs_result(linked)? {
-            Ok((attributes, sha256)) => Ok(Some(Stored {
-                attributes,
-                sha256,
-                is_new: target.is_new,
-            })),
-            Err(error) if is_outdated(error) => {
-                if let Data::Unnamed(file) = &staged.data {
-                    check_written(file)?;
-                }
-                Ok(None)
-            }
-            Err(other) => Err(other.into()),
+        let linked = unless_outdated(linked)?;
+        if let (None, Data::Unnamed(file)) = (&linked, &staged.data) {
+            file.check_written()?;
         }
+        Ok(linked.map(|(attributes, sha256)| Stored {
+            attributes,
+            sha256,
+            is_new: target.is_new,
+        }))
     }
-
-    fn destination(&self, target: &Target) -> Destination {
-        let (_, name) = self.path.split();
-        Destination {
-            directory: target.directory,
-            missing: target.missing.clone(),
-            new_directory: NewFile {
-                mode: DIRECTORY_MODE,
-                umask: UMASK,
-                ..target.new_file
-            },
-            default_acl: target.default_acl.clone(),
-            name: name.clone(),
-            attributes: target.attributes.clone(),
-            mtime: self.mtime,
-            object: target.object.clone(),
-            before: target.required.clone(),
-            existing: match self.replace {
-                Replace::Allowed => IfExists::Open,
-                Replace::Never => IfExists::Refuse,
-            },
-        }
-    }
-}
-
-/// Returns an error if written bytes were lost.
-fn check_written(file: &OpenFile) -> Result<(), ApiError> {
-    file.failure().map_err(|failure| match failure {
-        // The file has no name, so if it does not exist, the session was lost.
-        FsError::NotFound => FsError::Stale.into(),
-        other => other.into(),
-    })
 }
 
 fn exists(path: &FilePath) -> ApiError {
     let message = format!("'{}' already exists", display_names(path.names()));
     ApiError::new(axum::http::StatusCode::PRECONDITION_FAILED, "exists", message)
         .hint("with If-None-Match: * an existing file is not replaced; omit the header to replace it")
+}
+
+/// Drops the attributes that describe the old data, such as file capabilities and signatures. The rest must fit into one command.
+fn kept_attributes(mut found: Xattrs) -> Xattrs {
+    found.retain(|(name, _)| {
+        name.as_bytes().starts_with(b"user.") || AclKind::of(name) == Some(AclKind::Access)
+    });
+    let mut bytes = 0;
+    found.retain(|(name, value)| {
+        bytes += name.as_bytes().len() + value.len();
+        bytes <= KEPT_ATTRIBUTES_BYTES_MAX
+    });
+    found.truncate(KEPT_ATTRIBUTES_MAX);
+    found
 }

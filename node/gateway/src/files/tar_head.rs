@@ -5,9 +5,29 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use quorumfs_proto::{Attributes, FileKind};
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
 const BLOCK_BYTES: usize = 512;
+
+/// Returns the header of an entry without data.
+pub(crate) fn header_of(of: &Attributes) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_entry_type(match of.kind {
+        FileKind::Directory => EntryType::Directory,
+        FileKind::Symlink => EntryType::Symlink,
+        FileKind::Fifo => EntryType::Fifo,
+        FileKind::CharacterDevice => EntryType::Char,
+        FileKind::BlockDevice => EntryType::Block,
+        FileKind::File | FileKind::Socket => EntryType::Regular,
+    });
+    header.set_size(0);
+    header.set_mode(of.mode.into());
+    header.set_uid(of.uid.into());
+    header.set_gid(of.gid.into());
+    header.set_mtime(of.mtime.seconds.try_into().unwrap_or_default());
+    header
+}
 
 /// Appends `header` to `out`, after the GNU members that carry a long `path` or `target`.
 pub(crate) fn push_head(out: &mut Vec<u8>, mut header: Header, path: &[u8], target: Option<&[u8]>) {

@@ -1,7 +1,5 @@
 //! Timestamps in HTTP headers. Applications can set arbitrary timestamps, and those that HTTP dates cannot express are omitted.
 
-use std::time::SystemTime;
-
 use quorumfs_proto::Timestamp;
 
 pub use quorumfs_api::time::rfc3339;
@@ -11,18 +9,9 @@ const HTTP_DATE_END_S: i64 = 253_402_300_800;
 
 /// Formats a time for `Last-Modified`, in whole seconds; `None` before 1970 and after the year 9999.
 pub(crate) fn http_date(time: Timestamp) -> Option<String> {
-    let whole = whole_seconds(time);
     (0..HTTP_DATE_END_S)
-        .contains(&whole.seconds)
-        .then(|| httpdate::fmt_http_date(SystemTime::from(whole)))
-}
-
-/// Removes the fraction of a second, which HTTP dates do not have.
-pub(crate) fn whole_seconds(time: Timestamp) -> Timestamp {
-    Timestamp {
-        seconds: time.seconds,
-        nanoseconds: 0,
-    }
+        .contains(&time.seconds)
+        .then(|| httpdate::fmt_http_date(time.into()))
 }
 
 #[cfg(test)]

@@ -9,8 +9,7 @@ use futures::StreamExt as _;
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, FILE_BYTES_MAX};
 
 use super::error::ApiError;
-use super::linger::lingering;
-use crate::connections::{BodyTimeout, ClientProgress};
+use crate::connections::{BodyTimeout, ClientProgress, lingering};
 
 /// The received and the remaining bytes of an upload.
 pub(crate) struct UploadBody {
@@ -55,9 +54,13 @@ impl UploadBody {
         let mut chunk = BytesMut::new();
         while chunk.len() < CHUNK_BYTES && self.has_more().await? {
             if chunk.is_empty() {
-                let left = self.announced_bytes.map(|bytes| bytes - self.received_bytes);
-                let expected = left.map_or(CHUNK_BYTES, |left| usize::try_from(left).unwrap_or(CHUNK_BYTES));
-                chunk.reserve(expected.saturating_add(self.buffered.len()).min(CHUNK_BYTES));
+                let left = self
+                    .announced_bytes
+                    .map_or(u64::MAX, |bytes| bytes - self.received_bytes);
+                chunk.reserve(
+                    left.saturating_add(self.buffered.len() as u64)
+                        .min(CHUNK_BYTES as u64) as usize,
+                );
             }
             let part = self
                 .buffered
@@ -72,10 +75,7 @@ impl UploadBody {
         while self.buffered.is_empty() && !self.is_ended {
             match self.progress.wait_for_client(self.stream.next()).await {
                 Some(Some(Ok(bytes))) => self.receive(bytes)?,
-                Some(Some(Err(error))) if BodyTimeout::is_cause_of(&error) => {
-                    return Err(ApiError::body_timeout());
-                }
-                Some(Some(Err(error))) => {
+                Some(Some(Err(error))) if !BodyTimeout::is_cause_of(&error) => {
                     // The decoder of an S3 body has its own reasons to reject it.
                     let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
                     if let Some(rejection) = causes.find_map(|cause| cause.downcast_ref::<ApiError>()) {
@@ -88,7 +88,7 @@ impl UploadBody {
                     .hint("nothing was stored"));
                 }
                 Some(None) => self.finish()?,
-                None => return Err(ApiError::body_timeout()),
+                Some(Some(Err(_))) | None => return Err(ApiError::body_timeout()),
             }
         }
         Ok(!self.buffered.is_empty())

@@ -9,7 +9,7 @@
 //!
 //! Entries that are created or removed during the walk may be listed or not; every other entry is listed exactly once.
 
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use quorumfs_proto::{Attributes, FileKind, InodeNumber};
@@ -25,11 +25,12 @@ const LEVEL_ITEMS_MAX: usize = 16 << 10;
 const ITEMS_MAX: usize = 4 * LEVEL_ITEMS_MAX;
 
 /// Whether a walk includes subdirectories.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Depth {
     /// Only the start directory.
     Level,
     /// All subdirectories.
+    #[default]
     Tree,
 }
 
@@ -61,8 +62,6 @@ pub(crate) struct Walk<'a, D> {
     directories: &'a D,
     wanted: Wanted<'a>,
     depth: Depth,
-    /// In the start directory, only names with this prefix are listed.
-    partial: Vec<u8>,
     /// The path after which the walk starts.
     after: Vec<u8>,
     deadline: Instant,
@@ -73,56 +72,26 @@ struct Level {
     inode: InodeNumber,
     /// The path with a trailing `/`; empty for the root.
     path: Vec<u8>,
+    /// Only names with this prefix are listed.
+    partial: Vec<u8>,
     from: Bound,
-    /// The next items, in order.
-    pending: VecDeque<Item>,
+    /// The next items. The key of an entry is its name, and that of a directory's contents has a trailing `/`.
+    pending: BTreeMap<Vec<u8>, Attributes>,
     /// Whether there are no items after `pending`.
     complete: bool,
 }
 
 /// The lower bound of the items of a directory.
 enum Bound {
-    Start,
     /// After this path, relative to the directory. For `a/x`, the contents of `a/` are still included.
     After(Vec<u8>),
     /// After the item with this key.
     Past(Vec<u8>),
 }
 
-/// An entry, or the contents of a directory.
-struct Item {
-    /// The name; with a trailing `/` for the contents.
-    key: Vec<u8>,
-    attributes: Attributes,
-}
-
-impl Item {
-    fn is_subtree(&self) -> bool {
-        self.key.last() == Some(&b'/')
-    }
-}
-
-impl PartialEq for Item {
-    fn eq(&self, other: &Item) -> bool {
-        self.key == other.key
-    }
-}
-impl Eq for Item {}
-impl PartialOrd for Item {
-    fn partial_cmp(&self, other: &Item) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for Item {
-    fn cmp(&self, other: &Item) -> std::cmp::Ordering {
-        self.key.cmp(&other.key)
-    }
-}
-
 impl Bound {
     fn includes(&self, key: &[u8]) -> bool {
         match self {
-            Bound::Start => true,
             Bound::After(rest) => key > rest.as_slice() || (key.ends_with(b"/") && rest.starts_with(key)),
             Bound::Past(last) => key > last.as_slice(),
         }
@@ -148,64 +117,58 @@ impl<'a, D: Directories> Walk<'a, D> {
             directories,
             wanted,
             depth,
-            partial,
             after,
             deadline,
             levels: Vec::new(),
         };
         if !nothing_left {
-            walk.enter(inode, path);
+            walk.enter(inode, path, partial);
         }
         walk
     }
 
-    fn enter(&mut self, inode: InodeNumber, path: Vec<u8>) {
-        let from = match self.after.strip_prefix(path.as_slice()) {
-            Some(rest) if !rest.is_empty() => Bound::After(rest.to_vec()),
-            _ => Bound::Start,
-        };
+    fn enter(&mut self, inode: InodeNumber, path: Vec<u8>, partial: Vec<u8>) {
+        let from = Bound::After(
+            self.after
+                .strip_prefix(path.as_slice())
+                .unwrap_or_default()
+                .to_vec(),
+        );
         self.levels.push(Level {
             inode,
             path,
+            partial,
             from,
-            pending: VecDeque::new(),
+            pending: BTreeMap::new(),
             complete: false,
         });
     }
 
     pub(crate) async fn next(&mut self) -> Result<Step, ApiError> {
         loop {
-            let outermost = self.levels.len() == 1;
             let Some(level) = self.levels.last_mut() else {
                 return Ok(Step::End);
             };
-            let Some(item) = level.pending.pop_front() else {
+            let Some((key, attributes)) = level.pending.pop_first() else {
                 if level.complete {
                     self.levels.pop();
                 } else {
-                    let partial = if outermost { self.partial.as_slice() } else { b"" };
-                    level
-                        .fill(self.directories, self.wanted, partial, self.depth)
-                        .await?;
+                    level.fill(self.directories, self.wanted, self.depth).await?;
                     self.evict_outer_levels();
                 }
                 continue;
             };
-            let mut path = level.path.clone();
-            path.extend_from_slice(&item.key);
-            level.from = Bound::Past(item.key.clone());
-            if !item.is_subtree() {
-                return Ok(Step::Entry(WalkEntry {
-                    path,
-                    attributes: item.attributes,
-                }));
+            let path = [&level.path[..], &key].concat();
+            level.from = Bound::Past(key);
+            if !path.ends_with(b"/") {
+                return Ok(Step::Entry(WalkEntry { path, attributes }));
             }
             // Pause only beyond the start path; otherwise the next walk would start at the same path and make no progress.
             let progress = path > self.after;
             if progress && Instant::now() >= self.deadline {
                 return Ok(Step::Paused { at: path });
             }
-            self.enter(item.attributes.inode, path);
+            self.enter(attributes.inode, path, Vec::new());
         }
     }
 
@@ -218,7 +181,7 @@ impl<'a, D: Directories> Walk<'a, D> {
             }
             if !level.pending.is_empty() {
                 held -= level.pending.len();
-                level.pending = VecDeque::new();
+                level.pending.clear();
                 level.complete = false;
             }
         }
@@ -231,25 +194,25 @@ impl Level {
         &mut self,
         directories: &impl Directories,
         wanted: Wanted<'_>,
-        partial: &[u8],
         depth: Depth,
     ) -> Result<(), ApiError> {
-        // A max-heap: the greatest item is replaced by a smaller one.
-        let mut smallest: BinaryHeap<Item> = BinaryHeap::new();
-        let mut is_truncated = false;
+        self.complete = true;
         let mut keep = |key: Vec<u8>, attributes: &Attributes| {
             if !self.from.includes(&key) {
                 return;
             }
-            if smallest.len() >= LEVEL_ITEMS_MAX {
-                is_truncated = true;
-                if smallest.peek().is_some_and(|greatest| greatest.key <= key) {
+            if self.pending.len() >= LEVEL_ITEMS_MAX {
+                self.complete = false;
+                if self
+                    .pending
+                    .last_key_value()
+                    .is_some_and(|(greatest, _)| *greatest <= key)
+                {
                     return;
                 }
-                smallest.pop();
+                self.pending.pop_last();
             }
-            let attributes = attributes.clone();
-            smallest.push(Item { key, attributes });
+            self.pending.insert(key, attributes.clone());
         };
         let mut entries = Entries::of(self.inode);
         while let Some(entry) = if_exists(entries.next(directories).await)?.flatten() {
@@ -257,7 +220,7 @@ impl Level {
                 return Err(ApiError::internal("a directory listing has no attributes"));
             };
             let name = entry.name.as_bytes();
-            if !name.starts_with(partial) {
+            if !name.starts_with(&self.partial) {
                 continue;
             }
             if wanted(&[&self.path, name].concat(), entry.kind) {
@@ -267,8 +230,6 @@ impl Level {
                 keep([name, b"/"].concat(), attributes);
             }
         }
-        self.pending = smallest.into_sorted_vec().into();
-        self.complete = !is_truncated;
         Ok(())
     }
 }

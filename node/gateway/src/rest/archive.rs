@@ -4,32 +4,30 @@
 //! client cannot mistake a truncated archive for a complete one. FIFOs, sockets and devices are skipped.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use async_stream::try_stream;
-use axum::extract::{Request, State};
+use axum::http::Uri;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use quorumfs_api::errors;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
-use tar::{EntryType, Header};
 
-use super::list::{find_directory, no_directory};
-use crate::connections::{ClientProgress, monitored_body};
-use crate::files::access::{ATTEMPTS_MAX, Access, OpenFile, fs_result, open_inode};
+use super::list::no_directory;
+use crate::connections::monitored_body;
+use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile, fs_result};
 use crate::files::content::Content;
 use crate::files::error::ApiError;
 use crate::files::limiter::RequestPermit;
 use crate::files::locate::find_entry;
+use crate::files::names_of;
 use crate::files::omitted::Omitted;
 use crate::files::path::{FilePath, encode_path, query_value};
-use crate::files::tar_head::{ZEROS, padding, push_head};
+use crate::files::tar_head::{ZEROS, header_of, padding, push_head};
 use crate::files::walk::{Depth, Step, Walk, WalkEntry, Wanted};
-use crate::files::{Service, names_of};
 
 /// Effectively unlimited: `Walk` requires a deadline, but an archive takes as long as its client needs to read it.
 const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
@@ -54,32 +52,25 @@ const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn archive(
-    State(service): State<Arc<Service>>,
-    request: Request,
-) -> Result<Response, ApiError> {
-    let (names, chosen) = (
-        names_of(request.uri())?,
-        chosen(request.uri().query().unwrap_or_default())?,
-    );
-    archive_of(service, names, chosen, &|_, _| true, request).await
+pub(crate) async fn archive(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
+    let (names, chosen) = (names_of(&uri)?, chosen(uri.query().unwrap_or_default())?);
+    archive_of(caller, names, chosen, &|_, _| true).await
 }
 
-/// Serves the `chosen` entries of the directory `names`, or all of them, ignoring the URL of `request`. Below them, only
+/// Serves the `chosen` entries of the directory `names`, or all of them. Below them, only
 /// the entries that are `wanted` are included.
 pub(crate) async fn archive_of(
-    service: Arc<Service>,
+    caller: Caller,
     names: Vec<Name>,
     chosen: Vec<FilePath>,
     wanted: Wanted<'static>,
-    request: Request,
 ) -> Result<Response, ApiError> {
-    let progress = ClientProgress::of(&request, service.timeouts);
-    drop(request);
-    let access = service.access().await?;
-    let directory = find_directory(&access, &names)
+    let access = caller.access().await?;
+    let directory = access
+        .find_directory(&names)
         .await?
-        .ok_or_else(|| no_directory(&names))?;
+        .ok_or_else(|| no_directory(&names))?
+        .inode;
     let name = names.last().map_or(&b"files"[..], |name| name.as_bytes());
     let mut tops = Vec::new();
     for below in &chosen {
@@ -97,12 +88,8 @@ pub(crate) async fn archive_of(
         });
     }
     let excluded = Omitted::in_source(&access, directory).await?.headers(directory);
-    let permits = (
-        service.permit(&service.archives, &progress).await?,
-        service.permit(&service.downloads, &progress).await?,
-    );
-    let stream = stream(access, names.clone(), tops, wanted, permits)
-        .inspect_err(|error| tracing::warn!(%error, "an archive was aborted"));
+    let walking = access.permit(|limits| &limits.archives).await?;
+    let reading = Arc::new(access.permit(|limits| &limits.downloads).await?);
     let headers = [
         (CONTENT_TYPE, "application/x-tar".to_string()),
         (
@@ -110,6 +97,25 @@ pub(crate) async fn archive_of(
             format!("attachment; filename*=UTF-8''{}.tar", encode_path(name)),
         ),
     ];
+    let progress = Arc::clone(&access.caller.progress);
+    let stream = try_stream! {
+        let _walking = walking;
+        for top in tops {
+            let is_tree = top.attributes.kind == FileKind::Directory;
+            let start = (top.attributes.inode, [&top.path[..], b"/"].concat());
+            let deadline = Instant::now() + WALK_TIME_MAX;
+            let mut walk = Walk::new(&access, wanted, start, Vec::new(), Vec::new(), Depth::Tree, deadline);
+            let mut next = Step::Entry(top);
+            while let Step::Entry(entry) = next {
+                for await bytes in member(&access, &names, entry, &reading) {
+                    yield bytes?;
+                }
+                next = if is_tree { walk.next().await? } else { Step::End };
+            }
+        }
+        yield Bytes::from_static(&ZEROS);
+    };
+    let stream = stream.inspect_err(|error: &anyhow::Error| tracing::warn!(%error, "an archive was aborted"));
     Ok((headers, excluded, monitored_body(stream, progress)).into_response())
 }
 
@@ -128,77 +134,31 @@ fn chosen(query: &str) -> Result<Vec<FilePath>, ApiError> {
     parameters.into_iter().map(path).collect()
 }
 
-fn stream(
-    access: Access,
-    directory: Vec<Name>,
-    tops: Vec<WalkEntry>,
-    wanted: Wanted<'static>,
-    permits: (RequestPermit, RequestPermit),
-) -> impl Stream<Item = io::Result<Bytes>> {
-    try_stream! {
-        let (_walking, reading) = (permits.0, Arc::new(permits.1));
-        for top in tops {
-            let is_tree = top.attributes.kind == FileKind::Directory;
-            let mut walk = is_tree.then(|| walk_below(&access, top.attributes.inode, &top.path, wanted));
-            let mut next = Step::Entry(top);
-            while let Step::Entry(entry) = next {
-                for await bytes in member(&access, &directory, entry, &reading) {
-                    yield bytes?;
-                }
-                let Some(walk) = &mut walk else { break };
-                next = walk.next().await.map_err(io::Error::other)?;
-            }
-        }
-        yield Bytes::from_static(&ZEROS);
-    }
-}
-
-fn walk_below<'a>(
-    access: &'a Access,
-    directory: InodeNumber,
-    path: &[u8],
-    wanted: Wanted<'a>,
-) -> Walk<'a, Access> {
-    let start = (directory, [path, b"/"].concat());
-    Walk::new(
-        access,
-        wanted,
-        start,
-        Vec::new(),
-        Vec::new(),
-        Depth::Tree,
-        Instant::now() + WALK_TIME_MAX,
-    )
-}
-
 /// Streams one entry, or nothing if it has been removed since it was listed.
 fn member(
     access: &Access,
     directory: &[Name],
     entry: WalkEntry,
     permit: &Arc<RequestPermit>,
-) -> impl Stream<Item = io::Result<Bytes>> {
+) -> impl Stream<Item = anyhow::Result<Bytes>> {
     try_stream! {
         let WalkEntry { path, attributes } = entry;
         match attributes.kind {
             FileKind::Directory => yield header(&path, &attributes, None),
             FileKind::Symlink => {
-                let target = fs_result(access.read_link(attributes.inode).await).map_err(io::Error::other)?;
-                if let Ok(target) = target {
+                if let Ok(target) = fs_result(access.read_link(attributes.inode).await)? {
                     yield header(&path, &attributes, Some(target.as_bytes()));
                 }
             }
             FileKind::File => {
-                let opened = open(access, directory, &path, attributes.inode).await.map_err(io::Error::other)?;
-                if let Some((file, attributes)) = opened {
+                if let Some(file) = open(access, directory, &path, attributes.inode).await? {
+                    let attributes = file.attributes()?;
                     yield header(&path, &attributes, None);
-                    let (size, version) = (attributes.size, attributes.content_version);
-                    let (access, permit) = (access.clone(), permit.clone());
-                    let content = Content { access, file, version, range: 0..size, permit };
-                    for await bytes in content.stream() {
+                    let content = Content::new(access, file, &attributes, permit.clone());
+                    for await bytes in content.stream(0..attributes.size) {
                         yield bytes?;
                     }
-                    yield padding(size);
+                    yield padding(attributes.size);
                 }
             }
             _ => {}
@@ -213,9 +173,9 @@ async fn open(
     directory: &[Name],
     path: &[u8],
     mut inode: InodeNumber,
-) -> Result<Option<(OpenFile, Attributes)>, ApiError> {
+) -> Result<Option<OpenFile>, ApiError> {
     for _ in 0..ATTEMPTS_MAX {
-        if let Some(opened) = open_inode(access, inode).await? {
+        if let Some(opened) = access.open(inode).await? {
             return Ok(Some(opened));
         }
         let below = path
@@ -235,23 +195,11 @@ async fn open(
 
 /// Returns an entry's tar header, preceded by extension headers for a long path or link target.
 fn header(path: &[u8], attributes: &Attributes, target: Option<&[u8]>) -> Bytes {
-    let (kind, size) = match attributes.kind {
-        FileKind::Directory => (EntryType::Directory, 0),
-        FileKind::Symlink => (EntryType::Symlink, 0),
-        _ => (EntryType::Regular, attributes.size),
-    };
-    let mut header = Header::new_gnu();
-    header.set_entry_type(kind);
-    header.set_size(size);
+    let mut header = header_of(attributes);
     header.set_mode(u32::from(attributes.mode & 0o777));
-    header.set_uid(attributes.uid.into());
-    header.set_gid(attributes.gid.into());
-    header.set_mtime(
-        SystemTime::from(attributes.mtime)
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_secs(),
-    );
+    if attributes.kind == FileKind::File {
+        header.set_size(attributes.size);
+    }
     let mut out = Vec::new();
     push_head(&mut out, header, path, target);
     out.into()

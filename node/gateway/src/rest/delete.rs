@@ -1,18 +1,14 @@
 //! `DELETE /upload/{path}`: removes a file, a link or an empty directory.
 
-use std::sync::Arc;
-
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::StatusCode;
 use quorumfs_api::errors;
-use quorumfs_proto::command::{Held, Target};
+use quorumfs_proto::FsError;
 use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::{FileKind, FsError, Operation};
 
-use crate::files::Service;
-use crate::files::access::{changed_each_time, fs_result};
+use crate::files::access::{Caller, changed_each_time, fs_result};
+use crate::files::conditional::{Entry, Guard};
 use crate::files::error::ApiError;
-use crate::files::guard::{Entry, Guard};
 use crate::files::locate::{self, display_names};
 use crate::files::path::FilePath;
 
@@ -36,34 +32,22 @@ const ATTEMPTS_MAX: usize = 8;
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn delete(
-    State(service): State<Arc<Service>>,
-    request: Request,
-) -> Result<StatusCode, ApiError> {
+pub(crate) async fn delete(caller: Caller, request: Request) -> Result<StatusCode, ApiError> {
     let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
     let guard = Guard::of(request.headers());
     drop(request);
-    let access = service.access().await?;
-    let (parents, name) = path.split();
+    let access = caller.access().await?;
+    let (parents, _) = path.split();
     for _ in 0..ATTEMPTS_MAX {
         let found = locate::find_entry(&access, &path).await?;
         let parent = access.resolve(parents).await?.inode;
-        let kind = found.kind;
         let entry = Entry {
             path: path.names().to_vec(),
             parent,
             found: Some(found),
         };
         let mut operations = guard.requirements(&access, &entry, PathUse::Removes)?;
-        let (parent, name) = (Target::Inode(parent), name.clone());
-        operations.push(match kind {
-            FileKind::Directory => Operation::RemoveDirectory { parent, name },
-            _ => Operation::Unlink {
-                parent,
-                name,
-                held: Held::Open,
-            },
-        });
+        operations.push(entry.unlinking());
         match fs_result(access.apply(operations).await)? {
             Ok(_) => return Ok(StatusCode::NO_CONTENT),
             Err(FsError::NotEmpty) => return Err(not_empty(&path)),

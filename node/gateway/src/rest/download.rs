@@ -4,26 +4,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG,
     HeaderValue, LAST_MODIFIED, RANGE, X_CONTENT_TYPE_OPTIONS,
 };
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_api::errors;
 use quorumfs_proto::Attributes;
+use quorumfs_runtime::Retry;
 
-use crate::connections::{ClientProgress, monitored_body};
-use crate::files::access::{ATTEMPTS_MAX, Access, OpenFile, open_inode};
-use crate::files::conditional::{self, PreconditionResult};
+use crate::connections::monitored_body;
+use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile};
+use crate::files::conditional::{self, PreconditionResult, ascii, precondition_failed};
 use crate::files::content::Content;
 use crate::files::error::ApiError;
 use crate::files::path::FilePath;
 use crate::files::range::Selected;
-use crate::files::{SMALL_BYTES_MAX, Service, locate, times};
+use crate::files::{SMALL_BYTES_MAX, locate, times};
 
-pub(crate) const ATTEMPT_PAUSE_MS: u64 = 5;
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(5);
 
 /// Downloads a file, or a byte range of it.
 ///
@@ -50,58 +52,67 @@ pub(crate) const ATTEMPT_PAUSE_MS: u64 = 5;
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn download(
-    State(service): State<Arc<Service>>,
-    request: Request,
-) -> Result<Response, ApiError> {
+pub(crate) async fn download(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
-    download_from(service, path, request).await
+    let (head, _) = request.into_parts();
+    download_from(caller, path, head).await
 }
 
-/// Serves the file at `path`, ignoring the URL of `request`.
+/// Serves the file at `path`, ignoring the URL in `head`.
 pub(crate) async fn download_from(
-    service: Arc<Service>,
+    caller: Caller,
     path: FilePath,
-    request: Request,
+    mut head: Parts,
 ) -> Result<Response, ApiError> {
-    let progress = ClientProgress::of(&request, service.timeouts);
-    let (method, mut headers) = (request.method().clone(), request.headers().clone());
-    drop(request);
-    if method == Method::HEAD {
+    if head.method == Method::HEAD {
         // Ranges are defined for GET only (RFC 9110, section 14.2).
-        headers.remove(RANGE);
+        head.headers.remove(RANGE);
     }
-    let access = service.access().await?;
+    let access = caller.access().await?;
+    let response = until_unchanged(|| attempt(&access, &path, &head)).await?;
+    response.ok_or_else(|| ApiError::unavailable("the file kept changing while it was being read"))
+}
+
+/// Repeats `attempt`, which returns `None` if another client changed the file before the response began.
+pub(crate) async fn until_unchanged<E, Attempt: Future<Output = Result<Option<Response>, E>>>(
+    attempt: impl Fn() -> Attempt,
+) -> Result<Option<Response>, E> {
     for _ in 0..ATTEMPTS_MAX {
-        let Some((file, attributes)) = open(&access, &path).await? else {
-            tokio::time::sleep(Duration::from_millis(ATTEMPT_PAUSE_MS)).await;
-            continue;
-        };
-        let selected = match conditional::evaluate(&headers, &attributes) {
-            PreconditionResult::Serve(selected) => selected,
-            PreconditionResult::NotModified => return Ok(empty(StatusCode::NOT_MODIFIED, &attributes)),
-            PreconditionResult::PreconditionFailed => return Err(precondition_failed(&attributes)),
-        };
-        let file = (method != Method::HEAD).then_some(file);
-        let Some(mut response) = respond(&service, &access, &progress, file, &attributes, selected).await?
-        else {
-            tokio::time::sleep(Duration::from_millis(ATTEMPT_PAUSE_MS)).await;
-            continue;
-        };
-        describe(response.headers_mut(), &path, &attributes);
-        return Ok(response);
+        if let Some(response) = attempt().await? {
+            return Ok(Some(response));
+        }
+        Retry::every(ATTEMPT_PAUSE).again().await;
     }
-    Err(ApiError::unavailable(
-        "the file kept changing while it was being read",
-    ))
+    Ok(None)
+}
+
+async fn attempt(access: &Access, path: &FilePath, head: &Parts) -> Result<Option<Response>, ApiError> {
+    let found = locate::find_entry(access, path).await?;
+    locate::require_file(access, path.names(), &found).await?;
+    let Some(file) = access.open(found.inode).await? else {
+        return Ok(None);
+    };
+    let attributes = file.attributes()?;
+    let mut response = match conditional::evaluate(&head.headers, &attributes) {
+        PreconditionResult::Serve(selected) => {
+            let file = (head.method != Method::HEAD).then_some(file);
+            let Some(mut response) = respond(access, file, &attributes, selected).await? else {
+                return Ok(None);
+            };
+            describe(response.headers_mut(), path);
+            response
+        }
+        PreconditionResult::NotModified => StatusCode::NOT_MODIFIED.into_response(),
+        PreconditionResult::PreconditionFailed => return Err(precondition_failed(Some(&attributes))),
+    };
+    validators(response.headers_mut(), &attributes);
+    Ok(Some(response))
 }
 
 /// Returns a response with the `selected` bytes of `file` and the headers that describe the range. Without a file, it has no
 /// body. Returns `None` if the file no longer has the version in `attributes`.
 pub(crate) async fn respond(
-    service: &Service,
     access: &Access,
-    progress: &Arc<ClientProgress>,
     file: Option<OpenFile>,
     attributes: &Attributes,
     selected: Selected,
@@ -113,28 +124,17 @@ pub(crate) async fn respond(
         Selected::Unsatisfiable => return Err(unsatisfiable(size)),
     };
     let body = if let Some(file) = file.filter(|_| start < end) {
-        let is_small = end - start <= SMALL_BYTES_MAX as u64;
-        let limiter = if is_small {
-            &service.small_downloads
-        } else {
-            &service.downloads
-        };
-        let permit = service.permit(limiter, progress).await?;
-        let content = Content {
-            access: access.clone(),
-            file,
-            version: attributes.content_version,
-            range: start..end,
-            permit: Arc::new(permit),
-        };
-        if is_small {
+        let content = |permit| Content::new(access, file, attributes, Arc::new(permit));
+        if end - start <= SMALL_BYTES_MAX as u64 {
+            let content = content(access.permit(|limits| &limits.small_downloads).await?);
             // Read before responding, so that a slow client does not hold the permit.
-            let Some(bytes) = content.whole().await? else {
+            let Some(bytes) = content.read(start, end, end).await? else {
                 return Ok(None);
             };
             Body::from(bytes)
         } else {
-            monitored_body(content.stream(), Arc::clone(progress))
+            let content = content(access.permit(|limits| &limits.downloads).await?);
+            monitored_body(content.stream(start..end), Arc::clone(&access.caller.progress))
         }
     } else {
         Body::empty()
@@ -149,15 +149,6 @@ pub(crate) async fn respond(
     Ok(Some(response))
 }
 
-/// Finds and opens the file; `None` if it was removed meanwhile.
-async fn open(access: &Access, path: &FilePath) -> Result<Option<(OpenFile, Attributes)>, ApiError> {
-    let found = locate::find_entry(access, path).await?;
-    if let Some(error) = locate::reject_unless_file(access, path.names(), &found).await {
-        return Err(error);
-    }
-    open_inode(access, found.inode).await
-}
-
 /// Guesses the media type of a file from its name.
 pub(crate) fn media_type(path: &FilePath) -> mime_guess::Mime {
     let (_, name) = path.split();
@@ -165,8 +156,7 @@ pub(crate) fn media_type(path: &FilePath) -> mime_guess::Mime {
     mime_guess::from_path(name.as_ref()).first_or_octet_stream()
 }
 
-fn describe(headers: &mut HeaderMap, path: &FilePath, attributes: &Attributes) {
-    validators(headers, attributes);
+fn describe(headers: &mut HeaderMap, path: &FilePath) {
     let media_type = media_type(path);
     headers.insert(CONTENT_TYPE, ascii(media_type.to_string()));
     // The type is guessed from the name; browsers must not guess another one from the data.
@@ -192,21 +182,6 @@ fn validators(headers: &mut HeaderMap, attributes: &Attributes) {
     }
 }
 
-fn empty(status: StatusCode, attributes: &Attributes) -> Response {
-    let mut response = status.into_response();
-    validators(response.headers_mut(), attributes);
-    response
-}
-
-fn precondition_failed(attributes: &Attributes) -> ApiError {
-    let message = format!(
-        "precondition failed: the file's ETag is {}",
-        conditional::etag(attributes)
-    );
-    ApiError::new(StatusCode::PRECONDITION_FAILED, "precondition_failed", message)
-        .header(ETAG, ascii(conditional::etag(attributes)))
-}
-
 fn unsatisfiable(size: u64) -> ApiError {
     let message = format!("the range begins after the end of the file, which has {size} bytes");
     ApiError::new(
@@ -215,8 +190,4 @@ fn unsatisfiable(size: u64) -> ApiError {
         message,
     )
     .header(CONTENT_RANGE, ascii(format!("bytes */{size}")))
-}
-
-pub(crate) fn ascii(text: String) -> HeaderValue {
-    HeaderValue::try_from(text).expect("tags, dates, numbers and media types are visible ASCII")
 }

@@ -1,9 +1,6 @@
 //! `/durability`: the default durability mode of mounts, and the cluster's write-back settings.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -12,8 +9,7 @@ use quorumfs_api::files::{DurabilityChange, DurabilityView};
 use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::{Durability, FsError, Operation, Query};
 
-use crate::files::Service;
-use crate::files::access::fs_result;
+use crate::files::access::{Caller, fs_result};
 use crate::files::error::ApiError;
 use crate::files::json_body::json_body;
 
@@ -66,8 +62,8 @@ fn valid_eviction_s(seconds: i64) -> Result<u32, ApiError> {
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn show(State(service): State<Arc<Service>>) -> Result<Json<DurabilityView>, ApiError> {
-    let access = service.access().await?;
+pub(crate) async fn show(caller: Caller) -> Result<Json<DurabilityView>, ApiError> {
+    let access = caller.access().await?;
     // A leader of an earlier version does not support these queries.
     let durability = match fs_result(access.query(Query::durability()).await)? {
         Err(FsError::NotSupported) => Durability::Close,
@@ -99,11 +95,8 @@ pub(crate) async fn show(State(service): State<Arc<Service>>) -> Result<Json<Dur
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn set(
-    State(service): State<Arc<Service>>,
-    body: Result<Bytes, BytesRejection>,
-) -> Result<StatusCode, ApiError> {
+pub(crate) async fn set(caller: Caller, body: Result<Bytes, BytesRejection>) -> Result<StatusCode, ApiError> {
     let operations = operations_of(json_body(body, EXAMPLE)?)?;
-    fs_result(service.access().await?.apply(operations).await)??;
+    caller.access().await?.apply(operations).await?;
     Ok(StatusCode::NO_CONTENT)
 }

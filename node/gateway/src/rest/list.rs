@@ -4,13 +4,12 @@ mod natural;
 mod parameters;
 mod sorted;
 
-use std::sync::Arc;
+use std::fmt::Display;
 use std::time::Instant;
 
 use axum::Json;
-use axum::extract::{Request, State};
 use axum::http::header::{CONTENT_TYPE, HeaderName, HeaderValue, LINK};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use quorumfs_api::errors;
 use quorumfs_api::files::FileEntry;
@@ -19,12 +18,10 @@ use serde_json::json;
 
 use self::parameters::ListParameters;
 use self::sorted::{OFFSET_MAX, sorted_page};
-use crate::connections::ClientProgress;
-use crate::files::Service;
-use crate::files::access::{Access, if_exists};
-use crate::files::conditional::etag;
+use crate::files::access::{Access, Caller};
+use crate::files::conditional::{ascii, etag};
 use crate::files::error::ApiError;
-use crate::files::locate::kind_name;
+use crate::files::locate::{display_names, kind_name};
 use crate::files::path::{display, encode_path, joined};
 use crate::files::times::rfc3339;
 use crate::files::walk::{Step, Walk, WalkEntry};
@@ -65,16 +62,11 @@ const TOTAL_COUNT: HeaderName = HeaderName::from_static("x-total-count");
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn list(
-    State(service): State<Arc<Service>>,
-    request: Request,
-) -> Result<Response, ApiError> {
-    let parameters = ListParameters::from_query(request.uri().query().unwrap_or_default())?;
-    let progress = ClientProgress::of(&request, service.timeouts);
-    drop(request);
-    let access = service.access().await?;
-    let permit = service.permit(&service.lists, &progress).await?;
-    let Some(directory) = find_directory(&access, &parameters.prefix.directory).await? else {
+pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
+    let parameters = ListParameters::from_query(uri.query().unwrap_or_default())?;
+    let access = caller.access().await?;
+    let _permit = access.permit(|limits| &limits.lists).await?;
+    let Some(directory) = access.find_directory(&parameters.prefix.directory).await? else {
         return if parameters.must_exist {
             Err(no_directory(&parameters.prefix.directory))
         } else {
@@ -86,30 +78,28 @@ pub(crate) async fn list(
         path.push(b'/');
     }
     let mut headers = HeaderMap::new();
-    let deadline = Instant::now() + service.request_timeout;
+    let deadline = Instant::now() + access.timeout;
     let (page, next) = match parameters.sort {
         Some(sort) => {
             let includes = |name: &[u8], kind| parameters.includes(name, kind);
             let range = (parameters.offset, parameters.limit);
-            let sorted = sorted_page(&access, (directory, path), sort, includes, range, deadline).await?;
-            let end = parameters.offset + sorted.entries.len();
-            headers.insert(TOTAL_COUNT, HeaderValue::from(sorted.total));
-            let next = (end < sorted.total && end <= OFFSET_MAX).then(|| end.to_string());
-            (sorted.entries, next)
+            let (entries, total) =
+                sorted_page(&access, (directory.inode, path), sort, includes, range, deadline).await?;
+            let end = parameters.offset + entries.len();
+            headers.insert(TOTAL_COUNT, HeaderValue::from(total));
+            let next = (end < total && end <= OFFSET_MAX).then(|| end.to_string());
+            (entries, next)
         }
         None => {
-            let (entries, after) = walked_page(&access, (directory, path), &parameters, deadline).await?;
+            let (entries, after) =
+                walked_page(&access, (directory.inode, path), &parameters, deadline).await?;
             (entries, after.map(|after| encode_path(&after)))
         }
     };
     if let Some(position) = next {
         let link = format!("<{}>; rel=\"next\"", parameters.next_page(&position));
-        let value = |text: String| {
-            HeaderValue::try_from(text)
-                .map_err(|_| ApiError::internal("cannot encode the link to the next page"))
-        };
-        headers.insert(LINK, value(link)?);
-        headers.insert(NEXT_AFTER, value(position)?);
+        headers.insert(LINK, ascii(link));
+        headers.insert(NEXT_AFTER, ascii(position));
     }
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     // Encoding ten thousand entries would block a runtime thread for too long.
@@ -117,12 +107,9 @@ pub(crate) async fn list(
         let page: Vec<FileEntry> = page.iter().map(file_entry).collect();
         serde_json::to_vec(&page)
     });
-    let encoded = encoding.await.map_err(|failed| failed.to_string());
-    drop(permit);
-    match encoded.and_then(|encoded| encoded.map_err(|failed| failed.to_string())) {
-        Ok(page) => Ok((StatusCode::OK, headers, page).into_response()),
-        Err(failed) => Err(ApiError::internal(format!("cannot encode a page: {failed}"))),
-    }
+    let failed = |error: &dyn Display| ApiError::internal(format!("cannot encode a page: {error}"));
+    let encoded = encoding.await.map_err(|error| failed(&error))?;
+    Ok((headers, encoded.map_err(|error| failed(&error))?).into_response())
 }
 
 /// Returns the next entries in the order of their paths, and the path after which the next page begins.
@@ -159,20 +146,14 @@ async fn walked_page(
 
 /// Creates the 404 for a directory that does not exist.
 pub fn no_directory(path: &[Name]) -> ApiError {
-    let path = display(&joined(path));
+    let path = display_names(path);
     ApiError::not_found("not_found", format!("there is no directory '{path}'"))
-}
-
-/// Returns the directory at `path`; `None` if there is none.
-pub(crate) async fn find_directory(access: &Access, path: &[Name]) -> Result<Option<InodeNumber>, ApiError> {
-    let found = if_exists(access.resolve(path).await)?;
-    Ok(found.and_then(|found| (found.kind == FileKind::Directory).then_some(found.inode)))
 }
 
 pub(crate) fn file_entry(found: &WalkEntry) -> FileEntry {
     let attributes = &found.attributes;
     FileEntry {
-        path: display(&found.path).to_string(),
+        path: display(&found.path),
         kind: kind_name(attributes.kind).into(),
         size: attributes.size,
         mtime: rfc3339(attributes.mtime),

@@ -1,68 +1,45 @@
 //! `/quota/{path}`: reads, sets and removes directory quotas.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::rejection::BytesRejection;
-use axum::extract::{OriginalUri, State};
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 use bytes::Bytes;
 use quorumfs_api::errors;
 use quorumfs_api::files::{QuotaRequest, QuotaView};
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::{FsError, InodeNumber, Name};
 
-use crate::files::Service;
-use crate::files::access::{Access, fs_result};
-use crate::files::error::ApiError;
+use crate::files::access::{Access, Caller};
+use crate::files::error::{ApiError, CallError};
 use crate::files::json_body::json_body;
 use crate::files::locate::{self, display_names};
 use crate::files::path::FilePath;
 
-/// The directory that a request names; the root if it has no path.
-struct Named {
-    access: Access,
-    inode: InodeNumber,
-    names: Vec<Name>,
+/// Returns the path and the inode of the directory that a request names; the root if it has no path.
+async fn find(caller: Caller, uri: &Uri) -> Result<(Access, Vec<Name>, InodeNumber), ApiError> {
+    let path = match crate::files::path_of(uri) {
+        "" => return Ok((caller.access().await?, Vec::new(), InodeNumber::ROOT)),
+        path => FilePath::from_url(path)?,
+    };
+    let access = caller.access().await?;
+    let found = locate::find_entry(&access, &path).await?;
+    Ok((access, path.names().to_vec(), found.inode))
 }
 
-impl Named {
-    async fn find(service: &Service, uri: &OriginalUri) -> Result<Named, ApiError> {
-        let path = match crate::files::path_of(uri) {
-            "" => None,
-            path => Some(FilePath::from_url(path)?),
-        };
-        let access = service.access().await?;
-        let (inode, names) = match path {
-            None => (InodeNumber::ROOT, Vec::new()),
-            Some(path) => {
-                let found = locate::find_entry(&access, &path).await?;
-                (found.inode, path.names().to_vec())
-            }
-        };
-        Ok(Named { access, inode, names })
+/// Converts the error of a quota call into a response.
+fn api_error(error: CallError, path: &[Name]) -> ApiError {
+    if error != CallError::Rejected(FsError::NoAttribute) {
+        return error.into();
     }
+    let message = format!("'/{}' has no quota of its own", display_names(path));
+    ApiError::not_found("no_quota", message).hint("set one with `quorumfs quota set` or a PUT request")
+}
 
-    /// Converts the error of a quota call into a response.
-    fn api_error(&self, error: FsError) -> ApiError {
-        match error {
-            FsError::NoAttribute => {
-                let message = format!("'/{}' has no quota of its own", display_names(&self.names));
-                ApiError::not_found("no_quota", message)
-                    .hint("set one with `quorumfs quota set` or a PUT request")
-            }
-            other => other.into(),
-        }
-    }
-
-    async fn set(&self, limits: Option<QuotaLimits>) -> Result<StatusCode, ApiError> {
-        let inode = self.inode;
-        let set = self
-            .access
-            .change(|filesystem| async move { filesystem.set_quota(inode, limits).await });
-        fs_result(set.await)?.map_err(|error| self.api_error(error))?;
-        Ok(StatusCode::NO_CONTENT)
-    }
+async fn change(caller: Caller, uri: &Uri, limits: Option<QuotaLimits>) -> Result<StatusCode, ApiError> {
+    let (access, path, inode) = find(caller, uri).await?;
+    let set = access.change(|filesystem| async move { filesystem.set_quota(inode, limits).await });
+    set.await.map_err(|error| api_error(error, &path))?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Returns a directory's quota and usage.
@@ -81,16 +58,10 @@ impl Named {
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn show(
-    State(service): State<Arc<Service>>,
-    uri: OriginalUri,
-) -> Result<Json<QuotaView>, ApiError> {
-    let named = Named::find(&service, &uri).await?;
-    let inode = named.inode;
-    let quota = named
-        .access
-        .call(|filesystem| async move { filesystem.quota(inode).await });
-    let quota = fs_result(quota.await)?.map_err(|error| named.api_error(error))?;
+pub(crate) async fn show(caller: Caller, uri: Uri) -> Result<Json<QuotaView>, ApiError> {
+    let (access, path, inode) = find(caller, &uri).await?;
+    let quota = access.call(|filesystem| async move { filesystem.quota(inode).await });
+    let quota = quota.await.map_err(|error| api_error(error, &path))?;
     Ok(Json(quota.into()))
 }
 
@@ -112,13 +83,12 @@ pub(crate) async fn show(
     )
 )]
 pub(crate) async fn set(
-    State(service): State<Arc<Service>>,
-    uri: OriginalUri,
+    caller: Caller,
+    uri: Uri,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<StatusCode, ApiError> {
     let QuotaRequest { bytes, inodes } = json_body(body, r#"{"bytes": 107374182400, "inodes": null}"#)?;
-    let named = Named::find(&service, &uri).await?;
-    named.set(Some(QuotaLimits { bytes, inodes })).await
+    change(caller, &uri, Some(QuotaLimits { bytes, inodes })).await
 }
 
 /// Removes the quota of a directory.
@@ -136,9 +106,6 @@ pub(crate) async fn set(
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn remove(
-    State(service): State<Arc<Service>>,
-    uri: OriginalUri,
-) -> Result<StatusCode, ApiError> {
-    Named::find(&service, &uri).await?.set(None).await
+pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
+    change(caller, &uri, None).await
 }

@@ -16,9 +16,11 @@ use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 
 use super::{archive, download};
+use crate::connections::ClientProgress;
+use crate::files::access::Caller;
 use crate::files::error::ApiError;
 use crate::files::path::{FilePath, PathError, encode_path, joined};
-use crate::files::{Gateway, confinement, locate};
+use crate::files::{Gateway, locate};
 
 /// The MAC of a link.
 pub type Signature = [u8; 16];
@@ -119,7 +121,7 @@ impl Gateway {
     /// 400 for the root and for `.snapshots`, 404 if the path does not exist, and 409 if it is neither a file nor a directory.
     pub async fn share_kind(&self, path: &[Name], home: Vec<Name>) -> Result<ShareKind, ApiError> {
         let path = FilePath::from_names(path.to_vec()).ok_or(PathError::Empty)?;
-        let access = confinement::within(home, self.0.access()).await?;
+        let access = Caller::internal(&self.0, home).access().await?;
         let found = locate::find_entry(&access, &path).await?;
         if found.inode.snapshot() == Some(SnapshotId::LIST) || found.inode.in_present() == InodeNumber::ROOT {
             let message = "a link cannot share all snapshots at once, or the root in a snapshot";
@@ -129,9 +131,8 @@ impl Gateway {
         if found.kind == FileKind::Directory {
             return Ok(ShareKind::Directory);
         }
-        locate::reject_unless_file(&access, path.names(), &found)
-            .await
-            .map_or(Ok(ShareKind::File), Err)
+        locate::require_file(&access, path.names(), &found).await?;
+        Ok(ShareKind::File)
     }
 
     /// Serves a verified link whose issuer is restricted to `home`.
@@ -144,19 +145,20 @@ impl Gateway {
         home: Vec<Name>,
         request: Request,
     ) -> Result<Response, ApiError> {
-        let service = self.0.clone();
-        let served = confinement::within(home, async move {
-            match share.kind {
-                ShareKind::Directory => {
-                    archive::archive_of(service, share.path, Vec::new(), &is_shared, request).await
-                }
-                ShareKind::File => {
-                    let path = FilePath::from_names(share.path).ok_or(PathError::Empty)?;
-                    download::download_from(service, path, request).await
-                }
+        let (head, _) = request.into_parts();
+        let caller = Caller {
+            service: self.0.clone(),
+            progress: ClientProgress::of(&head, self.0.node.timeouts),
+            home: home.into(),
+        };
+        let served = match share.kind {
+            ShareKind::Directory => archive::archive_of(caller, share.path, Vec::new(), &is_shared).await,
+            ShareKind::File => {
+                let path = FilePath::from_names(share.path).ok_or(PathError::Empty)?;
+                download::download_from(caller, path, head).await
             }
-        });
-        let mut response = served.await.map_err(|error| match error.status {
+        };
+        let mut response = served.map_err(|error| match error.status {
             StatusCode::NOT_FOUND | StatusCode::CONFLICT => ApiError::not_found(
                 "not_found",
                 "the shared file or directory has been moved or deleted",

@@ -1,15 +1,13 @@
 //! `GET /status` and `GET /copies/{path}`: the state of the node and of its running copies.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::extract::State;
 use axum::http::Uri;
 use quorumfs_api::status::{StatusClient, StatusReport};
 use serde_json::{Value, json};
 
+use crate::files::access::Caller;
 use crate::files::error::ApiError;
-use crate::files::{ClientHandle, Service, StatusCopy, names_of};
+use crate::files::{ClientHandle, StatusCopy, names_of};
 
 /// Returns the status of this node.
 ///
@@ -20,15 +18,15 @@ use crate::files::{ClientHandle, Service, StatusCopy, names_of};
     tag = "node",
     responses((status = 200, description = "The node's status", body = StatusReport))
 )]
-pub(crate) async fn status(State(service): State<Arc<Service>>) -> Json<Value> {
-    let mut status = (service.status)();
-    let reason = match &*service.client.borrow() {
+pub(crate) async fn status(caller: Caller) -> Json<Value> {
+    let mut status = (caller.service.node.status)();
+    let reason = match &*caller.service.node.client.borrow() {
         ClientHandle::Connecting { reason } => Some(reason.clone()),
         ClientHandle::Ready(_) => None,
     };
     let connected = reason.is_none();
     status["client"] = json!(StatusClient { connected, reason });
-    status["copies"] = json!(service.copies.running(&[]));
+    status["copies"] = json!(caller.service.copies.running(&[]));
     Json(status)
 }
 
@@ -43,9 +41,6 @@ pub(crate) async fn status(State(service): State<Arc<Service>>) -> Json<Value> {
         (status = 400, description = "The path is invalid"),
     )
 )]
-pub(crate) async fn copies(
-    State(service): State<Arc<Service>>,
-    uri: Uri,
-) -> Result<Json<Vec<StatusCopy>>, ApiError> {
-    Ok(Json(service.copies.running(&names_of(&uri)?)))
+pub(crate) async fn copies(caller: Caller, uri: Uri) -> Result<Json<Vec<StatusCopy>>, ApiError> {
+    Ok(Json(caller.service.copies.running(&names_of(&uri)?)))
 }

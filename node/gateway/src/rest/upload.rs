@@ -1,9 +1,7 @@
 //! `POST` and `PUT /upload/{path}`: decodes the request, stores the body, encodes the response.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::header::{
     CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, LOCATION,
 };
@@ -14,13 +12,13 @@ use quorumfs_api::files::StoredFile;
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 
-use crate::connections::ClientProgress;
+use crate::files::access::Caller;
+use crate::files::conditional;
+use crate::files::conditional::Guard;
 use crate::files::error::ApiError;
-use crate::files::guard::Guard;
-use crate::files::idempotency::{KEY_BYTES_MAX, Lookup, PendingUpload, Subject};
+use crate::files::idempotency::{KEY_BYTES_MAX, Lookup, Subject};
 use crate::files::path::{FilePath, display};
-use crate::files::store::{Parents, Replace, Stored, Upload};
-use crate::files::{Service, conditional};
+use crate::files::store::{Parents, Stored, Upload};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Marks a response that was replayed from the idempotency cache.
@@ -58,13 +56,10 @@ const IDEMPOTENCY_REPLAYED: HeaderName = HeaderName::from_static("idempotency-re
         (status = 507, description = "The disks are full, or a quota is exceeded"),
     )
 )]
-pub(crate) async fn upload(
-    State(service): State<Arc<Service>>,
-    request: Request,
-) -> Result<Response, ApiError> {
+pub(crate) async fn upload(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
     let guard = Guard::of(request.headers());
-    let (stored, is_replayed) = store(&service, request, &path, guard, Parents::Created, None).await?;
+    let (stored, is_replayed) = store(caller, request, &path, guard, Parents::Created, None).await?;
     let mut response = created(&path, &stored);
     if is_replayed {
         response
@@ -76,27 +71,26 @@ pub(crate) async fn upload(
 
 /// Stores the body of `request` at `path`. Also returns whether the result was replayed from the idempotency cache.
 pub(crate) async fn store(
-    service: &Arc<Service>,
+    caller: Caller,
     request: Request,
     path: &FilePath,
     guard: Guard,
     parents: Parents,
     mtime: Option<Timestamp>,
 ) -> Result<(Stored, bool), ApiError> {
-    let progress = ClientProgress::of(&request, service.timeouts);
     let (head, body) = request.into_parts();
     let headers = head.headers;
     reject_unsupported(&headers)?;
     let announced_bytes = content_length(&headers)?;
     let key = idempotency_key(&headers)?;
-    let access = service.access().await?;
+    let access = caller.access().await?;
 
     let subject = Subject {
         path: path.to_bytes(),
         size_bytes: announced_bytes,
     };
     let pending = match key
-        .map(|key| service.idempotency.begin(&key, subject))
+        .map(|key| access.caller.service.idempotency.begin(key, subject))
         .transpose()?
     {
         None => None,
@@ -105,14 +99,8 @@ pub(crate) async fn store(
     };
     let upload = Upload {
         access,
-        service: Arc::clone(service),
-        progress,
         path: path.clone(),
-        replace: if conditional::wants_absent(&headers) {
-            Replace::Never
-        } else {
-            Replace::Allowed
-        },
+        wants_absent: conditional::wants_absent(&headers),
         parents,
         guard,
         mtime,
@@ -125,7 +113,7 @@ pub(crate) async fn store(
     // A client with a key will ask again, so the outcome must be recorded.
     let task = quorumfs_runtime::spawn(async move {
         let stored = upload.run(body).await?;
-        PendingUpload::complete(pending, stored.clone());
+        pending.complete(stored.clone());
         Ok::<Stored, ApiError>(stored)
     });
     let stored = task
@@ -138,7 +126,7 @@ pub(crate) fn created(path: &FilePath, stored: &Stored) -> Response {
     let bytes = path.to_bytes();
     let tag = conditional::etag(&stored.attributes);
     let body = StoredFile {
-        path: display(&bytes).to_string(),
+        path: display(&bytes),
         size: stored.attributes.size,
         inode: stored.attributes.inode.0,
         etag: tag.clone(),
@@ -189,12 +177,12 @@ fn content_length(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     }
 }
 
-fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
+fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
         return Ok(None);
     };
     match value.to_str() {
-        Ok(key) if !key.is_empty() && key.len() <= KEY_BYTES_MAX => Ok(Some(key.to_string())),
+        Ok(key) if !key.is_empty() && key.len() <= KEY_BYTES_MAX => Ok(Some(key)),
         _ => Err(ApiError::bad_request(
             "idempotency_key",
             format!("Idempotency-Key must be 1 to {KEY_BYTES_MAX} printable characters"),

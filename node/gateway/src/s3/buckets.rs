@@ -4,21 +4,20 @@ use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::{Attributes, FileKind};
+use quorumfs_proto::FileKind;
 
-use super::empty_tree::{Obstacle, remove_empty_tree};
 use super::folders;
+use super::folders::{Obstacle, remove_empty_tree};
 use super::lookup::Resolved;
 use super::request::S3Request;
 use super::syntax::error::{Code, S3Error};
 use super::syntax::key::{bucket_name, check_new_bucket};
 use super::syntax::listing::{decode_token, encode_token};
 use super::syntax::xml::Xml;
-use crate::files::access::{ATTEMPTS_MAX, changed_each_time, if_exists, is_outdated};
+use crate::files::access::{ATTEMPTS_MAX, changed_each_time, is_outdated};
+use crate::files::conditional::Entry;
 use crate::files::entries::Entries;
 use crate::files::error::CallError;
-use crate::files::guard::{Entry, Guard};
 use crate::files::locate::{display_names, kind_name};
 
 /// The region that buckets report, which is the default of most clients. Requests may be signed for any region.
@@ -29,7 +28,7 @@ const PAGE_BUCKETS_MAX: usize = 10_000;
 pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
     let (access, parameters) = (&request.access, &request.parameters);
     let prefix = parameters.get("prefix");
-    let after = decode_token(parameters.get("continuation-token").unwrap_or_default())?;
+    let after = decode_token(parameters.text("continuation-token"))?;
     let buckets_max = parameters.number("max-buckets")?.unwrap_or(PAGE_BUCKETS_MAX);
     if !(1..=PAGE_BUCKETS_MAX).contains(&buckets_max) {
         return Err(
@@ -37,7 +36,7 @@ pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
         );
     }
     let (mut buckets, mut is_truncated) = (BTreeMap::new(), false);
-    if let Some(home) = home(&request).await? {
+    if let Some(home) = access.find_directory(&access.caller.home).await? {
         let mut children = Entries::of(home.inode);
         while let Some(entry) = children.next(access).await? {
             let name = entry.name.to_string();
@@ -98,12 +97,12 @@ pub(super) async fn create(mut request: S3Request) -> Result<Response, S3Error> 
             other.name
         )));
     }
-    let (access, path) = (&request.access, request.bucket_path());
+    let (access, path) = (&request.access, &request.bucket_path);
     // The token's directory is created too if it is missing, as by a REST upload. The token's holder has no other way to do that.
-    for _ in 0..ATTEMPTS_MAX + request.home.len() {
+    for _ in 0..ATTEMPTS_MAX + access.caller.home.len() {
         let resolved = Resolved::of(access, path, 0).await?;
         if resolved.lookup.blocked_by.is_some() {
-            let home = display_names(&request.home);
+            let home = display_names(&access.caller.home);
             return Err(Code::AccessDenied.because(format!(
                 "the token is restricted to '{home}', which is not a directory; use another token"
             )));
@@ -131,12 +130,11 @@ pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
     for _ in 0..ATTEMPTS_MAX {
         let found = request.find_bucket().await?;
         let bucket = Entry {
-            path: request.bucket_path().to_vec(),
+            path: request.bucket_path.to_vec(),
             parent: found.parent,
             found: Some(found),
         };
-        let unlocked = Guard::default().requirements(&request.access, &bucket, PathUse::Removes)?;
-        match remove_empty_tree(&request.access, &bucket, "", unlocked).await {
+        match remove_empty_tree(&request.access, &bucket, "").await {
             Ok(()) => return Ok(StatusCode::NO_CONTENT.into_response()),
             Err(Obstacle::Call(CallError::Rejected(error))) if is_outdated(error) => {}
             Err(Obstacle::Call(error)) => return Err(error.into()),
@@ -167,10 +165,4 @@ pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
         }
     }
     Err(changed_each_time().into())
-}
-
-/// Returns the token's directory, if it exists.
-async fn home(request: &S3Request) -> Result<Option<Attributes>, S3Error> {
-    let found = if_exists(request.access.resolve(&request.home).await)?;
-    Ok(found.filter(|found| found.kind == FileKind::Directory))
 }

@@ -6,13 +6,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use axum::response::Response;
-use futures::StreamExt as _;
 use quorumfs_proto::object::{ChecksumAlgorithm, Object, ObjectChange, ObjectDetail, ObjectRecord, Part};
 use quorumfs_proto::{InodeNumber, Query};
 
 use super::conditions::{self, WriteCondition};
-use super::hashing::Hashing;
+use super::folders;
+use super::hashing::digests_of;
 use super::lookup::{self, Found};
 use super::request::S3Request;
 use super::syntax::checksums::{self, Digests, Expected};
@@ -20,41 +19,27 @@ use super::syntax::error::{Code, S3Error};
 use super::syntax::object_headers;
 use super::syntax::xml::Xml;
 use super::write::ObjectWrite;
-use super::{folders, keep_alive};
-use crate::files::access::{ATTEMPTS_MAX, Access, OpenFile, changed_each_time, if_exists, open_inode};
-use crate::files::conditional::PreconditionResult;
+use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, if_exists};
+use crate::files::conditional::{PreconditionResult, Version, unchanged};
 use crate::files::content::Content;
 use crate::files::copying::share_range;
 use crate::files::error::ApiError;
-use crate::files::guard::{Entry, Version};
-use crate::files::store::{Inspect as _, Parents};
+use crate::files::store::Parents;
 
 /// The maximum amount of data that one request reads to compute digests. It is the largest source that S3 copies.
 const HASHED_BYTES_MAX: u64 = 5 << 30;
 
-/// One version of the object in `x-amz-copy-source`.
-pub(super) struct Source {
-    pub(super) object: Object,
-    parts: Vec<Part>,
-    _file: Option<OpenFile>,
-}
-
-impl Source {
-    /// Opens the source and checks its preconditions.
-    pub(super) async fn open(request: &S3Request) -> Result<Source, S3Error> {
+impl Found {
+    /// Opens the object in `x-amz-copy-source` and checks its preconditions.
+    pub(super) async fn copy_source(request: &S3Request) -> Result<Found, S3Error> {
         let detail = ObjectDetail {
             parts: true,
             extents: true,
         };
-        let Found { object, parts, file } =
-            lookup::find(&request.access, &request.copy_source()?, detail).await?;
-        match conditions::evaluate(&request.headers, "x-amz-copy-source-", &object) {
-            PreconditionResult::Serve(_) => Ok(Source {
-                object,
-                parts,
-                _file: file,
-            }),
-            _ => Err(conditions::failed(&object)),
+        let source = lookup::find(&request.access, &request.copy_source()?, detail).await?;
+        match conditions::evaluate(&request.headers, "x-amz-copy-source-", &source.object) {
+            PreconditionResult::Serve(_) => Ok(source),
+            _ => Err(conditions::failed(&source.object)),
         }
     }
 
@@ -83,7 +68,7 @@ impl Source {
     /// Reads `range`, and returns its digests.
     pub(super) async fn digests(
         &self,
-        request: &S3Request,
+        access: &Access,
         range: Range<u64>,
         algorithm: Option<ChecksumAlgorithm>,
     ) -> Result<Digests, S3Error> {
@@ -95,33 +80,19 @@ impl Source {
             Some(algorithm) => Expected::default().requiring(algorithm)?,
             None => Expected::default(),
         };
-        let mut hashing = Hashing::new(&expected);
-        if !range.is_empty() {
-            let (service, seen) = (&request.service, &self.object.attributes);
-            let permit = service.permit(&service.downloads, &request.progress).await?;
-            let (file, _) = open_inode(&request.access, seen.inode)
-                .await?
-                .ok_or_else(changed)?;
-            let content = Content {
-                access: request.access.clone(),
-                file,
-                version: seen.content_version,
-                range,
-                permit: Arc::new(permit),
-            };
-            let mut chunks = Box::pin(content.stream());
-            while let Some(chunk) = chunks.next().await {
-                let chunk = chunk.map_err(|error| ApiError::unavailable(error.to_string()))?;
-                hashing.inspect(&chunk).await?;
-            }
+        if range.is_empty() {
+            return expected.verify_bytes(b"", |_| None);
         }
-        expected.verify(hashing.take().await?, |_| None)
+        let seen = &self.object.attributes;
+        let permit = Arc::new(access.permit(|limits| &limits.downloads).await?);
+        let file = access.open(seen.inode).await?.ok_or_else(changed)?;
+        Ok(digests_of(Content::new(access, file, seen, permit), range, &expected).await?)
     }
 
     /// Returns the record and the parts of a copy. The data is read only if the source lacks a checksum with `algorithm`.
     async fn describe_copy(
         &self,
-        request: &S3Request,
+        access: &Access,
         algorithm: Option<ChecksumAlgorithm>,
     ) -> Result<(ObjectRecord, Vec<Part>), S3Error> {
         let mut record = self.object.record.clone().unwrap_or_default();
@@ -130,7 +101,7 @@ impl Source {
         if algorithm.is_none() || algorithm == known.map(|checksum| checksum.algorithm) {
             return Ok((record, self.parts.clone()));
         }
-        let digests = self.digests(request, 0..self.size(), algorithm).await?;
+        let digests = self.digests(access, 0..self.size(), algorithm).await?;
         (record.md5, record.checksum, record.part_count) = (Some(digests.md5), digests.checksum, 0);
         Ok((record, Vec::new()))
     }
@@ -140,11 +111,7 @@ fn changed() -> S3Error {
     ApiError::unavailable("the source was modified while it was being copied").into()
 }
 
-pub(super) async fn copy(request: S3Request) -> Result<Response, S3Error> {
-    keep_alive::respond(copy_object(request)).await
-}
-
-async fn copy_object(request: S3Request) -> Result<Xml, S3Error> {
+pub(super) async fn copy(request: S3Request) -> Result<Xml, S3Error> {
     let (access, at) = (&request.access, request.object()?);
     let condition = WriteCondition::of(&request.headers)?;
     let algorithm = request
@@ -174,11 +141,11 @@ async fn copy_object(request: S3Request) -> Result<Xml, S3Error> {
         ));
     }
     for _ in 0..ATTEMPTS_MAX {
-        let source = Source::open(&request).await?;
+        let source = Found::copy_source(&request).await?;
         if at.key.is_folder() && source.size() > 0 {
             return Err(folders::has_data());
         }
-        let (mut record, parts) = source.describe_copy(&request, algorithm).await?;
+        let (mut record, parts) = source.describe_copy(access, algorithm).await?;
         if let Some(headers) = &new_headers {
             record.headers.clone_from(headers);
         }
@@ -196,12 +163,14 @@ async fn copy_object(request: S3Request) -> Result<Xml, S3Error> {
         let mut before = Vec::new();
         if is_onto_itself {
             // A change of metadata must not bring back data that another client has just replaced.
-            let entry = Entry {
-                path: at.path.names().to_vec(),
-                parent: access.resolve(at.path.split().0).await?.inode,
-                found: Some(source.object.attributes.clone()),
-            };
-            before.push(entry.unchanged(Version::Same));
+            let (parents, name) = at.path.split();
+            let parent = access.resolve(parents).await?.inode;
+            before.push(unchanged(
+                parent,
+                name.clone(),
+                Some(&source.object.attributes),
+                Version::Same,
+            ));
         }
         let change = ObjectChange::Record {
             record: Box::new(record),
@@ -217,15 +186,7 @@ async fn copy_object(request: S3Request) -> Result<Xml, S3Error> {
 fn copied(object: &Object) -> Xml {
     let mut xml = Xml::new("CopyObjectResult");
     xml.time("LastModified", object.attributes.mtime)
-        .text("ETag", conditions::quoted_etag(object));
-    if let Some(record) = &object.record
-        && let Some(checksum) = &record.checksum
-    {
-        xml.text(
-            checksums::element(checksum.algorithm),
-            checksums::text(checksum, record.part_count),
-        );
-        xml.text("ChecksumType", checksums::kind(checksum));
-    }
+        .text("ETag", conditions::quoted_etag(object))
+        .object_checksum(object);
     xml
 }

@@ -6,22 +6,21 @@
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt as _, stream};
-use quorumfs_proto::command::{Held, Target};
+use quorumfs_proto::command::Target;
 use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{FileKind, Name, Operation};
 
 use super::conditions::WriteCondition;
-use super::empty_tree::{Obstacle, remove_empty_tree};
-use super::folders::{self, unless_outdated};
-use super::keep_alive;
+use super::folders::{Obstacle, remove_empty_tree};
 use super::lookup::Resolved;
 use super::request::{Object, S3Request};
 use super::syntax::error::{Code, S3Error};
 use super::syntax::key::Key;
 use super::syntax::xml::{Element, Xml};
-use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time};
-use crate::files::guard::Version;
+use super::{folders, keep_alive};
+use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, unless_outdated};
+use crate::files::conditional::Version;
 
 /// The maximum number of keys in one request, as in S3.
 const BATCH_KEYS_MAX: usize = 1000;
@@ -101,7 +100,10 @@ async fn remove_item(request: &S3Request, item: &Element) -> Result<(), S3Error>
         .text_of("ETag")
         .map(WriteCondition::matching)
         .unwrap_or_default();
-    let at = request.object_at(Key::parse(item.required("Key")?.as_bytes())?);
+    let at = Object::new(
+        request.bucket_path.clone(),
+        Key::parse(item.required("Key")?.as_bytes())?,
+    );
     remove(&request.access, &at, &condition).await
 }
 
@@ -112,15 +114,14 @@ async fn remove_prefix(access: &Access, at: &Object, resolved: &Resolved<'_>) ->
     if !at.key.is_folder() || entry.found.as_ref().map(|found| found.kind) != Some(FileKind::Directory) {
         return Ok(());
     }
-    let unlocked = resolved.unlocked(access, PathUse::Removes)?;
-    match Box::pin(remove_empty_tree(access, &entry, at.key.as_str(), unlocked)).await {
-        Ok(()) => {
-            try_to_prune(access, at.path.split().0, at.bucket_path.len()).await;
-            Ok(())
+    match Box::pin(remove_empty_tree(access, &entry, at.key.as_str())).await {
+        Ok(()) => try_to_prune(access, at.path.split().0, at.bucket_path.len()).await,
+        Err(Obstacle::Call(error)) => {
+            unless_outdated::<()>(Err(error))?;
         }
-        Err(Obstacle::Call(error)) => unless_outdated::<()>(Err(error)).map(drop),
-        Err(Obstacle::Entry(..) | Obstacle::Settings(_) | Obstacle::BucketSettings) => Ok(()),
+        Err(Obstacle::Entry(..) | Obstacle::Settings(_) | Obstacle::BucketSettings) => {}
     }
+    Ok(())
 }
 
 /// Prunes the empty directories at the end of `path`. A failure does not fail the delete, because S3 hides such directories.
@@ -148,11 +149,9 @@ async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Res
             return remove_prefix(access, at, &resolved).await;
         };
         let entry = resolved.entry();
-        let (parent, name) = (Target::Inode(entry.parent), entry.name());
         // A folder that has entries or settings loses only its marker.
         let stays = is_folder && (found.attributes.size > 0 || resolved.lookup.has_settings);
-        let mut operations =
-            resolved.unlocked(access, if stays { PathUse::Changes } else { PathUse::Removes })?;
+        let mut operations = resolved.unlocked(if stays { PathUse::Changes } else { PathUse::Removes });
         if condition.is_about_version() {
             operations.push(entry.unchanged(Version::Same));
         } else if stays {
@@ -163,14 +162,8 @@ async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Res
                 inode: Target::Inode(found.attributes.inode),
                 change: ObjectChange::Implicit,
             }
-        } else if is_folder {
-            Operation::RemoveDirectory { parent, name }
         } else {
-            Operation::Unlink {
-                parent,
-                name,
-                held: Held::Open,
-            }
+            entry.unlinking()
         });
         let Some(outcome) = unless_outdated(access.apply(operations).await)? else {
             continue;

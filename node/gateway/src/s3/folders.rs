@@ -1,35 +1,32 @@
-//! Directories as S3 sees them: creates folder markers (keys that end in a slash), and prunes implicit directories.
+//! Directories as S3 sees them: creates folder markers (keys that end in a slash), prunes implicit directories, and removes
+//! buckets and folders that contain no objects.
 //!
 //! A directory is pruned only by `RemoveDirectory`, in a command that requires it to be implicit. Pruning therefore cannot take a
 //! concurrent upload or a new marker with it. A directory that is left behind is hidden from S3.
 
-use quorumfs_proto::command::{Condition, NewInode, NewKind, Target};
+use quorumfs_proto::command::{Condition, NewKind, Target};
+use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
+use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
 use quorumfs_proto::object::{Object, ObjectChange, ObjectRecord};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::query::EntryDetail;
-use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, Outcome, Query};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome, Query};
 
 use super::conditions::WriteCondition;
 use super::lookup::Resolved;
 use super::request;
 use super::syntax::error::{Code, S3Error};
-use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, fs_result, is_outdated};
+use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, unless_outdated};
+use crate::files::conditional::{Entry, Version, unchanged, unlocked};
+use crate::files::entries::Entries;
 use crate::files::error::CallError;
-use crate::files::guard::{Entry, Guard, Version};
-use crate::files::store::{DIRECTORY_MODE, UMASK};
 
 /// The maximum number of directories that one request visits to clear a name of hidden directories.
 const CLEARING_STEPS_MAX: usize = 1024;
 /// The maximum number of directories that one command prunes. Each takes three operations.
 const PRUNED_PER_COMMAND_MAX: usize = 64;
-
-/// Converts the errors that a concurrent change may have caused into `None`.
-pub(super) fn unless_outdated<T>(result: Result<T, CallError>) -> Result<Option<T>, S3Error> {
-    match fs_result(result)? {
-        Err(error) if is_outdated(error) => Ok(None),
-        result => Ok(Some(result?)),
-    }
-}
+/// The number of directories that one command removes. Each takes up to three operations, and the top needs a few more.
+const REMOVED_PER_COMMAND: usize = COMMAND_OPERATIONS_MAX / 4;
 
 pub(super) fn has_data() -> S3Error {
     Code::InvalidKey.because("a key that ends in '/' is a directory and cannot hold data; remove the slash")
@@ -55,7 +52,7 @@ pub(super) async fn put(
             None => create(access, &resolved, Some(change)).await?,
             Some(found) => {
                 let directory = found.attributes.inode;
-                let mut operations = resolved.unlocked(access, PathUse::Changes)?;
+                let mut operations = resolved.unlocked(PathUse::Changes);
                 operations.push(resolved.entry().unchanged(Version::Any));
                 if condition.wants_absent {
                     // Only the loss of the implicit mark can decide between racing writers.
@@ -84,22 +81,16 @@ pub(super) async fn create(
     access: &Access,
     resolved: &Resolved<'_>,
     change: Option<ObjectChange>,
-) -> Result<Option<Attributes>, S3Error> {
-    let mut then = resolved.unlocked(access, PathUse::Adds)?;
+) -> Result<Option<Attributes>, CallError> {
+    let mut then = resolved.unlocked(PathUse::Adds);
     let inode = Target::Created(0);
     then.extend(change.map(|change| Operation::SetObject { inode, change }));
-    let new = NewInode {
-        kind: NewKind::Directory,
-        mode: DIRECTORY_MODE,
-        uid: resolved.directory.uid,
-        gid: resolved.directory.gid,
-    };
-    let (parent, name) = (resolved.directory.inode, resolved.entry().name());
-    let made = access.change(|filesystem| async move {
-        filesystem
-            .make_node(parent, name.as_bytes(), new, UMASK, &then)
-            .await
-    });
+    let made = access.create(
+        &resolved.directory,
+        resolved.entry().name(),
+        NewKind::Directory,
+        then,
+    );
     unless_outdated(made.await)
 }
 
@@ -183,11 +174,11 @@ fn unused_directories(path: &[Name], resolved: &Resolved<'_>, kept: usize) -> Ve
 }
 
 /// Removes the result of [`unused_directories`] with one command. Returns `None` if nothing was removed.
-async fn remove(access: &Access, unused: &[Entry]) -> Result<Option<Outcome>, S3Error> {
+async fn remove(access: &Access, unused: &[Entry]) -> Result<Option<Outcome>, CallError> {
     let Some(outermost) = unused.last() else {
         return Ok(None);
     };
-    let mut operations = Guard::default().requirements(access, outermost, PathUse::Removes)?;
+    let mut operations = vec![unlocked(outermost.path.clone(), PathUse::Removes)];
     for entry in unused {
         operations.push(entry.unchanged(Version::Any));
         if let Some(found) = &entry.found {
@@ -195,10 +186,83 @@ async fn remove(access: &Access, unused: &[Entry]) -> Result<Option<Outcome>, S3
                 directory: found.inode,
             }));
         }
-        operations.push(Operation::RemoveDirectory {
-            parent: Target::Inode(entry.parent),
-            name: entry.name(),
-        });
+        operations.push(entry.unlinking());
     }
     unless_outdated(access.apply(operations).await)
+}
+
+/// The reason why a tree was not removed.
+#[derive(derive_more::From)]
+pub(super) enum Obstacle {
+    Entry(FileKind, String),
+    /// The key of a subdirectory that has a quota, a mount token or an exclusion from snapshots.
+    Settings(String),
+    /// The bucket is empty, but has such a setting itself.
+    BucketSettings,
+    #[from]
+    Call(CallError),
+}
+
+/// Removes `top`, whose key is empty if it is a bucket. Nothing is removed until the entire tree is known to have no objects.
+///
+/// Apart from a bucket's unfinished uploads, only empty directories are removed, so a concurrent PUT cannot be lost.
+pub(super) async fn remove_empty_tree(access: &Access, top: &Entry, key: &str) -> Result<(), Obstacle> {
+    let required = [
+        unlocked(top.path.clone(), PathUse::Removes),
+        top.unchanged(Version::Any),
+    ];
+    // The operations for each directory, parents first.
+    let mut removals: Vec<Vec<Operation>> = Vec::new();
+    let mut pending: Vec<(InodeNumber, Name, String)> = vec![(top.parent, top.name(), key.to_string())];
+    let mut has_bucket_settings = false;
+    while let Some((parent, name, key)) = pending.pop() {
+        let lookup = access.object(parent, vec![name.clone()]).await?;
+        let object = lookup.found.ok_or(CallError::Rejected(FsError::NotFound))?;
+        let directory = object.attributes.inode;
+        if object.record.is_some() && !key.is_empty() {
+            return Err(Obstacle::Entry(FileKind::Directory, key));
+        }
+        let mut operations = vec![unchanged(
+            parent,
+            name.clone(),
+            Some(&object.attributes),
+            Version::Any,
+        )];
+        if lookup.has_settings && key.is_empty() {
+            has_bucket_settings = true;
+        } else if lookup.has_settings {
+            return Err(Obstacle::Settings(key));
+        } else if object.is_implicit {
+            operations.push(Operation::Require(Condition::Implicit { directory }));
+        } else if object.record.is_none() {
+            operations.push(Operation::Require(Condition::Plain { directory }));
+        }
+        let mut children = Entries::of(directory);
+        while let Some(entry) = children.next(access).await? {
+            let (name, path) = (entry.name.clone(), format!("{key}{}", entry.name));
+            match entry.kind {
+                FileKind::Directory if path == UPLOADS_DIRECTORY => {
+                    operations.push(Operation::Remove {
+                        parent: Target::Inode(directory),
+                        name,
+                    });
+                }
+                FileKind::Directory => pending.push((directory, name, path + "/")),
+                kind => return Err(Obstacle::Entry(kind, path)),
+            }
+        }
+        operations.push(Operation::RemoveDirectory {
+            parent: Target::Inode(parent),
+            name,
+        });
+        removals.push(operations);
+    }
+    if has_bucket_settings {
+        return Err(Obstacle::BucketSettings);
+    }
+    removals.reverse();
+    for batch in removals.chunks(REMOVED_PER_COMMAND) {
+        access.apply([&required[..], &batch.concat()].concat()).await?;
+    }
+    Ok(())
 }

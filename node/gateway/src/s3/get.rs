@@ -1,12 +1,10 @@
-//! GetObject and HeadObject.
+//! GetObject, HeadObject and GetObjectAttributes.
 //!
 //! One query returns the attributes, the record and the first extents, so the headers and all bytes of a response belong to the
 //! same version. If a write in place makes that version unreadable, the response ends short, as for REST.
 
-use std::time::Duration;
-
 use axum::http::header::{CONTENT_TYPE, ETAG, LAST_MODIFIED, RANGE};
-use axum::http::{HeaderMap, Method, StatusCode};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use quorumfs_proto::object::{Object, ObjectDetail};
 
@@ -14,12 +12,17 @@ use super::conditions;
 use super::lookup::{self, Found};
 use super::request::{self, S3Request};
 use super::syntax::error::{Code, S3Error};
-use super::syntax::{object_headers, parts};
-use crate::files::access::{ATTEMPTS_MAX, changed_each_time};
-use crate::files::conditional::PreconditionResult;
+use super::syntax::multipart::write_object_parts;
+use super::syntax::operation::Operation;
+use super::syntax::xml::Xml;
+use super::syntax::{checksums, multipart, object_headers};
+use crate::files::access::changed_each_time;
+use crate::files::conditional::{PreconditionResult, ascii};
 use crate::files::range::Selected;
 use crate::files::times;
-use crate::rest::download::{self, ATTEMPT_PAUSE_MS, ascii};
+use crate::rest::download;
+
+const ATTRIBUTES: [&str; 5] = ["ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize"];
 
 pub(super) async fn get(request: S3Request) -> Result<Response, S3Error> {
     let at = request.object()?;
@@ -27,14 +30,8 @@ pub(super) async fn get(request: S3Request) -> Result<Response, S3Error> {
     if request.parameters.has("partNumber") && request.headers.contains_key(RANGE) {
         return Err(Code::InvalidRequest.because("Range and partNumber cannot be combined; send only one"));
     }
-    for _ in 0..ATTEMPTS_MAX {
-        if let Some(mut response) = attempt(&request, &at).await? {
-            response.headers_mut().extend(overrides);
-            return Ok(response);
-        }
-        tokio::time::sleep(Duration::from_millis(ATTEMPT_PAUSE_MS)).await;
-    }
-    Err(changed_each_time().into())
+    let response = download::until_unchanged(|| attempt(&request, &at)).await?;
+    Ok((overrides, response.ok_or_else(changed_each_time)?).into_response())
 }
 
 /// Returns `None` if the object changed before the response began.
@@ -42,7 +39,7 @@ async fn attempt(request: &S3Request, at: &request::Object) -> Result<Option<Res
     let part_number = request.parameters.get("partNumber");
     let detail = ObjectDetail {
         parts: part_number.is_some(),
-        extents: request.method != Method::HEAD,
+        extents: request.operation != Operation::HeadObject,
     };
     let Found { object, parts, file } = lookup::find(&request.access, at, detail).await?;
     let (attributes, record) = (&object.attributes, object.record.as_ref());
@@ -62,17 +59,16 @@ async fn attempt(request: &S3Request, at: &request::Object) -> Result<Option<Res
     let mut part_count = None;
     if let Some(number) = part_number {
         let range;
-        (range, part_count, checksum) = parts::select(record, &parts, attributes.size, number)?;
+        (range, part_count, checksum) = multipart::select_part(record, &parts, attributes.size, number)?;
         selected = Selected::Part {
             start: range.start,
             end: range.end,
         };
     }
-    let (service, access, progress) = (&request.service, &request.access, &request.progress);
     let mut response = match selected {
         // A 206 cannot describe an empty part.
         Selected::Part { start, end } if start == end => StatusCode::OK.into_response(),
-        _ => match download::respond(service, access, progress, file, attributes, selected).await? {
+        _ => match download::respond(&request.access, file, attributes, selected).await? {
             Some(response) => response,
             None => return Ok(None),
         },
@@ -106,9 +102,56 @@ fn describe(headers: &mut HeaderMap, object: &Object) {
     }
 }
 
-pub(super) fn add_last_modified(headers: &mut HeaderMap, object: &Object) {
+fn add_last_modified(headers: &mut HeaderMap, object: &Object) {
     // S3 clients fail without this header, but a mount can set a time that HTTP cannot express.
     let date = times::http_date(object.attributes.mtime);
     let date = date.unwrap_or_else(|| httpdate::fmt_http_date(std::time::UNIX_EPOCH));
     headers.insert(LAST_MODIFIED, ascii(date));
+}
+
+pub(super) async fn attributes(request: S3Request) -> Result<Response, S3Error> {
+    let mut wanted = Vec::new();
+    for list in request.headers.get_all("x-amz-object-attributes") {
+        wanted.extend(list.to_str().unwrap_or_default().split(',').map(str::trim));
+    }
+    if wanted.is_empty() || !wanted.iter().all(|name| ATTRIBUTES.contains(name)) {
+        let known = ATTRIBUTES.join(", ");
+        return Err(Code::InvalidArgument.because(format!(
+            "x-amz-object-attributes must list one or more of {known}"
+        )));
+    }
+    let detail = ObjectDetail {
+        parts: wanted.contains(&"ObjectParts"),
+        extents: false,
+    };
+    let Found { object, parts, .. } = lookup::find(&request.access, &request.object()?, detail).await?;
+    match conditions::evaluate(&request.headers, "", &object) {
+        PreconditionResult::Serve(_) => {}
+        PreconditionResult::NotModified => return Ok(StatusCode::NOT_MODIFIED.into_response()),
+        PreconditionResult::PreconditionFailed => return Err(conditions::failed(&object)),
+    }
+    let record = object.record.as_ref();
+    let mut xml = Xml::new("GetObjectAttributesResponse");
+    // In this response alone, S3 omits the quotes of the ETag and the part count of the checksum.
+    xml.optional("ETag", wanted.contains(&"ETag").then(|| object.etag()));
+    if let Some(checksum) = record.and_then(|record| record.checksum.as_ref())
+        && wanted.contains(&"Checksum")
+    {
+        xml.open("Checksum")
+            .part_checksum(Some(checksum))
+            .text("ChecksumType", checksums::kind(checksum))
+            .close();
+    }
+    write_object_parts(&mut xml, record, &parts, &request.headers)?;
+    xml.optional(
+        "StorageClass",
+        wanted.contains(&"StorageClass").then_some("STANDARD"),
+    );
+    xml.optional(
+        "ObjectSize",
+        wanted.contains(&"ObjectSize").then_some(object.attributes.size),
+    );
+    let mut response = xml.into_response();
+    add_last_modified(response.headers_mut(), &object);
+    Ok(response)
 }

@@ -3,10 +3,14 @@
 //! Each hash function has its own job. The jobs for one chunk run while the caller writes that chunk and receives the next, so at
 //! most one chunk is held here, and none is copied.
 
+use std::ops::Range;
+
 use bytes::Bytes;
+use futures::StreamExt as _;
 use quorumfs_runtime::{Blocking, blocking};
 
-use super::syntax::checksums::{Expected, Hasher};
+use super::syntax::checksums::{Digests, Expected, Hasher};
+use crate::files::content::Content;
 use crate::files::error::ApiError;
 use crate::files::store::Inspect;
 
@@ -54,4 +58,18 @@ impl Inspect for Hashing {
         }
         Ok(())
     }
+}
+
+/// Reads `range` of a stored file, and returns the digests that `expected` selects.
+pub(crate) async fn digests_of(
+    content: Content,
+    range: Range<u64>,
+    expected: &Expected,
+) -> Result<Digests, ApiError> {
+    let (mut chunks, mut hashing) = (Box::pin(content.stream(range)), Hashing::new(expected));
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| ApiError::unavailable(error.to_string()))?;
+        hashing.inspect(&chunk).await?;
+    }
+    Ok(expected.verify(hashing.take().await?, |_| None)?)
 }

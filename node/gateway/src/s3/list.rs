@@ -2,30 +2,27 @@
 //!
 //! Invariant: snapshots are listed only if the prefix names a `.snapshots` directory, and [`Access`] decides which are visible.
 
-use axum::response::{IntoResponse as _, Response};
-use quorumfs_proto::key_listing::{KeyEntry, KeyQuery, after_prefix};
-use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{InodeNumber, Name};
+use std::time::Duration;
 
-use super::keys::read_keys;
+use axum::response::{IntoResponse as _, Response};
+use quorumfs_proto::key_listing::{KeyEntry, KeyQuery, PageEnd, after_prefix};
+use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{FsError, InodeNumber, Name, Operation, Query};
+use tokio::time::Instant;
+
 use super::request::{S3Request, no_such_bucket};
 use super::syntax::error::S3Error;
 use super::syntax::key::Key;
 use super::syntax::listing::{ListVersion, Listing};
-use crate::files::access::{Access, if_exists};
+use crate::files::access::{Access, fs_result, if_exists};
 use crate::files::entries::Entries;
 
-pub(super) async fn v1(request: S3Request) -> Result<Response, S3Error> {
-    list(request, ListVersion::V1).await
-}
+/// After this time, a request does without an index, so that its client does not time out. The next request continues to fill it.
+const INDEXING_TIME_MAX: Duration = Duration::from_secs(10);
 
-pub(super) async fn v2(request: S3Request) -> Result<Response, S3Error> {
-    list(request, ListVersion::V2).await
-}
-
-async fn list(request: S3Request, version: ListVersion) -> Result<Response, S3Error> {
+pub(super) async fn list(request: S3Request, version: ListVersion) -> Result<Response, S3Error> {
     let listing = Listing::parse(version, &request.parameters)?;
-    let (access, query) = (&request.access, listing.query(request.bucket_path()));
+    let (access, query) = (&request.access, listing.query(&request.bucket_path));
     let entries = match snapshots_in_prefix(access, &query).await? {
         Some((key, directory)) => read_snapshots(access, query, &key, directory).await?,
         None => read_keys(access, query).await?.ok_or_else(no_such_bucket)?,
@@ -88,4 +85,32 @@ async fn read_snapshots(
         }
     }
     Ok(entries)
+}
+
+/// Returns the first `query.entries_max` entries, or `None` if the directory does not exist.
+///
+/// Large directories are indexed on the way. Fewer entries than requested means that no more exist, however many queries that takes.
+/// Usually it takes one.
+async fn read_keys(access: &Access, mut query: KeyQuery) -> Result<Option<Vec<KeyEntry>>, S3Error> {
+    let began = Instant::now();
+    let mut entries = Vec::new();
+    loop {
+        let page = match fs_result(access.query(Query::list_keys(query.clone())).await)? {
+            Err(FsError::Stale | FsError::NotDirectory) => return Ok(None),
+            page => page?,
+        };
+        query.entries_max = query.entries_max.saturating_sub(page.entries.len());
+        query.position = page.position;
+        entries.extend(page.entries);
+        match page.end {
+            PageEnd::NoDirectory => return Ok(None),
+            PageEnd::Limit if query.entries_max > 0 => {}
+            PageEnd::Limit | PageEnd::Complete => return Ok(Some(entries)),
+            PageEnd::Unsorted(directory) => {
+                let step = access.apply(vec![Operation::SortNames(directory)]).await;
+                // Full disks reject the step, and a client must list objects in order to delete them.
+                query.may_scan = fs_result(step)?.is_err() || began.elapsed() > INDEXING_TIME_MAX;
+            }
+        }
+    }
 }

@@ -10,10 +10,9 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation
 use super::request::{self, no_such_bucket, no_such_key};
 use super::syntax::error::{Code, S3Error};
 use crate::files::access::{Access, OpenFile, if_exists};
+use crate::files::conditional::{Entry, unlocked};
 use crate::files::error::CallError;
-use crate::files::guard::{Entry, Guard};
 use crate::files::locate::kind_name;
-use crate::files::path::display;
 
 /// Whether `found` is the object of a key that does or does not end in a slash.
 fn is_object(found: &Object, is_folder: bool) -> bool {
@@ -50,8 +49,7 @@ impl<'a> Resolved<'a> {
         path: &'a [Name],
         bucket_depth: usize,
     ) -> Result<Resolved<'a>, S3Error> {
-        let query = Query::object(InodeNumber::ROOT, path.to_vec(), ObjectDetail::default());
-        let lookup = access.query(query).await?;
+        let lookup = access.object(InodeNumber::ROOT, path.to_vec()).await?;
         // A real entry with this name would hide the snapshots.
         if absent(path, &lookup).iter().any(Name::is_of_snapshots) {
             return Err(Code::AccessDenied.because(
@@ -99,8 +97,8 @@ impl<'a> Resolved<'a> {
     }
 
     /// Returns the condition that no WebDAV lock forbids `change` to [`Resolved::entry`].
-    pub(super) fn unlocked(&self, access: &Access, change: PathUse) -> Result<Vec<Operation>, S3Error> {
-        Ok(Guard::default().requirements(access, &self.entry(), change)?)
+    pub(super) fn unlocked(&self, change: PathUse) -> Vec<Operation> {
+        vec![unlocked(self.entry().path, change)]
     }
 
     /// Fails unless the path is free for an inode of `kind`, or leads to one.
@@ -112,7 +110,7 @@ impl<'a> Resolved<'a> {
         };
         Err(Code::KeyConflict.because(format!(
             "keys are paths, and this key needs '{}' to be a {}, but it is a {}; delete that or use another key",
-            display(self.entry().name().as_bytes()),
+            self.entry().name(),
             kind_name(needed),
             kind_name(found)
         )))

@@ -3,37 +3,39 @@
 //! Invariant: its signature has been verified, and the client is permitted to use its bucket, its key and its copy source. Whether
 //! they exist has not been checked, so that a handler can find out with a single query.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use axum::http::{HeaderMap, Method};
+use axum::BoxError;
+use axum::body::Body;
+use axum::http::HeaderMap;
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
-use quorumfs_proto::{Attributes, FileKind, Name};
+use quorumfs_proto::{Attributes, Name, Sha256};
 
-use super::payload::Payload;
 use super::syntax::checksums::Expected;
+use super::syntax::chunked::Decoder;
 use super::syntax::error::{Code, S3Error};
 use super::syntax::head;
+use super::syntax::head::Encoding;
 use super::syntax::key::Key;
 use super::syntax::operation::Operation;
+use super::syntax::signature::SignatureChain;
 use super::syntax::uri::Parameters;
 use super::syntax::xml::{self, DOCUMENT_BYTES_MAX, Element};
-use crate::connections::ClientProgress;
-use crate::files::access::{Access, if_exists};
+use crate::files::SMALL_BYTES_MAX;
+use crate::files::access::Access;
+use crate::files::error::ApiError;
 use crate::files::path::FilePath;
 use crate::files::upload_body::UploadBody;
-use crate::files::{SMALL_BYTES_MAX, Service};
 
 /// An authorized request.
 pub(super) struct S3Request {
-    pub(super) service: Arc<Service>,
     pub(super) access: Access,
-    pub(super) progress: Arc<ClientProgress>,
     pub(super) operation: Operation,
-    pub(super) method: Method,
     pub(super) headers: HeaderMap,
     pub(super) parameters: Parameters,
-    /// The directory that contains the buckets.
-    pub(super) home: Vec<Name>,
+    /// The path of the bucket from the root. Buckets are in the caller's directory.
     pub(super) bucket_path: Vec<Name>,
     pub(super) object: Option<Object>,
     pub(super) copy_source: Option<Object>,
@@ -73,24 +75,14 @@ impl Object {
 impl S3Request {
     /// Returns the name of the bucket.
     pub(super) fn bucket(&self) -> &str {
-        let name = self.bucket_path.get(self.home.len());
+        let name = self.bucket_path.get(self.access.caller.home.len());
         name.and_then(|name| str::from_utf8(name.as_bytes()).ok())
             .unwrap_or_default()
-    }
-
-    /// Returns the path of the bucket from the root.
-    pub(super) fn bucket_path(&self) -> &[Name] {
-        &self.bucket_path
     }
 
     /// Returns the object that the URL names.
     pub(super) fn object(&self) -> Result<Object, S3Error> {
         self.object.clone().ok_or_else(|| self.lacks("key"))
-    }
-
-    /// Returns another object in the request's bucket.
-    pub(super) fn object_at(&self, key: Key) -> Object {
-        Object::new(self.bucket_path.clone(), key)
     }
 
     /// Returns the object that `x-amz-copy-source` names.
@@ -140,14 +132,10 @@ impl S3Request {
         } else {
             Expected::of(&self.headers)?
         };
-        let mut body = UploadBody::new(body, length, Arc::clone(&self.progress));
+        let mut body = UploadBody::new(body, length, Arc::clone(&self.access.caller.progress));
         let _permit = match body.fits_in(SMALL_BYTES_MAX).await? {
             true => None,
-            false => Some(
-                self.service
-                    .permit(&self.service.documents, &self.progress)
-                    .await?,
-            ),
+            false => Some(self.access.permit(|limits| &limits.documents).await?),
         };
         let mut document = Vec::new();
         while body.has_more().await? {
@@ -172,10 +160,7 @@ impl S3Request {
 }
 
 async fn find_bucket(access: &Access, path: &[Name]) -> Result<Attributes, S3Error> {
-    let found = if_exists(access.resolve(path).await)?;
-    found
-        .filter(|found| found.kind == FileKind::Directory)
-        .ok_or_else(no_such_bucket)
+    access.find_directory(path).await?.ok_or_else(no_such_bucket)
 }
 
 pub(super) fn no_such_bucket() -> S3Error {
@@ -185,4 +170,75 @@ pub(super) fn no_such_bucket() -> S3Error {
 
 pub(super) fn no_such_key() -> S3Error {
     Code::NoSuchKey.because("there is no object with this key")
+}
+
+/// A request body without its `aws-chunked` framing.
+///
+/// A streamed body ends without an error only if all its signatures are valid and its trailer has arrived. The reader must
+/// therefore read to the end, and verify the length and the digests, before the data takes effect.
+pub(super) struct Payload {
+    pub(super) body: Body,
+    /// The announced length of `body`.
+    pub(super) length: Option<u64>,
+    /// The digest that the request's signature covers.
+    pub(super) sha256: Option<Sha256>,
+    pub(super) trailers: Trailers,
+}
+
+/// The trailer of a body, which is known once the body has been read to its end.
+#[derive(Clone, Default)]
+pub(super) struct Trailers(Arc<OnceLock<(String, String)>>);
+
+impl Trailers {
+    /// Returns the value of the trailer with this lowercase name.
+    pub(super) fn get(&self, name: &str) -> Option<String> {
+        self.0
+            .get()
+            .filter(|(found, _)| found == name)
+            .map(|(_, value)| value.clone())
+    }
+}
+
+impl Payload {
+    /// Prepares to decode `body`. There is no `chain` if authentication is disabled.
+    pub(super) fn new(
+        body: Body,
+        encoding: Encoding,
+        length: Option<u64>,
+        chain: Option<SignatureChain>,
+    ) -> Payload {
+        let trailers = Trailers::default();
+        let (body, sha256) = match encoding {
+            Encoding::Plain(sha256) => (body, sha256),
+            Encoding::Chunked { is_signed, trailer } => {
+                let decoder = Decoder::new(chain.filter(|_| is_signed), trailer);
+                (Body::from_stream(decoded(body, decoder, trailers.clone())), None)
+            }
+        };
+        Payload {
+            body,
+            length,
+            sha256,
+            trailers,
+        }
+    }
+}
+
+fn decoded(
+    body: Body,
+    mut decoder: Decoder,
+    trailers: Trailers,
+) -> impl Stream<Item = Result<Bytes, BoxError>> {
+    async_stream::try_stream! {
+        let mut frames = body.into_data_stream();
+        while let Some(frame) = frames.next().await {
+            let mut frame = frame?;
+            while let Some(data) = decoder.decode(&mut frame).map_err(ApiError::from)? {
+                yield data;
+            }
+        }
+        if let Some(trailer) = decoder.finish().map_err(ApiError::from)? {
+            let _ = trailers.0.set(trailer);
+        }
+    }
 }

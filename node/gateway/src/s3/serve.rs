@@ -19,19 +19,19 @@ use axum::response::{IntoResponse as _, Response};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorumfs_proto::{Name, Timestamp, level};
+use quorumfs_proto::{Name, Timestamp};
 
-use super::credentials::{Credentials, Intent};
-use super::payload::Payload;
-use super::request::{Object, S3Request};
+use super::request::{Object, Payload, S3Request};
 use super::syntax::address::{self, Address};
 use super::syntax::error::{Code, S3Error};
 use super::syntax::head::{self, Head};
+use super::syntax::listing::ListVersion;
 use super::syntax::operation::Operation;
 use super::syntax::{signature, unsupported};
-use super::{attributes, buckets, copy, delete, get, list, multipart, put, settings};
-use crate::connections::ClientProgress;
-use crate::files::linger::lingering;
+use super::{buckets, copy, delete, get, keep_alive, list, multipart, settings, write};
+use crate::connections::{ClientProgress, lingering};
+use crate::files::access::Caller;
+use crate::files::error::ApiError;
 use crate::files::{Service, origin};
 
 /// The dependencies of the S3 API.
@@ -56,8 +56,8 @@ pub(crate) fn router(service: Arc<Service>, options: S3Options) -> Router {
 }
 
 async fn serve(State(server): State<Arc<Server>>, request: Request) -> Response {
-    let progress = ClientProgress::of(&request, server.service.timeouts);
     let (parts, body) = request.into_parts();
+    let progress = ClientProgress::of(&parts, server.service.node.timeouts);
     let expects_continue = parts.version == Version::HTTP_11 && parts.headers.contains_key(EXPECT);
     let (method, is_empty) = (parts.method.clone(), body.is_end_stream());
     let body = lingering(body, expects_continue);
@@ -156,22 +156,26 @@ impl Server {
         head.operation.check_conditions(&head.headers)?;
         unsupported::check_version(&head.parameters)?;
 
-        let mut access = self.service.access().await?;
-        if (self.service.feature_level)() < level::OBJECTS {
+        let caller = Caller {
+            service: Arc::clone(&self.service),
+            progress,
+            home: if identity.home.is_empty() {
+                Arc::default()
+            } else {
+                identity.home.into()
+            },
+        };
+        let access = caller.access().await?;
+        if !access.has_objects {
             return Err(Code::ServiceUnavailable.because(
                 "S3 becomes available when all nodes have been upgraded; `quorumfs status` shows their versions",
             ));
         }
-        access.home = (!identity.home.is_empty()).then(|| identity.home.as_slice().into());
         Ok(S3Request {
-            service: Arc::clone(&self.service),
             access,
-            progress,
             operation: head.operation,
-            method,
             headers: head.headers,
             parameters: head.parameters,
-            home: identity.home,
             bucket_path,
             object,
             copy_source,
@@ -189,14 +193,14 @@ fn handle(request: S3Request) -> BoxFuture<'static, Result<Response, S3Error>> {
         Operation::DeleteBucket => buckets::delete(request).boxed(),
         Operation::GetBucketLocation => buckets::location(request).boxed(),
         Operation::GetBucketSetting | Operation::GetObjectSetting => settings::get(request).boxed(),
-        Operation::ListObjects => list::v1(request).boxed(),
-        Operation::ListObjectsV2 => list::v2(request).boxed(),
-        Operation::PutObject => put::put(request).boxed(),
+        Operation::ListObjects => list::list(request, ListVersion::V1).boxed(),
+        Operation::ListObjectsV2 => list::list(request, ListVersion::V2).boxed(),
+        Operation::PutObject => write::put(request).boxed(),
         Operation::GetObject | Operation::HeadObject => get::get(request).boxed(),
-        Operation::CopyObject => copy::copy(request).boxed(),
+        Operation::CopyObject => keep_alive::respond(copy::copy(request)).boxed(),
         Operation::DeleteObject => delete::delete(request).boxed(),
         Operation::DeleteObjects => delete::delete_many(request).boxed(),
-        Operation::GetObjectAttributes => attributes::attributes(request).boxed(),
+        Operation::GetObjectAttributes => get::attributes(request).boxed(),
         Operation::CreateMultipartUpload => multipart::create(request).boxed(),
         Operation::UploadPart => multipart::upload_part(request).boxed(),
         Operation::UploadPartCopy => multipart::copy_part(request).boxed(),
@@ -206,4 +210,34 @@ fn handle(request: S3Request) -> BoxFuture<'static, Result<Response, S3Error>> {
         Operation::ListMultipartUploads => multipart::list_uploads(request).boxed(),
         Operation::Unknown => async { Err(crashed()) }.boxed(),
     }
+}
+
+/// The source of secrets and permissions. The gateway verifies signatures, but does not know tokens and decides nothing about who may
+/// do what.
+pub trait Credentials: Send + Sync {
+    /// Returns the holder of `access_key`, which is `None` for an unsigned request. The result is never cached, so revoking a token
+    /// also ends its presigned URLs.
+    fn look_up<'a>(&'a self, access_key: Option<&'a str>) -> BoxFuture<'a, Result<Identity, S3Error>>;
+}
+
+/// What a request does with a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Intent {
+    /// It reads the path, or what is below it.
+    Read,
+    /// It changes the path, or what is below it.
+    Write,
+}
+
+/// Decides whether a request may use a path, which starts at the root.
+pub type Permits = Box<dyn Fn(Intent, &[Name]) -> Result<(), ApiError> + Send + Sync>;
+
+/// The holder of an access key.
+pub struct Identity {
+    /// The secret access key; `None` if authentication is disabled, in which case no signature is verified.
+    pub secret: Option<String>,
+    /// The directory that contains the buckets.
+    pub home: Vec<Name>,
+    /// The holder's permissions.
+    pub permits: Permits,
 }

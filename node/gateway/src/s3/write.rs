@@ -1,25 +1,28 @@
-//! Writes a file for S3, with the steps of a REST [`Upload`].
+//! PutObject, and the writing of files for all of S3, with the steps of a REST [`Upload`].
 //!
 //! The length, digests and trailers of a body are verified before it can be committed. One command then stores the record, checks
 //! the preconditions and links the file, so that of several conditional writers exactly one succeeds.
 
 use std::sync::Arc;
 
+use axum::http::header::ETAG;
+use axum::response::{IntoResponse, Response};
 use quorumfs_proto::object::{Object, ObjectChange};
 use quorumfs_proto::{Acl, FileKind, InodeNumber, Operation};
 
-use super::conditions::WriteCondition;
+use super::conditions::{WriteCondition, quoted_etag};
 use super::folders;
 use super::hashing::Hashing;
 use super::lookup::Resolved;
-use super::payload::Payload;
-use super::request::S3Request;
+use super::request::{Payload, S3Request};
 use super::syntax::checksums::{Digests, Expected};
 use super::syntax::error::{Code, S3Error};
+use super::syntax::object_headers;
 use crate::files::access::{ATTEMPTS_MAX, changed_each_time};
-use crate::files::guard::{Guard, Version};
+use crate::files::conditional::{Guard, Version};
 use crate::files::path::FilePath;
-use crate::files::store::{Parents, Replace, Staged, Target, Upload};
+use crate::files::store::{Parents, Staged, Target, Upload};
+use crate::files::upload_body::UploadBody;
 
 /// A command that directly follows the completion of an upload in the log finds its parts still counted. The leader frees them
 /// before the next attempt, which clients would not make.
@@ -45,20 +48,14 @@ impl ObjectWrite {
     ) -> Result<ObjectWrite, S3Error> {
         let upload = Upload {
             access: request.access.clone(),
-            service: Arc::clone(&request.service),
-            progress: Arc::clone(&request.progress),
             path,
-            replace: if condition.wants_absent {
-                Replace::Never
-            } else {
-                Replace::Allowed
-            },
+            wants_absent: condition.wants_absent,
             parents,
             guard: Guard::default(),
             mtime: None,
             announced_bytes: None,
         };
-        let bucket_depth = request.bucket_path().len();
+        let bucket_depth = request.bucket_path.len();
         let target = resolve(&upload, bucket_depth, &condition).await?;
         Ok(ObjectWrite {
             upload,
@@ -87,9 +84,9 @@ impl ObjectWrite {
         Ok((staged, digests))
     }
 
-    /// Creates an empty file, which the caller fills by sharing extents.
+    /// Creates an empty file, which the caller fills by sharing extents. It therefore needs no quota until it is linked.
     pub(super) async fn create_unnamed(&self) -> Result<(Staged, InodeNumber), S3Error> {
-        let file = self.upload.create_unnamed(&self.target).await?;
+        let file = self.upload.access.create_unnamed(self.target.new_file).await?;
         let inode = file.attributes()?.inode;
         Ok((file.into(), inode))
     }
@@ -116,8 +113,8 @@ impl ObjectWrite {
             self.target = resolve(&self.upload, self.bucket_depth, &self.condition).await?;
         }
         self.is_target_used = true;
-        self.target.required.extend(before);
-        self.target.object = Some(change);
+        self.target.destination.before.extend(before);
+        self.target.destination.object = Some(change);
         let mut attempts = 0;
         let stored = loop {
             attempts += 1;
@@ -128,7 +125,7 @@ impl ObjectWrite {
         };
         Ok(stored.map(|stored| Object {
             attributes: stored.attributes,
-            record: match self.target.object.take() {
+            record: match self.target.destination.object.take() {
                 Some(ObjectChange::Record { record, .. }) => Some(*record),
                 _ => None,
             },
@@ -169,7 +166,49 @@ async fn resolve(
         .target(&resolved.directory, missing, existing, default_acl)
         .await?;
     if condition.is_about_version() {
-        target.required.push(resolved.entry().unchanged(Version::Same));
+        target
+            .destination
+            .before
+            .push(resolved.entry().unchanged(Version::Same));
     }
     Ok(target)
+}
+
+/// A small object costs one query and one command, and a rejected one changes nothing.
+pub(super) async fn put(mut request: S3Request) -> Result<Response, S3Error> {
+    let at = request.object()?;
+    let condition = WriteCondition::of(&request.headers)?;
+    let expected = Expected::of(&request.headers)?;
+    let mut record = object_headers::from_request(&request.headers)?;
+    let object = if at.key.is_folder() {
+        let payload = request.payload()?;
+        let mut body = UploadBody::new(
+            payload.body,
+            payload.length,
+            Arc::clone(&request.access.caller.progress),
+        );
+        if body.has_more().await? {
+            return Err(folders::has_data());
+        }
+        let expected = expected.with_payload_hash(payload.sha256);
+        record.checksum = expected
+            .verify_bytes(b"", |name| payload.trailers.get(name))?
+            .checksum;
+        Box::pin(folders::put(&request.access, &at, &condition, record)).await?
+    } else {
+        let mut write = ObjectWrite::prepare(&request, at.path, condition, Parents::Created).await?;
+        let (staged, digests) = write.receive(request.payload()?, expected).await?;
+        (record.md5, record.checksum) = (Some(digests.md5), digests.checksum);
+        write.commit(&staged, ObjectChange::record(record)).await?
+    };
+    Ok(stored(&object))
+}
+
+/// Returns the response to the upload of an object or a part.
+pub(super) fn stored(object: &Object) -> Response {
+    let mut response = [(ETAG, quoted_etag(object))].into_response();
+    if let Some(checksum) = object.record.as_ref().and_then(|record| record.checksum.as_ref()) {
+        object_headers::add_checksum(response.headers_mut(), checksum, 0);
+    }
+    response
 }

@@ -14,16 +14,25 @@ use quorumfs_proto::snapshot::{
 };
 use quorumfs_proto::{FsError, InodeNumber, Name, Query};
 
-use crate::files::access::{Access, fs_result};
+use crate::files::access::{Access, Caller, fs_result, needs_newer_nodes};
 use crate::files::error::{ApiError, CallError};
-use crate::files::guard::needs_newer_nodes;
-use crate::files::{Service, names_of};
+use crate::files::names_of;
 
 pub use quorumfs_api::snapshots::{DetailedSnapshot, SnapshotView};
 
-impl Service {
+impl Caller {
+    /// Like [`Caller::access_to_snapshots`], for a `feature` that came with [`quorumfs_proto::level::SPACE`].
+    pub(crate) async fn access_to(self, feature: &str) -> Result<Access, ApiError> {
+        let access = self.access_to_snapshots().await?;
+        if access.has_space_level {
+            Ok(access)
+        } else {
+            Err(needs_newer_nodes(feature))
+        }
+    }
+
     /// Returns the filesystem, or 501 if the cluster does not support snapshots yet: an older leader could not decode the queries.
-    pub(crate) async fn access_to_snapshots(&self) -> Result<Access, ApiError> {
+    pub(crate) async fn access_to_snapshots(self) -> Result<Access, ApiError> {
         let access = self.access().await?;
         match fs_result(
             access
@@ -53,21 +62,15 @@ async fn administer(
 }
 
 impl Access {
-    /// Fails with 501 unless all nodes support `feature`, which came with [`quorumfs_proto::level::SPACE`].
-    pub(crate) fn require_space_level(&self, feature: &str) -> Result<(), ApiError> {
-        if self.has_space_level {
-            Ok(())
-        } else {
-            Err(needs_newer_nodes(feature))
-        }
-    }
-
+    /// Applies `action`. The caller explains a rejection, which is the inner error.
     pub(crate) async fn change_snapshots(
         &self,
         action: SnapshotAction,
-    ) -> Result<Option<Snapshot>, CallError> {
-        self.change(|filesystem| administer(filesystem, action, self.has_space_level))
-            .await
+    ) -> Result<Result<Option<Snapshot>, FsError>, ApiError> {
+        fs_result(
+            self.change(|filesystem| administer(filesystem, action, self.has_space_level))
+                .await,
+        )
     }
 
     pub(crate) async fn snapshot(&self, name: &Name) -> Result<Snapshot, ApiError> {
@@ -114,9 +117,7 @@ impl Access {
             ..self.clone()
         };
         let action = SnapshotAction::Create(name.clone(), kind);
-        let create = |filesystem: Arc<Filesystem<Client>>| {
-            without_time_limit(administer(filesystem, action, self.has_space_level))
-        };
+        let create = |filesystem| without_time_limit(administer(filesystem, action, self.has_space_level));
         match fs_result(patient.change(create).await)? {
             Err(FsError::Exists) => Err(ApiError::conflict(
                 "exists",

@@ -1,9 +1,6 @@
 //! `/snapshots/{name}/lock`: locks a snapshot. The state machine enforces locks; this module guards against mistyped dates.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::Uri;
 use bytes::Bytes;
@@ -13,8 +10,7 @@ use quorumfs_proto::snapshot::{LOCK_DAYS_MAX, SnapshotAction};
 use quorumfs_proto::{FsError, Query, Timestamp};
 
 use super::catalog::{DetailedSnapshot, named_in, no_snapshot};
-use crate::files::Service;
-use crate::files::access::fs_result;
+use crate::files::access::Caller;
 use crate::files::error::ApiError;
 use crate::files::json_body::json_body;
 
@@ -78,20 +74,19 @@ fn end_of(lock: &NewSnapshotLock, now: Timestamp) -> Result<Timestamp, ApiError>
     )
 )]
 pub(crate) async fn lock(
-    State(service): State<Arc<Service>>,
+    caller: Caller,
     uri: Uri,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<DetailedSnapshot>, ApiError> {
     let new: NewSnapshotLock = json_body(body, r#"{"days": 30}"#)?;
-    let (name, access) = (named_in(&uri)?, service.access_to_snapshots().await?);
-    access.require_space_level("snapshot locks")?;
+    let (name, access) = (named_in(&uri)?, caller.access_to("snapshot locks").await?);
     // The state machine measures the lock from the leader's time, which may differ from this node's.
     let until = end_of(&new, access.query(Query::snapshot_details()).await?.now)?;
     let action = SnapshotAction::Lock {
         name: name.clone(),
         until,
     };
-    match fs_result(access.change_snapshots(action).await)? {
+    match access.change_snapshots(action).await? {
         Ok(_) => Ok(Json(access.detailed_snapshot(&name).await?)),
         Err(FsError::NotFound) => Err(no_snapshot(&name)),
         Err(FsError::Range) => Err(out_of_range()),

@@ -1,9 +1,6 @@
 //! `/snapshots` and `/snapshot-schedule`: lists, creates and deletes snapshots, and sets their retention schedule.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::{StatusCode, Uri};
 use bytes::Bytes;
@@ -14,8 +11,7 @@ use quorumfs_proto::snapshot::{Schedule, SnapshotAction, SnapshotKind};
 use quorumfs_proto::{FsError, Query};
 
 use super::catalog::{DetailedSnapshot, SnapshotView, named_in, no_snapshot, snapshot_name};
-use crate::files::Service;
-use crate::files::access::fs_result;
+use crate::files::access::Caller;
 use crate::files::error::ApiError;
 use crate::files::json_body::{json_body, json_body_or_none};
 
@@ -30,8 +26,8 @@ use crate::files::json_body::{json_body, json_body_or_none};
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn list(State(service): State<Arc<Service>>) -> Result<Json<SnapshotsView>, ApiError> {
-    let access = service.access_to_snapshots().await?;
+pub(crate) async fn list(caller: Caller) -> Result<Json<SnapshotsView>, ApiError> {
+    let access = caller.access_to_snapshots().await?;
     let all = access.query(Query::snapshots()).await?;
     let details = access.snapshot_details().await?;
     let detailed = |snapshot| DetailedSnapshot::new(snapshot, details.as_ref());
@@ -62,11 +58,11 @@ pub(crate) async fn list(State(service): State<Arc<Service>>) -> Result<Json<Sna
     )
 )]
 pub(crate) async fn create(
-    State(service): State<Arc<Service>>,
+    caller: Caller,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<(StatusCode, Json<SnapshotView>), ApiError> {
     let NewSnapshot { name } = json_body_or_none(body, r#"{"name": "before-upgrade"}"#)?;
-    let access = service.access_to_snapshots().await?;
+    let access = caller.access_to_snapshots().await?;
     let made = match name {
         Some(name) => {
             access
@@ -92,11 +88,8 @@ pub(crate) async fn create(
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn show(
-    State(service): State<Arc<Service>>,
-    uri: Uri,
-) -> Result<Json<DetailedSnapshot>, ApiError> {
-    let access = service.access_to_snapshots().await?;
+pub(crate) async fn show(caller: Caller, uri: Uri) -> Result<Json<DetailedSnapshot>, ApiError> {
+    let access = caller.access_to_snapshots().await?;
     Ok(Json(access.detailed_snapshot(&named_in(&uri)?).await?))
 }
 
@@ -115,10 +108,10 @@ pub(crate) async fn show(
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn delete(State(service): State<Arc<Service>>, uri: Uri) -> Result<StatusCode, ApiError> {
-    let (name, access) = (named_in(&uri)?, service.access_to_snapshots().await?);
+pub(crate) async fn delete(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
+    let (name, access) = (named_in(&uri)?, caller.access_to_snapshots().await?);
     let action = SnapshotAction::Delete(name.clone());
-    match fs_result(access.change_snapshots(action).await)? {
+    match access.change_snapshots(action).await? {
         Err(FsError::NotFound) => Err(no_snapshot(&name)),
         Err(FsError::NotPermitted) => Err(access.locked_error(&name).await),
         deleted => Ok(deleted.map(|_| StatusCode::NO_CONTENT)?),
@@ -139,7 +132,7 @@ pub(crate) async fn delete(State(service): State<Arc<Service>>, uri: Uri) -> Res
     )
 )]
 pub(crate) async fn set_schedule(
-    State(service): State<Arc<Service>>,
+    caller: Caller,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<StatusCode, ApiError> {
     let new: ScheduleView = json_body(body, r#"{"minutes": 60, "hours": 24, "days": 30}"#)?;
@@ -156,8 +149,8 @@ pub(crate) async fn set_schedule(
         days: new.days,
         time_zone: new.time_zone,
     });
-    let access = service.access_to_snapshots().await?;
-    match fs_result(access.change_snapshots(action).await)? {
+    let access = caller.access_to_snapshots().await?;
+    match access.change_snapshots(action).await? {
         Err(FsError::Range) => {
             let message = format!(
                 "the sum of minutes, hours and days must be at most {}",

@@ -1,9 +1,6 @@
 //! `/snapshot-exclusions` and `/snapshot-purge`: keeps directories out of future snapshots, and removes paths from existing ones.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::{StatusCode, Uri};
 use bytes::Bytes;
@@ -13,24 +10,20 @@ use quorumfs_proto::omission::{OMISSIONS_MAX, OmitAction};
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 
-use crate::files::access::{Access, fs_result};
+use crate::files::access::{Access, Caller, fs_result};
 use crate::files::error::ApiError;
 use crate::files::json_body::json_body_or_none;
 use crate::files::locate::{display_names, find_entry};
+use crate::files::names_of;
 use crate::files::path::{FilePath, display};
 use crate::files::times::rfc3339;
-use crate::files::{Service, names_of};
 
-async fn access_of(service: &Service) -> Result<Access, ApiError> {
-    let access = service.access_to_snapshots().await?;
-    access.require_space_level("excluding and purging paths")?;
-    Ok(access)
-}
+const FEATURE: &str = "excluding and purging paths";
 
 /// Applies `action` to `path`, and explains a rejection.
 async fn omit(access: &Access, action: OmitAction, path: &[Name]) -> Result<(), ApiError> {
     let (path, is_purge) = (display_names(path), matches!(action, OmitAction::Purge { .. }));
-    match fs_result(access.change_snapshots(SnapshotAction::Omit(action)).await)? {
+    match access.change_snapshots(SnapshotAction::Omit(action)).await? {
         Err(FsError::NoAttribute) => Err(ApiError::not_found(
             "not_excluded",
             format!("'/{path}' has no exclusion of its own"),
@@ -52,12 +45,18 @@ async fn omit(access: &Access, action: OmitAction, path: &[Name]) -> Result<(), 
     }
 }
 
-async fn live_directory(access: &Access, names: &[Name]) -> Result<InodeNumber, ApiError> {
-    let path = FilePath::from_names(names.to_vec()).ok_or_else(|| {
+/// Applies `action` to the live directory that `uri` names.
+async fn change_exclusion(
+    caller: Caller,
+    uri: Uri,
+    action: fn(InodeNumber) -> OmitAction,
+) -> Result<StatusCode, ApiError> {
+    let (names, access) = (names_of(&uri)?, caller.access_to(FEATURE).await?);
+    let path = FilePath::from_names(names.clone()).ok_or_else(|| {
         ApiError::bad_request("invalid_path", "the root directory cannot be excluded")
             .hint("`quorumfs snapshot schedule --off` disables automatic snapshots")
     })?;
-    let (found, path) = (find_entry(access, &path).await?, display_names(names));
+    let (found, path) = (find_entry(&access, &path).await?, display_names(&names));
     if found.inode.is_past() {
         return Err(
             ApiError::bad_request("invalid_path", format!("'/{path}' is in a snapshot"))
@@ -70,7 +69,8 @@ async fn live_directory(access: &Access, names: &[Name]) -> Result<InodeNumber, 
                 .hint("to exclude a file, move it into an excluded directory"),
         );
     }
-    Ok(found.inode)
+    omit(&access, action(found.inode), &names).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Lists the directories that are excluded from snapshots.
@@ -84,10 +84,12 @@ async fn live_directory(access: &Access, names: &[Name]) -> Result<InodeNumber, 
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn exclusions(
-    State(service): State<Arc<Service>>,
-) -> Result<Json<ExclusionsView>, ApiError> {
-    let list = access_of(&service).await?.query(Query::omissions(None)).await?;
+pub(crate) async fn exclusions(caller: Caller) -> Result<Json<ExclusionsView>, ApiError> {
+    let list = caller
+        .access_to(FEATURE)
+        .await?
+        .query(Query::omissions(None))
+        .await?;
     let views = list.excluded.iter().map(|directory| ExclusionView {
         path: display(&directory.path),
         since: rfc3339(directory.since),
@@ -113,11 +115,8 @@ pub(crate) async fn exclusions(
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn exclude(State(service): State<Arc<Service>>, uri: Uri) -> Result<StatusCode, ApiError> {
-    let (path, access) = (names_of(&uri)?, access_of(&service).await?);
-    let directory = live_directory(&access, &path).await?;
-    omit(&access, OmitAction::Exclude(directory), &path).await?;
-    Ok(StatusCode::NO_CONTENT)
+pub(crate) async fn exclude(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
+    change_exclusion(caller, uri, OmitAction::Exclude).await
 }
 
 /// Includes an excluded directory in future snapshots again.
@@ -135,11 +134,8 @@ pub(crate) async fn exclude(State(service): State<Arc<Service>>, uri: Uri) -> Re
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn include(State(service): State<Arc<Service>>, uri: Uri) -> Result<StatusCode, ApiError> {
-    let (path, access) = (names_of(&uri)?, access_of(&service).await?);
-    let directory = live_directory(&access, &path).await?;
-    omit(&access, OmitAction::Include(directory), &path).await?;
-    Ok(StatusCode::NO_CONTENT)
+pub(crate) async fn include(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
+    change_exclusion(caller, uri, OmitAction::Include).await
 }
 
 /// Permanently removes a file or a directory tree from all snapshots. The live filesystem is not changed.
@@ -160,12 +156,12 @@ pub(crate) async fn include(State(service): State<Arc<Service>>, uri: Uri) -> Re
     )
 )]
 pub(crate) async fn purge(
-    State(service): State<Arc<Service>>,
+    caller: Caller,
     uri: Uri,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<(StatusCode, Json<Purged>), ApiError> {
     let PurgeRequest { dry_run, skip_locked } = json_body_or_none(body, r#"{"dry_run": true}"#)?;
-    let (path, access) = (names_of(&uri)?, access_of(&service).await?);
+    let (path, access) = (names_of(&uri)?, caller.access_to(FEATURE).await?);
     if path.is_empty() {
         return Err(
             ApiError::bad_request("invalid_path", "the root directory cannot be purged")
@@ -218,12 +214,11 @@ pub(crate) async fn purge(
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn purge_progress(
-    State(service): State<Arc<Service>>,
-) -> Result<Json<PurgeProgress>, ApiError> {
-    let list = access_of(&service).await?.query(Query::omissions(None)).await?;
+pub(crate) async fn purge_progress(caller: Caller) -> Result<Json<PurgeProgress>, ApiError> {
+    let access = caller.access_to(FEATURE).await?;
+    let list = access.query(Query::omissions(None)).await?;
     Ok(Json(PurgeProgress {
         in_progress: list.is_purging,
-        obstacle: (service.purge_obstacle)(),
+        obstacle: (access.caller.service.node.purge_obstacle)(),
     }))
 }

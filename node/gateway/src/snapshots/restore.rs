@@ -1,42 +1,33 @@
 //! `POST /restore/{path}`: selects the version and destination. `rebuild` does the work, which continues if the client disconnects.
 
-mod commands;
-mod forecast;
-mod preview;
 mod rebuild;
 mod spared;
 mod survey;
 
-use std::sync::Arc;
-
-use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 use bytes::Bytes;
 use quorumfs_api::errors;
 use quorumfs_api::snapshots::{RestoreRequest, Restored};
-use quorumfs_proto::command::Condition;
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotKind, Version};
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Timestamp};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
-use self::commands::RestoreCommands;
-use self::forecast::QuotaForecast;
-use self::preview::Preview;
-use self::rebuild::Rebuild;
+use self::rebuild::{Rebuild, RestoreCommands};
 use self::spared::Spared;
-use self::survey::Survey;
+use self::survey::{Preview, QuotaForecast, Survey};
 use super::catalog::{SnapshotView, no_snapshot, snapshot_name};
-use super::versions::{home_of, in_no_snapshot, is_same_version, path_in};
-use crate::files::access::fs_result;
-use crate::files::confinement::PermittedDirectory;
+use super::versions::{in_no_snapshot, is_same_version, path_in};
+use crate::files::access::{Caller, fs_result};
+use crate::files::conditional::unlocked;
 use crate::files::error::{ApiError, CallError};
 use crate::files::json_body::json_body_or_none;
 use crate::files::locate::{self, display_names, locate_directory, no_directory};
+use crate::files::names_of;
+use crate::files::omitted::Omitted;
 use crate::files::pairs::Pair;
 use crate::files::path::{FilePath, encode_path};
-use crate::files::{Service, names_of};
 
 /// Marks a request without admin scope. Its restores drop the setuid and setgid bits and capabilities of files.
 #[derive(Clone, Copy, Debug)]
@@ -64,14 +55,13 @@ pub struct Unprivileged;
     )
 )]
 pub(crate) async fn restore(
-    State(service): State<Arc<Service>>,
-    permitted: Option<Extension<PermittedDirectory>>,
+    caller: Caller,
     unprivileged: Option<Extension<Unprivileged>>,
     uri: Uri,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Restored>, ApiError> {
     let request: RestoreRequest = json_body_or_none(body, r#"{"at": "2026-12-24T18:00:00+01:00"}"#)?;
-    let (path, home) = (names_of(&uri)?, home_of(permitted));
+    let (path, home) = (names_of(&uri)?, caller.home.clone());
     let to = match &request.to {
         Some(to) => FilePath::from_url(&encode_path(to.trim_matches('/').as_bytes()))?
             .names()
@@ -82,14 +72,14 @@ pub(crate) async fn restore(
         let message = format!("the token is restricted to /{}/", display_names(&home));
         return Err(ApiError::forbidden("not_permitted", message));
     }
-    let access = service.access_to_snapshots().await?;
+    let access = caller.access_to_snapshots().await?;
     let present = fs_result(access.resolve(&path).await)?.ok();
     let depth = usize::from(request.depth.unwrap_or(0))
         .max(home.len())
         .min(path.len());
     let version = choose(
         &request,
-        access.versions(&path, &path[..depth]).await?,
+        access.versions(&path, depth).await?,
         &path,
         present.as_ref(),
     )?;
@@ -120,6 +110,11 @@ pub(crate) async fn restore(
             changes: Some(preview.changes),
         }));
     }
+    let listed = access
+        .caller
+        .service
+        .copies
+        .begin(&path_in(&version, &path), &to)?;
     let commands = RestoreCommands {
         access,
         source: version.snapshot.id,
@@ -127,7 +122,7 @@ pub(crate) async fn restore(
     };
     let rebuild = Rebuild {
         commands: commands.clone(),
-        listed: service.copies.begin(&path_in(&version, &path), &to)?,
+        listed,
         spared,
         is_privileged: unprivileged.is_none(),
         linked: Default::default(),
@@ -136,7 +131,7 @@ pub(crate) async fn restore(
     let replaces = to == path && present.is_some();
     let done = quorumfs_runtime::spawn(async move {
         tokio::select! {
-            done = run(rebuild, version, (&to, &home), replaces, excluded) => done,
+            done = run(rebuild, version, &to, replaces, excluded) => done,
             never = commands.keep_source() => match never {},
         }
     })
@@ -178,7 +173,7 @@ fn choose(
                     format!("'{text}' is not an RFC 3339 timestamp"),
                 )
             })?;
-            let found = all.find(|version| nominal_time(&version.snapshot).seconds <= at.as_second());
+            let found = all.find(|version| nominal_time_s(&version.snapshot) <= at.as_second());
             found.ok_or_else(|| missing(format!("no snapshot was taken at or before {text}")))?
         }
         (None, None) if present.is_some_and(|present| present.kind == FileKind::Directory) => {
@@ -206,33 +201,28 @@ fn choose(
 }
 
 /// Returns a snapshot's nominal time. The automatic snapshot for 18:00 is taken a moment later, but a request for 18:00 should select it.
-fn nominal_time(snapshot: &Snapshot) -> Timestamp {
+fn nominal_time_s(snapshot: &Snapshot) -> i64 {
     const LATE_S_MAX: i64 = 2;
     let late_s = snapshot.time.seconds.rem_euclid(60);
     if snapshot.kind == SnapshotKind::Automatic && late_s <= LATE_S_MAX {
-        Timestamp {
-            seconds: snapshot.time.seconds - late_s,
-            nanoseconds: 0,
-        }
+        snapshot.time.seconds - late_s
     } else {
-        snapshot.time
+        snapshot.time.seconds
     }
 }
 
 async fn run(
     mut rebuild: Rebuild,
     version: Version,
-    (to, home): (&[Name], &[Name]),
+    to: &[Name],
     replaces: bool,
     mut excluded: Vec<String>,
 ) -> Result<Restored, ApiError> {
     let access = rebuild.commands.access.clone();
-    let unlocked = Condition::Unlocked {
-        path: to.to_vec(),
-        change: PathUse::Replaces,
-        tokens: Vec::new(),
-    };
-    rebuild.commands.apply(vec![Operation::Require(unlocked)]).await?;
+    rebuild
+        .commands
+        .apply(vec![unlocked(to.to_vec(), PathUse::Replaces)])
+        .await?;
     let (mut replaced_in, mut other) = (None, None);
     if replaces {
         let saved = access.create_dated("-before-restore", SnapshotKind::BeforeRestore);
@@ -243,7 +233,7 @@ async fn run(
     let (name, parent) = match to.split_last() {
         // The root is a directory in both states, so its name is never used.
         None => (&version.snapshot.name, InodeNumber::ROOT),
-        Some((name, above)) => (name, parent_at(&rebuild, above, home, &version.snapshot).await?),
+        Some((name, above)) => (name, parent_at(&rebuild, above, &version.snapshot).await?),
     };
     let top = Pair {
         name: name.clone(),
@@ -251,11 +241,8 @@ async fn run(
         other,
     };
     if let Some(saved) = &replaced_in {
-        rebuild
-            .spared
-            .reload_exclusions(&access, saved.id)
-            .await
-            .map_err(stopped)?;
+        // The live exclusions may have changed while that snapshot was being taken.
+        rebuild.spared.live = Omitted::of(&access, Some(saved.id)).await.map_err(stopped)?;
         excluded = rebuild.spared.check(to, &top)?;
     }
     let mut survey = Survey::default();
@@ -272,9 +259,7 @@ async fn run(
     }
     if let Some(saved) = &replaced_in {
         // `remove_added` detects only the purges that follow the survey.
-        rebuild
-            .spared
-            .reload_purges(&access, version.snapshot.id)
+        rebuild.spared.source = Omitted::of(&access, Some(version.snapshot.id))
             .await
             .map_err(stopped)?;
         for (wanted, inode) in &survey.with_added {
@@ -298,13 +283,9 @@ async fn run(
 }
 
 /// Returns the directory at `path`. Missing directories along the path are restored from `snapshot`, without their contents.
-async fn parent_at(
-    rebuild: &Rebuild,
-    path: &[Name],
-    home: &[Name],
-    snapshot: &Snapshot,
-) -> Result<InodeNumber, ApiError> {
-    let (mut parent, existing) = match locate_directory(&rebuild.commands.access, path).await? {
+async fn parent_at(rebuild: &Rebuild, path: &[Name], snapshot: &Snapshot) -> Result<InodeNumber, ApiError> {
+    let access = &rebuild.commands.access;
+    let (mut parent, existing) = match locate_directory(access, path).await? {
         locate::Directory::Found(found) => return Ok(found.inode),
         locate::Directory::Missing { nearest, existing } => (nearest.inode, existing),
         locate::Directory::Blocked { at, .. } => {
@@ -315,10 +296,8 @@ async fn parent_at(
         }
     };
     for at in existing..path.len() {
-        let mut versions = rebuild
-            .commands
-            .access
-            .versions(&path[..=at], home)
+        let mut versions = access
+            .versions(&path[..=at], access.caller.home.len())
             .await?
             .into_iter();
         let then = versions

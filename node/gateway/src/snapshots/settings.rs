@@ -2,10 +2,7 @@
 //!
 //! These are not part of the schedule, because older clients replace the entire schedule and would reset them.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -14,8 +11,7 @@ use quorumfs_api::snapshots::{NewSnapshotSettings, SnapshotSettingsView};
 use quorumfs_proto::snapshot::{SettingsChange, SnapshotAction, SnapshotSettings};
 use quorumfs_proto::{FsError, Query};
 
-use crate::files::Service;
-use crate::files::access::fs_result;
+use crate::files::access::Caller;
 use crate::files::error::ApiError;
 use crate::files::json_body::json_body;
 
@@ -30,11 +26,8 @@ use crate::files::json_body::json_body;
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn show(
-    State(service): State<Arc<Service>>,
-) -> Result<Json<SnapshotSettingsView>, ApiError> {
-    let access = service.access_to_snapshots().await?;
-    access.require_space_level("snapshot settings")?;
+pub(crate) async fn show(caller: Caller) -> Result<Json<SnapshotSettingsView>, ApiError> {
+    let access = caller.access_to("snapshot settings").await?;
     Ok(Json(
         access.query(Query::snapshot_details()).await?.settings.into(),
     ))
@@ -53,19 +46,15 @@ pub(crate) async fn show(
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn set(
-    State(service): State<Arc<Service>>,
-    body: Result<Bytes, BytesRejection>,
-) -> Result<StatusCode, ApiError> {
+pub(crate) async fn set(caller: Caller, body: Result<Bytes, BytesRejection>) -> Result<StatusCode, ApiError> {
     let new: NewSnapshotSettings = json_body(body, r#"{"lock_days": 7, "cap_percent": 20}"#)?;
-    let access = service.access_to_snapshots().await?;
-    access.require_space_level("snapshot settings")?;
+    let access = caller.access_to("snapshot settings").await?;
     let action = SnapshotAction::ChangeSettings(SettingsChange {
         lock_days: new.lock_days,
         cap_percent: new.cap_percent,
         mounts_may_delete: new.mounts_may_delete,
     });
-    match fs_result(access.change_snapshots(action).await)? {
+    match access.change_snapshots(action).await? {
         Err(FsError::Range) => Err(
             ApiError::bad_request("invalid_settings", "a setting is out of range").hint(format!(
                 "daily snapshots can be locked for 0 to {} days, and a cap is 1 to 100 percent",

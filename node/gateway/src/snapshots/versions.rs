@@ -1,23 +1,20 @@
 //! `/versions/{path}`: the earlier versions of a path, and the entries that were deleted from a directory.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
-use axum::extract::State;
+use axum::Json;
 use axum::http::Uri;
-use axum::{Extension, Json};
 use quorumfs_api::errors;
 use quorumfs_api::snapshots::{VersionView, VersionsView};
 use quorumfs_proto::snapshot::{DeletedEntries, DeletedEntry, Snapshot, Version};
 use quorumfs_proto::{Attributes, FileKind, Name, Query};
 
-use crate::files::access::{Access, fs_result};
-use crate::files::confinement::PermittedDirectory;
+use crate::files::access::{Access, Caller, fs_result};
 use crate::files::error::ApiError;
 use crate::files::locate::display_names;
+use crate::files::names_of;
 use crate::files::path::joined;
 use crate::files::walk::WalkEntry;
-use crate::files::{Service, names_of};
 use crate::rest::list::file_entry;
 
 /// Lists the earlier versions of a file or directory, and the entries deleted from a directory.
@@ -34,12 +31,8 @@ use crate::rest::list::file_entry;
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn versions(
-    State(service): State<Arc<Service>>,
-    permitted: Option<Extension<PermittedDirectory>>,
-    uri: Uri,
-) -> Result<Json<VersionsView>, ApiError> {
-    let (path, access) = (names_of(&uri)?, service.access_to_snapshots().await?);
+pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsView>, ApiError> {
+    let (path, access) = (names_of(&uri)?, caller.access_to_snapshots().await?);
     let present = fs_result(access.resolve(&path).await)?.ok();
     let view = |snapshot: &Snapshot, path: Vec<Name>, attributes: Attributes| VersionView {
         snapshot: snapshot.into(),
@@ -51,7 +44,7 @@ pub(crate) async fn versions(
             attributes,
         }),
     };
-    let all = access.versions(&path, &home_of(permitted)).await?;
+    let all = access.versions(&path, access.caller.home.len()).await?;
     let mut found: Vec<_> = all
         .iter()
         .filter_map(|version| Some((version, version.found.clone()?)))
@@ -61,19 +54,10 @@ pub(crate) async fn versions(
         None if found.is_empty() => return Err(in_no_snapshot(&path)),
         Some(directory) if directory.kind == FileKind::Directory => {
             let mut deleted = access.query(Query::deleted(directory.inode)).await?;
-            let mut visibility = HashMap::new();
-            for entry in std::mem::take(&mut deleted.entries) {
-                let id = entry.snapshot.id;
-                let is_visible = match visibility.get(&id) {
-                    Some(is_visible) => *is_visible,
-                    None => *visibility
-                        .entry(id)
-                        .or_insert(access.may_see(directory.inode, id).await?),
-                };
-                if is_visible {
-                    deleted.entries.push(entry)
-                } else {
-                    deleted.total -= 1
+            for id in BTreeSet::from_iter(deleted.entries.iter().map(|entry| entry.snapshot.id)) {
+                if !access.may_see(directory.inode, id).await? {
+                    let hidden = deleted.entries.extract_if(.., |entry| entry.snapshot.id == id);
+                    deleted.total -= hidden.count() as u64;
                 }
             }
             deleted
@@ -96,12 +80,10 @@ pub(crate) async fn versions(
 }
 
 impl Access {
-    /// Looks up `path` in every snapshot, newest first, using only the `.snapshots` directories at or below `home`.
-    pub(super) async fn versions(&self, path: &[Name], home: &[Name]) -> Result<Vec<Version>, ApiError> {
-        let mut versions = self
-            .query(Query::versions(path.to_vec(), home.len() as u16))
-            .await?;
-        if self.home.is_some() {
+    /// Looks up `path` in every snapshot, newest first, using only the `.snapshots` directories that are at least `depth` components deep.
+    pub(super) async fn versions(&self, path: &[Name], depth: usize) -> Result<Vec<Version>, ApiError> {
+        let mut versions = self.query(Query::versions(path.to_vec(), depth as u16)).await?;
+        if !self.caller.home.is_empty() {
             for version in versions.iter_mut().filter(|version| version.found.is_some()) {
                 let directory = self
                     .resolve(&path[..path.len().min(version.depth.into())])
@@ -113,13 +95,6 @@ impl Access {
         }
         Ok(versions)
     }
-}
-
-/// Returns the directory to which the request is restricted.
-pub(super) fn home_of(permitted: Option<Extension<PermittedDirectory>>) -> Vec<Name> {
-    permitted
-        .map(|Extension(PermittedDirectory(home))| home)
-        .unwrap_or_default()
 }
 
 /// Returns the path by which `version` of `path` can be read.

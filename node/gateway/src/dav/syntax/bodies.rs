@@ -2,7 +2,7 @@
 
 use roxmltree::Node;
 
-use super::xml::{BadXml, XmlName, children, document, parse, push_copy, text};
+use super::xml::{BadXml, XmlName, children, copy_of, document, parse, text};
 
 /// The properties that a PROPFIND requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,19 +51,16 @@ pub fn wanted_properties(body: &[u8]) -> Result<WantedProperties, BadXml> {
     let document = parse(&text, "propfind")?;
     let top = document.root_element();
     let names = |of: Node<'_, '_>| of.children().filter(Node::is_element).map(XmlName::of).collect();
-    if let Some(these) = children(top, "prop").next() {
+    if let Ok(these) = child(top, "prop") {
         return Ok(WantedProperties::These(names(these)));
     }
-    if children(top, "propname").next().is_some() {
+    if child(top, "propname").is_ok() {
         return Ok(WantedProperties::Names);
     }
-    match children(top, "allprop").next() {
-        Some(_) => {
-            let more = children(top, "include").next();
-            Ok(WantedProperties::All(more.map(names).unwrap_or_default()))
-        }
-        None => Err(BadXml::Missing("prop")),
-    }
+    child(top, "allprop").or(Err(BadXml::Missing("prop")))?;
+    Ok(WantedProperties::All(
+        child(top, "include").map(names).unwrap_or_default(),
+    ))
 }
 
 /// Parses a PROPPATCH body, and returns the changes in the order in which they must be applied.
@@ -79,7 +76,10 @@ pub fn property_changes(body: &[u8]) -> Result<Vec<PropertyChange>, BadXml> {
         let properties = children(action, "prop").flat_map(|prop| prop.children().filter(Node::is_element));
         changes.extend(properties.map(|property| PropertyChange {
             name: XmlName::of(property),
-            value: kind.is_dav("set").then(|| value_of(property)),
+            value: kind.is_dav("set").then(|| PropertyValue {
+                element: copy_of(property),
+                text: texts(property).collect(),
+            }),
         }));
     }
     if changes.is_empty() {
@@ -89,17 +89,14 @@ pub fn property_changes(body: &[u8]) -> Result<Vec<PropertyChange>, BadXml> {
     }
 }
 
-fn value_of(property: Node<'_, '_>) -> PropertyValue {
-    let mut element = String::new();
-    push_copy(&mut element, property);
-    let text = property
-        .descendants()
+fn child<'a, 'i>(node: Node<'a, 'i>, local: &'static str) -> Result<Node<'a, 'i>, BadXml> {
+    children(node, local).next().ok_or(BadXml::Missing(local))
+}
+
+fn texts<'a>(node: Node<'a, '_>) -> impl Iterator<Item = &'a str> {
+    node.descendants()
         .filter(Node::is_text)
-        .filter_map(|part| part.text());
-    PropertyValue {
-        element,
-        text: text.collect(),
-    }
+        .filter_map(|part| part.text())
 }
 
 /// Parses a LOCK body. Returns `None` for an empty body, which refreshes an existing lock.
@@ -110,21 +107,14 @@ pub fn wanted_lock(body: &[u8]) -> Result<Option<WantedLock>, BadXml> {
     }
     let document = parse(&text, "lockinfo")?;
     let top = document.root_element();
-    let scope = children(top, "lockscope")
-        .next()
-        .ok_or(BadXml::Missing("lockscope"))?;
-    let is_shared = children(scope, "shared").next().is_some();
-    if !is_shared && children(scope, "exclusive").next().is_none() {
-        return Err(BadXml::Missing("exclusive"));
+    let scope = child(top, "lockscope")?;
+    let is_shared = child(scope, "shared").is_ok();
+    if !is_shared {
+        child(scope, "exclusive")?;
     }
-    let kind = children(top, "locktype")
-        .next()
-        .ok_or(BadXml::Missing("locktype"))?;
-    children(kind, "write").next().ok_or(BadXml::Missing("write"))?;
-    let mut owner = String::new();
-    if let Some(element) = children(top, "owner").next() {
-        push_copy(&mut owner, element);
-    }
+    let kind = child(top, "locktype")?;
+    child(kind, "write")?;
+    let owner = child(top, "owner").map(copy_of).unwrap_or_default();
     Ok(Some(WantedLock { is_shared, owner }))
 }
 
@@ -133,11 +123,7 @@ pub fn owner_text(element: &str) -> String {
     let Ok(document) = document(element) else {
         return String::new();
     };
-    let texts = document
-        .descendants()
-        .filter(Node::is_text)
-        .filter_map(|part| part.text());
-    let words: Vec<&str> = texts.flat_map(str::split_whitespace).collect();
+    let words: Vec<&str> = texts(document.root()).flat_map(str::split_whitespace).collect();
     words.join(" ")
 }
 

@@ -6,6 +6,5 @@
 pub mod bodies;
 pub mod conditions;
 pub mod headers;
-mod limits;
 pub mod responses;
 pub mod xml;

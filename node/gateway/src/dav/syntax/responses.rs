@@ -1,6 +1,9 @@
 //! Generates the XML of `multistatus` and LOCK responses.
 
-use super::xml::{XmlName, push_element, push_text};
+use quorumfs_proto::lock::LockMode;
+use quorumfs_proto::path_lock::PathLock;
+
+use super::xml::{XmlName, escaped, push_element, push_text};
 
 /// The start of a `multistatus` document.
 pub const BEGIN: &str = "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n<D:multistatus xmlns:D=\"DAV:\">\n";
@@ -27,13 +30,14 @@ impl Properties {
     }
 
     fn group(&mut self, status: u16) -> &mut String {
-        let at = match self.groups.iter().position(|(known, _)| *known == status) {
-            Some(at) => at,
-            None => {
-                self.groups.push((status, String::new()));
-                self.groups.len() - 1
-            }
-        };
+        let at = self
+            .groups
+            .iter()
+            .take_while(|(known, _)| *known != status)
+            .count();
+        if at == self.groups.len() {
+            self.groups.push((status, String::new()));
+        }
         &mut self.groups[at].1
     }
 
@@ -46,12 +50,14 @@ impl Properties {
             out.push_str("<D:propstat><D:prop/><D:status>HTTP/1.1 200 OK</D:status></D:propstat>");
         }
         for (status, properties) in &self.groups {
-            out.push_str("<D:propstat><D:prop>");
-            out.push_str(properties);
-            out.push_str(&format!(
-                "</D:prop><D:status>HTTP/1.1 {status} {}</D:status></D:propstat>",
-                reason(*status)
-            ));
+            let status = format!("<D:status>HTTP/1.1 {status} {}</D:status>", reason(*status));
+            out.extend([
+                "<D:propstat><D:prop>",
+                properties,
+                "</D:prop>",
+                &status,
+                "</D:propstat>",
+            ]);
         }
         out.push_str("</D:response>\n");
     }
@@ -69,41 +75,22 @@ fn reason(status: u16) -> &'static str {
     }
 }
 
-/// A lock, as it is reported to clients.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ActiveLock<'a> {
-    /// The token, a URI.
-    pub token: &'a str,
-    /// Whether the lock is shared rather than exclusive.
-    pub is_shared: bool,
-    /// Whether the lock also covers all descendants (depth infinity).
-    pub covers_below: bool,
-    /// The number of seconds until the lock expires.
-    pub seconds_left: u64,
-    /// The `owner` element that the client sent; empty if there was none.
-    pub owner: &'a str,
-    /// The URL of the path that is locked.
-    pub root: &'a str,
-}
-
-impl ActiveLock<'_> {
-    /// Appends the `activelock` element to `out`.
-    pub fn push(&self, out: &mut String) {
-        let scope = if self.is_shared { "shared" } else { "exclusive" };
-        let depth = if self.covers_below { "infinity" } else { "0" };
-        out.push_str("<D:activelock><D:locktype><D:write/></D:locktype>");
-        out.push_str(&format!(
-            "<D:lockscope><D:{scope}/></D:lockscope><D:depth>{depth}</D:depth>"
-        ));
-        out.push_str(self.owner);
-        out.push_str(&format!("<D:timeout>Second-{}</D:timeout>", self.seconds_left));
-        for (name, value) in [("locktoken", self.token), ("lockroot", self.root)] {
-            out.push_str(&format!("<D:{name}><D:href>"));
-            push_text(out, value);
-            out.push_str(&format!("</D:href></D:{name}>"));
-        }
-        out.push_str("</D:activelock>");
-    }
+/// Returns the `activelock` element of `lock`, given the URI of its `token` and the URL of its `root`.
+pub fn active_lock(lock: &PathLock, token: &str, root: &str, seconds_left: i64) -> String {
+    let scope = match lock.mode {
+        LockMode::Shared => "shared",
+        LockMode::Exclusive => "exclusive",
+    };
+    let depth = if lock.covers_below { "infinity" } else { "0" };
+    let owner = str::from_utf8(&lock.owner).unwrap_or_default();
+    let [token, root] = [token, root].map(escaped);
+    format!(
+        "<D:activelock><D:locktype><D:write/></D:locktype>\
+         <D:lockscope><D:{scope}/></D:lockscope><D:depth>{depth}</D:depth>\
+         {owner}<D:timeout>Second-{seconds_left}</D:timeout>\
+         <D:locktoken><D:href>{token}</D:href></D:locktoken>\
+         <D:lockroot><D:href>{root}</D:href></D:lockroot></D:activelock>"
+    )
 }
 
 /// Returns the body of a LOCK response. `locks` contains the `activelock` elements.
@@ -143,16 +130,14 @@ mod tests {
 
     #[test]
     fn the_answer_to_a_lock_is_xml() {
-        let mut locks = String::new();
-        let lock = ActiveLock {
-            token: "urn:uuid:1",
-            is_shared: false,
+        let lock = PathLock {
+            token: quorumfs_proto::path_lock::LockToken([1; 16]),
+            mode: LockMode::Exclusive,
             covers_below: true,
-            seconds_left: 60,
-            owner: "<owner xmlns=\"DAV:\">Ann</owner>",
-            root: "/dav/a&b",
+            expires: Default::default(),
+            owner: "<owner xmlns=\"DAV:\">Ann</owner>".into(),
         };
-        lock.push(&mut locks);
+        let locks = active_lock(&lock, "urn:uuid:1", "/dav/a&b", 60);
         roxmltree::Document::parse(&lock_reply(&locks)).unwrap();
     }
 }

@@ -4,12 +4,17 @@
 
 use std::borrow::Cow;
 
-use roxmltree::{Document, Node, NodeType};
-
-use super::limits::{self, Rejected};
+use roxmltree::{Document, Node};
+use xmlparser::{ElementEnd, Token, Tokenizer};
 
 /// The namespace of WebDAV itself.
 pub const DAV: &str = "DAV:";
+const DEPTH_MAX: usize = 128;
+const ELEMENTS_MAX: usize = 4_096;
+const ATTRIBUTES_MAX: usize = 8_192;
+/// The maximum number of attributes of an element and its ancestors, which bounds the namespaces in scope.
+const ATTRIBUTES_IN_SCOPE_MAX: usize = 256;
+const NAMESPACE_BYTES_MAX: usize = 512;
 
 /// The name of an element or a property.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -86,15 +91,12 @@ pub(crate) fn text(body: &[u8]) -> Result<Cow<'_, str>, BadXml> {
 
 /// Parses `text` if it is within the limits.
 pub(crate) fn document(text: &str) -> Result<Document<'_>, BadXml> {
-    document_within(text, limits::ELEMENTS_MAX)
+    document_within(text, ELEMENTS_MAX)
 }
 
 /// Like [`document`], with another limit on the number of elements.
 pub(crate) fn document_within(text: &str, elements_max: usize) -> Result<Document<'_>, BadXml> {
-    limits::check(text, elements_max).map_err(|rejected| match rejected {
-        Rejected::Syntax(error) => BadXml::Syntax(error.to_string()),
-        Rejected::Exceeds(maximum, what) => BadXml::Exceeds(maximum, what),
-    })?;
+    check_limits(text, elements_max)?;
     let document = Document::parse(text).map_err(|error| BadXml::Syntax(error.to_string()))?;
     let declared = document.descendants().flat_map(|node| node.namespaces());
     for namespace in declared {
@@ -120,8 +122,8 @@ pub(crate) fn children<'a, 'i>(
     node: Node<'a, 'i>,
     local: &'static str,
 ) -> impl Iterator<Item = Node<'a, 'i>> {
-    let elements = node.children().filter(Node::is_element);
-    elements.filter(move |child| XmlName::of(*child).is_dav(local))
+    node.children()
+        .filter(move |child| child.has_tag_name((DAV, local)))
 }
 
 /// Appends `text`, escaping XML's special characters. Characters that XML forbids are replaced with U+FFFD.
@@ -140,35 +142,30 @@ pub fn push_text(out: &mut String, text: &str) {
     }
 }
 
-/// Like [`push_text`], for the value of an attribute, in which a parser would turn tabs and line breaks into spaces.
-fn push_attribute_value(out: &mut String, value: &str) {
-    let mut escaped = String::new();
-    push_text(&mut escaped, value);
-    out.push_str(&escaped.replace('\t', "&#9;").replace('\n', "&#10;"));
+/// Like [`push_text`], into a new string.
+pub(crate) fn escaped(text: &str) -> String {
+    let mut out = String::new();
+    push_text(&mut out, text);
+    out
+}
+
+/// Returns an attribute, with a leading space. A parser would turn tabs and line breaks in its value into spaces.
+fn attribute(name: &str, value: &str) -> String {
+    let value = escaped(value).replace('\t', "&#9;").replace('\n', "&#10;");
+    format!(" {name}=\"{value}\"")
 }
 
 /// Adds an element with `content`, which is XML already.
 pub fn push_element(out: &mut String, name: &XmlName, content: &str) {
-    out.push('<');
-    let tag = if name.namespace == DAV {
-        format!("D:{}", name.local)
-    } else {
-        name.local.clone()
+    let (prefix, declaration) = match name.namespace.as_str() {
+        DAV => ("D:", String::new()),
+        other => ("", attribute("xmlns", other)),
     };
-    out.push_str(&tag);
-    if name.namespace != DAV {
-        out.push_str(" xmlns=\"");
-        push_attribute_value(out, &name.namespace);
-        out.push('"');
-    }
+    out.extend(["<", prefix, &name.local, &declaration]);
     if content.is_empty() {
-        out.push_str("/>")
+        out.push_str("/>");
     } else {
-        out.push('>');
-        out.push_str(content);
-        out.push_str("</");
-        out.push_str(&tag);
-        out.push('>');
+        out.extend([">", content, "</", prefix, &name.local, ">"]);
     }
 }
 
@@ -179,16 +176,11 @@ pub fn stored_element(name: &XmlName, stored: &str) -> Option<String> {
         let parsed = document(text)
             .ok()
             .filter(|parsed| XmlName::of(parsed.root_element()) == *name && is_safe_to_copy(parsed))?;
-        let mut out = String::new();
-        push_copy(&mut out, parsed.root_element());
-        Some(out)
+        Some(copy_of(parsed.root_element()))
     };
     copy(stored).or_else(|| {
-        let mut element = format!("<{} xmlns=\"", name.local);
-        push_attribute_value(&mut element, &name.namespace);
-        element.push_str("\">");
-        push_text(&mut element, stored);
-        copy(&format!("{element}</{}>", name.local))
+        let (local, declaration) = (&name.local, attribute("xmlns", &name.namespace));
+        copy(&format!("<{local}{declaration}>{}</{local}>", escaped(stored)))
     })
 }
 
@@ -211,42 +203,87 @@ fn is_safe_to_copy(document: &Document<'_>) -> bool {
     namespace_bytes <= 4 * document.input_text().len()
 }
 
-/// Appends a self-contained copy of `node`, in which every element declares its own namespace.
-pub(crate) fn push_copy(out: &mut String, node: Node<'_, '_>) {
-    match node.node_type() {
-        NodeType::Text => push_text(out, node.text().unwrap_or_default()),
-        NodeType::Element => {
-            let name = XmlName::of(node);
-            out.push('<');
-            out.push_str(&name.local);
-            out.push_str(" xmlns=\"");
-            push_attribute_value(out, &name.namespace);
-            out.push('"');
-            for (number, attribute) in node.attributes().enumerate() {
-                let prefix = match attribute.namespace() {
-                    None => String::new(),
-                    Some(roxmltree::NS_XML_URI) => "xml:".to_string(),
-                    Some(namespace) => {
-                        out.push_str(&format!(" xmlns:a{number}=\""));
-                        push_attribute_value(out, namespace);
-                        out.push('"');
-                        format!("a{number}:")
-                    }
-                };
-                out.push_str(&format!(" {prefix}{}=\"", attribute.name()));
-                push_attribute_value(out, attribute.value());
-                out.push('"');
+/// Returns a self-contained copy of the element `node`, in which every element declares its own namespace.
+pub(crate) fn copy_of(node: Node<'_, '_>) -> String {
+    let mut out = String::new();
+    push_copy(&mut out, node);
+    out
+}
+
+fn push_copy(out: &mut String, node: Node<'_, '_>) {
+    let name = XmlName::of(node);
+    out.extend(["<", &name.local, &attribute("xmlns", &name.namespace)]);
+    for (number, copied) in node.attributes().enumerate() {
+        let prefix = match copied.namespace() {
+            None => String::new(),
+            Some(roxmltree::NS_XML_URI) => "xml:".to_string(),
+            Some(namespace) => {
+                out.push_str(&attribute(&format!("xmlns:a{number}"), namespace));
+                format!("a{number}:")
             }
-            if !node.has_children() {
-                out.push_str("/>");
-                return;
-            }
-            out.push('>');
-            node.children().for_each(|child| push_copy(out, child));
-            out.push_str(&format!("</{}>", name.local));
-        }
-        NodeType::Root | NodeType::Comment | NodeType::PI => {}
+        };
+        out.push_str(&attribute(&(prefix + copied.name()), copied.value()));
     }
+    if !node.has_children() {
+        return out.push_str("/>");
+    }
+    out.push('>');
+    for child in node.children() {
+        if child.is_element() {
+            push_copy(out, child);
+        } else if child.is_text() {
+            push_text(out, child.text().unwrap_or_default());
+        }
+    }
+    out.extend(["</", &name.local, ">"]);
+}
+
+/// Measures a document in one pass and without recursion. The parser and our copying recurse for each level, and every element gets
+/// a copy of its namespace, so a small document could exhaust the stack or the memory.
+fn check_limits(text: &str, elements_max: usize) -> Result<(), BadXml> {
+    let at_most = |count: usize, maximum: usize, what| {
+        if count <= maximum {
+            Ok(())
+        } else {
+            Err(BadXml::Exceeds(maximum, what))
+        }
+    };
+    // For each open element, the number of attributes on it and its ancestors.
+    let mut open: Vec<usize> = Vec::new();
+    let (mut elements, mut attributes) = (0, 0);
+    for token in Tokenizer::from(text) {
+        match token.map_err(|error| BadXml::Syntax(error.to_string()))? {
+            Token::ElementStart { .. } => {
+                elements += 1;
+                open.push(open.last().copied().unwrap_or(0));
+                at_most(open.len(), DEPTH_MAX, "levels of elements")?;
+                at_most(elements, elements_max, "elements")?;
+            }
+            Token::Attribute {
+                prefix, local, value, ..
+            } => {
+                attributes += 1;
+                at_most(attributes, ATTRIBUTES_MAX, "attributes")?;
+                if let Some(in_scope) = open.last_mut() {
+                    *in_scope += 1;
+                    at_most(
+                        *in_scope,
+                        ATTRIBUTES_IN_SCOPE_MAX,
+                        "attributes in nested elements",
+                    )?;
+                }
+                if prefix == "xmlns" || local == "xmlns" {
+                    at_most(value.len(), NAMESPACE_BYTES_MAX, "bytes in a namespace")?;
+                }
+            }
+            Token::ElementEnd {
+                end: ElementEnd::Close(..) | ElementEnd::Empty,
+                ..
+            } => drop(open.pop()),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -339,6 +376,46 @@ mod tests {
         document(plain).unwrap();
         for broken in [&b"\xff\xfe<"[..], b"\xff\xfe\0\xd8", b"<\xe9>"] {
             assert_eq!(text(broken), Err(BadXml::Encoding));
+        }
+    }
+
+    fn exceeded(text: &str) -> Option<usize> {
+        match check_limits(text, ELEMENTS_MAX) {
+            Ok(()) => None,
+            Err(BadXml::Exceeds(maximum, _)) => Some(maximum),
+            Err(other) => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn each_limit_admits_its_maximum_and_no_more() {
+        let nested = |open: &str, count: usize| open.repeat(count) + &"</a>".repeat(count);
+        let attributes = |count: usize| String::from_iter((0..count).map(|number| format!(" b{number}=''")));
+        let documents: [(usize, &dyn Fn(usize) -> String); 7] = [
+            (DEPTH_MAX, &|count| nested("<a>", count)),
+            (DEPTH_MAX, &|count| {
+                nested("<a b='/>'><!--</a>--><![CDATA[</a>]]>", count)
+            }),
+            (ELEMENTS_MAX, &|count| {
+                format!("<a>{}</a>", "<b/>".repeat(count - 1))
+            }),
+            (ATTRIBUTES_MAX, &|count| {
+                let children = format!("<b{}/>", attributes(4)).repeat(count / 4);
+                format!("<a{}>{children}</a>", attributes(count % 4))
+            }),
+            (ATTRIBUTES_IN_SCOPE_MAX, &|count| {
+                format!("<a c=''><a{}/></a>", attributes(count - 1))
+            }),
+            (NAMESPACE_BYTES_MAX, &|count| {
+                format!("<a xmlns='{}'/>", "n".repeat(count))
+            }),
+            (NAMESPACE_BYTES_MAX, &|count| {
+                format!("<a xmlns:b='{}'/>", "n".repeat(count))
+            }),
+        ];
+        for (maximum, document) in documents {
+            assert_eq!(exceeded(&document(maximum)), None);
+            assert_eq!(exceeded(&document(maximum + 1)), Some(maximum));
         }
     }
 }

@@ -1,14 +1,13 @@
 //! Parses and validates the query parameters of `GET /files`. Performs no I/O.
 
 use std::ffi::OsStr;
-use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 
 use globset::{GlobBuilder, GlobMatcher, GlobSetBuilder};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use quorumfs_proto::FileKind;
 
-use super::sorted::{OFFSET_MAX, Sort, SortKey};
+use super::sorted::{OFFSET_MAX, Sort};
 use crate::files::error::ApiError;
 use crate::files::locate::kind_name;
 use crate::files::path::{ListPrefix, display, query_value};
@@ -43,20 +42,14 @@ impl Pattern {
 
     /// Matches a pattern without a slash against the file name, like `find -name`, and any other against the relative path `below`.
     fn matches(&self, below: &[u8]) -> bool {
-        let from = if self.text.contains('/') {
-            0
-        } else {
-            below
-                .iter()
-                .rposition(|byte| *byte == b'/')
-                .map_or(0, |slash| slash + 1)
-        };
-        self.matcher.is_match(OsStr::from_bytes(&below[from..]))
+        let name = below.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+        let subject = if self.text.contains('/') { below } else { name };
+        self.matcher.is_match(OsStr::from_bytes(subject))
     }
 }
 
 /// The parameters of a listing.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct ListParameters {
     pub(super) prefix: ListPrefix,
     /// The prefix as given, for the link to the next page.
@@ -69,16 +62,12 @@ pub(super) struct ListParameters {
     pub(super) depth: Depth,
     /// The sort order, allowed only when listing a single directory; `None` means path order.
     pub(super) sort: Option<Sort>,
+    /// The sort order as given.
+    sort_name: String,
     glob: Option<Pattern>,
     ignores_case: bool,
     /// The kinds as given; `None` means the default.
-    kinds: Option<Vec<Kind>>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    All,
-    One(FileKind),
+    kinds: Option<Vec<String>>,
 }
 
 const KINDS: [FileKind; 7] = [
@@ -91,41 +80,13 @@ const KINDS: [FileKind; 7] = [
     FileKind::BlockDevice,
 ];
 
-impl Kind {
-    fn named(name: &str) -> Option<Kind> {
-        match name {
-            "all" => Some(Kind::All),
-            name => KINDS
-                .into_iter()
-                .find(|&kind| kind_name(kind) == name)
-                .map(Kind::One),
-        }
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Kind::All => "all",
-            Kind::One(kind) => kind_name(kind),
-        }
-    }
-}
-
 impl ListParameters {
     /// # Errors
     /// 400 if a parameter is unknown or invalid, or if two contradict each other.
     pub(super) fn from_query(query: &str) -> Result<ListParameters, ApiError> {
         let mut parameters = ListParameters {
-            prefix: ListPrefix::from_bytes(b"")?,
-            prefix_bytes: Vec::new(),
-            must_exist: false,
-            after: Vec::new(),
-            offset: 0,
             limit: LIMIT_DEFAULT,
-            depth: Depth::Tree,
-            sort: None,
-            glob: None,
-            ignores_case: false,
-            kinds: None,
+            ..ListParameters::default()
         };
         let (mut given, mut glob) = (Vec::new(), None);
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
@@ -198,10 +159,14 @@ impl ListParameters {
                     ))
                 };
                 self.sort = Some(Sort::named(&text).ok_or_else(unknown)?);
+                self.sort_name = text.into();
             }
             "kind" => {
-                let kinds: Option<Vec<Kind>> = text.split(',').map(Kind::named).collect();
-                self.kinds = Some(kinds.ok_or_else(|| invalid(format!("kind '{text}' is unknown")))?);
+                let is_known = |name| name == "all" || KINDS.map(kind_name).contains(&name);
+                if !text.split(',').all(is_known) {
+                    return Err(invalid(format!("kind '{text}' is unknown")));
+                }
+                self.kinds = Some(text.split(',').map(String::from).collect());
             }
             _ => return Err(invalid(format!("unknown parameter '{name}'"))),
         }
@@ -225,7 +190,7 @@ impl ListParameters {
         match &self.kinds {
             Some(kinds) => kinds
                 .iter()
-                .any(|&wanted| wanted == Kind::All || wanted == Kind::One(kind)),
+                .any(|wanted| wanted == "all" || wanted == kind_name(kind)),
             None => match self.depth {
                 Depth::Tree => matches!(kind, FileKind::File | FileKind::Symlink),
                 // A listing of one directory includes its subdirectories.
@@ -240,7 +205,7 @@ impl ListParameters {
         let mut url = format!("/files?{name}={position}&limit={}", self.limit);
         let mut add = |name: &str, value: &[u8]| {
             let value = percent_encode(value, NON_ALPHANUMERIC);
-            write!(url, "&{name}={value}").expect("writing to a string");
+            url += &format!("&{name}={value}");
         };
         if self.must_exist {
             add("dir", &self.prefix_bytes);
@@ -252,8 +217,8 @@ impl ListParameters {
                 add("recursive", b"false");
             }
         }
-        if let Some(sort) = self.sort {
-            add("sort", sort.name().as_bytes());
+        if self.sort.is_some() {
+            add("sort", self.sort_name.as_bytes());
         }
         if let Some(glob) = &self.glob {
             add("glob", glob.text.as_bytes());
@@ -262,8 +227,7 @@ impl ListParameters {
             }
         }
         if let Some(kinds) = &self.kinds {
-            let names: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
-            write!(url, "&kind={}", names.join(",")).expect("writing to a string");
+            url += &format!("&kind={}", kinds.join(","));
         }
         url
     }
@@ -278,11 +242,10 @@ fn is_true(name: &str, text: &str) -> Result<bool, ApiError> {
 }
 
 fn invalid(message: impl Into<String>) -> ApiError {
-    let kinds: Vec<&str> = KINDS.into_iter().map(kind_name).collect();
-    let keys = SortKey::ALL.map(SortKey::name).join("|");
+    let kinds = KINDS.map(kind_name);
     ApiError::bad_request("invalid_parameter", message).hint(format!(
         "dir=PATH, or prefix=PATH and recursive=true|false; glob=PATTERN, ignore_case=true, limit=1..{LIMIT_MAX}, after=PATH, \
-         sort={keys}, offset=N, kind=all or some of {}",
+         sort=name|natural|size|mtime, offset=N, kind=all or some of {}",
         kinds.join(",")
     ))
 }

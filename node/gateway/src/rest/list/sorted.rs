@@ -20,7 +20,7 @@ pub(super) const OFFSET_MAX: usize = 100_000;
 const SLACK: usize = 16 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SortKey {
+enum SortKey {
     Name,
     Natural,
     Size,
@@ -34,30 +34,19 @@ pub(super) struct Sort {
     is_descending: bool,
 }
 
-impl SortKey {
-    pub(super) const ALL: [SortKey; 4] = [SortKey::Name, SortKey::Natural, SortKey::Size, SortKey::Mtime];
-
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            SortKey::Name => "name",
-            SortKey::Natural => "natural",
-            SortKey::Size => "size",
-            SortKey::Mtime => "mtime",
-        }
-    }
-}
-
 impl Sort {
     /// Returns the order with this name, as in `size`, or `-size` for the largest first.
     pub(super) fn named(name: &str) -> Option<Sort> {
         let key_name = name.strip_prefix('-').unwrap_or(name);
-        let key = SortKey::ALL.into_iter().find(|key| key.name() == key_name)?;
+        let key = match key_name {
+            "name" => SortKey::Name,
+            "natural" => SortKey::Natural,
+            "size" => SortKey::Size,
+            "mtime" => SortKey::Mtime,
+            _ => return None,
+        };
         let is_descending = key_name.len() < name.len();
         Some(Sort { key, is_descending })
-    }
-
-    pub(super) fn name(self) -> String {
-        format!("{}{}", if self.is_descending { "-" } else { "" }, self.key.name())
     }
 
     fn compare(self, one: &Named, other: &Named) -> Ordering {
@@ -88,14 +77,8 @@ struct Named {
     attributes: Attributes,
 }
 
-/// A page, and the number of entries on all pages.
-#[derive(Debug)]
-pub(super) struct SortedPage {
-    pub(super) entries: Vec<WalkEntry>,
-    pub(super) total: usize,
-}
-
 /// Returns up to `limit` entries of the directory `inode`, starting at `offset`. `path` is the directory's path with a trailing slash.
+/// Also returns the number of entries on all pages.
 ///
 /// # Errors
 /// 503 if reading the directory does not finish by `deadline`.
@@ -106,11 +89,11 @@ pub(super) async fn sorted_page(
     includes: impl Fn(&[u8], FileKind) -> bool,
     (offset, limit): (usize, usize),
     deadline: Instant,
-) -> Result<SortedPage, ApiError> {
+) -> Result<(Vec<WalkEntry>, usize), ApiError> {
     let end = offset + limit;
     let mut kept: Vec<Named> = Vec::new();
     let (mut total, mut entries) = (0, Entries::of(inode));
-    while let Some(page) = if_exists(entries.next_page(directories).await)? {
+    while let Some(page) = if_exists(entries.next_page(directories).await)?.flatten() {
         for entry in page {
             // The leader omits attributes only for clients that take leases, and the gateway takes none.
             let Some(attributes) = entry.attributes else {
@@ -131,10 +114,7 @@ pub(super) async fn sorted_page(
             kept.select_nth_unstable_by(end, |one, other| sort.compare(one, other));
             kept.truncate(end);
         }
-        if entries.is_finished() {
-            break;
-        }
-        if Instant::now() >= deadline {
+        if !entries.is_finished() && Instant::now() >= deadline {
             return Err(
                 ApiError::unavailable("the directory is too large to be sorted in time")
                     .hint("omit `sort` to list it in path order"),
@@ -147,8 +127,5 @@ pub(super) async fn sorted_page(
         path: [&path, named.name.as_bytes()].concat(),
         attributes: named.attributes,
     });
-    Ok(SortedPage {
-        entries: entries.collect(),
-        total,
-    })
+    Ok((entries.collect(), total))
 }

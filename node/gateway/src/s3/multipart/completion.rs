@@ -8,19 +8,19 @@
 use std::collections::VecDeque;
 
 use axum::response::Response;
-use quorumfs_proto::command::{Condition, FileRange, Privileges, Target};
-use quorumfs_proto::object::{Object, ObjectChange, ObjectDetail, ObjectRecord};
-use quorumfs_proto::{Attributes, InodeNumber, Operation, Query};
+use quorumfs_proto::command::{Condition, Target};
+use quorumfs_proto::object::{Object, ObjectChange, ObjectRecord};
+use quorumfs_proto::{Attributes, InodeNumber, Operation};
 
-use super::upload::{Upload, part_name, prune, unchanged};
+use super::upload::{Upload, part_name, prune};
 use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, if_exists};
-use crate::files::copying::{OPERATIONS_MAX, processed};
+use crate::files::conditional::{Version, unchanged};
+use crate::files::copying::{OPERATIONS_MAX, processed, share};
 use crate::files::error::ApiError;
 use crate::files::store::Parents;
 use crate::s3::conditions::{WriteCondition, quoted_etag};
 use crate::s3::keep_alive;
 use crate::s3::request::S3Request;
-use crate::s3::syntax::checksums;
 use crate::s3::syntax::error::S3Error;
 use crate::s3::syntax::multipart::{Completion, invalid_part};
 use crate::s3::syntax::uri::encode_path;
@@ -33,10 +33,7 @@ const COMMAND_BYTES_MAX: u64 = 256 << 20;
 pub(in crate::s3) async fn complete(mut request: S3Request) -> Result<Response, S3Error> {
     let body = request.xml("CompleteMultipartUpload").await?;
     let completion = Completion::parse(&request.headers, body)?;
-    let permit = request
-        .service
-        .permit(&request.service.uploads, &request.progress)
-        .await?;
+    let permit = request.access.permit(|limits| &limits.uploads).await?;
     keep_alive::respond(async move {
         let _permit = permit;
         for _ in 0..ATTEMPTS_MAX {
@@ -86,11 +83,11 @@ async fn attempt(request: &S3Request, completion: &Completion) -> Result<Option<
         }
         size += attributes.size;
     }
-    let (checksum, parts) = completion.verify(upload.checksum(), &stored)?;
+    let (checksum, parts) = completion.verify(upload.record.checksum.as_ref(), &stored)?;
     let mut write =
         ObjectWrite::prepare(request, request.object()?.path, condition, Parents::Created).await?;
     let (staged, file) = write.create_unnamed().await?;
-    if !share(access, upload.directory.inode, pieces, file).await? {
+    if !share_parts(access, upload.directory.inode, pieces, file).await? {
         return Ok(None);
     }
     // A part with a hard link may outlive the upload, or count once for several parts, so its removal earns no room in a quota.
@@ -133,7 +130,7 @@ struct Piece<'a> {
 }
 
 /// Shares the parts in `directory` with `file`. Returns `false` if one of them has changed.
-async fn share(
+async fn share_parts(
     access: &Access,
     directory: InodeNumber,
     mut left: VecDeque<Piece<'_>>,
@@ -145,19 +142,20 @@ async fn share(
             && operations.len() < OPERATIONS_MAX
             && let Some(piece) = left.pop_front()
         {
-            let length = piece.attributes.size - piece.shared;
-            operations.push(unchanged(directory, part_name(piece.number), piece.attributes));
-            operations.push(Operation::CopyRange {
-                from: Target::Inode(piece.attributes.inode),
-                range: FileRange {
-                    offset: piece.shared,
-                    length,
-                },
-                to: Target::Inode(file),
-                to_offset: piece.start + piece.shared,
-                privileges: Privileges::Keep,
-            });
-            bytes += length;
+            let (part, at) = (piece.attributes, piece.start + piece.shared);
+            operations.push(unchanged(
+                directory,
+                part_name(piece.number),
+                Some(part),
+                Version::Same,
+            ));
+            operations.push(share(
+                part.inode,
+                piece.shared..part.size,
+                Target::Inode(file),
+                at,
+            ));
+            bytes += part.size - piece.shared;
             batch.push(piece);
         }
         let Some(outcome) = if_exists(access.apply(operations).await)? else {
@@ -179,8 +177,7 @@ async fn share(
 /// Returns the object at the key if this upload created it from the same parts.
 async fn completed_earlier(request: &S3Request, completion: &Completion) -> Result<Option<Object>, S3Error> {
     let path = request.object()?.path.names().to_vec();
-    let query = Query::object(InodeNumber::ROOT, path, ObjectDetail::default());
-    let found = request.access.query(query).await?.found;
+    let found = request.access.object(InodeNumber::ROOT, path).await?.found;
     let is_same = |record: &ObjectRecord| {
         record.upload.as_deref() == request.parameters.get("uploadId") && record.md5 == Some(completion.md5())
     };
@@ -194,15 +191,7 @@ fn describe(request: &S3Request, object: &Object) -> Result<Xml, S3Error> {
     xml.text("Location", encode_path(location.as_bytes()))
         .text("Bucket", request.bucket())
         .text("Key", key.as_str())
-        .text("ETag", quoted_etag(object));
-    if let Some(record) = &object.record
-        && let Some(checksum) = &record.checksum
-    {
-        xml.text(
-            checksums::element(checksum.algorithm),
-            checksums::text(checksum, record.part_count),
-        )
-        .text("ChecksumType", checksums::kind(checksum));
-    }
+        .text("ETag", quoted_etag(object))
+        .object_checksum(object);
     Ok(xml)
 }

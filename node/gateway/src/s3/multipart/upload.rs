@@ -7,12 +7,13 @@
 use std::time::SystemTime;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quorumfs_proto::command::{Condition, IfExists, NewInode, NewKind, SeenInode, Target};
+use quorumfs_proto::command::{Condition, IfExists, NewInode, NewKind, Target};
 use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
-use quorumfs_proto::object::{Checksum, Object, ObjectChange, ObjectDetail, ObjectRecord};
-use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, Query, Timestamp};
+use quorumfs_proto::object::{Object, ObjectChange, ObjectRecord};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, Timestamp};
 
 use crate::files::access::{Access, if_exists};
+use crate::files::conditional::{Version, unchanged};
 use crate::files::entries::Entries;
 use crate::s3::request::{S3Request, no_such_bucket};
 use crate::s3::syntax::error::{Code, S3Error};
@@ -68,19 +69,14 @@ impl Upload {
 
     /// Reads the upload that `request` names, which must be for the key of the request.
     pub(super) async fn find(request: &S3Request) -> Result<Upload, S3Error> {
-        let id = request.parameters.get("uploadId").unwrap_or_default();
+        let id = request.parameters.text("uploadId");
         let id = Name::new(id.to_string()).map_err(|_| no_such_upload())?;
-        let query = Query::object(
-            InodeNumber::ROOT,
-            upload_path(request, &id),
-            ObjectDetail::default(),
-        );
-        let lookup = *request.access.query(query).await?;
+        let lookup = *request
+            .access
+            .object(InodeNumber::ROOT, upload_path(request, &id))
+            .await?;
         let key = request.object()?.key;
-        match (
-            lookup.directories.get(request.bucket_path().len()..),
-            lookup.found,
-        ) {
+        match (lookup.directories.get(request.bucket_path.len()..), lookup.found) {
             (None | Some([]), _) => Err(no_such_bucket()),
             (Some([bucket, parent]), Some(found)) => {
                 Upload::of(bucket.attributes.inode, parent.attributes.inode, id, found)
@@ -114,8 +110,7 @@ impl Upload {
             return Ok(());
         };
         let mut entries = Entries::of(parent.inode);
-        while !entries.is_finished() {
-            let page = if_exists(entries.next_page(access).await)?.unwrap_or_default();
+        while let Some(page) = if_exists(entries.next_page(access).await)?.flatten() {
             let names = Vec::from_iter(page.into_iter().map(|entry| entry.name));
             // A record may have 16 KiB, so only a few are held at a time.
             for ids in names.chunks(4 * QUERIES_MAX) {
@@ -130,11 +125,6 @@ impl Upload {
             }
         }
         Ok(())
-    }
-
-    /// Returns the requested kind of checksum.
-    pub(super) fn checksum(&self) -> Option<&Checksum> {
-        self.record.checksum.as_ref()
     }
 
     /// Returns the part for each of `numbers`, or `None` if it is missing. Each returned part has a record.
@@ -153,7 +143,7 @@ impl Upload {
 
     /// Returns the condition that the upload still exists, and that no part has been added, replaced or removed.
     pub(super) fn unchanged(&self) -> Operation {
-        unchanged(self.parent, self.id.clone(), &self.directory)
+        unchanged(self.parent, self.id.clone(), Some(&self.directory), Version::Same)
     }
 
     /// Returns the operation that removes the upload with its parts.
@@ -165,28 +155,19 @@ impl Upload {
     }
 }
 
-/// Returns the condition that `name` still refers to the inode and the version of `seen`.
-pub(super) fn unchanged(parent: InodeNumber, name: Name, seen: &Attributes) -> Operation {
-    Operation::Require(Condition::Entry {
-        parent: Target::Inode(parent),
-        name,
-        seen: Some(SeenInode {
-            inode: seen.inode,
-            content_version: Some(seen.content_version),
-        }),
-    })
-}
-
 /// Removes the `.s3-uploads` of `bucket` if it is empty and implicit, so that it keeps a quota or an exclusion from snapshots. Errors
 /// are ignored, because the search for abandoned uploads tries again.
 pub(super) async fn prune(access: &Access, bucket: InodeNumber) {
     let name = uploads_name();
-    let query = Query::object(bucket, vec![name.clone()], ObjectDetail::default());
-    let found = access.query(query).await.ok().and_then(|lookup| lookup.found);
+    let found = access
+        .object(bucket, vec![name.clone()])
+        .await
+        .ok()
+        .and_then(|lookup| lookup.found);
     if let Some(found) = found.filter(|found| found.is_implicit && found.attributes.size == 0) {
         let (parent, directory) = (Target::Inode(bucket), found.attributes.inode);
         let operations = vec![
-            unchanged(bucket, name.clone(), &found.attributes),
+            unchanged(bucket, name.clone(), Some(&found.attributes), Version::Same),
             Operation::Require(Condition::Implicit { directory }),
             Operation::RemoveDirectory { parent, name },
         ];
@@ -200,8 +181,7 @@ async fn read_objects(
     names: Vec<Name>,
 ) -> Result<Vec<Option<Object>>, S3Error> {
     let read = |name: Name| async move {
-        let query = Query::object(directory, vec![name], ObjectDetail::default());
-        Ok::<_, S3Error>(if_exists(access.query(query).await)?.and_then(|lookup| lookup.found))
+        Ok(if_exists(access.object(directory, vec![name]).await)?.and_then(|lookup| lookup.found))
     };
     stream::iter(names)
         .map(read)
@@ -217,7 +197,7 @@ pub(super) fn new_id() -> Name {
 }
 
 pub(super) fn upload_path(request: &S3Request, id: &Name) -> Vec<Name> {
-    [request.bucket_path(), &[uploads_name(), id.clone()]].concat()
+    [&request.bucket_path[..], &[uploads_name(), id.clone()]].concat()
 }
 
 pub(super) fn part_name(number: u16) -> Name {

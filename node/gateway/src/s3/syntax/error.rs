@@ -7,7 +7,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-use crate::dav::syntax::xml::push_text;
+use crate::dav::syntax::xml::escaped;
 
 /// The beginning of every XML response.
 pub const DECLARATION: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
@@ -127,17 +127,10 @@ pub struct S3Error {
 }
 
 impl S3Error {
-    /// Adds a header to the response.
-    pub fn header(mut self, name: HeaderName, value: HeaderValue) -> S3Error {
-        self.headers.push((name, value));
-        self
-    }
-
     /// Returns the error document. Unlike other documents, it has no namespace.
     pub fn to_xml(&self) -> String {
-        let mut xml = format!("{DECLARATION}<Error><Code>{}</Code><Message>", self.code.name());
-        push_text(&mut xml, &self.message);
-        xml + "</Message></Error>"
+        let (code, message) = (self.code.name(), escaped(&self.message));
+        format!("{DECLARATION}<Error><Code>{code}</Code><Message>{message}</Message></Error>")
     }
 }
 

@@ -99,8 +99,10 @@ fn join_repeated(headers: &mut HeaderMap) {
         return;
     }
     let joined = headers.keys().filter_map(|name| {
-        let values: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
-        Some((name.clone(), HeaderValue::from_bytes(&values.join(&b',')).ok()?))
+        Some((
+            name.clone(),
+            HeaderValue::from_bytes(&joined_values(headers, name)).ok()?,
+        ))
     });
     *headers = joined.collect();
 }
@@ -163,4 +165,9 @@ fn take_encoding(headers: &mut HeaderMap) -> Result<Encoding, S3Error> {
         _ => headers.remove(CONTENT_ENCODING),
     };
     Ok(Encoding::Chunked { is_signed, trailer })
+}
+
+/// Returns all values of a header, separated by commas.
+pub(super) fn joined_values(headers: &HeaderMap, name: &HeaderName) -> Vec<u8> {
+    Vec::from_iter(headers.get_all(name).iter().map(HeaderValue::as_bytes)).join(&b',')
 }

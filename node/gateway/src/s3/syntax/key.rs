@@ -2,12 +2,12 @@
 //!
 //! Invariant: a [`Key`] names exactly one path below its bucket. A key that cannot be a path is rejected, never rewritten.
 
-use bytes::Bytes;
 use quorumfs_proto::Name;
-pub use quorumfs_proto::key_listing::{KEY_BYTES_MAX, UPLOADS_DIRECTORY};
 use quorumfs_proto::limits::NAME_BYTES_MAX;
 
 use super::error::{Code, S3Error};
+
+pub use quorumfs_proto::key_listing::{KEY_BYTES_MAX, UPLOADS_DIRECTORY};
 
 /// The key of an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl Key {
 }
 
 fn component(text: &str) -> Result<Name, S3Error> {
-    Name::new(Bytes::copy_from_slice(text.as_bytes())).map_err(|_| {
+    Name::new(text.to_string()).map_err(|_| {
         let (code, rule) = match text {
             "" => (
                 Code::InvalidKey,
@@ -78,7 +78,7 @@ pub fn bucket_name(name: &[u8]) -> Result<Name, S3Error> {
     let is_usable = |name: &Name| {
         !name.is_of_snapshots() && str::from_utf8(name.as_bytes()).is_ok_and(|name| name != UPLOADS_DIRECTORY)
     };
-    let name = Name::new(Bytes::copy_from_slice(name)).ok().filter(is_usable);
+    let name = Name::new(name.to_vec()).ok().filter(is_usable);
     name.ok_or_else(|| {
         Code::InvalidBucketName.because("a bucket name must be the UTF-8 name of an ordinary directory")
     })
@@ -86,7 +86,7 @@ pub fn bucket_name(name: &[u8]) -> Result<Name, S3Error> {
 
 /// Checks that every client can address a bucket with this name, also as part of a host name.
 pub fn check_new_bucket(name: &Name) -> Result<(), S3Error> {
-    let name = String::from_utf8_lossy(name.as_bytes());
+    let name = name.to_string();
     let is_label = |label: &str| {
         let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
         !label.is_empty() && label.trim_matches('-') == label && label.bytes().all(is_allowed)

@@ -13,9 +13,6 @@ use super::error::{Code, S3Error};
 use super::uri::{Parameters, encode_path};
 use super::xml::Xml;
 
-/// Maximum number of keys and common prefixes in a response.
-const PAGE_KEYS_MAX: usize = 1000;
-
 /// The version of ListObjects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListVersion {
@@ -38,21 +35,17 @@ pub struct Listing<'a> {
 impl<'a> Listing<'a> {
     /// Validates the parameters of a request.
     pub fn parse(version: ListVersion, parameters: &'a Parameters) -> Result<Listing<'a>, S3Error> {
-        let given = |name: &str| parameters.get(name).filter(|value| !value.is_empty());
-        let after = match (version, given("continuation-token")) {
-            (ListVersion::V1, _) => given("marker").unwrap_or_default().to_string(),
-            (ListVersion::V2, None) => given("start-after").unwrap_or_default().to_string(),
+        let after = match (version, parameters.given("continuation-token")) {
+            (ListVersion::V1, _) => parameters.text("marker").to_string(),
+            (ListVersion::V2, None) => parameters.text("start-after").to_string(),
             (ListVersion::V2, Some(token)) => decode_token(token)?,
         };
-        let is_encoded = match given("encoding-type") {
+        let is_encoded = match parameters.given("encoding-type") {
             None => false,
             Some("url") => true,
             Some(_) => return Err(Code::InvalidArgument.because("encoding-type must be 'url' or absent")),
         };
-        let keys_max = parameters
-            .number("max-keys")?
-            .unwrap_or(PAGE_KEYS_MAX)
-            .min(PAGE_KEYS_MAX);
+        let keys_max = parameters.page_size("max-keys")?;
         Ok(Listing {
             version,
             parameters,
@@ -65,8 +58,8 @@ impl<'a> Listing<'a> {
     /// Returns the query for this page and one more entry, which shows whether the page is the last.
     pub fn query(&self, bucket_path: &[Name]) -> KeyQuery {
         let mut query = KeyQuery {
-            prefix: self.text("prefix").to_string(),
-            delimiter: self.text("delimiter").to_string(),
+            prefix: self.parameters.text("prefix").to_string(),
+            delimiter: self.parameters.text("delimiter").to_string(),
             entries_max: self.keys_max + 1,
             ..KeyQuery::new(InodeNumber::ROOT, bucket_path.to_vec())
         };
@@ -78,10 +71,10 @@ impl<'a> Listing<'a> {
     pub fn document(&self, bucket: &str, found: &[KeyEntry]) -> Xml {
         let entries = &found[..found.len().min(self.keys_max)];
         let last = entries.last().filter(|_| found.len() > entries.len());
-        let delimiter = self.parameters.get("delimiter").filter(|text| !text.is_empty());
+        let delimiter = self.parameters.given("delimiter");
         let mut xml = Xml::new("ListBucketResult");
         xml.text("Name", bucket)
-            .text("Prefix", self.encode(self.text("prefix")))
+            .text("Prefix", self.encode(self.parameters.text("prefix")))
             .optional("Delimiter", delimiter.map(|text| self.encode(text)))
             .text("MaxKeys", self.keys_max)
             .optional("EncodingType", self.is_encoded.then_some("url"))
@@ -99,8 +92,8 @@ impl<'a> Listing<'a> {
                 .optional("ContinuationToken", self.parameters.get("continuation-token"))
                 .optional("NextContinuationToken", last.map(|last| encode_token(&last.key))),
         };
-        let has_owner =
-            self.version == ListVersion::V1 || self.text("fetch-owner").eq_ignore_ascii_case("true");
+        let has_owner = self.version == ListVersion::V1
+            || self.parameters.text("fetch-owner").eq_ignore_ascii_case("true");
         for entry in entries {
             let Some(object) = &entry.object else { continue };
             xml.open("Contents")
@@ -120,10 +113,6 @@ impl<'a> Listing<'a> {
                 .close();
         }
         xml
-    }
-
-    fn text(&self, name: &str) -> &str {
-        self.parameters.get(name).unwrap_or_default()
     }
 
     fn encode<'t>(&self, text: &'t str) -> Cow<'t, str> {

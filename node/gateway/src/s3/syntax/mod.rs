@@ -14,7 +14,6 @@ pub mod listing;
 pub mod multipart;
 pub mod object_headers;
 pub mod operation;
-pub mod parts;
 pub mod signature;
 pub mod unsupported;
 pub mod uri;

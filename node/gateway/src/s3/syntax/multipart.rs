@@ -1,4 +1,4 @@
-//! The rules of multipart uploads: which parts make an object, and which MD5 and checksum that object gets.
+//! The rules of multipart uploads: which parts make an object, which MD5 and checksum that object gets, and how its parts are read.
 //!
 //! Invariant: every digest or size that a completion states is either compared with the stored parts or rejected.
 
@@ -6,13 +6,14 @@ use std::ops::Range;
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use quorumfs_proto::object::{Checksum, ChecksumAlgorithm, ObjectRecord, Part};
+use quorumfs_proto::object::{Checksum, ChecksumAlgorithm, ObjectRecord, PARTS_MAX, Part};
 
 use super::checksums;
 use super::crc::Crc;
 use super::error::{Code, S3Error};
-use super::parts::{number_in, part_number};
-use super::xml::Element;
+use super::signature::text_in;
+use super::uri::PAGE_MAX;
+use super::xml::{Element, Xml};
 
 #[cfg(test)]
 mod tests;
@@ -63,11 +64,6 @@ fn requests_composite(headers: &HeaderMap) -> Result<Option<bool>, S3Error> {
     }
 }
 
-/// Returns a header. A value that is not ASCII becomes empty, so that it is rejected instead of ignored.
-fn text_in<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    headers.get(name).map(|value| value.to_str().unwrap_or_default())
-}
-
 /// Returns the bytes of a source of `size` bytes that a part copy requests.
 pub fn copied_range(headers: &HeaderMap, size: u64) -> Result<Range<u64>, S3Error> {
     let parse = |text: &str| {
@@ -88,7 +84,7 @@ pub fn copied_range(headers: &HeaderMap, size: u64) -> Result<Range<u64>, S3Erro
 }
 
 /// A part as a completion names it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct NamedPart {
     number: u16,
     md5: [u8; 16],
@@ -100,8 +96,7 @@ impl NamedPart {
         let number = part_number(element.required("PartNumber")?)?;
         let mut part = NamedPart {
             number,
-            md5: [0; 16],
-            checksums: Vec::new(),
+            ..NamedPart::default()
         };
         hex::decode_to_slice(element.required("ETag")?.trim().trim_matches('"'), &mut part.md5)
             .map_err(|_| invalid_part(number, "has a different ETag"))?;
@@ -263,4 +258,90 @@ fn combined(algorithm: ChecksumAlgorithm, is_composite: bool, parts: &[Part]) ->
         digest,
         is_composite: crc.is_none(),
     }
+}
+
+/// The bytes of a part, the number of parts if the object has any, and the part's checksum.
+pub type Selected = (Range<u64>, Option<u32>, Option<Checksum>);
+
+/// Parses a part number.
+pub fn part_number(text: &str) -> Result<u16, S3Error> {
+    let number = text.trim().parse::<u16>().ok();
+    number
+        .filter(|number| (1..=PARTS_MAX).contains(&usize::from(*number)))
+        .ok_or_else(|| {
+            Code::InvalidArgument.because(format!("a part number must be an integer from 1 to {PARTS_MAX}"))
+        })
+}
+
+/// Finds a part of an object of `size` bytes. An object without parts is its own part 1.
+///
+/// The parts of a completed object are numbered by their position, even if the upload skipped numbers, because clients read from 1 to
+/// the part count.
+pub fn select_part(
+    record: Option<&ObjectRecord>,
+    parts: &[Part],
+    size: u64,
+    number: &str,
+) -> Result<Selected, S3Error> {
+    let index = usize::from(part_number(number)?) - 1;
+    if parts.is_empty() && index == 0 {
+        return Ok((0..size, None, record.and_then(|record| record.checksum.clone())));
+    }
+    let Some(part) = parts.get(index) else {
+        let last = parts.len().max(1);
+        return Err(Code::InvalidPartNumber.because(format!("the object ends with part {last}")));
+    };
+    let start: u64 = parts[..index].iter().map(|part| part.size).sum();
+    Ok((
+        start..start + part.size,
+        Some(parts.len() as u32),
+        checksum_of(record, part),
+    ))
+}
+
+/// Writes the page of `ObjectParts` that `headers` request, or nothing if the object has no parts.
+pub fn write_object_parts(
+    xml: &mut Xml,
+    record: Option<&ObjectRecord>,
+    parts: &[Part],
+    headers: &HeaderMap,
+) -> Result<(), S3Error> {
+    let marker = number_in::<usize>(headers, "x-amz-part-number-marker")?.unwrap_or(0);
+    let max = number_in(headers, "x-amz-max-parts")?
+        .unwrap_or(PAGE_MAX)
+        .min(PAGE_MAX);
+    if parts.is_empty() {
+        return Ok(());
+    }
+    let end = marker.saturating_add(max).min(parts.len());
+    xml.open("ObjectParts")
+        .text("PartsCount", parts.len())
+        .text("PartNumberMarker", marker)
+        .text("NextPartNumberMarker", end)
+        .text("MaxParts", max)
+        .text("IsTruncated", max > 0 && end < parts.len());
+    for (index, part) in parts[..end].iter().enumerate().skip(marker) {
+        xml.open("Part")
+            .text("PartNumber", index + 1)
+            .text("Size", part.size)
+            .part_checksum(checksum_of(record, part).as_ref())
+            .close();
+    }
+    xml.close();
+    Ok(())
+}
+
+fn checksum_of(record: Option<&ObjectRecord>, part: &Part) -> Option<Checksum> {
+    let algorithm = record?.checksum.as_ref()?.algorithm;
+    (!part.checksum.is_empty()).then(|| Checksum {
+        algorithm,
+        digest: part.checksum.clone(),
+        is_composite: false,
+    })
+}
+
+/// Parses the header `name`, if it is present.
+fn number_in<T: std::str::FromStr>(headers: &HeaderMap, name: &str) -> Result<Option<T>, S3Error> {
+    let number = text_in(headers, name).map(str::parse).transpose();
+    number.map_err(|_| Code::InvalidArgument.because(format!("{name} must be a non-negative integer")))
 }

@@ -9,6 +9,7 @@ use quorumfs_proto::object::{Checksum, ObjectRecord};
 
 use super::checksums;
 use super::error::{Code, S3Error};
+use super::head::joined_values;
 use super::uri::Parameters;
 
 /// The standard headers that are stored, each with the parameter that overrides it in a download.
@@ -35,8 +36,7 @@ pub fn from_request(headers: &HeaderMap) -> Result<ObjectRecord, S3Error> {
     let mut record = ObjectRecord::default();
     let mut bytes = 0;
     for name in headers.keys().filter(|name| is_stored(name.as_str())) {
-        let values = Vec::from_iter(headers.get_all(name).iter().map(HeaderValue::as_bytes));
-        let value = Bytes::from(values.join(&b','));
+        let value = Bytes::from(joined_values(headers, name));
         bytes += name.as_str().len() + value.len();
         record.headers.push((name.to_string(), value));
     }

@@ -3,6 +3,7 @@
 //! Invariants: the host and every `x-amz-*` header are signed, so the holder of a presigned upload cannot turn it into a copy.
 //! Signatures are compared in constant time. Any region is accepted, and signature version 2 never is.
 
+use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use quorumfs_proto::Sha256;
 use ring::hmac;
@@ -47,16 +48,17 @@ struct Fields<'a> {
     malformed: Code,
 }
 
-fn header<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
-    head.headers
-        .get(name)
-        .map(|value| value.to_str().unwrap_or_default())
+/// Returns a header. A value that is not ASCII becomes empty, so that it is rejected instead of ignored.
+pub(super) fn text_in<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
 /// Returns the host of a request, with its port. HTTP/2 has it in the URL.
 pub fn host(head: &Parts) -> &str {
     let authority = head.uri.authority().map(|authority| authority.as_str());
-    authority.or_else(|| header(head, "host")).unwrap_or_default()
+    authority
+        .or_else(|| text_in(&head.headers, "host"))
+        .unwrap_or_default()
 }
 
 impl<'a> Fields<'a> {
@@ -82,17 +84,19 @@ impl<'a> Fields<'a> {
                 .find_map(|field| field.trim().strip_prefix(name));
             value.ok_or_else(|| malformed.because(format!("the Authorization header lacks {name}")))
         };
-        let time = header(head, "x-amz-date").map(String::from).or_else(|| {
-            let date = jiff::fmt::rfc2822::parse(header(head, "date")?).ok()?;
-            Some(date.timestamp().to_string().replace(['-', ':'], ""))
-        });
+        let time = text_in(&head.headers, "x-amz-date")
+            .map(String::from)
+            .or_else(|| {
+                let date = jiff::fmt::rfc2822::parse(text_in(&head.headers, "date")?).ok()?;
+                Some(date.timestamp().to_string().replace(['-', ':'], ""))
+            });
         Ok(Fields {
             credential: field("Credential=")?,
             signed_headers: field("SignedHeaders=")?,
             signature: field("Signature=")?,
             time: time.unwrap_or_default(),
             expires_s: None,
-            payload: header(head, CONTENT_SHA256).ok_or_else(|| {
+            payload: text_in(&head.headers, CONTENT_SHA256).ok_or_else(|| {
                 Code::InvalidRequest.because(format!(
                     "{CONTENT_SHA256} is missing; send the SHA-256 of the body, or UNSIGNED-PAYLOAD"
                 ))
@@ -118,7 +122,7 @@ impl<'a> Fields<'a> {
                 "X-Amz-Expires must be at most {EXPIRES_MAX_S} seconds; `quorumfs share` creates links that last longer"
             )));
         };
-        let payload = header(head, CONTENT_SHA256).or(parameters.get("X-Amz-Content-Sha256"));
+        let payload = text_in(&head.headers, CONTENT_SHA256).or(parameters.get("X-Amz-Content-Sha256"));
         Ok(Fields {
             credential: field("X-Amz-Credential")?,
             signed_headers: field("X-Amz-SignedHeaders")?,
@@ -192,7 +196,7 @@ impl Signature {
     /// Returns the signature of a request, or `None` if it is unsigned.
     pub fn of(head: &Parts, parameters: &Parameters) -> Result<Option<Signature>, S3Error> {
         let is_presigned = parameters.has("X-Amz-Algorithm") || parameters.has("X-Amz-Signature");
-        let fields = match header(head, "authorization") {
+        let fields = match text_in(&head.headers, "authorization") {
             Some(_) if is_presigned => {
                 return Err(Code::InvalidArgument
                     .because("a presigned URL must be used without an Authorization header"));

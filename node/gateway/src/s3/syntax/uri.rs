@@ -5,12 +5,15 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use percent_encoding::{percent_decode_str, percent_encode};
+use percent_encoding::percent_encode;
 
 use super::error::{Code, S3Error};
-use crate::files::path::COMPONENT;
+use crate::files::path::{COMPONENT, percent_decoded};
 
 pub use crate::files::path::encode_path;
+
+/// The maximum and default number of keys, parts or uploads in a response.
+pub const PAGE_MAX: usize = 1000;
 
 /// Like [`encode_path`], but also encodes slashes.
 pub fn encode_component(text: &str) -> String {
@@ -19,14 +22,12 @@ pub fn encode_component(text: &str) -> String {
 
 /// Decodes percent-encoded UTF-8.
 pub fn decode(text: &str) -> Result<String, S3Error> {
-    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    match percent_decode_str(text).decode_utf8() {
-        Ok(decoded) if text.split('%').skip(1).all(is_escape) => Ok(decoded.into_owned()),
-        _ => {
-            Err(Code::InvalidURI
-                .because("the URL is not percent-encoded UTF-8; a literal '%' is written %25"))
-        }
-    }
+    let decoded = percent_decoded(text)
+        .ok()
+        .and_then(|bytes| String::from_utf8(bytes).ok());
+    decoded.ok_or_else(|| {
+        Code::InvalidURI.because("the URL is not percent-encoded UTF-8; a literal '%' is written %25")
+    })
 }
 
 /// The decoded parameters of a query.
@@ -51,6 +52,21 @@ impl Parameters {
     /// Returns the value of a parameter, which is empty if the query has only its name.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
+    }
+
+    /// Returns the value of a parameter, which is empty if it is absent.
+    pub fn text(&self, name: &str) -> &str {
+        self.get(name).unwrap_or_default()
+    }
+
+    /// Returns the value of a parameter, unless it is empty.
+    pub fn given(&self, name: &str) -> Option<&str> {
+        self.get(name).filter(|value| !value.is_empty())
+    }
+
+    /// Returns the number of entries that a parameter requests for a page.
+    pub fn page_size(&self, name: &str) -> Result<usize, S3Error> {
+        Ok(self.number(name)?.unwrap_or(PAGE_MAX).min(PAGE_MAX))
     }
 
     /// Whether the parameter is present.

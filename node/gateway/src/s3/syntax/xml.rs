@@ -7,8 +7,10 @@ use std::fmt::{self, Display, Write as _};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use quorumfs_proto::Timestamp;
+use quorumfs_proto::object::{Checksum, Object};
 use roxmltree::Node;
 
+use super::checksums;
 use super::error::{Code, S3Error};
 use crate::dav::syntax::xml::{self as parser, BadXml};
 
@@ -134,6 +136,30 @@ impl Xml {
             time.seconds.clamp(0, YEAR_9999_S) * 1000 + i64::from(time.nanoseconds / 1_000_000);
         let time = jiff::Timestamp::from_millisecond(milliseconds).unwrap_or_default();
         self.text(name, format_args!("{time:.3}"))
+    }
+
+    /// Adds the checksum of a part, if it has one.
+    pub fn part_checksum(&mut self, checksum: Option<&Checksum>) -> &mut Xml {
+        match checksum {
+            Some(checksum) => self.text(
+                checksums::element(checksum.algorithm),
+                checksums::text(checksum, 0),
+            ),
+            None => self,
+        }
+    }
+
+    /// Adds the checksum of an object and its type, if it has one.
+    pub fn object_checksum(&mut self, object: &Object) {
+        if let Some(record) = &object.record
+            && let Some(checksum) = &record.checksum
+        {
+            self.text(
+                checksums::element(checksum.algorithm),
+                checksums::text(checksum, record.part_count),
+            )
+            .text("ChecksumType", checksums::kind(checksum));
+        }
     }
 
     /// Adds an element that describes [`OWNER`].

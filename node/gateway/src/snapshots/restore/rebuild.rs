@@ -7,26 +7,27 @@
 //! one command. Entries that are not in the snapshot are removed last, because they may be renamed versions of entries that are.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorumfs_client::Client;
 use quorumfs_fs::Detached;
-use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, SetTime, Target};
+use quorumfs_proto::command::{AttributeChanges, Condition, IfExists, NewInode, NewKind, SetTime, Target};
 use quorumfs_proto::object::ObjectChange;
-use quorumfs_proto::snapshot::Snapshot;
+use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 use quorumfs_proto::{
     Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome, Query, XattrName,
 };
+use quorumfs_runtime::Retry;
 use tokio::sync::Mutex;
 
-use super::commands::RestoreCommands;
 use super::spared::Spared;
-use crate::files::access::{Access, if_present};
-use crate::files::copying::{
-    COMMAND_BYTES_MAX, Copier, CopyProgress, OPERATIONS_MAX, Xattrs, is_unprivileged_xattr, xattrs_of,
-};
+use crate::files::access::{Access, Xattrs, if_present};
+use crate::files::copying::{COMMAND_BYTES_MAX, Copier, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr};
 use crate::files::error::CallError;
 use crate::files::omitted::Omitted;
 use crate::files::pairs::{Pair, Pairs, is_hard_linked, is_unchanged};
@@ -36,6 +37,11 @@ const DIRECTORIES_MAX: usize = 4;
 /// The maximum number of operations that one entry adds to a command.
 const ENTRY_OPERATIONS: usize = 3;
 const SET_ID_BITS: u16 = 0o6000;
+/// How long a command is repeated after ENOSPC. The reserve recovers when the nodes flush their metadata and purge their logs.
+const RECOVERY_TIME: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// A new leader must hear of a restore before it begins to delete snapshots.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A live directory to restore to the state `wanted`.
 pub(crate) struct Directory {
@@ -67,7 +73,7 @@ struct Batch {
 /// One restore.
 pub(crate) struct Rebuild {
     pub(crate) commands: RestoreCommands,
-    pub(crate) listed: CopyProgress,
+    pub(crate) listed: Arc<CopyProgress>,
     pub(crate) spared: Spared,
     /// Whether to also restore setuid and setgid bits, file capabilities and `trusted.` attributes.
     pub(crate) is_privileged: bool,
@@ -379,10 +385,7 @@ impl Rebuild {
 
     /// Replaces the extended attributes of `present` with those of `wanted`.
     async fn replace_xattrs(&self, wanted: &Attributes, present: &Attributes) -> Result<(), CallError> {
-        let (inode, values) = (
-            Target::Inode(present.inode),
-            xattrs_of(self.access(), wanted).await?,
-        );
+        let (inode, values) = (Target::Inode(present.inode), self.access().xattrs(wanted).await?);
         if present.xattr_count > 0 {
             for name in self.access().query(Query::xattr_names(present.inode)).await? {
                 if self.may_set(&name) && values.iter().all(|(stays, _)| *stays != name) {
@@ -420,5 +423,65 @@ impl Copier for Rebuild {
 
     fn select_xattrs(&self, _: &Attributes, xattrs: &mut Xattrs) {
         xattrs.retain(|(name, _)| self.may_set(name));
+    }
+}
+
+/// Sends the commands of a restore. Each is marked as such, so that it may use the metadata reserve and its snapshot is kept.
+#[derive(Clone)]
+pub(super) struct RestoreCommands {
+    pub(super) access: Access,
+    pub(super) source: SnapshotId,
+    /// See [`Condition::Restoring`].
+    pub(super) overdraws_quotas: bool,
+}
+
+impl RestoreCommands {
+    /// Applies `operations` atomically.
+    pub(super) async fn apply(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
+        self.send(operations, |operations| self.access.apply(operations))
+            .await
+    }
+
+    /// Applies `operations`, and returns the unnamed inodes that they create.
+    async fn apply_detached(
+        &self,
+        operations: Vec<Operation>,
+    ) -> Result<(Outcome, Vec<Detached<Client>>), CallError> {
+        self.send(operations, |operations| {
+            self.access
+                .change(|filesystem| async move { filesystem.apply_detached(operations).await })
+        })
+        .await
+    }
+
+    /// Keeps the snapshot from being deleted automatically, even while the restore finds nothing to change.
+    pub(super) async fn keep_source(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+            if self.access.has_space_level {
+                // The restore itself meets and reports any lasting error.
+                let _ = self.apply(Vec::new()).await;
+            }
+        }
+    }
+
+    async fn send<T, Sending: Future<Output = Result<T, CallError>>>(
+        &self,
+        mut operations: Vec<Operation>,
+        send: impl Fn(Vec<Operation>) -> Sending,
+    ) -> Result<T, CallError> {
+        if self.access.has_space_level {
+            operations.push(Operation::Require(Condition::Restoring {
+                source: self.source,
+                overdraws_quotas: self.overdraws_quotas,
+            }));
+        }
+        let retry = Retry::every(RETRY_INTERVAL).within(RECOVERY_TIME);
+        loop {
+            let result = send(operations.clone()).await;
+            if !matches!(result, Err(CallError::Rejected(FsError::NoSpace))) || !retry.again().await {
+                return result;
+            }
+        }
     }
 }

@@ -15,8 +15,8 @@ use crate::files::path::display;
 
 /// The omissions on both sides of a restore.
 pub(super) struct Spared {
-    source: Omitted,
-    live: Omitted,
+    pub(super) source: Omitted,
+    pub(super) live: Omitted,
 }
 
 impl Spared {
@@ -25,27 +25,6 @@ impl Spared {
             source: Omitted::of(access, Some(source)).await?,
             live: Omitted::of(access, None).await?,
         })
-    }
-
-    /// Uses the exclusions of `saved`, the snapshot taken before the restore. The live exclusions may have changed while that snapshot
-    /// was being taken.
-    pub(super) async fn reload_exclusions(
-        &mut self,
-        access: &Access,
-        saved: SnapshotId,
-    ) -> Result<(), CallError> {
-        self.live = Omitted::of(access, Some(saved)).await?;
-        Ok(())
-    }
-
-    /// Adds the paths that have been purged from `source` meanwhile.
-    pub(super) async fn reload_purges(
-        &mut self,
-        access: &Access,
-        source: SnapshotId,
-    ) -> Result<(), CallError> {
-        self.source = Omitted::of(access, Some(source)).await?;
-        Ok(())
     }
 
     /// Checks that `top` can be restored to `path`. Returns the excluded directories below it, whose contents are not restored.

@@ -3,13 +3,21 @@
 //! It changes nothing, and finds what the later passes must know in advance.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
-use quorumfs_proto::{Attributes, InodeNumber, Name};
+use quorumfs_api::snapshots::{RestoreAction, RestoreChange};
+use quorumfs_proto::quota::{Quota, QuotaUse};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Query};
 
 use super::spared::Spared;
 use crate::files::access::Access;
+use crate::files::entries::Entries;
 use crate::files::error::CallError;
-use crate::files::pairs::{Pair, Pairs};
+use crate::files::pairs::{Comparison, Pair, is_hard_linked};
+use crate::files::path::{child_path, display, joined};
+
+/// Maximum number of changes that are listed.
+const CHANGES_MAX: usize = 1000;
 
 /// Adds up the changes that a survey finds.
 pub(super) trait Tally {
@@ -19,7 +27,7 @@ pub(super) trait Tally {
         &mut self,
         access: &Access,
         parent: InodeNumber,
-        path: &[Name],
+        path: &[u8],
         pair: &Pair,
     ) -> Result<(), CallError>;
 }
@@ -44,30 +52,224 @@ impl Survey {
         top: &Pair,
         tally: &mut impl Tally,
     ) -> Result<Survey, CallError> {
-        let (mut survey, mut left) = (Survey::default(), Vec::new());
+        let (mut survey, mut comparison) = (Survey::default(), Comparison::default());
         if let Some((wanted, present)) = top.directories() {
-            left.push((path.to_vec(), wanted.clone(), present.inode));
+            comparison.enter(joined(path), wanted, Some(present));
         } else if !top.is_unchanged() {
-            tally.add(access, parent, path, top).await?;
+            tally.add(access, parent, &joined(path), top).await?;
         }
-        while let Some((mut path, directory, inode)) = left.pop() {
-            let (mut pairs, mut has_added) = (Pairs::of(directory.inode, Some(inode)), false);
+        while let Some((directory, mut pairs)) = comparison.next_directory() {
+            let inode = directory.other.expect("only live directories are entered").inode;
+            let mut has_added = false;
             while let Some(pair) = spared.next(&mut pairs, access).await? {
                 has_added |= pair.wanted.is_none();
-                path.push(pair.name.clone());
+                let path = || child_path(&directory.path, &pair.name);
                 if let Some((wanted, present)) = pair.directories() {
-                    left.push((path.clone(), wanted.clone(), present.inode));
-                } else if let (Some(wanted), Some(present)) = (&pair.wanted, &pair.other)
-                    && pair.is_kept_hard_link()
-                {
+                    comparison.enter(path(), wanted, Some(present));
+                } else if let Some((wanted, present)) = pair.kept_hard_link() {
                     survey.kept_links.insert(wanted.inode, present.inode);
                 } else if !pair.is_unchanged() {
-                    tally.add(access, inode, &path, &pair).await?;
+                    tally.add(access, inode, &path(), &pair).await?;
                 }
-                path.pop();
             }
-            survey.with_added.extend(has_added.then_some((directory, inode)));
+            survey
+                .with_added
+                .extend(has_added.then_some((directory.wanted, inode)));
         }
         Ok(survey)
+    }
+}
+
+/// Calls `visit` with `top` and everything below it, in no particular order.
+async fn visit_tree(
+    access: &Access,
+    top: &Attributes,
+    mut visit: impl FnMut(&Attributes),
+) -> Result<(), CallError> {
+    let mut enter = |found: &Attributes| {
+        visit(found);
+        (found.kind == FileKind::Directory).then_some(found.inode)
+    };
+    let mut left = Vec::from_iter(enter(top));
+    while let Some(mut entries) = left.pop().map(Entries::of) {
+        while let Some(entry) = entries.next(access).await? {
+            left.extend(entry.attributes.as_ref().and_then(&mut enter));
+        }
+    }
+    Ok(())
+}
+
+/// The effect of the restore on all quotas.
+///
+/// A restore adds before it removes, so a moved file counts twice against a quota for a while. That is allowed only if the
+/// final state fits.
+#[derive(Default)]
+pub(super) struct QuotaForecast {
+    /// The directory of the last change, and its quotas.
+    last: Option<(InodeNumber, Arc<[Quota]>)>,
+    forecasts: HashMap<InodeNumber, Forecast>,
+    /// The size and quotas of each hard-linked file to restore. It counts once, and only if it is not kept.
+    wanted_links: HashMap<InodeNumber, (u64, Arc<[Quota]>)>,
+    /// The number of names that each live hard-linked file loses.
+    lost_links: HashMap<InodeNumber, u32>,
+}
+
+/// The effect of the restore on one quota.
+struct Forecast {
+    quota: Quota,
+    added: QuotaUse,
+    removed: QuotaUse,
+}
+
+impl Forecast {
+    /// As for any command, usage above a limit is accepted if it has not grown.
+    fn fits(&self) -> bool {
+        let fits = |limit: Option<u64>, of: fn(QuotaUse) -> u64| {
+            let growth = of(self.added).saturating_sub(of(self.removed));
+            limit.is_none_or(|limit| growth <= limit.saturating_sub(of(self.quota.used)))
+        };
+        let limits = self.quota.limits;
+        fits(limits.bytes, |used| used.bytes) && fits(limits.inodes, |used| used.inodes)
+    }
+}
+
+impl Tally for QuotaForecast {
+    async fn add(
+        &mut self,
+        access: &Access,
+        parent: InodeNumber,
+        _: &[u8],
+        pair: &Pair,
+    ) -> Result<(), CallError> {
+        let quotas = match self.last.take() {
+            Some((directory, quotas)) if directory == parent => quotas,
+            _ => access.query(Query::quotas(parent)).await?.into(),
+        };
+        if !quotas.is_empty() {
+            for side in pair.wanted.iter().chain(&pair.other) {
+                visit_tree(access, side, |entry| self.count(&quotas, entry)).await?;
+            }
+        }
+        self.last = Some((parent, quotas));
+        Ok(())
+    }
+}
+
+impl QuotaForecast {
+    /// Whether the restore releases quota usage, and ends within all quotas.
+    pub(super) fn may_overdraw_quotas(mut self, survey: &Survey) -> bool {
+        for (inode, (bytes, quotas)) in std::mem::take(&mut self.wanted_links) {
+            if !survey.kept_links.contains_key(&inode) {
+                self.charge(&quotas, inode, bytes);
+            }
+        }
+        self.forecasts
+            .values()
+            .any(|forecast| forecast.removed.inodes > 0)
+            && self.forecasts.values().all(Forecast::fits)
+    }
+
+    /// Counts one name.
+    fn count(&mut self, quotas: &Arc<[Quota]>, entry: &Attributes) {
+        let (inode, bytes) = (entry.inode, entry.allocated_bytes);
+        if !is_hard_linked(entry) {
+            self.charge(quotas, inode, bytes);
+        } else if inode.is_past() {
+            self.wanted_links.insert(inode, (bytes, Arc::clone(quotas)));
+        } else {
+            let lost = self.lost_links.entry(inode).or_default();
+            *lost += 1;
+            if *lost == entry.links {
+                self.charge(quotas, inode, bytes);
+            }
+        }
+    }
+
+    /// Records that `inode` is added if it is in the snapshot, and that it is removed if it is live.
+    fn charge(&mut self, quotas: &[Quota], inode: InodeNumber, bytes: u64) {
+        for quota in quotas {
+            let forecast = self.forecasts.entry(quota.directory).or_insert(Forecast {
+                quota: *quota,
+                added: QuotaUse::default(),
+                removed: QuotaUse::default(),
+            });
+            let sum = if inode.is_past() {
+                &mut forecast.added
+            } else {
+                &mut forecast.removed
+            };
+            sum.bytes = sum.bytes.saturating_add(bytes);
+            sum.inodes += 1;
+        }
+    }
+}
+
+/// The dry run of a restore, which lists and counts the changes that the survey finds.
+#[derive(Debug, Default)]
+pub(super) struct Preview {
+    /// The number of files and directories that would be restored.
+    pub(super) entries: u64,
+    /// The total size of those files, in bytes.
+    pub(super) bytes: u64,
+    /// The number of entries that would be removed.
+    pub(super) removed: u64,
+    /// The first [`CHANGES_MAX`] changes.
+    pub(super) changes: Vec<RestoreChange>,
+    /// The size of each hard-linked file to restore. It counts once, and only if no unchanged link to it remains.
+    linked_bytes: HashMap<InodeNumber, u64>,
+}
+
+impl Preview {
+    /// Compares the two states of `top`, which is at `path`, and everything below it.
+    pub(super) async fn of(
+        access: &Access,
+        spared: &Spared,
+        path: &[Name],
+        top: &Pair,
+    ) -> Result<Preview, CallError> {
+        let mut preview = Preview::default();
+        // A preview ignores the parent, which may not exist yet.
+        let survey = Survey::of(access, spared, InodeNumber::ROOT, path, top, &mut preview).await?;
+        preview
+            .linked_bytes
+            .retain(|inode, _| !survey.kept_links.contains_key(inode));
+        preview.bytes += preview.linked_bytes.values().sum::<u64>();
+        Ok(preview)
+    }
+
+    fn count(&mut self, wanted: &Attributes) {
+        self.entries += 1;
+        match wanted.kind {
+            FileKind::File if is_hard_linked(wanted) => {
+                self.linked_bytes.insert(wanted.inode, wanted.size);
+            }
+            FileKind::File => self.bytes += wanted.size,
+            _ => {}
+        }
+    }
+}
+
+impl Tally for Preview {
+    async fn add(
+        &mut self,
+        access: &Access,
+        _: InodeNumber,
+        path: &[u8],
+        pair: &Pair,
+    ) -> Result<(), CallError> {
+        let action = match (&pair.wanted, &pair.other) {
+            (None, _) => RestoreAction::Remove,
+            (_, None) => RestoreAction::Add,
+            _ => RestoreAction::Replace,
+        };
+        match &pair.wanted {
+            None => self.removed += 1,
+            Some(wanted) => visit_tree(access, wanted, |entry| self.count(entry)).await?,
+        }
+        if self.changes.len() < CHANGES_MAX {
+            let path = display(path);
+            self.changes.push(RestoreChange { path, action });
+        }
+        Ok(())
     }
 }
