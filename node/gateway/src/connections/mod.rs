@@ -106,11 +106,7 @@ pub async fn serve(
     limits: Limits,
     stop: impl Future<Output = ()>,
 ) {
-    let slots = ConnectionSlots::new(
-        limits.connections_max,
-        limits.per_client_max,
-        limits.timeouts.preempt_after,
-    );
+    let slots = ConnectionSlots::new(limits);
     let stopping = CancellationToken::new();
     let mut connections = JoinSet::new();
     tokio::pin!(stop);

@@ -12,15 +12,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::Limits;
 use super::activity::{Activity, ClientAddress};
 
 /// The connections of a server.
 #[derive(Debug)]
 pub struct ConnectionSlots {
-    connections_max: usize,
-    per_client_max: usize,
-    /// How long a client may leave response data unacknowledged before its connection can be evicted.
-    preempt_after: Duration,
+    limits: Limits,
     // The lock is held for at most one pass over the connections.
     taken: Mutex<Taken>,
 }
@@ -42,16 +40,10 @@ pub struct ConnectionSlot {
 }
 
 impl ConnectionSlots {
-    /// Creates `connections_max` slots, at most `per_client_max` of them for one client.
-    pub fn new(
-        connections_max: usize,
-        per_client_max: usize,
-        preempt_after: Duration,
-    ) -> Arc<ConnectionSlots> {
+    /// Creates the slots that `limits` allow.
+    pub fn new(limits: Limits) -> Arc<ConnectionSlots> {
         Arc::new(ConnectionSlots {
-            connections_max,
-            per_client_max,
-            preempt_after,
+            limits,
             taken: Mutex::default(),
         })
     }
@@ -61,9 +53,9 @@ impl ConnectionSlots {
         let address = ClientAddress::from(address);
         let mut taken = self.taken.lock();
         let own = taken.per_client.get(&address).copied().unwrap_or(0);
-        if own >= self.per_client_max || taken.connections.len() >= self.connections_max {
-            let client = (own >= self.per_client_max).then_some(address);
-            let victim = taken.eviction_candidate(client, self.preempt_after)?;
+        let client = (own >= self.limits.per_client_max).then_some(address);
+        if client.is_some() || taken.connections.len() >= self.limits.connections_max {
+            let victim = taken.eviction_candidate(client, self.limits.timeouts.preempt_after)?;
             if let Some(connection) = taken.remove(victim) {
                 connection.evicted.cancel();
             }
@@ -135,9 +127,21 @@ mod tests {
     const PREEMPT_AFTER: Duration = Duration::from_millis(10);
     const PAUSE: Duration = Duration::from_millis(20);
 
+    fn slots(connections_max: usize, per_client_max: usize) -> Arc<ConnectionSlots> {
+        let timeouts = crate::connections::ClientTimeouts {
+            preempt_after: PREEMPT_AFTER,
+            ..Default::default()
+        };
+        ConnectionSlots::new(Limits {
+            connections_max,
+            per_client_max,
+            timeouts,
+        })
+    }
+
     #[test]
     fn a_client_at_its_limit_loses_its_own_connection_that_is_idle_longest() {
-        let slots = ConnectionSlots::new(10, 2, PREEMPT_AFTER);
+        let slots = slots(10, 2);
         let other = slots.admit(B).unwrap();
         std::thread::sleep(PAUSE);
         let first = slots.admit(A).unwrap();
@@ -159,7 +163,7 @@ mod tests {
 
     #[test]
     fn at_the_total_limit_the_client_with_most_connections_is_evicted() {
-        let slots = ConnectionSlots::new(3, 3, PREEMPT_AFTER);
+        let slots = slots(3, 3);
         let old = slots.admit(B).unwrap();
         std::thread::sleep(PAUSE);
         let (first, _second) = (slots.admit(A).unwrap(), slots.admit(A).unwrap());
@@ -169,7 +173,7 @@ mod tests {
 
     #[test]
     fn connections_in_use_are_not_evicted() {
-        let slots = ConnectionSlots::new(2, 2, PREEMPT_AFTER);
+        let slots = slots(2, 2);
         let taken = [slots.admit(A).unwrap(), slots.admit(A).unwrap()];
         let requests = taken.each_ref().map(|slot| slot.activity.request());
         std::thread::sleep(PAUSE);

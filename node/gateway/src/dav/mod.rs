@@ -142,17 +142,12 @@ impl Call {
             mtime,
         );
         let (stored, _) = stored.await?;
-        let mut response = if stored.is_new {
+        let response = if stored.is_new {
             upload::created(&path, &stored)
         } else {
             (StatusCode::NO_CONTENT, [(ETAG, etag(&stored.attributes))]).into_response()
         };
-        if mtime.is_some() {
-            response
-                .headers_mut()
-                .insert(MTIME, HeaderValue::from_static("accepted"));
-        }
-        Ok(response)
+        Ok((mtime.map(|_| [(MTIME, "accepted")]), response).into_response())
     }
 
     /// Returns the modification time that the client supplied, if any.

@@ -9,10 +9,9 @@ use std::collections::{BTreeSet, HashSet};
 use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
-use quorumfs_fs::FreeSpace;
 use quorumfs_proto::command::{AttributeChanges, SetTime, Target, XattrMode};
 use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, XattrName};
+use quorumfs_proto::{Attributes, FileKind, FsError, Name, Operation, XattrName};
 
 use super::locks::KnownLocks;
 use super::resource::{Resource, url_of};
@@ -112,8 +111,7 @@ impl Propfind {
                     if others.is_none() {
                         others = Some(client_properties(access, found).await?);
                     }
-                    let known = others.iter().flatten().find(|(known, _)| known == name);
-                    match known {
+                    match others.iter().flatten().find(|(known, _)| known == name) {
                         Some((_, element)) => properties.add_element(200, element),
                         None => properties.add(404, name, ""),
                     }
@@ -163,22 +161,20 @@ impl Propfind {
             }),
             "lockdiscovery" => Some(self.locks.describe(names)),
             "supportedlock" => Some(SUPPORTED_LOCKS.to_string()),
-            "quota-available-bytes" if is_directory => {
-                Some(free_space(access, found.inode).await?.available_bytes.to_string())
-            }
-            "quota-used-bytes" if is_directory => {
-                let space = free_space(access, found.inode).await?;
-                Some(space.capacity_bytes.saturating_sub(space.free_bytes).to_string())
+            local if is_directory && SPACE.contains(&local) => {
+                let inode = found.inode;
+                let space = access
+                    .call(|filesystem| async move { filesystem.free_space(inode).await })
+                    .await?;
+                let bytes = match local {
+                    "quota-available-bytes" => space.available_bytes,
+                    _ => space.capacity_bytes.saturating_sub(space.free_bytes),
+                };
+                Some(bytes.to_string())
             }
             _ => None,
         })
     }
-}
-
-async fn free_space(access: &Access, directory: InodeNumber) -> Result<FreeSpace, CallError> {
-    access
-        .call(move |filesystem| async move { filesystem.free_space(directory).await })
-        .await
 }
 
 /// Returns a file's dead properties as XML elements.

@@ -108,10 +108,10 @@ impl<Reply> PendingUpload<Reply> {
             *slot = Some(response);
         }
         memory.completed.push_back(self.key.clone());
-        while memory.completed.len() > memory.responses_max {
-            if let Some(oldest) = memory.completed.pop_front() {
-                memory.known.remove(&oldest);
-            }
+        if memory.completed.len() > memory.responses_max
+            && let Some(oldest) = memory.completed.pop_front()
+        {
+            memory.known.remove(&oldest);
         }
     }
 }

@@ -6,9 +6,8 @@
 //! Invariant: a link reaches only its own path, and only while that has the same kind. Its query is ignored.
 
 use axum::extract::Request;
-use axum::http::header::{CACHE_CONTROL, REFERRER_POLICY};
-use axum::http::{HeaderValue, StatusCode};
-use axum::response::Response;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
@@ -158,7 +157,7 @@ impl Gateway {
                 download::download_from(caller, path, head).await
             }
         };
-        let mut response = served.map_err(|error| match error.status {
+        let response = served.map_err(|error| match error.status {
             StatusCode::NOT_FOUND | StatusCode::CONFLICT => ApiError::not_found(
                 "not_found",
                 "the shared file or directory has been moved or deleted",
@@ -168,12 +167,13 @@ impl Gateway {
             }
             _ => error,
         })?;
-        // The URL is a secret, which neither the sites that a document refers to nor search engines may pass on.
-        let headers = response.headers_mut();
-        headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-        headers.insert("x-robots-tag", HeaderValue::from_static("noindex"));
-        // A proxy's cache would serve an archive after its link has ended.
-        headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
-        Ok(response)
+        let headers = [
+            // The URL is a secret, which neither the sites that a document refers to nor search engines may pass on.
+            ("referrer-policy", "no-referrer"),
+            ("x-robots-tag", "noindex"),
+            // A proxy's cache would serve an archive after its link has ended.
+            ("cache-control", "private, no-cache"),
+        ];
+        Ok((headers, response).into_response())
     }
 }

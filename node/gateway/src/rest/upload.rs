@@ -2,9 +2,7 @@
 
 use axum::Json;
 use axum::extract::Request;
-use axum::http::header::{
-    CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, LOCATION,
-};
+use axum::http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, LOCATION};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use quorumfs_api::errors;
@@ -60,13 +58,8 @@ pub(crate) async fn upload(caller: Caller, request: Request) -> Result<Response,
     let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
     let guard = Guard::of(request.headers());
     let (stored, is_replayed) = store(caller, request, &path, guard, Parents::Created, None).await?;
-    let mut response = created(&path, &stored);
-    if is_replayed {
-        response
-            .headers_mut()
-            .insert(IDEMPOTENCY_REPLAYED, HeaderValue::from_static("true"));
-    }
-    Ok(response)
+    let replayed = is_replayed.then_some([(IDEMPOTENCY_REPLAYED, "true")]);
+    Ok((replayed, created(&path, &stored)).into_response())
 }
 
 /// Stores the body of `request` at `path`. Also returns whether the result was replayed from the idempotency cache.
@@ -112,9 +105,10 @@ pub(crate) async fn store(
     };
     // A client with a key will ask again, so the outcome must be recorded.
     let task = quorumfs_runtime::spawn(async move {
-        let stored = upload.run(body).await?;
-        pending.complete(stored.clone());
-        Ok::<Stored, ApiError>(stored)
+        upload
+            .run(body)
+            .await
+            .inspect(|stored| pending.complete(stored.clone()))
     });
     let stored = task
         .await

@@ -34,8 +34,6 @@ pub(super) struct ObjectWrite {
     bucket_depth: usize,
     condition: WriteCondition,
     target: Target,
-    /// Whether a command was already sent for `target`.
-    is_target_used: bool,
 }
 
 impl ObjectWrite {
@@ -62,7 +60,6 @@ impl ObjectWrite {
             bucket_depth,
             condition,
             target,
-            is_target_used: false,
         })
     }
 
@@ -109,10 +106,10 @@ impl ObjectWrite {
         change: ObjectChange,
         before: Vec<Operation>,
     ) -> Result<Option<Object>, S3Error> {
-        if self.is_target_used || !self.target.is_recent_for(staged) {
+        // A target that has a record was used by an earlier attempt.
+        if self.target.destination.object.is_some() || !self.target.is_recent_for(staged) {
             self.target = resolve(&self.upload, self.bucket_depth, &self.condition).await?;
         }
-        self.is_target_used = true;
         self.target.destination.before.extend(before);
         self.target.destination.object = Some(change);
         let mut attempts = 0;
