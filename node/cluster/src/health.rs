@@ -30,7 +30,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use quorumfs_proto::{Member, NodeId};
-use quorumfs_runtime::{Step, StepResult};
+use quorumfs_runtime::{Leader as _, Step, StepResult};
 use quorumfs_wire as wire;
 use tracing::{info, warn};
 
@@ -54,6 +54,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CONFIRM_TIMEOUT_MS: u64 = 1_500;
 /// Interval at which a leader whose clock has not been compared asks its peers again.
 const FIRST_COMPARISON_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which a follower checks whether its regular probes have made that comparison.
+const COMPARED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Number of probe rounds for which a received view stays fresh.
 const FRESH_ROUNDS: u32 = 3;
 
@@ -126,27 +129,33 @@ impl HealthMonitor {
         let tasks = &self.context.tasks;
         tasks
             .worker("health-clocks", self)
-            .now_and_every(FIRST_COMPARISON_INTERVAL)
+            .now_and_every(COMPARED_CHECK_INTERVAL)
+            .on(|monitor| {
+                let consensus = monitor.context.consensus.clone();
+                Box::pin(async move { consensus.elected().await })
+            })
             .start(Self::compare_clocks_before_stamping);
         // The jobs are separate, so that a timeout in one does not delay the others.
         tasks.worker("health-probes", self).start(Self::probe_all);
-        tasks.worker("survey", self).start(async |monitor: Arc<Self>| {
-            monitor.refresh().await;
-            monitor.forget_former_members();
-            Ok(Step::Rest(monitor.status_interval()))
-        });
+        tasks
+            .worker("survey", self)
+            .now_and_every(members::CALM_INTERVAL)
+            .start(async |monitor: Arc<Self>| {
+                monitor.refresh().await;
+                monitor.forget_former_members();
+                Ok(monitor.next_survey())
+            });
         tasks
             .worker("health-bulk", self)
-            .start(async |monitor: Arc<Self>| {
-                monitor.test_bulk_link().await;
-                Ok(Step::Rest(bulk::BUSY_INTERVAL))
-            });
+            .now_and_every(bulk::BUSY_INTERVAL)
+            .start(Self::test_bulk_link);
     }
 
     /// Probes every peer once.
     async fn probe_all(self: Arc<Self>) -> StepResult {
         let began = Instant::now();
         let probes = self
+            .context
             .others()
             .into_iter()
             .map(|member| self.probe_and_record(member));
@@ -157,10 +166,8 @@ impl HealthMonitor {
     }
 
     fn forget_former_members(&self) {
-        let members = self.context.consensus.members();
-        self.peers
-            .lock()
-            .retain(|id, _| members.iter().any(|member| member.id == *id));
+        let members = self.context.member_ids();
+        self.peers.lock().retain(|id, _| members.contains(id));
     }
 
     /// Returns the monitor of this node's clock.
@@ -185,48 +192,34 @@ impl HealthMonitor {
             .collect()
     }
 
-    fn others(&self) -> Vec<Member> {
-        let members = self.context.consensus.members().into_iter();
-        members.filter(|member| member.id != self.own).collect()
-    }
-
     /// Fetches the peers' clocks immediately if this node becomes leader before its probes have reached a majority, because commands
     /// wait for the first clock comparison. These extra probes do not affect the peers' health states.
     async fn compare_clocks_before_stamping(self: Arc<Self>) -> StepResult {
         if self.context.stamps.is_compared() {
             return Ok(Step::Done);
         }
-        if self.context.consensus.is_leader() {
-            let asked = self.others().into_iter().map(|member| {
-                let monitor = self.clone();
-                async move {
-                    let answer = monitor.ask_for_clock(&member).await.ok()?;
-                    Some((member, answer.1))
-                }
-            });
-            let mut asked: FuturesUnordered<_> = asked.collect();
-            while !self.compare_clocks()
-                && let Some(answer) = asked.next().await
-            {
-                if let Some((member, wall)) = answer {
-                    self.peers.lock().entry(member.id).or_default().wall = Some(wall);
-                }
-            }
+        if !self.context.consensus.is_leader() {
+            return Ok(Step::Idle);
         }
-        Ok(Step::Idle)
+        let others = self.context.others();
+        let mut asked = FuturesUnordered::from_iter(others.iter().map(|member| self.ask_for_clock(member)));
+        while !self.compare_clocks() && asked.next().await.is_some() {}
+        Ok(Step::Rest(FIRST_COMPARISON_INTERVAL))
     }
 
-    /// Sends one probe. Returns the round-trip time, the peer's clock, and the instant at which the peer read its clock.
-    async fn ask_for_clock(&self, member: &Member) -> Result<(Duration, (SystemTime, Instant)), String> {
+    /// Sends one probe, records what the peer says, and returns the round-trip time.
+    async fn ask_for_clock(&self, member: &Member) -> Result<Duration, String> {
         let begun = Instant::now();
         let answer = self.probe(member, Leadership::DoNotConfirm).await?;
-        let now = Instant::now();
+        let round_trip = begun.elapsed();
         self.learn(&answer.views);
-        self.peers.lock().entry(member.id).or_default().notifier_state = answer.notifier_state;
-        // Assume that the peer read its clock halfway through the round trip.
-        let halfway = begun + (now - begun) / 2;
         let wall = u64::try_from(answer.wall_clock_ns).unwrap_or_default();
-        Ok((now - begun, (UNIX_EPOCH + Duration::from_nanos(wall), halfway)))
+        let mut peers = self.peers.lock();
+        let peer = peers.entry(member.id).or_default();
+        peer.notifier_state = answer.notifier_state;
+        // Assume that the peer read its clock halfway through the round trip.
+        peer.wall = Some((UNIX_EPOCH + Duration::from_nanos(wall), begun + round_trip / 2));
+        Ok(round_trip)
     }
 
     async fn probe_and_record(&self, member: Member) {
@@ -239,11 +232,9 @@ impl HealthMonitor {
             let mut peers = self.peers.lock();
             let peer = peers.entry(member.id).or_default();
             peer.grpc_address = member.addresses.grpc;
-            if let Ok((_, wall)) = &outcome {
-                peer.wall = Some(*wall);
-            }
+
             let health = peer.health.get_or_insert_with(|| PeerHealth::new(now));
-            health.record(now, outcome.map(|(time, _)| time))
+            health.record(now, outcome)
         };
         let slot = member.id.slot;
         match change {
@@ -355,7 +346,7 @@ impl HealthMonitor {
     /// Stores the received views that come from members and are newer than the stored ones.
     fn learn(&self, views: &[wire::HealthView]) {
         let now = Instant::now();
-        let members = self.others();
+        let members = self.context.others();
         let heard = views.iter().take(VIEWS_MAX).filter_map(view_from_wire);
         let mut peers = self.peers.lock();
         for (observer, aged) in heard {
@@ -437,7 +428,7 @@ impl HealthMonitor {
     }
 
     fn merged(&self, now: Instant) -> Merged {
-        let mut members: Vec<NodeId> = self.others().iter().map(|member| member.id).collect();
+        let mut members: Vec<NodeId> = self.context.others().iter().map(|member| member.id).collect();
         members.push(self.own);
         let round = self.interval + REQUEST_TIMEOUT;
         Merged::new(members, self.views(now), self.fresh(), round)

@@ -15,10 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use quorumfs_metadata::{Failure, LogBody, Move, Plan, Prepared, Survey, SurveyCursor, View, level};
+use quorumfs_node_storage::pacer::Pace;
 use quorumfs_planner::thresholds::BACKGROUND_PERCENT;
 use quorumfs_proto::{ChunkId, InodeNumber};
-use quorumfs_runtime::{Step, StepResult};
+use quorumfs_runtime::{Retry, Step, StepResult};
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -134,6 +136,8 @@ struct Schedule {
     term: u64,
     files: BTreeMap<InodeNumber, Progress>,
     last_file: Option<InodeNumber>,
+    /// A log index at which no file was marked, so that an idle leader need not look again.
+    unmarked_at: Option<u64>,
     all: Progress,
     left: Immovable,
     baseline: Option<Baseline>,
@@ -144,8 +148,7 @@ struct Schedule {
 impl Compactor {
     /// Starts to compact while this node leads.
     pub fn start(self: &Arc<Self>) {
-        let context = &self.read_path.context;
-        context
+        self.context()
             .tasks
             .worker("rewriting", self)
             .every(CHECK_INTERVAL)
@@ -154,7 +157,7 @@ impl Compactor {
     }
 
     async fn step(self: Arc<Self>, schedule: &mut Schedule) -> StepResult {
-        let consensus = &self.read_path.context.consensus;
+        let consensus = &self.context().consensus;
         if schedule.term != consensus.term() {
             *schedule = Schedule {
                 term: consensus.term(),
@@ -167,16 +170,16 @@ impl Compactor {
             return Ok(Step::Idle);
         }
         let mut result = Ok(());
-        if self.read_path.context.placement.feature_level() >= level::SPACE && self.may_write() {
+        if self.context().placement.feature_level() >= level::SPACE && self.may_write() {
             result = self.round(schedule).await;
         }
         self.rewriter.end_session_after(Duration::ZERO).await;
-        result.map_err(|reason| anyhow::anyhow!("cannot compact: {reason}"))?;
+        result.context("cannot compact")?;
         Ok(Step::Idle)
     }
 
-    async fn round(&self, schedule: &mut Schedule) -> Result<(), String> {
-        let now = self.view().map(|view| Baseline {
+    async fn round(&self, schedule: &mut Schedule) -> anyhow::Result<()> {
+        let now = self.context().metadata.view().map(|view| Baseline {
             at: Instant::now(),
             index: view.index(),
             partial_releases: view.partial_releases(),
@@ -185,10 +188,14 @@ impl Compactor {
         schedule.is_settled &= schedule.baseline.is_some_and(|then| !then.is_outdated_by(&now));
         schedule.is_settled &= !schedule.left.expire();
         let after = schedule.last_file;
-        let marked = self
-            .rewriter
-            .read_metadata(move |view| view.fragmented(after, FILES_PER_ROUND_MAX))
-            .await?;
+        let mut marked = Vec::new();
+        if schedule.unmarked_at != Some(now.index) {
+            marked = self
+                .context()
+                .read_metadata(move |view| view.fragmented(after, FILES_PER_ROUND_MAX))
+                .await?;
+            schedule.unmarked_at = (after.is_none() && marked.is_empty()).then_some(now.index);
+        }
         schedule.last_file = marked.get(FILES_PER_ROUND_MAX - 1).map(|(inode, _)| *inode);
         self.metrics.compaction.lock().active = !schedule.is_settled || !marked.is_empty();
         if !schedule.is_settled && !schedule.all.is_resting() {
@@ -207,7 +214,7 @@ impl Compactor {
                     inode,
                     through_version,
                 });
-                settled.await.map_err(|error| error.to_string())?;
+                settled.await?;
             }
         }
         Ok(())
@@ -220,9 +227,13 @@ impl Compactor {
         file: Option<InodeNumber>,
         progress: &mut Progress,
         left: &mut Immovable,
-    ) -> Result<bool, String> {
+    ) -> anyhow::Result<bool> {
         let spare_bytes = self.spare_bytes();
-        let survey = self.view()?.survey(file, progress.cursor, spare_bytes);
+        let survey = self
+            .context()
+            .metadata
+            .view()?
+            .survey(file, progress.cursor, spare_bytes);
         let survey = survey.ignoring(left.unreadable.keys().copied());
         let (plan, surveying) = self.complete(survey).await?;
         {
@@ -256,16 +267,16 @@ impl Compactor {
     ) -> anyhow::Result<()> {
         let mut attempts = 0;
         while attempts < ATTEMPTS_MAX {
-            let remaining = self.rewriter.read_metadata(move |view| {
+            let remaining = self.context().read_metadata(move |view| {
                 chunks.retain(|id| !matches!(view.chunk(*id), Ok(None)));
                 Ok((view.clone().survey_chunks(&chunks), chunks))
             });
             let survey;
-            (survey, chunks) = remaining.await.map_err(anyhow::Error::msg)?;
+            (survey, chunks) = remaining.await?;
             if chunks.is_empty() {
                 return Ok(());
             }
-            let (plan, _) = self.complete(survey).await.map_err(anyhow::Error::msg)?;
+            let (plan, _) = self.complete(survey).await?;
             if plan.moves.is_empty() {
                 return Ok(());
             }
@@ -279,23 +290,27 @@ impl Compactor {
     }
 
     /// Returns a plan, and the time that it took without the pauses.
-    async fn complete(&self, mut survey: Survey) -> Result<(Plan, Duration), String> {
+    async fn complete(&self, mut survey: Survey) -> anyhow::Result<(Plan, Duration)> {
         let mut spent = Duration::ZERO;
-        while self.read_path.context.consensus.is_leader() {
+        while self.context().consensus.is_leader() {
             let stepped = quorumfs_runtime::blocking(move || {
                 let began = Instant::now();
                 (survey.step(), began.elapsed(), survey)
             });
-            let (plan, took, rest) = stepped.await.map_err(|panic| panic.to_string())?;
+            let (plan, took, rest) = stepped.await?;
             // The limit keeps a suspended process from resting for twenty times its suspension.
             let took = took.min(RETRY_AFTER);
             (survey, spent) = (rest, spent + took);
-            if let Some(plan) = plan.map_err(|fault| fault.to_string())? {
+            if let Some(plan) = plan? {
                 return Ok((plan, spent));
             }
-            sleep(took).await;
+            self.context()
+                .content
+                .home_pacer()
+                .rest(took, Pace::Share(2))
+                .await;
         }
-        Err(String::from("this node is not the leader"))
+        anyhow::bail!("this node is not the leader")
     }
 
     /// Executes the moves of a plan, but stops if this node loses leadership, space runs short or the plan gets too old. Returns
@@ -320,9 +335,9 @@ impl Compactor {
                 Ok(Prepared::TooShared) => left.too_shared.extend(next.sources()),
                 Ok(Prepared::Ready(_) | Prepared::Outdated) => has_found_work = true,
                 Err(reason) => {
-                    debug!(reason, "a step of compaction failed; it is tried again later");
+                    debug!(%reason, "a step of compaction failed; it is tried again later");
                     self.metrics.compaction.lock().failures += 1;
-                    sleep(RETRY_AFTER).await;
+                    Retry::every(RETRY_AFTER).again().await;
                     (has_found_work, attempts) = (true, attempts + 1);
                     // One failing move must not hold up the others.
                     if attempts < ATTEMPTS_MAX {
@@ -338,10 +353,11 @@ impl Compactor {
     }
 
     /// Makes one move if it is ready, and pauses.
-    async fn make(&self, planned: Move, left: &mut Immovable) -> Result<Prepared, String> {
+    async fn make(&self, planned: Move, left: &mut Immovable) -> anyhow::Result<Prepared> {
         let (began, mut bytes) = (Instant::now(), 0);
+        let source = planned.sources().next();
         let prepare = move |view: &View| planned.prepare(view).map_err(Failure::from);
-        let prepared = self.rewriter.read_metadata(prepare).await?;
+        let prepared = self.context().read_metadata(prepare).await?;
         if let Prepared::Ready(relocation) = &prepared {
             if relocation
                 .pieces
@@ -358,27 +374,33 @@ impl Compactor {
             let copied = self
                 .rewriter
                 .copy(&relocation.pieces, 0..bytes, Purpose::Compaction, body);
-            match copied.await? {
+            match copied.await.map_err(anyhow::Error::msg)? {
                 Rewritten::Done => self.metrics.compaction.lock().moved_bytes += bytes,
                 Rewritten::Overtaken => {}
                 Rewritten::Unreadable(chunk) => {
                     left.unreadable.insert(chunk, Instant::now());
-                    return Err(format!("cannot read chunk {chunk}"));
+                    anyhow::bail!("cannot read chunk {chunk}");
                 }
             }
         }
-        self.pause(began.elapsed(), bytes).await;
+        self.pause(source, began.elapsed(), bytes).await;
         Ok(prepared)
     }
 
-    /// Leaves the disks and links to clients after a move that copied `bytes`.
-    async fn pause(&self, took: Duration, bytes: u64) {
-        let Context { peers, metadata, .. } = &*self.read_path.context;
+    /// Leaves the disks and links to clients after a move that copied `bytes`, beginning with the chunk `source`.
+    async fn pause(&self, source: Option<ChunkId>, took: Duration, bytes: u64) {
+        let Context {
+            peers,
+            metadata,
+            content,
+            placement,
+            ..
+        } = self.context();
         // A move ends when a quorum has the chunk, but it occupies the slowest link for longer.
         let slowest = peers
             .links()
             .iter()
-            .filter(|(node, _)| self.read_path.context.placement.view.silence_of(*node) < Some(DOWN_AFTER))
+            .filter(|(node, _)| placement.view.silence_of(*node) < Some(DOWN_AFTER))
             .filter_map(|(_, link)| link.bytes_per_s)
             .min();
         let slow_rate = slowest.filter(|rate| *rate < SLOW_LINK_BYTES_PER_S);
@@ -387,7 +409,8 @@ impl Compactor {
             .max(Duration::from_millis(sending))
             .min(PAUSE_MAX / YIELDING_PAUSE);
         let index = metadata.position().index;
-        sleep(took).await;
+        let disk = source.map_or_else(|| content.home_store(), |id| content.store_of(id));
+        disk.pacer.rest(took, Pace::Share(2)).await;
         if slow_rate.is_some() || peers.is_busy() || metadata.position().index != index {
             sleep(took * (YIELDING_PAUSE - 1)).await;
         }
@@ -407,7 +430,7 @@ impl Compactor {
     /// A witness that stands in would store every rewritten chunk without freeing an old one, and its space belongs to the clients.
     /// That is worth it only if the data members are about to fill up before the witness does.
     fn may_write(&self) -> bool {
-        self.read_path.context.consensus.is_leader()
+        self.context().consensus.is_leader()
             && self.read_path.space.judge(|view, claims| {
                 let forecast = &view.present.forecast;
                 !forecast.needs_witness
@@ -415,11 +438,7 @@ impl Compactor {
             })
     }
 
-    fn view(&self) -> Result<View, String> {
-        self.read_path
-            .context
-            .metadata
-            .view()
-            .map_err(|fault| fault.to_string())
+    fn context(&self) -> &Context {
+        &self.read_path.context
     }
 }

@@ -13,7 +13,6 @@ use quorumfs_node_cluster::integrity::sweep::Sweeper;
 use quorumfs_node_cluster::membership::bootstrap::watch_members;
 use quorumfs_node_cluster::membership::changes::MembershipChanges;
 use quorumfs_node_cluster::membership::features;
-use quorumfs_node_cluster::membership::relocation::Relocations;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_cluster::replication::recovery::Recovery;
 use quorumfs_node_cluster::replication::space::SpaceMonitor;
@@ -116,7 +115,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
         cluster: context.consensus.cluster(),
         certificates: context.transport.certificates(),
         auditor: start_auditor(context, config, node.clone()),
-        relocations: start_relocations(context, config, node),
+        relocations: watch_members(context, config, node.own(), node.waiting_for()),
         leadership: Leadership::start(context, config.leader_priority, &health, &membership_changes),
         rebalancer: Rebalancer::start(context, &health, &membership_changes),
         omissions: OmissionWorker::start(context, compactor, &snapshots),
@@ -152,17 +151,6 @@ fn start_auditor(context: &Arc<Context>, config: &Config, node: Arc<Node>) -> Ar
             warn!(%failed, "cannot record that the metadata differs from the majority's");
         }
     })
-}
-
-fn start_relocations(context: &Arc<Context>, config: &Config, node: &Node) -> Arc<Relocations> {
-    let configured = config.bootstraps.then(|| config.members.clone());
-    let relocations = Relocations::new(context, node.own(), configured);
-    let watched = (config.clone(), node.waiting_for().clone(), relocations.clone());
-    let (tasks, cluster) = (node.tasks(), context.consensus.cluster());
-    tasks.supervise("members", watched, move |(config, waiting_for, relocations)| {
-        watch_members(config, cluster, waiting_for, relocations)
-    });
-    relocations
 }
 
 /// Tells recovery and the sweeper which chunks the applied entries have referenced or released.

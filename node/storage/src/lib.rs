@@ -2,7 +2,7 @@
 //!
 //! [`Disks`] presents these stores as one, and `store` isolates each disk from the rest of the node. [`DiskManager`] opens, adds
 //! and removes disks, using the files of `records` and the checks of `admission`. `watchdog` detects disks that hang or vanish,
-//! and `mover` moves chunks between disks.
+//! and `mover` moves chunks between disks. Each disk has a [`pacer`] for background jobs.
 //!
 //! Raft uses only the home store, so no other disk can delay the log. This crate does not know the metadata or other nodes.
 
@@ -10,6 +10,7 @@ mod admission;
 pub mod disk_reads;
 mod manager;
 mod mover;
+pub mod pacer;
 pub mod private_files;
 mod records;
 mod set;

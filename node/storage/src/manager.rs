@@ -126,7 +126,7 @@ impl DiskManager {
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) {
         tasks
             .worker("disks", self)
-            .on(|manager| manager.disks.next_change())
+            .on_change(|manager| manager.disks.generation())
             .start_with_state(Self::watch);
     }
 

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A copy is discarded only after another store has a verified copy on disk. A crash in between leaves a duplicate.
 //! - There is one mover, so two copies are never discarded in reliance on each other.
-//! - The mover rests for as long as it has worked, which leaves half of each disk's time to clients.
+//! - The mover rests at least as long as it has worked, which leaves half of each disk's time to clients.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use quorumfs_content::ContentError;
 use quorumfs_proto::{Chunk, ChunkId, Sha256};
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::{Step, StepResult};
-use tokio::time::sleep;
 use tracing::{debug, info};
 
+use super::pacer::Pace;
 use super::set::{Disks, SMALL_BYTES};
 use super::store::Store;
 
@@ -53,7 +53,7 @@ impl Mover {
     pub fn start(self, tasks: &Arc<Tasks>) {
         tasks
             .worker("disks-mover", &Arc::new(self))
-            .on(|mover| mover.disks.next_change())
+            .on_change(|mover| mover.disks.generation())
             .start_with_state(Self::step);
     }
 
@@ -157,7 +157,7 @@ impl Mover {
                 }
             }
             self.move_batch(source, batch).await?;
-            rest(began).await;
+            rest(source, began).await;
         }
         Ok(bytes)
     }
@@ -200,7 +200,7 @@ impl Mover {
             let Some(last) = page.last() else { return };
             after = Some(*last);
             page.retain(|id| self.disks.copies(*id) > 1);
-            rest(began).await;
+            rest(&self.disks.home, began).await;
             self.remove_duplicates(page).await;
             self.relieve_home(relieved_at).await;
         }
@@ -219,7 +219,7 @@ impl Mover {
                     if self.has_good_copy(kept, id).await.unwrap_or(false) {
                         moved.push((id, kept.clone()));
                     }
-                    rest(began).await;
+                    rest(kept, began).await;
                 }
             }
             if let Err(error) = self.drop_moved(&source, moved).await {
@@ -289,6 +289,9 @@ fn report_unreadable(store: &Store) {
     });
 }
 
-async fn rest(began: Instant) {
-    sleep(began.elapsed().min(REST_MAX)).await;
+async fn rest(store: &Store, began: Instant) {
+    store
+        .pacer
+        .rest(began.elapsed().min(REST_MAX), Pace::Share(2))
+        .await;
 }

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use quorumfs_content::{
     Activity, ChunkPlace, ContentError, ContentStore, FlushCounts, Quarantined, Rewritten, Space,
@@ -18,6 +18,7 @@ use quorumfs_content::{
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
 use tokio::sync::watch;
 
+use super::pacer::{Pace, Pacer, RateLimit};
 use super::status::{DiskState, DiskStatus};
 use super::store::{STALLED_TICKS, Store};
 
@@ -92,16 +93,15 @@ impl Disks {
         self.home.clone()
     }
 
+    /// Returns the pacer of the disk that has the metadata.
+    pub fn home_pacer(&self) -> &Pacer {
+        &self.home.pacer
+    }
+
     /// Returns a counter that increases whenever a disk enters or leaves service, or finishes a write that nobody waits for any
     /// more, so that chunks may have appeared or vanished unnoticed.
     pub fn generation(&self) -> watch::Receiver<u64> {
         self.generation.subscribe()
-    }
-
-    /// Resolves once the generation has changed after the call.
-    pub(super) fn next_change(&self) -> BoxFuture<'static, ()> {
-        let mut generation = self.generation();
-        Box::pin(async move { generation.changed().await.unwrap_or_default() })
     }
 
     /// Prepares a store for [`Disks::attach`]. Blocking.
@@ -361,16 +361,25 @@ impl Disks {
         result
     }
 
-    /// Rewrites about `budget_bytes` of sparse segments on each disk. Fails only if nothing was done. Blocking.
-    pub fn rewrite_sparse(&self, budget_bytes: u64, activity: Activity) -> Result<Rewritten, ContentError> {
-        let (mut all, mut failure) = (Rewritten::default(), None);
+    /// Rewrites about `budget_bytes` of sparse segments on each disk, and also returns the time to rest at `bytes_per_s`. Fails only
+    /// if nothing was done. Blocking.
+    pub fn rewrite_sparse(
+        &self,
+        budget_bytes: u64,
+        bytes_per_s: u64,
+        activity: Activity,
+    ) -> Result<(Rewritten, Duration), ContentError> {
+        let (mut all, mut rest, mut failure) = (Rewritten::default(), Duration::ZERO, None);
         for store in self
             .stores()
             .iter()
             .filter(|store| !store.is_retiring() && !store.is_stalled())
         {
+            let began = Instant::now();
             match store.rewrite_sparse(budget_bytes, activity) {
                 Ok(done) => {
+                    let pace = Pace::Rate(&mut RateLimit::new(bytes_per_s), done.moved_bytes);
+                    rest += store.pacer.book(Instant::now(), began.elapsed(), pace);
                     all.segments += done.segments;
                     all.moved_bytes += done.moved_bytes;
                     all.freed_bytes += done.freed_bytes;
@@ -382,7 +391,7 @@ impl Disks {
         }
         failure
             .filter(|_| all == Rewritten::default())
-            .map_or(Ok(all), Err)
+            .map_or(Ok((all, rest)), Err)
     }
 
     /// Returns the number of chunks and the bytes of their payloads.

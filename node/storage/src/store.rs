@@ -18,6 +18,7 @@ use quorumfs_proto::{Chunk, ChunkId};
 use tokio::sync::watch;
 
 use crate::disk_reads::DiskReads;
+use crate::pacer::Pacer;
 
 /// Free space that does not count, so that the remainders of many full disks do not add up to space for a chunk.
 const REMAINDER_BYTES: u64 = 2 * CHUNK_BYTES_MAX as u64;
@@ -75,6 +76,8 @@ pub(super) struct Observed {
 
 /// A chunk store and its state.
 pub struct Store {
+    /// Paces the background jobs on this disk.
+    pub pacer: Pacer,
     pub(super) path: PathBuf,
     pub(super) content: Arc<ContentStore>,
     pub(super) observed: Mutex<Observed>,
@@ -106,6 +109,7 @@ impl Store {
             ..Observed::default()
         };
         Arc::new(Store {
+            pacer: Pacer::default(),
             path,
             content: Arc::new(content),
             observed: Mutex::new(observed),

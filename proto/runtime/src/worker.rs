@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, select_all};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::warn;
@@ -139,6 +139,16 @@ impl<Part: Clone + Send + Sync + 'static> Worker<Part> {
         self.runner.events.push(Box::new(move || {
             let part = part.clone();
             Box::pin(async move { signal(&part).notified().await })
+        }));
+        self
+    }
+
+    /// Makes a step after a watched value has changed. The part must keep its sender alive.
+    pub fn on_change<T: Send + Sync + 'static>(mut self, subscribe: fn(&Part) -> watch::Receiver<T>) -> Self {
+        let part = self.part.clone();
+        self.runner.events.push(Box::new(move || {
+            let mut value = subscribe(&part);
+            Box::pin(async move { value.changed().await.unwrap_or_default() })
         }));
         self
     }

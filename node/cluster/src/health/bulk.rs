@@ -3,10 +3,12 @@
 //! Heartbeats cannot show that, and neither can the leader's own transfers, because the clients' data never reaches it. Each voter
 //! therefore sends it a padded probe. The probe fails only if nothing arrives on the bulk connection, so a slow or busy link passes.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorumfs_consensus::transport::Purpose;
 use quorumfs_proto::Member;
+use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire::ProbeRequest;
 
 use super::{HealthMonitor, Leadership};
@@ -40,7 +42,7 @@ impl HealthMonitor {
     }
 
     /// Tests the link if that is due.
-    pub(super) async fn test_bulk_link(&self) {
+    pub(super) async fn test_bulk_link(self: Arc<Self>) -> StepResult {
         let status = self.context.consensus.status();
         let is_known = matches!(*self.bulk.lock(), LastTest::Passed(index, at) if index == status.committed && at.elapsed() < IDLE_INTERVAL);
         if !is_known {
@@ -59,6 +61,7 @@ impl HealthMonitor {
             };
             *self.bulk.lock() = result;
         }
+        Ok(Step::Idle)
     }
 
     /// Whether a large probe of `leader` fails, and a small one then succeeds.

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use quorumfs_api::nodes::NOT_ASKED;
 use quorumfs_proto::{Member, NodeId};
+use quorumfs_runtime::Step;
 use quorumfs_wire as wire;
 
 use super::disks::{DiskSummary, decode_disk};
@@ -23,7 +24,7 @@ use quorumfs_consensus::transport::Purpose;
 pub use quorumfs_api::nodes::{NodeSummary, NodeView};
 
 /// Pause between rounds of status requests while there is a leader, every member participates, and none has just begun to catch up.
-const CALM_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const CALM_INTERVAL: Duration = Duration::from_secs(2);
 /// The same with more than three members, whose polls of each other are a large part of the idle traffic. After a longer pause, the
 /// connections would need pings.
 const LARGE_CALM_INTERVAL: Duration = Duration::from_millis(3_600);
@@ -78,12 +79,12 @@ pub(super) struct Confirmation {
 
 impl HealthMonitor {
     /// Returns the pause before the next round of status requests.
-    pub(super) fn status_interval(&self) -> Duration {
+    pub(super) fn next_survey(&self) -> Step {
         let is_calm = self.why_no_leader().is_none() && self.members().iter().all(NodeView::is_settled);
         match self.context.consensus.members().len() as u32 {
-            ..=3 if is_calm => CALM_INTERVAL,
-            _ if is_calm => LARGE_CALM_INTERVAL,
-            members => (INTERVAL_PER_MEMBER * members).clamp(TROUBLED_INTERVAL, CALM_INTERVAL),
+            ..=3 if is_calm => Step::Idle,
+            _ if is_calm => Step::Rest(LARGE_CALM_INTERVAL),
+            members => Step::Rest((INTERVAL_PER_MEMBER * members).clamp(TROUBLED_INTERVAL, CALM_INTERVAL)),
         }
     }
 

@@ -12,19 +12,20 @@
 
 mod schedule;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quorumfs_api::healing::{AuditOutcome, AuditReport};
 use quorumfs_proto::{Member, NodeId, Sha256};
 use quorumfs_runtime::Leader as _;
-use quorumfs_runtime::{Step, StepResult};
+use quorumfs_runtime::{Retry, Step, StepResult};
 use quorumfs_wire as wire;
-use tokio::sync::watch;
+use tokio::sync::SetOnce;
 use tracing::{debug, error, warn};
 
 use self::schedule::{Action, AuditState, Schedule};
@@ -35,12 +36,15 @@ use quorumfs_consensus::transport::{Peer, Purpose};
 use quorumfs_metadata::{LogBody, StorageFault, View, level};
 use quorumfs_runtime::wall_clock::unix_ms;
 
-/// The interval at which the schedule is checked, and the delay of a digest after its log entry.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval at which the schedule is checked.
+const SCHEDULE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The delay of a digest after its log entry.
+const GATHER_TIME: Duration = Duration::from_millis(200);
 /// The number of recent digests kept for other nodes to query.
 const DIGESTS_KEPT: usize = 4;
 /// The interval between queries to members that have not supplied a digest yet.
-const QUERY_INTERVAL_MS: u64 = 500;
+const QUERY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time to wait for the digests of slow or unreachable voters.
 const QUERY_TIMEOUT_MS: u64 = 600_000;
 /// The corresponding time for members without a vote. Their digests are only reported, so they must not delay the next audit.
@@ -52,11 +56,11 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Auditor {
     context: Arc<Context>,
     interval: Duration,
-    digests: Mutex<VecDeque<(u64, Sha256)>>,
+    digests: Mutex<BTreeMap<u64, Sha256>>,
     last: Mutex<Option<AuditReport>>,
     /// Whether an audit is in progress on this node.
     is_comparing: AtomicBool,
-    contradicted: watch::Sender<Option<u64>>,
+    contradicted: SetOnce<u64>,
     note: Arc<NoteContradicted>,
 }
 
@@ -77,19 +81,20 @@ impl Auditor {
             digests: Mutex::default(),
             last: Mutex::default(),
             is_comparing: AtomicBool::new(false),
-            contradicted: watch::Sender::new(None),
+            contradicted: SetOnce::new(),
             note: Arc::new(note),
         });
         context
             .tasks
             .worker("audit-comparing", &auditor)
             .on(|own| own.context.consensus.next_applied())
-            .gathering(POLL_INTERVAL)
+            .gathering(GATHER_TIME)
+            .logging(|line| error!("{line}"))
             .start(Self::take_part);
         context
             .tasks
             .worker("audit-schedule", &auditor)
-            .every(POLL_INTERVAL)
+            .every(SCHEDULE_INTERVAL)
             .logging(|line| debug!("{line}"))
             .start_with_state(Self::follow_schedule);
         auditor
@@ -97,11 +102,7 @@ impl Auditor {
 
     /// Returns the digest of this node's metadata at entry `index`, if it is known.
     pub fn digest_at(&self, index: u64) -> Option<Sha256> {
-        let digests = self.digests.lock();
-        digests
-            .iter()
-            .find(|(at, _)| *at == index)
-            .map(|(_, digest)| *digest)
+        self.digests.lock().get(&index).copied()
     }
 
     /// Returns the last audit.
@@ -130,13 +131,7 @@ impl Auditor {
 
     /// Waits until this node is found to differ from a majority, and returns the audit's log index.
     pub async fn contradicted(&self) -> u64 {
-        let mut heard = self.contradicted.subscribe();
-        let found = heard.wait_for(Option::is_some).await.map(|index| *index);
-        match found {
-            Ok(Some(index)) => index,
-            // Cannot happen: the sender lives as long as `self`.
-            Ok(None) | Err(_) => std::future::pending().await,
-        }
+        *self.contradicted.wait().await
     }
 
     async fn follow_schedule(self: Arc<Self>, schedule: &mut Option<Schedule>) -> StepResult {
@@ -145,18 +140,14 @@ impl Auditor {
             warn!("this node's metadata has inconsistent rows; requesting an audit");
             schedule.suspect();
         }
-        let last = self
-            .last
-            .lock()
-            .as_ref()
-            .map(|report| (report.index, report.digest_ms));
+        let last = self.report().map(|report| (report.index, report.digest_ms));
         let state = AuditState {
             leads_in: self.context.consensus.leads_in(),
             last,
             is_comparing: self.is_comparing.load(Ordering::Relaxed),
         };
         let begun = match schedule.next(state, Instant::now()) {
-            None => return Ok(Step::Idle),
+            None => Ok(()),
             Some(Action::Begin) => self.begin().await.map_err(|error| error.to_string()),
             Some(Action::AskLeader) => self.ask_leader().await,
         };
@@ -179,23 +170,15 @@ impl Auditor {
         };
         self.is_comparing.store(true, Ordering::Relaxed);
         let (index, began) = (view.index(), Instant::now());
-        let digest = match quorumfs_runtime::blocking(move || digest(&view)).await {
-            Ok(Ok(digest)) => digest,
-            Ok(Err(fault)) => {
-                error!(%fault, "cannot compute the digest of the metadata for an audit");
-                self.context.consensus.unreadable(&fault);
-                return Ok(Step::Busy);
-            }
-            Err(panic) => {
-                error!(%panic, "cannot compute the digest of the metadata for an audit");
-                return Ok(Step::Busy);
-            }
-        };
+        let hashed = quorumfs_runtime::blocking(move || digest(&view)).await?;
+        let digest = hashed
+            .inspect_err(|fault| self.context.consensus.unreadable(fault))
+            .context("cannot compute the digest of the metadata for an audit")?;
         {
             let mut digests = self.digests.lock();
-            digests.push_back((index, digest));
+            digests.insert(index, digest);
             if digests.len() > DIGESTS_KEPT {
-                digests.pop_front();
+                digests.pop_first();
             }
         }
         *self.last.lock() = Some(AuditReport {
@@ -255,11 +238,12 @@ impl Auditor {
                         .consensus
                         .step_down(|node| agreed.contains(&node))
                         .await;
-                    self.contradicted.send_replace(Some(index));
+                    // The first such audit has already triggered the rebuild.
+                    let _ = self.contradicted.set(index);
                 }
                 return;
             }
-            tokio::time::sleep(Duration::from_millis(QUERY_INTERVAL_MS)).await;
+            Retry::every(QUERY_INTERVAL).again().await;
             // A newer audit replaces this one.
             if self.context.consensus.has_audited() {
                 return;
@@ -304,14 +288,19 @@ fn conclude(index: u64, outcome: AuditOutcome, different: &[u16]) {
 
 /// Returns the voters with the digest that more than half of `voters` have, if any. The digest of a learner does not count.
 fn majority(answers: &BTreeMap<NodeId, Sha256>, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let alike = |digest: Sha256| -> BTreeSet<NodeId> {
-        let same = answers
-            .iter()
-            .filter(|(node, other)| voters.contains(node) && **other == digest);
-        same.map(|(node, _)| *node).collect()
+    let alike = |digest| {
+        BTreeSet::from_iter(
+            voters
+                .iter()
+                .copied()
+                .filter(|node| answers.get(node) == Some(digest)),
+        )
     };
-    let mut sets = answers.values().map(|digest| alike(*digest));
-    sets.find(|set| set.len() > voters.len() / 2).unwrap_or_default()
+    answers
+        .values()
+        .map(alike)
+        .find(|set| set.len() > voters.len() / 2)
+        .unwrap_or_default()
 }
 
 /// Returns the result for a node whose digest is `own`.

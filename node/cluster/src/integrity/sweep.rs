@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
+use quorumfs_node_storage::pacer::Pace;
 use quorumfs_proto::ChunkId;
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::{Notify, watch};
@@ -49,8 +50,8 @@ const REWRITE_SLICE_BYTES: u64 = 8 << 20;
 const REWRITE_BYTES_PER_S: u64 = 16 << 20;
 /// Chunks examined between two barriers.
 const PAGE_CHUNKS: usize = 4096;
-/// Pause after a page, as a multiple of the time it took: a pass uses at most a quarter of one thread.
-const PAUSE_PER_PAGE: u32 = 3;
+/// A pass uses at most a quarter of one thread.
+const PASS_TIME_PARTS: u32 = 4;
 /// Maximum time between full passes.
 const COMPLETE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum number of passes between full passes. With a short sweep interval, more replicas arrive too late for their pass.
@@ -139,10 +140,14 @@ impl Sweeper {
             .tasks
             .worker("sweep-passes", &sweeper)
             .every(interval)
+            .logging(|line| debug!("{line}"))
             .start_with_state(Self::sweep);
         context
             .tasks
-            .supervise("sweep-hurried", sweeper.clone(), Self::run_hurried);
+            .worker("sweep-hurried", &sweeper)
+            .on_change(|sweeper| sweeper.is_hurried.subscribe())
+            .logging(|line| debug!("{line}"))
+            .start(Self::run_hurried);
         context
             .tasks
             .worker("sweep-rewriting", &sweeper)
@@ -198,22 +203,17 @@ impl Sweeper {
                 .is_some_and(|at| at.elapsed() < REPORTED_AFTER)
     }
 
-    async fn run_hurried(self: Arc<Self>) {
-        loop {
-            let _ = self
-                .is_hurried
-                .subscribe()
-                .wait_for(|is_hurried| *is_hurried)
-                .await;
-            if let Err(reason) = self.hurried_pass().await {
-                debug!(reason, "the sweep cannot run now");
-            }
+    async fn run_hurried(self: Arc<Self>) -> StepResult {
+        if *self.is_hurried.borrow() {
+            let passed = self.hurried_pass().await;
             self.is_hurried.send_replace(false);
+            passed.context("the sweep cannot run now")?;
         }
+        Ok(Step::Idle)
     }
 
     /// Examines the chunks that sessions have moved past, without waiting for late replicas. The normal passes find those.
-    async fn hurried_pass(&self) -> Result<(), String> {
+    async fn hurried_pass(&self) -> anyhow::Result<()> {
         let (marks, _) = self.marks_and_misses().await?;
         let stretches = marks::between(&self.examined.lock(), &marks);
         for stretch in stretches {
@@ -242,45 +242,38 @@ impl Sweeper {
 
     /// Discards this node's replica of a chunk if the chunk is dead; returns the bytes of disk that were freed.
     pub async fn delete(&self, id: ChunkId) -> Result<u64, DeleteError> {
-        let unavailable = |reason: String| DeleteError::Unavailable(reason);
         // Check this before the barrier, so that the view below includes the session that stored the chunk.
         if !self.context.content.contains(id) {
             return Err(DeleteError::NotHeld);
         }
         self.context.catch_up().await.map_err(unavailable)?;
-        let view = self
-            .context
-            .metadata
-            .view()
-            .map_err(|fault| unavailable(fault.to_string()))?;
-        match (view.chunk(id), is_dead(&view, id)) {
-            (Ok(Some(_)), _) => return Err(DeleteError::Referenced),
-            (Ok(None), Ok(false)) => return Err(DeleteError::MayBeNamed),
-            (Ok(None), Ok(true)) => {}
-            (Err(fault), _) | (_, Err(fault)) => return Err(unavailable(fault.to_string())),
+        let view = self.context.metadata.view().map_err(unavailable)?;
+        if view.chunk(id).map_err(unavailable)?.is_some() {
+            return Err(DeleteError::Referenced);
         }
+        if !is_dead(&view, id).map_err(unavailable)? {
+            return Err(DeleteError::MayBeNamed);
+        }
+        self.discard_batch(vec![id]).await.map_err(unavailable)
+    }
+
+    async fn discard_batch(&self, ids: Vec<ChunkId>) -> anyhow::Result<u64> {
         let content = self.context.content.clone();
-        let discarded = quorumfs_runtime::blocking(move || content.discard(&[id])).await;
-        match discarded {
-            Ok(Ok(bytes)) => Ok(bytes),
-            Ok(Err(error)) => Err(unavailable(error.to_string())),
-            Err(panic) => Err(unavailable(panic.to_string())),
-        }
+        Ok(quorumfs_runtime::blocking(move || content.discard(&ids)).await??)
     }
 
     async fn discard(&self, dead: Vec<ChunkId>) {
         for batch in dead.chunks(BATCH_CHUNKS) {
-            let (content, batch) = (self.context.content.clone(), batch.to_vec());
-            match quorumfs_runtime::blocking(move || content.discard(&batch)).await {
-                Ok(Ok(bytes)) => {
+            match self.discard_batch(batch.to_vec()).await {
+                Ok(bytes) => {
                     *self.discarded_at.lock() = Some(Instant::now());
                     debug!(bytes, "unreferenced data was freed");
-                    continue;
                 }
-                Ok(Err(error)) => warn!(%error, "cannot free unreferenced data; the next pass tries again"),
-                Err(panic) => warn!(%panic, "cannot free unreferenced data; the next pass tries again"),
+                Err(error) => {
+                    warn!(%error, "cannot free unreferenced data; the next pass tries again");
+                    self.missed.fetch_add(1, Ordering::Relaxed);
+                }
             }
-            self.missed.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -296,52 +289,52 @@ impl Sweeper {
             activity = if is_busy { Activity::Busy } else { Activity::Quiet };
             *last_check = Some((Instant::now(), turnover_bytes, activity));
         }
-        let (content, repair) = (self.context.content.clone(), self.repair.clone());
+        let sweeper = self.clone();
         let rewritten = quorumfs_runtime::blocking(move || {
-            let rewritten = content.rewrite_sparse(REWRITE_SLICE_BYTES, activity)?;
-            repair.dropped(&rewritten.damaged);
-            Ok::<_, ContentError>(rewritten)
+            sweeper
+                .context
+                .content
+                .rewrite_sparse(REWRITE_SLICE_BYTES, REWRITE_BYTES_PER_S, activity)
+                .inspect(|(done, _)| sweeper.repair.dropped(&done.damaged))
         });
-        let moved = match rewritten.await? {
-            // Even a hole can need space. The space monitor reports the full disk.
-            Err(ContentError::NoSpace) => Rewritten::default(),
-            rewritten => rewritten.context("cannot rewrite sparse segments")?,
-        };
-        if moved.segments > 0 {
-            let Rewritten {
+        let (
+            Rewritten {
                 segments,
                 moved_bytes,
                 freed_bytes,
                 ..
-            } = moved;
+            },
+            rest,
+        ) = match rewritten.await? {
+            // Even a hole can need space. The space monitor reports the full disk.
+            Err(ContentError::NoSpace) => return Ok(Step::IdleFor(REWRITE_INTERVAL)),
+            rewritten => rewritten.context("cannot rewrite sparse segments")?,
+        };
+        if segments > 0 {
             info!(
                 segments,
                 moved_bytes, freed_bytes, "sparse segments were rewritten"
             );
         }
-        if moved.moved_bytes > 0 || moved.segments > 0 {
+        if moved_bytes > 0 || segments > 0 {
             *self.discarded_at.lock() = Some(Instant::now());
         }
 
-        Ok(match moved.moved_bytes {
+        Ok(match moved_bytes {
             // A shared deadline may come early, before the store counts as quiet.
             0 => Step::IdleFor(REWRITE_INTERVAL),
-            bytes => Step::IdleFor(Duration::from_millis(bytes * 1000 / REWRITE_BYTES_PER_S)),
+            _ => Step::IdleFor(rest),
         })
     }
 
     async fn sweep(self: Arc<Self>, passes: &mut Passes) -> StepResult {
         let came_late = self.free_what_came_late().await;
-        let freed = match self.pass(passes).await {
-            Ok(freed) => came_late + freed,
-            Err(reason) => {
-                debug!(reason, "the sweep cannot run now; the next pass tries again");
-                came_late
-            }
-        };
+        let passed = self.pass(passes).await;
+        let freed = came_late + passed.as_ref().unwrap_or(&0);
         if freed > 0 {
             info!(chunks = freed, "chunks that no file refers to were freed");
         }
+        passed.context("the sweep cannot run now")?;
         Ok(Step::Idle)
     }
 
@@ -366,7 +359,7 @@ impl Sweeper {
 
     /// Examines the chunks that sessions have moved past or, if a full pass is due, all local chunks. Returns the number of chunks
     /// freed.
-    async fn pass(&self, passes: &mut Passes) -> Result<u64, String> {
+    async fn pass(&self, passes: &mut Passes) -> anyhow::Result<u64> {
         let began = Instant::now();
         let (marks, misses) = self.marks_and_misses().await?;
         let interval = COMPLETE_INTERVAL.min(self.interval * COMPLETE_AFTER_PASSES);
@@ -389,13 +382,11 @@ impl Sweeper {
         Ok(freed)
     }
 
-    async fn marks_and_misses(&self) -> Result<(Marks, Misses), String> {
+    async fn marks_and_misses(&self) -> anyhow::Result<(Marks, Misses)> {
         let effects_dropped = self.context.consensus.effects_sent_and_dropped().1;
         // A disk that returns has missed the deletions in between.
         let left_here = self.missed.load(Ordering::Relaxed) + *self.context.content.generation().borrow();
-        let metadata = self.context.metadata.clone();
-        let looked = quorumfs_runtime::blocking(move || {
-            let view = metadata.view()?;
+        let looked = self.context.read_metadata(move |view| {
             let misses = Misses {
                 effects_dropped,
                 snapshots_installed: view.named_change().generation,
@@ -405,13 +396,13 @@ impl Sweeper {
                 Some(_) => (session, ENDED),
                 None => (session, record.chunk_low_water),
             };
-            Ok::<_, Failure>((view.sessions()?.into_iter().map(mark).collect(), misses))
+            Ok((view.sessions()?.into_iter().map(mark).collect(), misses))
         });
-        in_words(looked.await)
+        looked.await
     }
 
     /// Frees this node's dead chunks in `stretch`; returns their number.
-    async fn sweep_range(&self, stretch: Stretch) -> Result<u64, String> {
+    async fn sweep_range(&self, stretch: Stretch) -> anyhow::Result<u64> {
         let mut after = stretch.after;
         let mut freed = 0;
         loop {
@@ -420,32 +411,27 @@ impl Sweeper {
             page.retain(|id| stretch.reaches(*id));
             let Some(last) = page.last() else { return Ok(freed) };
             after = Some(*last);
-            self.context.catch_up().await?;
-            let (metadata, began) = (self.context.metadata.clone(), Instant::now());
-            let judged = quorumfs_runtime::blocking(move || {
-                let view = metadata.view()?;
+            self.context.catch_up().await.map_err(anyhow::Error::msg)?;
+            let began = Instant::now();
+            let judged = self.context.read_metadata(move |view| {
                 let mut dead = Vec::new();
                 for id in page {
-                    if is_dead(&view, id)? {
+                    if is_dead(view, id)? {
                         dead.push(id);
                     }
                 }
-                Ok::<_, Failure>(dead)
+                Ok(dead)
             });
-            let dead = in_words(judged.await)?;
-            let pause = began.elapsed() * PAUSE_PER_PAGE;
+            let dead = judged.await?;
+            let worked = began.elapsed();
             freed += dead.len() as u64;
             self.discard(dead).await;
-            tokio::time::sleep(pause).await;
+            self.context
+                .content
+                .home_pacer()
+                .rest(worked, Pace::Share(PASS_TIME_PARTS))
+                .await;
         }
-    }
-}
-
-fn in_words<T>(looked: Result<Result<T, Failure>, tokio::task::JoinError>) -> Result<T, String> {
-    match looked {
-        Ok(Ok(found)) => Ok(found),
-        Ok(Err(fault)) => Err(fault.to_string()),
-        Err(panic) => Err(panic.to_string()),
     }
 }
 
@@ -457,4 +443,8 @@ fn is_dead(view: &View, id: ChunkId) -> Result<bool, Failure> {
         Some(session) => session.ended.is_some() || id.counter < session.chunk_low_water,
         None => true,
     })
+}
+
+fn unavailable(reason: impl ToString) -> DeleteError {
+    DeleteError::Unavailable(reason.to_string())
 }

@@ -14,12 +14,13 @@
 //! Nodes that see different sets of empty members cannot create two working clusters, because each node durably binds its directory
 //! to one cluster before announcing it, and never serves another.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_proto::{ClusterId, Member};
+use quorumfs_runtime::{Retry, Step, StepResult};
 use quorumfs_wire as wire;
 use sha2::Digest as _;
 use tracing::{error, info, warn};
@@ -27,17 +28,17 @@ use tracing::{error, info, warn};
 use super::first_layout::{OwnProfile, first_layout};
 use super::identity::{DataDirectory, IdentityError, Membership};
 use super::relocation::Relocations;
-use crate::config::{Config, MEMBERS_MAX, Profile};
+use crate::config::{Config, Profile};
 use crate::logging::RecentMessages;
-use crate::replication::rpc;
+use crate::replication::{Context, rpc};
 use quorumfs_consensus::transport::{Purpose, Transport};
 use quorumfs_metadata::level;
 
 /// Interval at which a node that has no cluster yet polls the members.
-const ASK_INTERVAL_MS: u64 = 300;
+const ASK_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval at which the members are polled to check that they still belong to the same cluster.
-const STRANGER_INTERVAL_MS: u64 = 5_000;
-/// Maximum number of `STRANGER_INTERVAL_MS` intervals between two rounds while all members have responded as expected and nothing
+const STRANGER_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of `STRANGER_INTERVAL` intervals between two rounds while all members have responded as expected and nothing
 /// changes.
 const CALM_INTERVALS_MAX: u32 = 12;
 /// Timeout of a join request, for which the leader must commit a log entry.
@@ -66,126 +67,129 @@ pub async fn find_membership(
     }
     info!(members = ?config.members, "data directory is new; looking for the other members");
     let mut recent = RecentMessages::default();
-    loop {
+    let (membership, begins_table) = loop {
         let answers = ask_all(&config.members, own, None, &config.profile, transport).await;
-        let invited = invitation.lock().take();
-        let decision = match invited {
-            Some(membership) => Decision::Bind {
-                membership,
-                begins_table: false,
-            },
-            None => decide(&answers, own, config, directory.is_fresh()),
-        };
-        let decision = match decision {
-            Decision::Join { cluster, at, reason } => match join(config, own, cluster, at, transport).await {
-                Ok(membership) => Decision::Bind {
-                    membership,
-                    begins_table: false,
-                },
-                Err(refusal) => Decision::Wait(format!("{reason}; its request to join failed: {refusal}")),
-            },
-            decided => decided,
-        };
-        match decision {
-            // `join` was tried above.
-            Decision::Join { reason, .. } => *waiting_for.lock() = Some(reason),
+        if let Some(membership) = invitation.lock().take() {
+            break (membership, false);
+        }
+        let mut reason = match decide(&answers, own, config, directory.is_fresh()) {
             Decision::Bind {
                 membership,
                 begins_table,
-            } => {
-                profile.record(begins_table)?;
-                directory.bind(membership.clone())?;
-                info!(cluster = %membership.cluster, "this node belongs to a cluster");
-                *waiting_for.lock() = None;
-                return Ok(membership);
-            }
-            Decision::Wait(mut reason) => {
-                if let Some(disk) = directory.marked_disk() {
-                    let disk = disk.display();
-                    reason = format!(
-                        "{reason} (the disk {disk} belongs to a cluster; to create a new one, empty it and restart)"
-                    );
-                }
-                if recent.is_new(&reason) {
-                    warn!("not serving yet: {reason}");
-                }
-                *waiting_for.lock() = Some(reason);
-            }
+            } => break (membership, begins_table),
+            Decision::Join { cluster, at, reason } => match join(config, own, cluster, at, transport).await {
+                Ok(membership) => break (membership, false),
+                Err(refusal) => format!("{reason}; its request to join failed: {refusal}"),
+            },
+            Decision::Wait(reason) => reason,
+        };
+        if let Some(disk) = directory.marked_disk() {
+            let disk = disk.display();
+            reason = format!(
+                "{reason} (the disk {disk} belongs to a cluster; to create a new one, empty it and restart)"
+            );
         }
-        tokio::time::sleep(Duration::from_millis(ASK_INTERVAL_MS)).await;
-    }
+        if recent.is_new(&reason) {
+            warn!("not serving yet: {reason}");
+        }
+        *waiting_for.lock() = Some(reason);
+        Retry::every(ASK_INTERVAL).again().await;
+    };
+    profile.record(begins_table)?;
+    directory.bind(membership.clone())?;
+    info!(cluster = %membership.cluster, "this node belongs to a cluster");
+    *waiting_for.lock() = None;
+    Ok(membership)
 }
 
 /// Polls the members to detect address changes, and reports if this node was removed or the configured members belong to another
 /// cluster. In those cases the node cannot talk to its peers, and the administrator needs to know why. The node keeps running,
 /// because it cannot be sure which side is misconfigured.
-pub async fn watch_members(
-    config: Config,
-    cluster: ClusterId,
-    waiting_for: WaitReason,
-    relocations: Arc<Relocations>,
-) {
-    let own = relocations.own();
-    let (mut leaders, mut told) = (Vec::new(), None);
-    loop {
-        let members = relocations.members();
-        let mut addresses = relocations.addresses_to_ask();
-        addresses.extend(config.members.iter().cloned());
-        addresses.extend(leaders);
-        let addresses: Vec<String> = addresses.into_iter().collect();
-        let answers = ask_all(
-            &addresses,
-            own,
-            Some(cluster),
-            &config.profile,
-            relocations.transport(),
-        )
-        .await;
-        let same = answers
-            .iter()
-            .flatten()
-            .filter(|answer| answer.cluster == Some(cluster));
-        let found: Vec<Member> = same.map(|answer| answer.node.clone()).collect();
-        let twin = relocations.settle(found).await;
-        // Only the leader can confirm a removal, and it may have joined after this node left.
-        leaders = Vec::from_iter(
-            answers
-                .iter()
-                .flatten()
-                .filter_map(|answer| answer.leader.clone()),
-        );
-        let is_confirmed = answers.iter().flatten().any(|answer| answer.confirms_removal);
-        let removed = (is_confirmed || (relocations.is_removed() && !relocations.is_settled())).then(|| {
+pub fn watch_members(
+    context: &Arc<Context>,
+    config: &Config,
+    own: &Member,
+    waiting_for: &WaitReason,
+) -> Arc<Relocations> {
+    let relocations = Relocations::new(context, own, config);
+    context
+        .tasks
+        .worker("members", &(relocations.clone(), waiting_for.clone()))
+        .now_and_every(STRANGER_INTERVAL)
+        .start_with_state(poll_members);
+    relocations
+}
+
+/// The results of the last round of [`poll_members`].
+#[derive(Default)]
+struct LastRound {
+    members: Vec<Member>,
+    leaders: Vec<String>,
+    outdated: Option<String>,
+    /// The number of rounds that may be skipped while nothing changes.
+    calm_intervals: u32,
+}
+
+async fn poll_members(
+    (relocations, waiting_for): (Arc<Relocations>, WaitReason),
+    last: &mut LastRound,
+) -> StepResult {
+    let Relocations {
+        context, own, config, ..
+    } = &*relocations;
+    let (cluster, members) = (context.consensus.cluster(), context.consensus.members());
+    if last.calm_intervals > 0 && relocations.is_settled() && members == last.members {
+        last.calm_intervals -= 1;
+        return Ok(Step::Idle);
+    }
+    let mut addresses = relocations.addresses_to_ask();
+    addresses.extend(config.members.iter().chain(&last.leaders).cloned());
+    let answers = ask_all(
+        &Vec::from_iter(addresses),
+        own,
+        Some(cluster),
+        &config.profile,
+        &context.transport,
+    )
+    .await;
+    let heard = || answers.iter().flatten();
+    let same = heard().filter(|answer| answer.cluster == Some(cluster));
+    let found: Vec<Member> = same.map(|answer| answer.node.clone()).collect();
+    let twin = relocations.settle(found).await;
+    // Only the leader can confirm a removal, and it may have joined after this node left.
+    let leaders = Vec::from_iter(heard().filter_map(|answer| answer.leader.clone()));
+    let is_confirmed = heard().any(|answer| answer.confirms_removal);
+    let removed = (is_confirmed || (relocations.is_removed() && !relocations.is_settled())).then(|| {
             format!("this node was removed from its cluster {cluster}: stop it; its data directory is no longer needed")
         });
-        let strange = stranger(&answers, own, cluster).or(twin);
-        relocations.set_removed(strange.is_none() && removed.is_some());
-        let strange = strange.or(removed);
-        let previous = std::mem::replace(&mut *waiting_for.lock(), strange.clone());
-        if let Some(reason) = strange.filter(|reason| previous.as_ref() != Some(reason)) {
-            error!("{reason}");
-        }
-        // The initial members that do not vote join a moment after the bootstrap, so the settings that name them are right.
-        let is_joining = |answer: &Reply| {
-            let is_member = members.iter().any(|member| member.id == answer.node.id);
-            answer.cluster.is_none() && !is_member
-        };
-        let is_forming = answers.iter().flatten().any(is_joining);
-        let outdated = relocations.outdated_settings().filter(|_| !is_forming);
-        if let Some(reason) = outdated.as_ref().filter(|reason| told.as_ref() != Some(*reason)) {
-            warn!("the settings of this node are outdated: {reason}");
-        }
-        told = outdated;
-        let knows_us = |answer: &Reply| answer.cluster == Some(cluster) && answer.knows_us != Some(false);
-        let is_calm =
-            waiting_for.lock().is_none() && answers.iter().all(|answer| answer.as_ref().is_ok_and(knows_us));
-        for _ in 0..CALM_INTERVALS_MAX {
-            tokio::time::sleep(Duration::from_millis(STRANGER_INTERVAL_MS)).await;
-            if !is_calm || !relocations.is_settled() || relocations.members() != members {
-                break;
-            }
-        }
+    let strange = stranger(&answers, own, cluster).or(twin);
+    relocations.set_removed(strange.is_none() && removed.is_some());
+    let strange = strange.or(removed);
+    let previous = std::mem::replace(&mut *waiting_for.lock(), strange.clone());
+    if let Some(reason) = strange.filter(|reason| previous.as_ref() != Some(reason)) {
+        error!("{reason}");
     }
+    // The initial members that do not vote join a moment after the bootstrap, so the settings that name them are right.
+    let is_joining = |answer: &Reply| {
+        let is_member = members.iter().any(|member| member.id == answer.node.id);
+        answer.cluster.is_none() && !is_member
+    };
+    let is_forming = heard().any(is_joining);
+    let outdated = relocations.outdated_settings().filter(|_| !is_forming);
+    if let Some(reason) = outdated.as_ref().filter(|_| outdated != last.outdated) {
+        warn!("the settings of this node are outdated: {reason}");
+    }
+    let knows_us = |answer: &Reply| answer.cluster == Some(cluster) && answer.knows_us != Some(false);
+    let is_calm =
+        waiting_for.lock().is_none() && answers.iter().all(|answer| answer.as_ref().is_ok_and(knows_us));
+    let calm_intervals = if is_calm { CALM_INTERVALS_MAX - 1 } else { 0 };
+    *last = LastRound {
+        members,
+        leaders,
+        outdated,
+        calm_intervals,
+    };
+    Ok(Step::Idle)
 }
 
 /// Returns a warning if more of the responding peers belong to other clusters than to this node's.
@@ -243,33 +247,24 @@ async fn ask_all(
                 leader: None,
             });
         }
-        let ask = async {
-            let peer = transport.peer_at(address, Purpose::Control);
-            let request = wire::HelloRequest {
-                from: Some(own.clone().into()),
-                cluster_id: cluster.map(|id| id.0.to_vec().into()).unwrap_or_default(),
-            };
-            let answer = rpc::call(peer, REPLY_TIMEOUT, |mut peer| async move {
-                peer.hello(request).await
-            })
-            .await?;
-            let node = answer.node.ok_or("the response has no node ID")?;
-            Ok(Reply {
-                node: Member::try_from(node).map_err(|e| e.to_string())?,
-                cluster: ClusterId::from_bytes(&answer.cluster_id),
-                empty: answer.empty,
-                initial_members: answer
-                    .members
-                    .into_iter()
-                    .filter_map(|m| Member::try_from(m).ok())
-                    .collect(),
-                knows_us: answer.asker_is_member,
-                confirms_removal: answer.asker_was_removed,
-                leader: answer.leader,
-                profile: answer.profile.map(Profile::from),
-            })
+
+        let request = wire::HelloRequest {
+            from: Some(own.clone().into()),
+            cluster_id: cluster.map(|id| id.0.to_vec().into()).unwrap_or_default(),
         };
-        ask.await.map_err(|reason: String| format!("{address}: {reason}"))
+        let (node, answer) = rpc::hello(transport, address, request, REPLY_TIMEOUT)
+            .await
+            .map_err(|reason| format!("{address}: {reason}"))?;
+        Ok(Reply {
+            node,
+            cluster: ClusterId::from_bytes(&answer.cluster_id),
+            empty: answer.empty,
+            initial_members: answer.members.into_iter().flat_map(Member::try_from).collect(),
+            knows_us: answer.asker_is_member,
+            confirms_removal: answer.asker_was_removed,
+            leader: answer.leader,
+            profile: answer.profile.map(Profile::from),
+        })
     });
     futures::future::join_all(asked).await
 }
@@ -282,13 +277,7 @@ async fn join(
     at: Vec<String>,
     transport: &Transport,
 ) -> Result<Membership, String> {
-    let mut asked = BTreeSet::new();
-    let mut to_ask: VecDeque<String> = at.into();
-    let mut refusals = Vec::new();
-    while let Some(address) = to_ask.pop_front() {
-        if asked.len() > MEMBERS_MAX || !asked.insert(address.clone()) {
-            continue;
-        }
+    let ask = |address: String| async move {
         let request = wire::JoinRequest {
             node: Some(own.clone().into()),
             cluster_id: bytes::Bytes::copy_from_slice(&cluster.0),
@@ -296,32 +285,15 @@ async fn join(
             replace: config.replace,
         };
         let peer = transport.peer_at(&address, Purpose::Control);
-        let joined = rpc::call(
-            peer,
-            JOIN_TIMEOUT,
-            |mut peer| async move { peer.join(request).await },
-        );
-        match joined.await {
-            Ok(answer) if answer.not_leader => {
-                if !answer.leader.is_empty() {
-                    to_ask.push_front(answer.leader);
-                }
-            }
-            Ok(_) => {
-                // Leave the list empty, so that this node is never mistaken for an initial member.
-                return Ok(Membership {
-                    cluster,
-                    initial_members: Vec::new(),
-                });
-            }
-            Err(refusal) => refusals.push(format!("{address}: {refusal}")),
-        }
-    }
-    if refusals.is_empty() {
-        Err("no leader is known".to_string())
-    } else {
-        Err(refusals.join("; "))
-    }
+        let answer = rpc::call(peer, JOIN_TIMEOUT, async |mut peer| peer.join(request).await).await?;
+        Ok(answer.not_leader.then_some(answer.leader))
+    };
+    rpc::ask_leader(at.into(), BTreeSet::new(), "no leader is known", ask).await?;
+    // Leave the list empty, so that this node is never mistaken for an initial member.
+    Ok(Membership {
+        cluster,
+        initial_members: Vec::new(),
+    })
 }
 
 enum Decision {
@@ -344,7 +316,7 @@ fn decide(
     config: &Config,
     directory_is_fresh: bool,
 ) -> Decision {
-    let heard: Vec<&Reply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
+    let heard: Vec<&Reply> = answers.iter().flatten().collect();
     for answer in &heard {
         if let Some(cluster) = answer.cluster
             && answer.initial_members.iter().any(|member| member.id == own.id)
@@ -380,8 +352,8 @@ fn decide(
             reason,
         };
     }
+    let silent = answers.iter().find_map(|answer| answer.as_ref().err());
     if !config.bootstraps || !directory_is_fresh {
-        let silent = answers.iter().find_map(|answer| answer.as_ref().err());
         return Decision::Wait(match silent {
             Some(silent) => {
                 format!("this node must join a running cluster, but none of its nodes is reachable; {silent}")
@@ -389,7 +361,7 @@ fn decide(
             None => "this node must join a running cluster, but no reachable node belongs to one".to_string(),
         });
     }
-    if let Some(silent) = answers.iter().find_map(|answer| answer.as_ref().err()) {
+    if let Some(silent) = silent {
         return Decision::Wait(format!(
             "the cluster is bootstrapped once all members are reachable; {silent}"
         ));

@@ -44,7 +44,10 @@ pub use self::removal::{Gone, TheirData};
 /// The name of the task that changes the voters and removes members.
 pub const CHANGES_TASK: &str = "membership-promotions";
 /// Interval at which the leader checks whether learners can become voters.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The same while entries are being applied, as they are during a change.
+const GATHER_TIME: Duration = Duration::from_millis(500);
 /// A learner that lags by more log entries than this is not considered for promotion.
 const LAG_ENTRIES_MAX: u64 = 1_024;
 /// Timeout of `Hello` and `Invite` requests.
@@ -117,7 +120,10 @@ impl MembershipChanges {
             .tasks
             .worker(CHANGES_TASK, &changes)
             .every(POLL_INTERVAL)
-            .start_with_state(Self::step);
+            .on(|changes| changes.context.consensus.next_applied())
+            .gathering(GATHER_TIME)
+            .logging(|line| info!("{line}"))
+            .start(Self::step);
         changes
     }
 
@@ -238,7 +244,7 @@ impl MembershipChanges {
         Ok(found)
     }
 
-    async fn step(self: Arc<Self>, told: &mut String) -> StepResult {
+    async fn step(self: Arc<Self>) -> StepResult {
         if !self.context.consensus.claims_to_lead() {
             *self.departures.lock() = Departures::default();
         }
@@ -246,17 +252,9 @@ impl MembershipChanges {
             return Ok(Step::Idle);
         }
         match self.promote().await {
-            Ok(()) => told.clear(),
-            Err(ChangeError::NotLeader(_)) => {}
-            Err(error) => {
-                let reason = error.to_string();
-                if reason != *told {
-                    info!(reason, "the membership cannot change yet");
-                    *told = reason;
-                }
-            }
+            Ok(()) | Err(ChangeError::NotLeader(_)) => Ok(Step::Idle),
+            Err(error) => anyhow::bail!("the membership cannot change yet: {error}"),
         }
-        Ok(Step::Idle)
     }
 
     async fn promote(&self) -> Result<(), ChangeError> {
@@ -328,13 +326,13 @@ impl MembershipChanges {
 
     /// Returns the identity and the supported feature level of the node at `address`.
     async fn identify(&self, address: &str) -> Result<(Member, u32), String> {
-        let peer = self.context.transport.peer_at(address, Purpose::Control);
-        let hello = rpc::call(peer, HELLO_TIMEOUT, |mut peer| async move {
-            peer.hello(wire::HelloRequest::default()).await
-        })
+        let (member, hello) = rpc::hello(
+            &self.context.transport,
+            address,
+            wire::HelloRequest::default(),
+            HELLO_TIMEOUT,
+        )
         .await?;
-        let node = hello.node.ok_or("the response has no node ID")?;
-        let member = Member::try_from(node).map_err(|error| error.to_string())?;
         Ok((member, hello.feature_level))
     }
 

@@ -9,10 +9,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorumfs_proto::{ClusterId, Member};
+use quorumfs_runtime::Retry;
 use quorumfs_wire as wire;
 use tracing::{error, warn};
 
-use crate::config::{Config, MEMBERS_MAX};
+use crate::config::Config;
 use crate::replication::rpc;
 use quorumfs_consensus::transport::{Purpose, Transport};
 use quorumfs_consensus::{Consensus, ConsensusError, SteppedDown};
@@ -134,25 +135,24 @@ impl RejoinRequest<'_> {
                     tell(waits);
                 }
             }
-            tokio::time::sleep(ASK_INTERVAL).await;
+            Retry::every(ASK_INTERVAL).again().await;
         }
     }
 
     async fn stop_and_confirm(&self, consensus: &Consensus) -> Permission {
         stop(consensus).await;
-        let began = tokio::time::Instant::now();
-        loop {
-            match self.ask().await {
-                Ok(()) => return Permission::Granted,
-                Err(refusal) if began.elapsed() > CONFIRM_TIMEOUT => return Permission::Withdrawn(refusal),
-                Err(_) => tokio::time::sleep(ASK_INTERVAL).await,
+        let retry = Retry::every(ASK_INTERVAL).within(CONFIRM_TIMEOUT);
+        while let Err(refusal) = self.ask().await {
+            if !retry.again().await {
+                return Permission::Withdrawn(refusal);
             }
         }
+        Permission::Granted
     }
 
     /// Sends the request to the leader, trying each known member and following redirects.
     pub(super) async fn ask(&self) -> Result<(), String> {
-        let mut to_ask: VecDeque<String> = self.config.members.iter().cloned().collect();
+        let mut to_ask = VecDeque::from(self.config.members.clone());
         if let Some(consensus) = &self.consensus {
             to_ask.extend(
                 consensus
@@ -161,27 +161,15 @@ impl RejoinRequest<'_> {
                     .map(|member| member.addresses.grpc),
             );
         }
-        let mut asked = BTreeSet::from([self.config.grpc.clone()]);
-        let mut refusals = Vec::new();
-        while let Some(address) = to_ask.pop_front() {
-            if asked.len() > MEMBERS_MAX || !asked.insert(address.clone()) {
-                continue;
-            }
-            match self.ask_one(&address).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(leader)) => to_ask.push_front(leader),
-                Err(refusal) => refusals.push(format!("{address}: {refusal}")),
-            }
-        }
-        if refusals.is_empty() {
-            Err("no other node leads".to_string())
-        } else {
-            Err(refusals.join("; "))
-        }
+        let asked = BTreeSet::from([self.config.grpc.clone()]);
+        rpc::ask_leader(to_ask, asked, "no other node leads", |address| {
+            self.ask_one(address)
+        })
+        .await
     }
 
     /// Sends the request to the node at `address`. Returns the address of the leader if that node does not lead.
-    async fn ask_one(&self, address: &str) -> Result<Option<String>, String> {
+    async fn ask_one(&self, address: String) -> Result<Option<String>, String> {
         let request = wire::MayRenounceRequest {
             node: Some(self.own.clone().into()),
             cluster_id: bytes::Bytes::copy_from_slice(&self.cluster.0),
@@ -190,7 +178,7 @@ impl RejoinRequest<'_> {
                 _ => 0,
             },
         };
-        let peer = self.transport.peer_at(address, Purpose::Control);
+        let peer = self.transport.peer_at(&address, Purpose::Control);
         let answer = rpc::call(peer, REPLY_TIMEOUT, |mut peer| async move {
             peer.may_renounce(request).await
         })

@@ -11,22 +11,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::config::{Config, MEMBERS_MAX};
 use crate::replication::Context;
 use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, Member, NodeId};
 use tracing::{info, warn};
 
-use quorumfs_consensus::transport::{MemberAddress, Transport};
+use quorumfs_consensus::transport::MemberAddress;
 
 /// Maximum number of unverified addresses: one per member, with a margin for wrong ones.
-const CLAIMS_MAX: usize = crate::config::MEMBERS_MAX;
+const CLAIMS_MAX: usize = MEMBERS_MAX;
 
 /// The current addresses of the members.
 pub struct Relocations {
-    context: Arc<Context>,
-    own: Member,
-    /// The addresses from `--members`; `None` with `--join`.
-    configured: Option<Vec<String>>,
+    pub(super) context: Arc<Context>,
+    /// This node with its configured addresses.
+    pub(super) own: Member,
+    pub(super) config: Config,
     /// New addresses that members have claimed and that are not verified yet.
     claims: Mutex<BTreeSet<String>>,
     /// Members that were found at an address other than the recorded one.
@@ -36,21 +37,15 @@ pub struct Relocations {
 }
 
 impl Relocations {
-    /// Creates the tracker. `own` has this node's configured addresses, and `configured` is the `--members` list, if there is one.
-    pub fn new(context: &Arc<Context>, own: &Member, configured: Option<Vec<String>>) -> Arc<Relocations> {
+    pub(super) fn new(context: &Arc<Context>, own: &Member, config: &Config) -> Arc<Relocations> {
         Arc::new(Relocations {
             context: context.clone(),
             own: own.clone(),
-            configured,
+            config: config.clone(),
             claims: Mutex::default(),
             moved: Mutex::default(),
             is_removed: AtomicBool::new(false),
         })
-    }
-
-    /// Returns this node with its configured addresses.
-    pub fn own(&self) -> &Member {
-        &self.own
     }
 
     /// Whether this node was removed. Only its peers can tell, because a removed node may never receive the log entry of its removal.
@@ -60,11 +55,6 @@ impl Relocations {
 
     pub(super) fn set_removed(&self, is_removed: bool) {
         self.is_removed.store(is_removed, Ordering::Relaxed);
-    }
-
-    /// Returns the connections of this node.
-    pub fn transport(&self) -> &Transport {
-        &self.context.transport
     }
 
     /// Queues a member's claimed address for verification, if it differs from the recorded one.
@@ -82,11 +72,11 @@ impl Relocations {
     /// Describes how this node's settings differ from the cluster's membership, and how to fix them. The difference is harmless as
     /// long as one configured address is correct.
     pub fn outdated_settings(&self) -> Option<String> {
-        let (configured, voters) = (self.configured.as_ref()?, self.context.consensus.voters());
+        let (configured, voters) = (&self.config.members, self.context.consensus.voters());
         let mut recorded = self.context.consensus.members();
         let has_voter = |slot| voters.iter().any(|voter| voter.slot == slot);
         recorded.retain(|member| voters.contains(&member.id) || !has_voter(member.id.slot));
-        if !recorded.iter().any(|member| member.id == self.own.id) {
+        if !self.config.bootstraps || !recorded.iter().any(|member| member.id == self.own.id) {
             return None;
         }
         let advice = outdated(configured, &recorded);
@@ -101,11 +91,6 @@ impl Relocations {
         self.context.consensus.why_not_participating().is_none()
             && self.claims.lock().is_empty()
             && self.moved.lock().is_empty()
-    }
-
-    /// Returns the members as this node knows them.
-    pub fn members(&self) -> Vec<Member> {
-        self.context.consensus.members()
     }
 
     /// Returns the recorded addresses of the members, and takes the addresses queued by [`Relocations::claim`] since the last call.
@@ -196,27 +181,22 @@ fn outdated(configured: &[String], recorded: &[Member]) -> Option<String> {
         .iter()
         .map(|member| (member.id.slot, member.addresses.grpc.as_str()))
         .collect();
-    let said = || configured.iter().map(String::as_str);
-    if is.is_empty() || is.values().copied().eq(said()) {
+    if is.is_empty() || is.values().eq(configured) {
         return None;
     }
-    let list = is.values().copied().collect::<Vec<_>>().join(",");
-    Some(match is.keys().copied().eq(1..=is.len() as u16) {
-        true if is.len() < configured.len() => format!(
-            "--members names {}, but the cluster has {list}: start the others, or if they are permanently lost, update the setting",
-            configured.join(",")
-        ),
-        true => format!(
-            "--members names {}, but the cluster has {list}: update the setting",
-            configured.join(",")
-        ),
+    let remedy = match is.keys().copied().eq(1..=is.len() as u16) {
+        true if is.len() < configured.len() => {
+            "start the others, or if they are permanently lost, update the setting"
+        }
+        true => "update the setting",
         // The slots have gaps, which `--members` cannot express because it numbers nodes by position.
-        false => format!(
-            "--members names {}, but the cluster has {list}: replace it with --join and some of these addresses, and set \
-             --grpc to this node's address",
-            configured.join(",")
-        ),
-    })
+        false => "replace it with --join and some of these addresses, and set --grpc to this node's address",
+    };
+    Some(format!(
+        "--members names {}, but the cluster has {}: {remedy}",
+        configured.join(","),
+        Vec::from_iter(is.into_values()).join(",")
+    ))
 }
 
 #[cfg(test)]

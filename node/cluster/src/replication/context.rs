@@ -3,12 +3,14 @@
 //! The context holds no component that acts on its own. A component that needs another one takes it as an argument, so the node's
 //! assembly shows all such dependencies.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorumfs_consensus::transport::{Purpose, Transport};
 use quorumfs_consensus::{Consensus, ProposeError};
-use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, MetadataStore};
+use quorumfs_metadata::{ApplyResult, Failure, LogBody, LogCommand, MetadataStore, View};
+use quorumfs_proto::{Member, NodeId};
 use quorumfs_runtime::Tasks;
 
 use super::peers::PeerChunks;
@@ -60,6 +62,27 @@ impl Context {
             transport,
             tasks,
         })
+    }
+
+    /// Returns the members other than this node.
+    pub fn others(&self) -> Vec<Member> {
+        let mut members = self.consensus.members();
+        members.retain(|member| member.id != self.consensus.id());
+        members
+    }
+
+    /// Returns the IDs of all members.
+    pub fn member_ids(&self) -> BTreeSet<NodeId> {
+        self.consensus.members().iter().map(|member| member.id).collect()
+    }
+
+    /// Runs `read` with the current metadata on a blocking thread.
+    pub async fn read_metadata<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&View) -> Result<T, Failure> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let metadata = self.metadata.clone();
+        Ok(quorumfs_runtime::blocking(move || read(&metadata.view()?)).await??)
     }
 
     /// Timestamps and commits a command that references no chunks. Only the leader can do this.

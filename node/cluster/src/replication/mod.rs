@@ -21,4 +21,4 @@ mod tests;
 pub mod view;
 
 pub use context::Context;
-pub use peers::{FetchError, HeldError, PeerChunks, PushError, Receipt, ReplicaCheck};
+pub use peers::{FetchError, PeerChunks, PushError, Receipt, ReplicaCheck};

@@ -2,7 +2,6 @@
 //! runs at a time, and its result is cached for a few seconds.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -30,8 +29,8 @@ pub struct FileNames {
 }
 
 /// Finds the files of chunks and caches the last result.
+#[derive(Default)]
 pub struct FileNameCache {
-    metadata: Arc<MetadataStore>,
     // Held during a walk; concurrent callers get the last result.
     lookup: Mutex<()>,
     cached: Mutex<Option<Cached>>,
@@ -45,19 +44,9 @@ struct Cached {
 }
 
 impl FileNameCache {
-    /// Creates an empty cache.
-    pub fn new(metadata: Arc<MetadataStore>) -> FileNameCache {
-        FileNameCache {
-            metadata,
-            lookup: Mutex::new(()),
-            cached: Mutex::new(None),
-        }
-    }
-
     /// Returns the files that reference the given chunks. The result may be a few seconds old. While another scan runs, returns the
     /// previous result, which may be for different chunks. Blocking.
-    pub fn files_of(&self, chunks: impl FnOnce() -> BTreeSet<ChunkId>) -> FileNames {
-        let chunks = chunks();
+    pub fn files_of(&self, metadata: &MetadataStore, chunks: BTreeSet<ChunkId>) -> FileNames {
         if chunks.is_empty() {
             *self.cached.lock() = None;
             return FileNames {
@@ -76,7 +65,7 @@ impl FileNameCache {
             let last = self.cached.lock();
             return last.as_ref().map(|last| last.names.clone()).unwrap_or_default();
         };
-        let names = self.find(&chunks);
+        let names = Self::find(metadata, &chunks);
         *self.cached.lock() = Some(Cached {
             at: Instant::now(),
             chunks,
@@ -85,9 +74,8 @@ impl FileNameCache {
         names
     }
 
-    fn find(&self, chunks: &BTreeSet<ChunkId>) -> FileNames {
-        let found = self
-            .metadata
+    fn find(metadata: &MetadataStore, chunks: &BTreeSet<ChunkId>) -> FileNames {
+        let found = metadata
             .view()
             .and_then(|view| view.files_of_chunks(chunks, FILES_MAX, ROWS_MAX));
         match found {

@@ -7,7 +7,7 @@
 
 mod pushes;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -104,16 +104,6 @@ pub enum FetchError {
 
 const WRONG_COUNT: &str = "the response has a different number of chunks";
 
-/// A query of held chunks or a verification failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("node {peer} did not respond: {reason}")]
-pub struct HeldError {
-    /// The peer that was called.
-    pub peer: NodeId,
-    /// The reason.
-    pub reason: String,
-}
-
 /// The streams of chunks to and from one peer. Each fetch holds a permit for its bytes.
 struct PeerStreams {
     address: String,
@@ -136,8 +126,8 @@ pub struct PeerChunks {
     /// Bulk transfers for clients on this node, and on the peers that it fetches from.
     foreground: Activity,
     peer_foreground: Activity,
-    // One entry for each node that was contacted and not forgotten. Locked only for a lookup.
-    streams: Mutex<HashMap<NodeId, Arc<PeerStreams>>>,
+    // One entry for each node that was contacted. Locked only for a lookup.
+    streams: Mutex<BTreeMap<NodeId, Arc<PeerStreams>>>,
 }
 
 impl PeerChunks {
@@ -156,7 +146,7 @@ impl PeerChunks {
             inbound: LinkMeter::default(),
             foreground: Activity::default(),
             peer_foreground: Activity::default(),
-            streams: Mutex::new(HashMap::new()),
+            streams: Mutex::default(),
         }
     }
 
@@ -180,13 +170,10 @@ impl PeerChunks {
     /// Returns the measurements of the links over which this node has pushed chunks, in the order of the peers.
     pub fn links(&self) -> Vec<(NodeId, LinkStatistics)> {
         let streams = self.streams.lock();
-        let mut links = Vec::from_iter(
-            streams
-                .iter()
-                .map(|(id, streams)| (*id, streams.pushes.meter.reading())),
-        );
-        links.sort_by_key(|(id, _)| *id);
-        links
+        let links = streams
+            .iter()
+            .map(|(id, streams)| (*id, streams.pushes.meter.reading()));
+        links.collect()
     }
 
     /// Returns how long pending fetches from `member` have gone without receiving any data.
@@ -217,14 +204,10 @@ impl PeerChunks {
             .await
             .map_err(|error| unreachable(error.to_string()))?;
         let request = GetChunkRequest {
-            call_id: 0,
             chunk: Some(id.into()),
             offset,
             length,
-            session: 0,
-            accepts_place: false,
-            parts: Vec::new(),
-            ticket: None,
+            ..GetChunkRequest::default()
         };
         let answer = streams
             .fetch
@@ -286,7 +269,7 @@ impl PeerChunks {
     }
 
     /// Returns, for each chunk in `ids`, whether the peer `at` has the chunk on disk.
-    pub async fn held(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<bool>, HeldError> {
+    pub async fn held(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<bool>, String> {
         let mut held = Vec::with_capacity(ids.len());
         for page in ids.chunks(HELD_IDS_MAX) {
             held.extend(self.held_under_epoch(at, page).await?.1);
@@ -296,12 +279,7 @@ impl PeerChunks {
 
     /// Returns for each of at most [`HELD_IDS_MAX`] chunks whether `at` has it on disk, and the epoch of the placement under which
     /// the response is valid.
-    pub async fn held_under_epoch(
-        &self,
-        at: &Member,
-        ids: &[ChunkId],
-    ) -> Result<(u64, Vec<bool>), HeldError> {
-        let failed = |reason: String| HeldError { peer: at.id, reason };
+    pub async fn held_under_epoch(&self, at: &Member, ids: &[ChunkId]) -> Result<(u64, Vec<bool>), String> {
         let peer = self.transport.member(at, Purpose::Control);
         let mut request = tonic::Request::new(HeldChunksRequest {
             chunks: ids.iter().map(|id| (*id).into()).collect(),
@@ -311,16 +289,15 @@ impl PeerChunks {
             peer.held_chunks(request).await
         })
         .await
-        .map_err(failed)?;
+        .map_err(|reason| no_response(at, &reason))?;
         if answer.held.len() != ids.len() {
-            return Err(failed(WRONG_COUNT.to_string()));
+            return Err(no_response(at, WRONG_COUNT));
         }
         Ok((answer.placement_epoch, answer.held))
     }
 
     /// Makes `at` verify at most [`VERIFY_IDS_MAX`] chunks on its disk. The peer repairs any corrupt replicas itself.
-    pub async fn verify(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<ReplicaCheck>, HeldError> {
-        let failed = |reason: String| HeldError { peer: at.id, reason };
+    pub async fn verify(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<ReplicaCheck>, String> {
         let peer = self.transport.member(at, Purpose::Control);
         let request = VerifyChunksRequest {
             chunks: ids.iter().map(|id| (*id).into()).collect(),
@@ -329,9 +306,9 @@ impl PeerChunks {
             peer.verify_chunks(request).await
         })
         .await
-        .map_err(failed)?;
+        .map_err(|reason| no_response(at, &reason))?;
         if answer.verdicts.len() != ids.len() {
-            return Err(failed(WRONG_COUNT.to_string()));
+            return Err(no_response(at, WRONG_COUNT));
         }
         let verdict = |answer: quorumfs_wire::ChunkVerdict| match answer.status() {
             ChunkStatus::Ok => ReplicaCheck::Healthy,
@@ -340,11 +317,6 @@ impl PeerChunks {
             _ => ReplicaCheck::Unknown(answer.detail),
         };
         Ok(answer.verdicts.into_iter().map(verdict).collect())
-    }
-
-    /// Ends the streams to a node that is no longer a member.
-    pub fn forget(&self, node: NodeId) {
-        self.streams.lock().remove(&node);
     }
 
     fn streams(&self, member: &Member) -> Result<Arc<PeerStreams>, tonic::transport::Error> {
@@ -390,4 +362,15 @@ impl PeerChunks {
 
 fn permits(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(PERMIT_BYTES).max(1)).unwrap_or(u32::MAX)
+}
+
+/// Returns those of `ids` for which a peer's answer is true.
+pub fn confirmed(ids: &[ChunkId], answers: Vec<bool>) -> impl Iterator<Item = ChunkId> {
+    ids.iter()
+        .zip(answers)
+        .filter_map(|(id, answer)| answer.then_some(*id))
+}
+
+fn no_response(at: &Member, reason: &str) -> String {
+    format!("node {} did not respond: {reason}", at.id)
 }

@@ -141,7 +141,7 @@ pub struct Placement {
     consensus: Consensus,
     // Locked only for comparisons and to decode a change.
     state: Mutex<State>,
-    changes: watch::Sender<Arc<PlacementSnapshot>>,
+    share_version: watch::Sender<u64>,
     /// Keeps replicas from being deleted while this node reports which chunks it holds.
     held_lock: Mutex<()>,
     /// The voter sets of [`Placement::require_also`].
@@ -168,9 +168,9 @@ impl Placement {
                 membership: position.membership,
                 replicas,
 
-                snapshot: Arc::clone(&snapshot),
+                snapshot,
             }),
-            changes: watch::Sender::new(snapshot),
+            share_version: watch::Sender::new(0),
             held_lock: Mutex::new(()),
             next_voters: Mutex::default(),
             view: MemberView::default(),
@@ -219,11 +219,6 @@ impl Placement {
     pub fn hashed_group(&self) -> Group {
         let layout = Layout::new(self.consensus.voters(), self.replicas());
         Group::hashed(layout.nodes().iter().map(|node| node.slot), layout.copies() as u8)
-    }
-
-    /// Returns the index of the last applied log entry.
-    pub(super) fn applied_index(&self) -> u64 {
-        self.metadata.position().index
     }
 
     /// Returns the rule that decides now whether a chunk has enough replicas (P2).
@@ -302,16 +297,16 @@ impl Placement {
         (snapshot.epoch == epoch && snapshot.stable().is_some()).then(drop_replicas)
     }
 
-    /// Returns a receiver of changes of the placement.
-    pub fn changes(&self) -> watch::Receiver<Arc<PlacementSnapshot>> {
-        self.changes.subscribe()
+    /// Returns a receiver of the changes of [`PlacementSnapshot::share_version`].
+    pub fn share_versions(&self) -> watch::Receiver<u64> {
+        self.share_version.subscribe()
     }
 
-    /// Publishes the placement if it has changed.
+    /// Publishes the version of this node's share if it has changed.
     async fn publish(self: Arc<Self>) -> StepResult {
-        let snapshot = self.snapshot();
-        self.changes
-            .send_if_modified(|published| !Arc::ptr_eq(&std::mem::replace(published, snapshot), published));
+        let version = self.snapshot().share_version;
+        self.share_version
+            .send_if_modified(|published| std::mem::replace(published, version) != version);
         Ok(Step::Idle)
     }
 }

@@ -1,9 +1,13 @@
 //! Unary requests to peers, with a timeout and with errors worded for administrators.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::error::Error;
 use std::time::Duration;
 
-use quorumfs_consensus::transport::Peer;
+use crate::config::MEMBERS_MAX;
+use quorumfs_consensus::transport::{Peer, Purpose, Transport};
+use quorumfs_proto::Member;
+use quorumfs_wire::{HelloRequest, HelloResponse};
 use tonic::{Response, Status};
 
 /// Sends one request over the `connection` that the transport returned. On failure, returns a description of the root cause.
@@ -18,6 +22,48 @@ pub async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
         Ok(Err(status)) => Err(root_cause(&status)),
         Err(_) => Err(format!("no response in {} s", timeout.as_secs_f32())),
     }
+}
+
+/// Asks the node at `address` who it is.
+pub async fn hello(
+    transport: &Transport,
+    address: &str,
+    request: HelloRequest,
+    timeout: Duration,
+) -> Result<(Member, HelloResponse), String> {
+    let peer = transport.peer_at(address, Purpose::Control);
+    let mut hello = call(peer, timeout, async |mut peer| peer.hello(request).await).await?;
+    let node = hello.node.take().ok_or("the response has no node ID")?;
+    Ok((Member::try_from(node).map_err(|error| error.to_string())?, hello))
+}
+
+/// Tries each address in `to_ask` that is not in `asked`, until the leader agrees. For a node that does not lead, `ask` returns the
+/// address of its leader, which may be empty.
+///
+/// # Errors
+/// The refusals, or `no_leader` if there were none.
+pub async fn ask_leader<F: Future<Output = Result<Option<String>, String>>>(
+    mut to_ask: VecDeque<String>,
+    mut asked: BTreeSet<String>,
+    no_leader: &str,
+    ask: impl Fn(String) -> F,
+) -> Result<(), String> {
+    let mut refusals = Vec::new();
+    while let Some(address) = to_ask.pop_front() {
+        if address.is_empty() || asked.len() > MEMBERS_MAX || !asked.insert(address.clone()) {
+            continue;
+        }
+        match ask(address.clone()).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(leader)) => to_ask.push_front(leader),
+            Err(refusal) => refusals.push(format!("{address}: {refusal}")),
+        }
+    }
+    Err(if refusals.is_empty() {
+        no_leader.to_string()
+    } else {
+        refusals.join("; ")
+    })
 }
 
 /// Describes the innermost error, because tonic's own message is just "transport error".

@@ -16,7 +16,7 @@ mod figures;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -24,6 +24,7 @@ use quorumfs_proto::limits::QUEUE_BYTES_MAX;
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::context::Context;
@@ -44,25 +45,20 @@ pub use self::figures::ClusterSpace;
 
 /// Interval at which the local disk is checked and peers are polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval while nothing changes. Other programs can fill the disk at any time.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// While the cluster is idle and every holder has ample space, a node is polled only when its report reaches this age. The health
 /// monitor usually fetches a new report before then.
-const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(3_900);
+const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(3_800);
 /// Time for which a report is valid, and for which a new leader waits for reports.
-const REPLY_AGE_MS_MAX: u64 = 5_000;
+const REPLY_AGE_MAX: Duration = Duration::from_secs(5);
 /// Time for which a report is valid on a follower, unless a later request fails. Large clusters exchange reports less often.
 const FOLLOWER_REPORT_AGE_MAX: Duration = Duration::from_secs(30);
 /// Time after which unchanged reports are evaluated again, because they expire and the layout changes.
 const EVALUATION_AGE_MAX: Duration = Duration::from_millis(100);
 /// The bytes that one client can send to stand-ins before the leader hears of them: its window of puts.
 const UNADMITTED_BYTES_MAX: u64 = 32 << 20;
-
-/// A report of a leader.
-#[derive(Debug)]
-struct LeaderReport {
-    leader: NodeId,
-    at: Instant,
-    is_full: bool,
-}
 
 /// Tracks the free space of this node and the cluster.
 #[derive(quorumfs_macros::ThreadSafe)]
@@ -82,11 +78,8 @@ pub struct SpaceMonitor {
     spread: Mutex<Option<(Arc<PlacementSnapshot>, Arc<Spread>)>>,
     /// When this node began to poll its peers as leader.
     leading_since: Mutex<Option<Instant>>,
-    /// The last report of a leader, on a follower.
-    leader_report: Mutex<Option<LeaderReport>>,
-    /// Wakes an idle leader, so that it polls its peers.
-    asked: tokio::sync::Notify,
-    was_asked: AtomicBool,
+    /// Counts the requests of peers to this leader. They wake it if it is idle, so that it polls its peers.
+    asked: watch::Sender<u64>,
 }
 
 impl SpaceMonitor {
@@ -108,28 +101,29 @@ impl SpaceMonitor {
             evaluation: Mutex::new(None),
             spread: Mutex::new(None),
             leading_since: Mutex::new(None),
-            leader_report: Mutex::new(None),
-            asked: tokio::sync::Notify::new(),
-            was_asked: AtomicBool::new(false),
+            asked: watch::Sender::new(0),
         };
         monitor.check_own_disk();
         let monitor = Arc::new(monitor);
         context
             .tasks
             .worker("space", &monitor)
-            .now_and_every(CHECK_INTERVAL)
-            .on_notify(|monitor| &monitor.asked)
+            .now_and_every(IDLE_INTERVAL)
+            .on(|monitor| monitor.context.consensus.next_applied())
+            .on_change(|monitor| monitor.asked.subscribe())
             .start_with_state(Self::check);
         monitor
     }
 
     /// Measures the local disks, and polls the peers or the leader.
-    async fn check(self: Arc<Self>, before: &mut Option<(u64, NodeSpace)>) -> StepResult {
+    async fn check(self: Arc<Self>, before: &mut Option<(u64, NodeSpace, u64)>) -> StepResult {
         self.check_own_disk();
-        let now = (self.context.metadata.position().index, self.own());
-        let was_asked = self.was_asked.swap(false, Ordering::Relaxed);
+        let now = (
+            self.context.metadata.position().index,
+            self.own(),
+            *self.asked.borrow(),
+        );
         let is_idle = before.replace(now) == Some(now)
-            && !was_asked
             && self
                 .view()
                 .present
@@ -158,8 +152,7 @@ impl SpaceMonitor {
     /// leader polls its peers in turn.
     pub fn note_asked(&self) {
         if self.context.consensus.is_leader() {
-            self.was_asked.store(true, Ordering::Relaxed);
-            self.asked.notify_one();
+            self.asked.send_modify(|count| *count += 1);
         }
     }
 
@@ -286,11 +279,9 @@ impl SpaceMonitor {
         if self.context.consensus.is_leader() {
             return as_leader(&self.view().present);
         }
-        let leader = self.context.consensus.leader().map(|member| member.id);
-        match &*self.leader_report.lock() {
-            Some(report) if report.is_full && Some(report.leader) == leader && is_fresh(report.at) => {
-                QuorumSpace::Full
-            }
+        let leader = self.context.consensus.leader();
+        match leader.map(|leader| self.context.placement.view.get(leader.id)) {
+            Some(known) if known.is_cluster_full && known.has_report(REPLY_AGE_MAX) => QuorumSpace::Full,
             _ => QuorumSpace::Unknown,
         }
     }
@@ -433,16 +424,13 @@ impl SpaceMonitor {
     pub async fn common_feature_level(&self) -> Option<u32> {
         let began = Instant::now();
         self.ask_peers(Duration::ZERO, 2 * CHECK_INTERVAL).await;
-        let mut peers = self
-            .context
-            .consensus
-            .members()
-            .into_iter()
-            .filter(|member| member.id != self.context.consensus.id());
-        peers.try_fold(quorumfs_proto::level::NEWEST, |level, member| {
-            let known = self.context.placement.view.get(member.id);
-            (known.space?.0 >= began).then_some(level.min(known.feature_level))
-        })
+        self.context
+            .others()
+            .iter()
+            .try_fold(quorumfs_proto::level::NEWEST, |level, member| {
+                let known = self.context.placement.view.get(member.id);
+                (known.space?.0 >= began).then_some(level.min(known.feature_level))
+            })
     }
 
     /// Polls the peers that are full or whose reports are at least `age_max` old.
@@ -455,24 +443,17 @@ impl SpaceMonitor {
                 .space
                 .is_some_and(|(at, space)| space.has_space() && at.elapsed() < age_max)
         };
-        let mut members = self.context.consensus.members();
-        members.retain(|member| member.id != self.context.consensus.id() && !has_report(member.id));
+        let mut members = self.context.others();
+        members.retain(|member| !has_report(member.id));
         futures::future::join_all(members.into_iter().map(|member| self.ask(member, patience))).await;
     }
 
     async fn ask_leader(&self, age_max: Duration) {
-        let has_report = |id| {
-            let report = self.leader_report.lock();
-            report
-                .as_ref()
-                .is_some_and(|report| report.leader == id && !report.is_full && report.at.elapsed() < age_max)
+        let Some(leader) = self.context.consensus.leader() else {
+            return;
         };
-        if let Some(leader) = self
-            .context
-            .consensus
-            .leader()
-            .filter(|leader| !has_report(leader.id))
-        {
+        let known = self.context.placement.view.get(leader.id);
+        if known.is_cluster_full || !known.has_report(age_max) {
             self.ask(leader, CHECK_INTERVAL).await;
         }
     }
@@ -517,23 +498,10 @@ impl SpaceMonitor {
         self.context.placement.view.update(node, |known| {
             if known.space.is_none_or(|(other, _)| other <= at) {
                 (known.space, known.feature_level) = (Some((at, space)), status.feature_level);
+                known.is_cluster_full = status.cluster_full;
             }
         });
         *self.evaluation.lock() = None;
-        if self
-            .context
-            .consensus
-            .leader()
-            .is_some_and(|leader| leader.id == node)
-        {
-            let mut report = self.leader_report.lock();
-            report.take_if(|known| known.at <= at);
-            report.get_or_insert(LeaderReport {
-                leader: node,
-                at,
-                is_full: status.cluster_full,
-            });
-        }
         Ok(status)
     }
 }
@@ -565,5 +533,5 @@ fn reserve_of(capacity_bytes: u64) -> u64 {
 }
 
 fn is_fresh(at: Instant) -> bool {
-    at.elapsed() < Duration::from_millis(REPLY_AGE_MS_MAX)
+    at.elapsed() < REPLY_AGE_MAX
 }

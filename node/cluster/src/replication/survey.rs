@@ -204,7 +204,7 @@ impl Surveyor {
                 .filter(|_| table_epoch == 0)
                 .map(|node| (*node).into())
                 .collect(),
-            through_index: self.context.placement.applied_index(),
+            through_index: self.context.metadata.position().index,
             table_epoch,
         };
         let answer = rpc::call(peer, CHECK_TIMEOUT, |mut peer| async move {
@@ -224,7 +224,8 @@ impl Surveyor {
     }
 }
 
-fn has_enough_holders(table: &LayoutTable, voters: &[Slot]) -> bool {
+/// Whether the holders of each group are enough for `voters`, provided that they have their chunks.
+pub(crate) fn has_enough_holders(table: &LayoutTable, voters: &[Slot]) -> bool {
     table
         .groups
         .iter()

@@ -33,6 +33,8 @@ pub struct Observed {
     pub space: Option<(Instant, NodeSpace)>,
     /// The highest feature level that it supports, according to that report.
     pub feature_level: u32,
+    /// Whether it made that report as the leader of a full cluster.
+    pub is_cluster_full: bool,
     /// When each kind of [`Trouble`] last occurred.
     troubles: [Option<Instant>; 3],
     /// When the latest failed request for a report was sent.
@@ -42,6 +44,11 @@ pub struct Observed {
 }
 
 impl Observed {
+    /// Whether there is a report of its space that is younger than `age_max`.
+    pub fn has_report(&self, age_max: Duration) -> bool {
+        self.space.is_some_and(|(at, _)| at.elapsed() < age_max)
+    }
+
     /// Records that the member has `reached` an index while `due` is committed. Returns for how long it has been stuck there.
     pub fn note_progress(&mut self, reached: u64, due: Option<u64>) -> Duration {
         let unmoved = self.behind.filter(|(index, _)| *index == reached);

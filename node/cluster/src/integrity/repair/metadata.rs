@@ -4,11 +4,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tracing::{debug, warn};
+use tracing::debug;
 
-use super::{Repair, error_now};
-use crate::rate::Pacer;
-use quorumfs_metadata::{Checked, StorageFault};
+use super::Repair;
+
+use anyhow::Context as _;
+use quorumfs_node_storage::pacer::{Pace, RateLimit};
 use quorumfs_runtime::wall_clock::unix_ms;
 use quorumfs_runtime::{Step, StepResult};
 
@@ -22,27 +23,22 @@ const SLICE_BYTES: u64 = 1 << 20;
 impl Repair {
     /// Checks the metadata, and records the result for the status.
     pub(super) async fn record_metadata_check(self: Arc<Self>) -> StepResult {
-        match self.check_metadata().await {
-            Ok(check) => {
-                debug!(?check, "the metadata on the disk is intact");
-                *self.metadata_check.lock() = Some(check);
-            }
-            Err(message) => {
-                warn!(message, "cannot check the metadata on the disk");
-                self.state.lock().last_error = Some(error_now(message));
-            }
-        }
+        let check = self
+            .check_metadata()
+            .await
+            .inspect_err(|error| self.state.lock().note_error(error.to_string()))
+            .context("cannot check the metadata on the disk")?;
+        debug!(?check, "the metadata on the disk is intact");
+        self.state.lock().metadata_check = Some(check);
         Ok(Step::Idle)
     }
 
-    async fn check_metadata(&self) -> Result<MetadataCheck, String> {
-        let mut pacer = Pacer::new(self.bytes_per_s());
+    async fn check_metadata(&self) -> anyhow::Result<MetadataCheck> {
+        let mut limit = RateLimit::new(self.bytes_per_s());
         let (mut rows, mut bytes, mut from) = (0, 0, None);
         loop {
-            let metadata = self.context.metadata.clone();
-            let read = quorumfs_runtime::blocking(move || metadata.check(from, SLICE_BYTES));
-            let read: Result<Checked, StorageFault> = read.await.map_err(|panic| panic.to_string())?;
-            let read = read.map_err(|fault| fault.to_string())?;
+            let (metadata, began) = (self.context.metadata.clone(), Instant::now());
+            let read = quorumfs_runtime::blocking(move || metadata.check(from, SLICE_BYTES)).await??;
             rows += read.rows;
             bytes += read.bytes;
             from = read.next;
@@ -53,7 +49,12 @@ impl Repair {
                     bytes,
                 });
             }
-            tokio::time::sleep(pacer.take(Instant::now(), read.bytes)).await;
+            let pace = Pace::Rate(&mut limit, read.bytes);
+            self.context
+                .content
+                .home_pacer()
+                .rest(began.elapsed(), pace)
+                .await;
         }
     }
 }

@@ -16,12 +16,12 @@ pub mod verify;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_api::healing::LastError;
+use quorumfs_node_storage::pacer::{Pace, RateLimit};
 use quorumfs_proto::ChunkId;
 use quorumfs_runtime::atomic_file::Flush;
 use quorumfs_runtime::{Step, StepResult};
@@ -31,11 +31,10 @@ use tracing::{debug, error, info, warn};
 use self::scrub_pass::ScrubPass;
 use crate::clock::uptime;
 use crate::config::ScrubPolicy;
-use crate::rate::Pacer;
-use crate::replication::Context;
 use crate::replication::names::FileNameCache;
 use crate::replication::recovery::Recovery;
-use crate::replication::recovery::ledger::WalkReason;
+use crate::replication::recovery::ledger::{Totals, WalkReason};
+use crate::replication::{Context, ReplicaCheck};
 use quorumfs_content::{ContentError, Quarantined};
 use quorumfs_metadata::ChunkRecord;
 use quorumfs_runtime::wall_clock::unix_ms;
@@ -48,8 +47,8 @@ pub use self::status::RepairStatus;
 const UNDER_REPAIR_MAX: usize = 64 << 10;
 /// Number of attempts to read a replica before the scrub skips it for the rest of the pass.
 const READ_ATTEMPTS_MAX: u32 = 3;
-/// Chunks listed at a time.
-const PAGE_CHUNKS: usize = 1024;
+/// The number of chunks that fill a slice however small they are.
+const SLICE_CHUNKS_MAX: usize = (SLICE_BYTES / CHUNK_COST_BYTES) as usize;
 /// Fixed cost per chunk for rate limiting, which covers a disk read and a metadata lookup. Without it, a million small files would
 /// keep a CPU and the disk permanently busy.
 const CHUNK_COST_BYTES: u64 = 16 << 10;
@@ -61,13 +60,6 @@ const SAVE_INTERVAL_MS: u64 = 5_000;
 const BUSY_SLOWDOWN: u64 = 4;
 /// Interval between checks for replacement replicas.
 const SETTLE_TICK: Duration = Duration::from_millis(100);
-
-fn error_now(message: String) -> LastError {
-    LastError {
-        unix_ms: unix_ms(),
-        message,
-    }
-}
 
 /// The settings of the scrub.
 #[derive(Clone, Debug)]
@@ -86,18 +78,17 @@ pub struct Repair {
     options: RepairOptions,
     // Locked to change a few numbers; never during I/O.
     state: Mutex<RepairState>,
-    scrubbing: AtomicBool,
     settle_soon: Notify,
     names: FileNameCache,
-    /// The last check of the metadata that found it intact.
-    metadata_check: Mutex<Option<MetadataCheck>>,
-    /// Number of successful SHA-256 checks of local replicas.
-    verified_chunks: AtomicU64,
-    verified_bytes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct RepairState {
+    is_scrubbing: bool,
+    /// The last check of the metadata that found it intact.
+    metadata_check: Option<MetadataCheck>,
+    /// The successful SHA-256 checks of local replicas.
+    verified: Totals,
     pass: ScrubPass,
     /// The machine's uptime when the age of `pass` was last updated.
     aged_at: Duration,
@@ -112,6 +103,13 @@ struct RepairState {
 }
 
 impl RepairState {
+    fn note_error(&mut self, message: String) {
+        self.last_error = Some(LastError {
+            unix_ms: unix_ms(),
+            message,
+        });
+    }
+
     /// Returns the pass, after updating its age.
     fn aged_pass(&mut self) -> &mut ScrubPass {
         let elapsed_ms = uptime().saturating_sub(self.aged_at).as_millis() as u64;
@@ -120,19 +118,6 @@ impl RepairState {
         self.pass.aged_unix_ms = unix_ms();
         &mut self.pass
     }
-}
-
-/// The result of examining the replica of a chunk on this node's disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum LocalCheck {
-    /// The replica is intact and has this length.
-    Healthy(u32),
-    /// There is no replica.
-    Missing,
-    /// The replica is corrupt, for this reason.
-    Bad(String),
-    /// The replica could not be read for an unrelated reason, such as too many open files or a stopped store.
-    Unknown(String),
 }
 
 impl Repair {
@@ -146,16 +131,12 @@ impl Repair {
             ..RepairState::default()
         };
         let repair = Arc::new(Repair {
-            names: FileNameCache::new(context.metadata.clone()),
+            names: FileNameCache::default(),
             context: context.clone(),
             recovery: recovery.clone(),
             options,
             state: Mutex::new(state),
-            scrubbing: AtomicBool::new(false),
             settle_soon: Notify::new(),
-            metadata_check: Mutex::default(),
-            verified_chunks: AtomicU64::new(0),
-            verified_bytes: AtomicU64::new(0),
         });
         context
             .tasks
@@ -171,6 +152,7 @@ impl Repair {
             .tasks
             .worker("metadata-check", &repair)
             .now_and_every(metadata::CHECK_INTERVAL)
+            .logging(|line| warn!("{line}"))
             .start(Self::record_metadata_check);
         repair
     }
@@ -209,7 +191,7 @@ impl Repair {
         let fits = {
             let mut state = self.state.lock();
             state.found_corrupt += 1;
-            state.last_error = Some(error_now(format!("chunk {id}: {reason}")));
+            state.note_error(format!("chunk {id}: {reason}"));
             let fits = state.under_repair.len() < UNDER_REPAIR_MAX;
             if fits {
                 state.under_repair.insert(id, reason.to_string());
@@ -251,15 +233,15 @@ impl Repair {
         let mut outcome = Ok(());
         // Where passes are frequent anyway, one at startup finds the corruption from a crash without delay.
         if self.due_in().is_zero() || (is_first && self.interval() <= ScrubPolicy::SHORT_INTERVAL) {
-            self.scrubbing.store(true, Ordering::Release);
+            self.state.lock().is_scrubbing = true;
             outcome = self.scrub().await;
-            self.scrubbing.store(false, Ordering::Release);
+            self.state.lock().is_scrubbing = false;
         }
         self.save().await;
         let pause = match outcome {
             Ok(()) => self.due_in(),
             Err(reason) => {
-                warn!(reason, "the scrub pass is interrupted, and continues shortly");
+                warn!(%reason, "the scrub pass is interrupted, and continues shortly");
                 self.interval()
             }
         };
@@ -268,66 +250,56 @@ impl Repair {
     }
 
     /// Verifies held chunks from the cursor to the end of the scrub pass.
-    async fn scrub(self: &Arc<Self>) -> Result<(), String> {
-        let mut pacer = Pacer::new(self.bytes_per_s());
+    async fn scrub(self: &Arc<Self>) -> anyhow::Result<()> {
+        let mut limit = RateLimit::new(self.bytes_per_s());
         let mut saved = Instant::now();
         self.state.lock().aged_pass().begin(unix_ms());
         loop {
             let after = self.state.lock().pass.cursor;
-            let mut page = self.context.content.ids_after(after, PAGE_CHUNKS);
-            if page.is_empty() {
+            let slice = self.context.content.ids_after(after, SLICE_CHUNKS_MAX);
+            let Some(first) = slice.first() else {
                 self.end_scrub_pass();
                 return Ok(());
-            }
-            while !page.is_empty() {
-                let repair = Arc::clone(self);
-                let slice = quorumfs_runtime::blocking(move || {
-                    let bytes = repair.scrub_slice(&mut page)?;
-                    Ok::<_, String>((page, bytes))
-                });
-                let (rest, bytes) = slice.await.map_err(|panic| panic.to_string())??;
-                page = rest;
-                // The bytes have already been read, so apply the rate limit afterwards.
-                let slowdown = if self.context.peers.is_busy() {
-                    BUSY_SLOWDOWN
-                } else {
-                    1
-                };
-                pacer.take(Instant::now(), bytes * slowdown);
-                tokio::time::sleep(pacer.take(Instant::now(), 0)).await;
-                if saved.elapsed() >= Duration::from_millis(SAVE_INTERVAL_MS) {
-                    saved = Instant::now();
-                    self.save().await;
-                }
+            };
+            let (disk, began, repair) = (
+                self.context.content.store_of(*first),
+                Instant::now(),
+                self.clone(),
+            );
+            let bytes = quorumfs_runtime::blocking(move || repair.scrub_slice(slice)).await??;
+            let slowdown = if self.context.peers.is_busy() {
+                BUSY_SLOWDOWN
+            } else {
+                1
+            };
+            disk.pacer
+                .rest(began.elapsed(), Pace::Rate(&mut limit, bytes * slowdown))
+                .await;
+            if saved.elapsed() >= Duration::from_millis(SAVE_INTERVAL_MS) {
+                saved = Instant::now();
+                self.save().await;
             }
         }
     }
 
-    /// Verifies chunks from the front of `page` and removes them from the list, up to about [`SLICE_BYTES`] or 0.1 s at the rate
-    /// limit. Returns their [`cost_bytes`]. Blocking.
-    fn scrub_slice(&self, page: &mut Vec<ChunkId>) -> Result<u64, String> {
+    /// Verifies the first of `ids`, up to about [`SLICE_BYTES`] or 0.1 s at the rate limit. Returns their [`cost_bytes`]. Blocking.
+    fn scrub_slice(&self, ids: Vec<ChunkId>) -> anyhow::Result<u64> {
         let most = SLICE_BYTES.min(self.bytes_per_s() / 10);
         let mut bytes = 0;
-        let mut done = 0;
-        for id in page.iter() {
-            if bytes >= most && done > 0 {
+        for id in ids {
+            let length = self.context.content.length(id).unwrap_or(0);
+            let verified = match self.check_replica(id) {
+                ReplicaCheck::Healthy => length,
+                ReplicaCheck::Unknown(reason) if !self.should_skip(id, &reason) => anyhow::bail!(reason),
+                _ => 0,
+            };
+            self.state.lock().pass.examined(id, verified);
+            // Charge for corrupt replicas too, so that a failing disk is not loaded more heavily than a healthy one.
+            bytes += cost_bytes(1, length.into());
+            if bytes >= most {
                 break;
             }
-            done += 1;
-            // Charge for corrupt replicas too, so that a failing disk is not loaded more heavily than a healthy one.
-            bytes += cost_bytes(1, self.context.content.length(*id).map_or(0, u64::from));
-            let length = match self.check_replica(*id) {
-                LocalCheck::Healthy(length) => length,
-                LocalCheck::Missing => 0,
-                LocalCheck::Bad(reason) => {
-                    self.quarantine(*id, &reason);
-                    0
-                }
-                LocalCheck::Unknown(reason) => self.should_skip(*id, &reason).then_some(0).ok_or(reason)?,
-            };
-            self.state.lock().pass.examined(*id, length);
         }
-        page.drain(..done);
         Ok(bytes)
     }
 
@@ -339,32 +311,28 @@ impl Repair {
             _ => 1,
         };
         state.unreadable = Some((id, attempts));
-        state.last_error = Some(error_now(format!("chunk {id} cannot be read: {reason}")));
+        state.note_error(format!("chunk {id} cannot be read: {reason}"));
         attempts >= READ_ATTEMPTS_MAX
     }
 
-    /// Reads the replica of `id` from disk and checks it. Blocking.
-    fn check_replica(&self, id: ChunkId) -> LocalCheck {
-        let named = self.named(id);
-        match self.context.content.verify(id) {
-            Ok((sha256, length)) => {
-                if named.is_some_and(|named| named.sha256 != sha256 || named.length != length) {
-                    // This is not a disk error: different data was stored under the same ID, and this node cannot tell which is
-                    // right.
-                    return LocalCheck::Bad(
-                        "its checksums are valid, but its SHA-256 differs from that in the metadata"
-                            .to_string(),
-                    );
-                }
-                self.verified_chunks.fetch_add(1, Ordering::Relaxed);
-                self.verified_bytes
-                    .fetch_add(u64::from(length), Ordering::Relaxed);
-                LocalCheck::Healthy(length)
+    /// Reads the replica of `id` from disk, checks it, and quarantines it if it is corrupt. Blocking.
+    fn check_replica(&self, id: ChunkId) -> ReplicaCheck {
+        let named = self.named(id).map(|record| (record.sha256, record.length));
+        let reason = match self.context.content.verify(id) {
+            // This is not a disk error: different data was stored under the same ID, and this node cannot tell which is right.
+            Ok(found) if named.is_some_and(|named| named != found) => {
+                "its checksums are valid, but its SHA-256 differs from that in the metadata".to_string()
             }
-            Err(ContentError::NotFound { .. }) => LocalCheck::Missing,
-            Err(error) if error.is_corruption() => LocalCheck::Bad(error.to_string()),
-            Err(error) => LocalCheck::Unknown(error.to_string()),
-        }
+            Ok((_, length)) => {
+                self.state.lock().verified.add(length);
+                return ReplicaCheck::Healthy;
+            }
+            Err(ContentError::NotFound { .. }) => return ReplicaCheck::Missing,
+            Err(error) if error.is_corruption() => error.to_string(),
+            Err(error) => return ReplicaCheck::Unknown(error.to_string()),
+        };
+        self.quarantine(id, &reason);
+        ReplicaCheck::Corrupt(reason)
     }
 
     fn named(&self, id: ChunkId) -> Option<ChunkRecord> {
@@ -396,7 +364,7 @@ impl Repair {
         // The panic hook has already logged any panic.
         if let Ok(Err(failed)) = quorumfs_runtime::blocking(move || pass.save(&file, flush)).await {
             let message = format!("cannot store the progress of the scrub: {failed}");
-            self.state.lock().last_error = Some(error_now(message));
+            self.state.lock().note_error(message);
         }
     }
 

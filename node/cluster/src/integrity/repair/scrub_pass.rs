@@ -20,15 +20,15 @@
 //!
 //! Version 1 has the magic QFSscrb1, and its CRC at offset 88.
 
-use std::io::{self};
+use std::io;
 use std::path::Path;
 
+use bytes::Buf as _;
 use quorumfs_proto::{ChunkId, SessionId};
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 
 const MAGIC_1: u64 = u64::from_le_bytes(*b"QFSscrb1");
 const MAGIC: u64 = u64::from_le_bytes(*b"QFSscrb2");
-const NUMBERS: usize = 13;
 /// A node that seems to have been down for longer probably has a wrong date, or had one.
 const DOWNTIME_MS_MAX: u64 = 90 * 86_400_000;
 
@@ -119,15 +119,12 @@ impl ScrubPass {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let cursor = self.cursor.unwrap_or(ChunkId {
-            session: SessionId(0),
-            counter: 0,
-        });
-        let numbers: [u64; NUMBERS] = [
+        let (session, counter) = self.cursor.map_or((0, 0), |id| (id.session.0, id.counter));
+        let numbers = [
             MAGIC,
             u64::from(self.cursor.is_some()),
-            cursor.session.0,
-            cursor.counter,
+            session,
+            counter,
             self.began_unix_ms,
             self.chunks,
             self.bytes,
@@ -138,57 +135,39 @@ impl ScrubPass {
             self.age_ms,
             self.aged_unix_ms,
         ];
-        let mut bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
+        let mut bytes = numbers.map(u64::to_le_bytes).concat();
         bytes.extend_from_slice(&u64::from(crc32c::crc32c(&bytes)).to_le_bytes());
         bytes
     }
 
     fn decode(bytes: &[u8]) -> Option<ScrubPass> {
-        let (body, crc) = bytes.split_at(bytes.len().checked_sub(8)?);
-        if crc != u64::from(crc32c::crc32c(body)).to_le_bytes() {
+        let (mut body, crc) = bytes.split_last_chunk()?;
+        if u64::from_le_bytes(*crc) != u64::from(crc32c::crc32c(body)) {
             return None;
         }
-        let mut numbers = [0; NUMBERS];
-        for (number, bytes) in numbers.iter_mut().zip(body.chunks_exact(8)) {
-            *number = u64::from_le_bytes(bytes.try_into().ok()?);
-        }
-        let [
-            magic,
-            begun,
-            session,
-            counter,
-            began_unix_ms,
-            chunks,
-            bytes,
-            completed,
-            completed_unix_ms,
-            completed_duration_ms,
-            completed_chunks,
-            age_ms,
-            aged_unix_ms,
-        ] = numbers;
-        let (age_ms, aged_unix_ms) = match magic {
-            MAGIC => (age_ms, aged_unix_ms),
-            MAGIC_1 if began_unix_ms > 0 => (0, began_unix_ms),
-            MAGIC_1 => (completed_duration_ms, completed_unix_ms),
+        let mut next = || body.try_get_u64_le().unwrap_or(0);
+        let (magic, has_cursor, session, counter) = (next(), next() == 1, SessionId(next()), next());
+        let mut pass = ScrubPass {
+            cursor: has_cursor.then_some(ChunkId { session, counter }),
+            began_unix_ms: next(),
+            chunks: next(),
+            bytes: next(),
+            completed: next(),
+            completed_unix_ms: next(),
+            completed_duration_ms: next(),
+            completed_chunks: next(),
+            age_ms: next(),
+            aged_unix_ms: next(),
+        };
+        match magic {
+            MAGIC => {}
+            MAGIC_1 if pass.is_unfinished() => pass.aged_unix_ms = pass.began_unix_ms,
+            MAGIC_1 => {
+                (pass.age_ms, pass.aged_unix_ms) = (pass.completed_duration_ms, pass.completed_unix_ms)
+            }
             _ => return None,
-        };
-        let cursor = ChunkId {
-            session: SessionId(session),
-            counter,
-        };
-        Some(ScrubPass {
-            cursor: (begun == 1).then_some(cursor),
-            began_unix_ms,
-            chunks,
-            bytes,
-            completed,
-            completed_unix_ms,
-            completed_duration_ms,
-            completed_chunks,
-            age_ms,
-            aged_unix_ms,
-        })
+        }
+        Some(pass)
     }
 }
 

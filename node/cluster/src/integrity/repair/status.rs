@@ -1,7 +1,6 @@
 //! Builds the response to `GET /repair/status`.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use super::{Repair, cost_bytes};
 use crate::replication::lost::LostChunks;
@@ -18,7 +17,7 @@ impl Repair {
     /// Returns the status. Blocking: if a chunk is unrepairable, the names of files are looked up.
     pub fn status(self: &Arc<Self>, lost: LostChunks) -> RepairStatus {
         let lost_chunks = lost.ids.len() as u64;
-        let files = self.names.files_of(|| lost.ids);
+        let files = self.names.files_of(&self.context.metadata, lost.ids);
         let (held_chunks, held_bytes) = self.context.content.counts();
         let whole = cost_bytes(held_chunks, held_bytes);
         let (rate, interval, due_in) = (self.bytes_per_s(), self.interval(), self.due_in());
@@ -29,9 +28,9 @@ impl Repair {
         let begun = pass.is_unfinished();
         let completed = pass.completed > 0;
         RepairStatus {
-            running: self.scrubbing.load(Ordering::Acquire),
-            verified_chunks: self.verified_chunks.load(Ordering::Relaxed),
-            verified_bytes: self.verified_bytes.load(Ordering::Relaxed),
+            running: state.is_scrubbing,
+            verified_chunks: state.verified.chunks,
+            verified_bytes: state.verified.bytes,
             found_corrupt: state.found_corrupt,
             repaired: state.repaired,
             obsolete: state.obsolete,
@@ -57,7 +56,7 @@ impl Repair {
                 .map(|path| path.display().to_string())
                 .collect(),
             last_error: state.last_error.clone(),
-            metadata_check: self.metadata_check.lock().clone(),
+            metadata_check: state.metadata_check.clone(),
             trouble: self.context.consensus.trouble(),
         }
     }

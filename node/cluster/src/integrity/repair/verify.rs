@@ -1,18 +1,19 @@
 //! Verifies one file on demand. Every node reads its replicas of the file's chunks from disk, and the request waits for corrupt or
 //! missing replicas to be repaired.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::join_all;
 use quorumfs_api::healing::{ChunkVerdict, FileResult, FileState, NodeResult, ReplicaResult, ReplicaState};
 use quorumfs_proto::{Attributes, ChunkId, FsError, InodeNumber, Member, Name, NodeId};
+use quorumfs_runtime::Retry;
 use tracing::debug;
 
-use super::{LocalCheck, Repair};
+use super::Repair;
 use crate::replication::ReplicaCheck;
-use crate::replication::peers::VERIFY_IDS_MAX;
+use crate::replication::peers::{VERIFY_IDS_MAX, confirmed};
 use quorumfs_metadata::{Failure, StorageFault};
 
 /// Maximum number of chunks per request, which cover up to 2 GiB. For a file with more chunks, the response says where to continue.
@@ -20,9 +21,9 @@ const CHUNKS_MAX: usize = 2048;
 /// Extents looked up per query.
 const EXTENTS_PAGE: u32 = 1024;
 /// Maximum wait for the repairs that a request caused.
-const REPAIR_WAIT_MS: u64 = 15_000;
+const REPAIR_WAIT: Duration = Duration::from_secs(15);
 /// Interval between checks for completed repairs.
-const REPAIR_TICK_MS: u64 = 200;
+const REPAIR_TICK: Duration = Duration::from_millis(200);
 
 /// Why a file was not verified.
 #[derive(Debug, thiserror::Error)]
@@ -96,19 +97,14 @@ impl Repair {
         let count = ids.len();
         let repair = Arc::clone(self);
         let looked = quorumfs_runtime::blocking(move || {
-            let look = |id: &ChunkId| match repair.check_replica(*id) {
-                LocalCheck::Healthy(_) => ReplicaCheck::Healthy,
-                LocalCheck::Missing => {
-                    repair.recovery.request_fetch(*id);
-                    ReplicaCheck::Missing
+            let look = |id| {
+                let check = repair.check_replica(id);
+                if check == ReplicaCheck::Missing {
+                    repair.recovery.request_fetch(id);
                 }
-                LocalCheck::Bad(reason) => {
-                    repair.quarantine(*id, &reason);
-                    ReplicaCheck::Corrupt(reason)
-                }
-                LocalCheck::Unknown(reason) => ReplicaCheck::Unknown(reason),
+                check
             };
-            ids.iter().map(look).collect()
+            ids.into_iter().map(look).collect()
         });
         looked
             .await
@@ -127,7 +123,7 @@ impl Repair {
                 Ok(said) => verdicts.extend(said),
                 Err(error) => {
                     // Skip the remaining pages, which would fail too.
-                    verdicts.resize(ids.len(), ReplicaCheck::Unknown(error.to_string()));
+                    verdicts.resize(ids.len(), ReplicaCheck::Unknown(error));
                     return verdicts;
                 }
             }
@@ -135,27 +131,16 @@ impl Repair {
         verdicts
     }
 
-    /// Waits a limited time for `member` to repair its corrupt or missing replicas. Returns, for each of them, whether it was
-    /// repaired.
+    /// Waits a limited time for `member` to repair its corrupt or missing replicas. Returns those that were repaired.
     async fn wait_for_repairs(
         self: &Arc<Self>,
         member: &Member,
         said: impl Iterator<Item = (&ChunkId, &ReplicaCheck)>,
-    ) -> BTreeMap<ChunkId, bool> {
-        let bad =
-            |verdict: &ReplicaCheck| matches!(verdict, ReplicaCheck::Missing | ReplicaCheck::Corrupt(_));
-        let mut repaired: BTreeMap<ChunkId, bool> = said
-            .filter(|(_, verdict)| bad(verdict))
-            .map(|(id, _)| (*id, false))
-            .collect();
-        let until = Instant::now() + Duration::from_millis(REPAIR_WAIT_MS);
-        while repaired.values().any(|done| !done) && Instant::now() < until {
-            tokio::time::sleep(Duration::from_millis(REPAIR_TICK_MS)).await;
-            let open: Vec<ChunkId> = repaired
-                .iter()
-                .filter(|(_, done)| !**done)
-                .map(|(id, _)| *id)
-                .collect();
+    ) -> BTreeSet<ChunkId> {
+        let bad = said.filter(|(_, check)| matches!(check, ReplicaCheck::Missing | ReplicaCheck::Corrupt(_)));
+        let (mut open, mut repaired) = (Vec::from_iter(bad.map(|(id, _)| *id)), BTreeSet::new());
+        let retry = Retry::every(REPAIR_TICK).within(REPAIR_WAIT);
+        while !open.is_empty() && retry.again().await {
             let held = if member.id == self.context.consensus.id() {
                 open.iter().map(|id| self.context.content.holds(*id)).collect()
             } else {
@@ -168,11 +153,10 @@ impl Repair {
                 }
             };
             // A corrupt replica no longer counts as held, so a held replica must be its replacement, which was verified on arrival.
-            for (id, held) in open.into_iter().zip(held) {
-                repaired.insert(id, held);
-            }
+            repaired.extend(confirmed(&open, held));
+            open.retain(|id| !repaired.contains(id));
             let lost = self.recovery.lost();
-            if repaired.iter().all(|(id, done)| *done || lost.contains(id)) {
+            if open.iter().all(|id| lost.contains(id)) {
                 break;
             }
         }
@@ -187,16 +171,16 @@ impl Repair {
             chunks: Vec::new(),
             attributes,
         };
-        let mut seen = BTreeMap::new();
+        let mut seen = BTreeSet::new();
         let mut at = from;
         loop {
             let page = view.extents(wanted.attributes.inode, at, wanted.attributes.size, EXTENTS_PAGE)?;
             for extent in &page.extents {
-                if seen.len() == CHUNKS_MAX && !seen.contains_key(&extent.chunk) {
+                if seen.len() == CHUNKS_MAX && !seen.contains(&extent.chunk) {
                     wanted.known_to = extent.file_offset;
                     return Ok(wanted);
                 }
-                if seen.insert(extent.chunk, ()).is_none() {
+                if seen.insert(extent.chunk) {
                     let length = view.chunk(extent.chunk)?.map_or(0, |record| record.length);
                     wanted.chunks.push((extent.chunk, extent.file_offset, length));
                 }
@@ -214,7 +198,7 @@ fn file_result(
     wanted: &Wanted,
     members: &[Member],
     said: &[Vec<ReplicaCheck>],
-    repaired: &[BTreeMap<ChunkId, bool>],
+    repaired: &[BTreeSet<ChunkId>],
     belongs: impl Fn(ChunkId, NodeId) -> bool,
 ) -> FileResult {
     let mut nodes: Vec<NodeResult> = members
@@ -229,38 +213,40 @@ fn file_result(
             error: None,
         })
         .collect();
-    let (mut not_healthy, mut not_repaired, mut damaged) = (0, 0, 0);
+    let (mut not_healthy, mut not_repaired, mut damaged) = (false, false, false);
     let mut chunks = Vec::with_capacity(wanted.chunks.len());
     for (at, (id, file_offset, length)) in wanted.chunks.iter().enumerate() {
         let mut replica_results = Vec::with_capacity(members.len());
-        let mut good = 0;
+        let mut good = false;
         for (((member, verdicts), repaired), node) in members.iter().zip(said).zip(repaired).zip(&mut nodes) {
-            let repaired = repaired.get(id).copied().unwrap_or(false);
+            let repaired = repaired.contains(id);
             let belongs = belongs(*id, member.id);
             let (state, detail) = match &verdicts[at] {
-                ReplicaCheck::Healthy => (ReplicaState::Healthy, None),
-                ReplicaCheck::Missing if !belongs => (ReplicaState::Elsewhere, None),
-                ReplicaCheck::Missing => (ReplicaState::Missing, None),
-                ReplicaCheck::Corrupt(what) => (ReplicaState::Corrupt, Some(what.clone())),
-                ReplicaCheck::Unknown(why) => (ReplicaState::Unknown, Some(why.clone())),
-            };
-            match state {
-                ReplicaState::Healthy => node.healthy += 1,
-                ReplicaState::Missing => node.missing += 1,
-                ReplicaState::Elsewhere => {}
-                ReplicaState::Corrupt => node.corrupt += 1,
-                ReplicaState::Unknown => {
-                    node.unknown += 1;
-                    node.error.clone_from(&detail);
+                ReplicaCheck::Healthy => {
+                    node.healthy += 1;
+                    (ReplicaState::Healthy, None)
                 }
-            }
+                ReplicaCheck::Missing if !belongs => (ReplicaState::Elsewhere, None),
+                ReplicaCheck::Missing => {
+                    node.missing += 1;
+                    (ReplicaState::Missing, None)
+                }
+                ReplicaCheck::Corrupt(what) => {
+                    node.corrupt += 1;
+                    (ReplicaState::Corrupt, Some(what.clone()))
+                }
+                ReplicaCheck::Unknown(why) => {
+                    node.unknown += 1;
+                    node.error = Some(why.clone());
+                    (ReplicaState::Unknown, node.error.clone())
+                }
+            };
             let is_good = state == ReplicaState::Healthy || repaired;
             node.repaired += u64::from(repaired);
             // If the chunk is assigned to other nodes, its corrupt replica has been removed and needs no replacement.
-            not_healthy +=
-                u64::from(repaired || matches!(state, ReplicaState::Missing | ReplicaState::Corrupt));
-            not_repaired += u64::from(belongs && !is_good);
-            good += u64::from(is_good);
+            not_healthy |= repaired || matches!(state, ReplicaState::Missing | ReplicaState::Corrupt);
+            not_repaired |= belongs && !is_good;
+            good |= is_good;
             replica_results.push(ReplicaResult {
                 slot: member.id.slot,
                 state,
@@ -268,7 +254,7 @@ fn file_result(
                 repaired,
             });
         }
-        damaged += u64::from(good == 0);
+        damaged |= !good;
         chunks.push(ChunkVerdict {
             chunk: id.to_string(),
             file_offset: *file_offset,
@@ -276,11 +262,14 @@ fn file_result(
             replica_results,
         });
     }
-    let state = match (damaged, not_repaired, not_healthy) {
-        (0, 0, 0) => FileState::Healthy,
-        (0, 0, _) => FileState::Repaired,
-        (0, _, _) => FileState::Degraded,
-        _ => FileState::Damaged,
+    let state = if damaged {
+        FileState::Damaged
+    } else if not_repaired {
+        FileState::Degraded
+    } else if not_healthy {
+        FileState::Repaired
+    } else {
+        FileState::Healthy
     };
     FileResult {
         file_path: shown.to_string(),
@@ -350,9 +339,9 @@ mod tests {
             let third = vec![ReplicaCheck::Missing, ReplicaCheck::Missing];
             let said = [vec![of_first.clone(), healthy.clone()], second.to_vec(), third];
             let repaired = [
-                BTreeMap::new(),
-                BTreeMap::from([(first, repaired)]),
-                BTreeMap::new(),
+                BTreeSet::new(),
+                BTreeSet::from_iter(repaired.then_some(first)),
+                BTreeSet::new(),
             ];
             file_result("f", &wanted, &members, &said, &repaired, |_, node| node.slot < 3)
         };

@@ -82,19 +82,13 @@ impl Progress {
 
     /// Returns the ranges to examine in a pass that starts with the marks `now`.
     pub fn stretches(&self, now: &Marks) -> Vec<Stretch> {
-        let below = |marks: &Marks, session| marks.get(session).copied().unwrap_or(0);
-        let mut stretches = Vec::new();
-        for (session, mark) in now {
-            let to = match *mark {
-                ENDED => ENDED,
-                _ => below(&self.found, session),
-            };
-            let from = below(&self.looked, session);
-            if from < to {
-                stretches.push(Stretch::of(*session, from, to));
+        let mut due = now.clone();
+        for (session, mark) in &mut due {
+            if *mark != ENDED {
+                *mark = self.found.get(session).copied().unwrap_or(0);
             }
         }
-        stretches
+        between(&self.looked, &due)
     }
 
     /// Records a normal pass that started with the marks `now`.

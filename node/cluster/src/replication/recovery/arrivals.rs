@@ -7,7 +7,6 @@
 //! - A chunk that the head is waiting for is in transit, so recovery does not fetch it.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -68,7 +67,7 @@ impl Arrivals {
 
 impl Recovery {
     /// Stores a chunk that another node has pushed, and meanwhile pushes it on to the first node of `chain`.
-    pub async fn receive_push(self: &Arc<Self>, chunk: Chunk, chain: &[NodeId]) -> PutChunkResponse {
+    pub async fn receive_push(&self, chunk: Chunk, chain: &[NodeId]) -> PutChunkResponse {
         let id = chunk.id();
         let forward = chain.split_first().and_then(|(next, rest)| {
             let next = self

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use tracing::{debug, info, warn};
 
 use super::{PAGE_CHUNKS, Recovery};
-use crate::replication::peers::{ReplicaCheck, VERIFY_IDS_MAX};
+use crate::replication::peers::{ReplicaCheck, VERIFY_IDS_MAX, confirmed};
 use crate::replication::placement::{Layout, PlacementSnapshot};
 use quorumfs_metadata::Failure;
 
@@ -139,7 +139,7 @@ impl Recovery {
     }
 
     /// Tries to delete each tracked excess chunk once; returns the number of deleted chunks.
-    async fn drop_tracked(self: &Arc<Self>) -> Result<u64, String> {
+    async fn drop_tracked(self: &Arc<Self>) -> anyhow::Result<u64> {
         let (mut after, mut freed, mut silent) = (None, 0, BTreeSet::new());
         // New chunks must not prolong the round forever.
         for _ in 0..EXCESS_CHUNKS_MAX / BATCH_CHUNKS {
@@ -152,15 +152,13 @@ impl Recovery {
     }
 
     /// Scans the metadata for excess chunks, and tracks those that it cannot delete; returns the number of deleted chunks.
-    async fn drop_untracked(self: &Arc<Self>) -> Result<u64, String> {
+    async fn drop_untracked(self: &Arc<Self>) -> anyhow::Result<u64> {
         let (mut after, mut freed, mut silent) = (None, 0, BTreeSet::new());
         loop {
-            let metadata = self.context.metadata.clone();
-            let page =
-                quorumfs_runtime::blocking(move || metadata.view()?.chunks_after(after, PAGE_CHUNKS)).await;
-            let page = page
-                .map_err(|panic| panic.to_string())?
-                .map_err(|fault| fault.to_string())?;
+            let page = self
+                .context
+                .read_metadata(move |view| view.chunks_after(after, PAGE_CHUNKS))
+                .await?;
             let Some((last, _)) = page.last() else {
                 return Ok(freed);
             };
@@ -184,15 +182,13 @@ impl Recovery {
         self: &Arc<Self>,
         batch: Vec<ChunkId>,
         silent: &mut BTreeSet<NodeId>,
-    ) -> Result<u64, String> {
+    ) -> anyhow::Result<u64> {
         let snapshot = self.context.placement.snapshot();
-        let excess = self
-            .still_excess(batch, &snapshot)
-            .map_err(|error| error.to_string())?;
+        let excess = self.still_excess(batch, &snapshot)?;
         // Without a table, all replicas are kept while voters change, and on a node that is not a voter.
         let own = self.context.consensus.id();
         let Some(layout) = snapshot.stable().filter(|layout| layout.nodes().contains(&own)) else {
-            return Err("the members are changing".to_string());
+            anyhow::bail!("the members are changing");
         };
         let permits = self.permits(excess, layout, snapshot.epoch, silent).await;
         let confirmed = Vec::from_iter(permits.into_iter().map(|ReplicaDrop { chunk, holders, .. }| {
@@ -218,7 +214,7 @@ impl Recovery {
                 None => 0,
             }
         });
-        dropping.await.map_err(|panic| panic.to_string())
+        Ok(dropping.await?)
     }
 
     /// Returns the chunks in `batch` that are still excess: held, referenced and assigned to other nodes. Stops tracking the others.
@@ -297,11 +293,6 @@ impl Recovery {
                     .collect()
             }
         };
-        Some(
-            ids.into_iter()
-                .zip(passed)
-                .filter_map(|(id, has_passed)| has_passed.then_some(id))
-                .collect(),
-        )
+        Some(confirmed(&ids, passed).collect())
     }
 }

@@ -3,23 +3,24 @@
 //! A fetched chunk is verified against the length and SHA-256 recorded in the metadata before it is stored. The first node to try
 //! varies by chunk, and nodes that recently failed to respond are tried last.
 //!
-//! Recovery yields to clients ([`Yielding`]).
+//! Recovery yields to clients ([`Yielding`]), and the other background jobs of a disk yield to recovery.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorumfs_flow::Window;
+use quorumfs_node_storage::pacer::RateLimit;
 use quorumfs_planner::gate::Whereabouts;
 use quorumfs_proto::{ChunkId, Member};
+use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::Semaphore;
 use tracing::{debug, warn};
 
 use super::Recovery;
 use super::yielding::Yielding;
-use crate::replication::FetchError;
 use crate::replication::view::Trouble;
+use crate::replication::{Context, FetchError};
 use quorumfs_content::ContentError;
 
 /// Maximum number of concurrent fetches; small chunks share a flush.
@@ -30,7 +31,7 @@ const FETCH_BYTES_MAX: usize = 16 << 20;
 /// Delay before a chunk in transit is checked again.
 const EXPECTED_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which chunks in transit are checked.
-const ARRIVAL_TICK_MS: u64 = 100;
+const ARRIVAL_TICK: Duration = Duration::from_millis(100);
 /// Maximum number of chunks checked each time.
 const ARRIVALS_CHECKED_MAX: usize = 1024;
 /// Delay after a fetch for which no node responded.
@@ -50,96 +51,103 @@ enum FetchOutcome {
     Failed,
 }
 
-/// Fetches missing chunks; never returns.
-pub(super) async fn run(recovery: Arc<Recovery>) {
-    let slots = Arc::new(Semaphore::new(FETCHES_MAX));
-    let window = Window::new(FETCH_BYTES_MIN, FETCH_BYTES_MAX);
-    let mut yielding = Yielding::new(Instant::now(), recovery.context.consensus.effects_through());
-    loop {
-        if yielding.is_batch_full() {
-            let began = Instant::now();
-            drop(slots.acquire_many(FETCHES_MAX as u32).await);
-            yielding.add(0, began.elapsed());
-            tokio::time::sleep(yielding.take_rest(recovery.context.placement.table().as_deref())).await;
-        }
-        let next = recovery.ledger.lock().next(Instant::now());
-        let (id, length) = match next {
-            Ok(next) => next,
-            Err(due) => {
-                wait(&recovery, due).await;
-                continue;
-            }
-        };
-        if recovery.arrivals.is_expected(id) {
-            recovery.ledger.lock().defer(id, Instant::now() + EXPECTED_DELAY);
-            continue;
-        }
-        if recovery.context.content.contains(id) {
-            recovery.finish(id, &FetchOutcome::Stored);
-            continue;
-        }
-        let (snapshot, own) = (
-            recovery.context.placement.snapshot(),
-            recovery.context.consensus.id(),
-        );
-        if !snapshot.should_hold(id, own) {
-            recovery.finish(id, &FetchOutcome::Elsewhere);
-            // A replaced plan can leave the whole ledger to be skipped.
-            tokio::task::yield_now().await;
-            continue;
-        }
-        let yields = recovery.context.peers.is_busy()
-            || recovery.context.peers.is_source_busy()
-            || (snapshot.is_moving_to(id, own)
-                && yielding.is_log_busy(Instant::now(), recovery.context.consensus.effects_through()));
-        let pause = recovery.pace.lock().take(Instant::now(), u64::from(length));
-        if !pause.is_zero() {
-            tokio::time::sleep(pause).await;
-        }
-        let began = Instant::now();
-        // The semaphore is never closed.
-        let Ok(slot) = slots.clone().acquire_owned().await else {
-            return;
-        };
-        let room = window.admit(length as usize).await;
-        if yields {
-            yielding.add(length, began.elapsed());
-        }
-        let recovery = recovery.clone();
-        recovery.fetches_in_flight.fetch_add(1, Ordering::AcqRel);
-        quorumfs_runtime::spawn(async move {
-            let outcome = recovery.fetch(id, length).await;
-            recovery.finish(id, &outcome);
-            recovery.fetches_in_flight.fetch_sub(1, Ordering::AcqRel);
-            if matches!(outcome, FetchOutcome::Failed) {
-                // Keep the permit during the pause, to limit the rate of calls to unreachable nodes.
-                tokio::time::sleep(Duration::from_millis(FAILURE_PAUSE_MS)).await;
-            }
-            if matches!(outcome, FetchOutcome::Stored) {
-                room.complete();
-            }
-            drop(slot);
-        });
-    }
-}
-
-/// Waits until a chunk is due or may have arrived.
-async fn wait(recovery: &Recovery, due: Option<Instant>) {
-    let Some(due) = due else {
-        recovery.fetch_wakeup.notified().await;
-        return;
-    };
-    let tick = Duration::from_millis(ARRIVAL_TICK_MS);
-    let until = due.saturating_duration_since(Instant::now()).min(tick);
-    tokio::select! {
-        () = recovery.fetch_wakeup.notified() => {}
-        () = tokio::time::sleep(until) => {}
-    }
-    recovery.remove_arrived(ARRIVALS_CHECKED_MAX);
-    recovery.note_members();
+/// What limits the fetches.
+pub(super) struct Limits {
+    slots: Arc<Semaphore>,
+    window: Window,
+    rate: RateLimit,
+    yielding: Yielding,
+    /// Whether the last step has left only delayed chunks, which may have arrived since.
+    has_delayed: bool,
 }
 
 impl Recovery {
+    /// Starts to fetch the chunks that are due, until a limit calls for a rest.
+    pub(super) async fn start_fetches(self: Arc<Self>, limits: &mut Option<Limits>) -> StepResult {
+        let Context {
+            consensus,
+            content,
+            peers,
+            placement,
+            ..
+        } = &*self.context;
+        let Limits {
+            slots,
+            window,
+            rate,
+            yielding,
+            has_delayed,
+        } = limits.get_or_insert_with(|| Limits {
+            slots: Arc::new(Semaphore::new(FETCHES_MAX)),
+            window: Window::new(FETCH_BYTES_MIN, FETCH_BYTES_MAX),
+            rate: RateLimit::new(self.bytes_per_s_max),
+            yielding: Yielding::new(Instant::now(), consensus.effects_through()),
+            has_delayed: false,
+        });
+        if std::mem::take(has_delayed) {
+            self.remove_arrived(ARRIVALS_CHECKED_MAX);
+            self.note_members();
+        }
+        loop {
+            let now = Instant::now();
+            let (id, length) = match self.ledger.lock().next(now) {
+                Ok(next) => next,
+                Err(None) => return Ok(Step::Idle),
+                Err(Some(due)) => {
+                    *has_delayed = true;
+                    return Ok(Step::IdleFor(ARRIVAL_TICK.min(due - now)));
+                }
+            };
+            if self.arrivals.is_expected(id) {
+                self.ledger.lock().defer(id, now + EXPECTED_DELAY);
+                continue;
+            }
+            if content.contains(id) {
+                self.finish(id, &FetchOutcome::Stored);
+                continue;
+            }
+            let (snapshot, own) = (placement.snapshot(), consensus.id());
+            if !snapshot.should_hold(id, own) {
+                self.finish(id, &FetchOutcome::Elsewhere);
+                // A replaced plan can leave the whole ledger to be skipped.
+                return Ok(Step::Busy);
+            }
+            let yields = peers.is_busy()
+                || peers.is_source_busy()
+                || (snapshot.is_moving_to(id, own) && yielding.is_log_busy(now, consensus.effects_through()));
+            let slot = slots.clone().acquire_owned().await?;
+            let room = window.admit(length as usize).await;
+            if yields {
+                yielding.add(length, now.elapsed());
+            }
+            let recovery = self.clone();
+            self.statistics.lock().fetches_in_flight += 1;
+            quorumfs_runtime::spawn(async move {
+                let outcome = recovery.fetch(id, length).await;
+                recovery.finish(id, &outcome);
+                recovery.statistics.lock().fetches_in_flight -= 1;
+                match outcome {
+                    FetchOutcome::Stored => room.complete(),
+                    // Keep the permit during the pause, to limit the rate of calls to unreachable nodes.
+                    FetchOutcome::Failed => tokio::time::sleep(Duration::from_millis(FAILURE_PAUSE_MS)).await,
+                    _ => {}
+                }
+                drop(slot);
+            });
+            let mut rest = Duration::ZERO;
+            if yielding.is_batch_full() {
+                let began = Instant::now();
+                drop(slots.acquire_many(FETCHES_MAX as u32).await);
+                yielding.add(0, began.elapsed());
+                rest = yielding.take_rest(placement.table().as_deref());
+            }
+            rest = rest.max(rate.charge(now, length.into()).saturating_sub(now.elapsed()));
+            if !rest.is_zero() {
+                return Ok(Step::Rest(rest));
+            }
+        }
+    }
+
     fn finish(&self, id: ChunkId, outcome: &FetchOutcome) {
         let mut ledger = self.ledger.lock();
         match outcome {
@@ -161,13 +169,7 @@ impl Recovery {
         if self.context.content.contains(id) {
             return FetchOutcome::Stored;
         }
-        let record = match self
-            .context
-            .metadata
-            .view()
-            .map_err(Into::into)
-            .and_then(|view| view.chunk(id))
-        {
+        let record = match self.record_of(id) {
             Ok(Some(record)) => record,
             Ok(None) => return FetchOutcome::NotNeeded,
             Err(fault) => {
@@ -209,13 +211,16 @@ impl Recovery {
     }
 
     async fn store(&self, chunk: quorumfs_proto::Chunk) -> FetchOutcome {
-        let (id, bytes) = (chunk.id(), chunk.payload().len() as u64);
+        let (id, length, began) = (chunk.id(), chunk.length(), Instant::now());
         match self.context.content.put(chunk).await {
             Ok(()) => {
                 debug!(target: "chunks", chunk = %id, "the missing replica was fetched");
-                self.fetched_chunks.fetch_add(1, Ordering::Relaxed);
-                self.fetched_bytes.fetch_add(bytes, Ordering::Relaxed);
-                self.rate.lock().add(Instant::now(), bytes);
+                let now = Instant::now();
+                self.context.content.store_of(id).pacer.claim(now, now - began);
+                let mut statistics = self.statistics.lock();
+                statistics.fetched.add(length);
+                statistics.rate.add(now, length.into());
+                drop(statistics);
                 // The plan may have been replaced during the fetch, and the walk for the new one may be over.
                 if !self.context.placement.should_hold(id) {
                     self.excess.add(id);

@@ -17,7 +17,7 @@ use crate::replication::placement::PlacementSnapshot;
 
 /// Maximum wait for the ledger to be up to date, and then for chunks in transit.
 const PATIENCE: Duration = Duration::from_secs(4);
-/// Interval between checks while waiting.
+/// Interval between checks for chunks in transit.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum number of missing chunks that a check waits for.
 const AWAITED_CHUNKS_MAX: usize = 4096;
@@ -43,20 +43,22 @@ impl Recovery {
     /// The reason why this node cannot tell.
     pub async fn lack(&self, epoch: u64, voters: &[NodeId], through_index: u64) -> Result<Lack, String> {
         let (own, through_index) = (self.context.consensus.id(), through_index.max(epoch));
-        let deadline = Instant::now() + PATIENCE;
-        let (snapshot, (missing, totals, on_absent_disks)) = loop {
-            let is_applied = self.context.metadata.position().index >= through_index;
-            let snapshot = self.context.placement.snapshot();
-            let listed = self
-                .current_ledger(&snapshot, through_index)
-                .map(|ledger| (ledger.obtainable(), ledger.missing(), ledger.on_absent_disks()));
-            match listed {
-                Some(listed) if is_applied => break (snapshot, listed),
-                _ if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
-                _ if is_applied => return Err("it is still comparing its chunks with the metadata".into()),
-                _ => return Err("it is still catching up with the log".into()),
+        let listed = self.until(PATIENCE, || {
+            if self.context.metadata.position().index < through_index {
+                return Err("it is still catching up with the log");
             }
-        };
+            let snapshot = self.context.placement.snapshot();
+            let ledger = self
+                .current_ledger(&snapshot, through_index)
+                .ok_or("it is still comparing its chunks with the metadata")?;
+            Ok((
+                snapshot,
+                ledger.obtainable(),
+                ledger.missing(),
+                ledger.on_absent_disks(),
+            ))
+        });
+        let (snapshot, missing, Totals { chunks, bytes }, on_absent_disks) = listed.await?;
         let layout = snapshot.newest().filter(|layout| layout.nodes().contains(&own));
         let layout = layout.ok_or("it has been replaced or removed")?;
         let table = layout.table();
@@ -69,7 +71,6 @@ impl Recovery {
             return Err("the cluster can grow or shrink once all nodes are upgraded".into());
         }
         let Some(mut missing) = missing else {
-            let Totals { chunks, bytes } = totals;
             let groups = (0..GROUP_COUNT as GroupId).collect();
             return Ok(Lack {
                 chunks,
@@ -141,8 +142,8 @@ impl Recovery {
             return None;
         }
         // A walk begins under the ledger's lock, and a newer placement removes chunks from the ledger.
-        let is_current = !self.walking.load(Ordering::Acquire)
-            && self.context.placement.snapshot().share_version == snapshot.share_version;
+        let is_current =
+            !ledger.is_walking && self.context.placement.snapshot().share_version == snapshot.share_version;
         is_current.then_some(ledger)
     }
 }

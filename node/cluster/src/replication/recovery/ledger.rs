@@ -96,6 +96,8 @@ pub struct Ledger {
     /// Ordered by the earliest time at which each chunk may be fetched.
     delayed: BTreeSet<(Instant, ChunkId)>,
     walk_requested: Option<WalkReason>,
+    /// Whether a walk is in progress.
+    pub(super) is_walking: bool,
     /// Referenced chunks at the last walk, and [`NamedChange`] at that time.
     last_walk: Option<(Totals, NamedChange)>,
     effects_dropped: u64,
@@ -190,10 +192,7 @@ impl Ledger {
     /// Returns the next chunk to fetch with its length in bytes; the caller then removes or postpones it. If none is
     /// due, returns the time at which one will be.
     pub fn next(&mut self, now: Instant) -> Result<(ChunkId, u32), Option<Instant>> {
-        while let Some((due, _)) = self.delayed.first() {
-            if *due > now {
-                break;
-            }
+        while self.delayed.first().is_some_and(|(due, _)| *due <= now) {
             self.ready.extend(self.delayed.pop_first().map(|(_, id)| id));
         }
         while let Some(id) = self.ready.pop_front().or_else(|| self.moves.pop_front()) {
@@ -278,8 +277,14 @@ impl Ledger {
         self.walk_requested
     }
 
+    /// Whether a walk is requested or in progress, so that missing chunks may be unknown.
+    pub fn awaits_walk(&self) -> bool {
+        self.is_walking || self.walk_requested.is_some()
+    }
+
     /// Starts the requested walk and returns its reason. Anything missed from now on triggers another walk.
     pub fn begin_walk(&mut self) -> Option<WalkReason> {
+        self.is_walking = self.walk_requested.is_some();
         let reason = self.walk_requested.take()?;
         self.overflow = None;
         Some(reason)

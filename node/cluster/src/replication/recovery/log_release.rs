@@ -20,7 +20,7 @@ use tracing::{debug, info};
 
 use super::Recovery;
 use super::ledger::WalkReason;
-use crate::replication::peers::HELD_IDS_MAX;
+use crate::replication::peers::{HELD_IDS_MAX, confirmed};
 
 /// Interval at which peers are polled while this node has inline data only in its log.
 pub(super) const ASK_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,23 +57,19 @@ impl Recovery {
 
     /// Returns the chunks in `ids` that a quorum has on disk, without this node.
     async fn held_by_enough_others(&self, ids: &[ChunkId]) -> Vec<ChunkId> {
-        let own = self.context.consensus.id();
-        let members = self.context.consensus.members().into_iter();
-        let answers = members
-            .filter(|member| member.id != own)
-            .map(|member| async move {
-                match self.context.peers.held(&member, ids).await {
-                    Ok(held) => Some((member.id, held)),
-                    Err(error) => {
-                        debug!(%error, "a node did not report which chunks it holds");
-                        None
-                    }
+        let answers = self.context.others().into_iter().map(|member| async move {
+            match self.context.peers.held(&member, ids).await {
+                Ok(held) => Some((member.id, held)),
+                Err(error) => {
+                    debug!(%error, "a node did not report which chunks it holds");
+                    None
                 }
-            });
+            }
+        });
         let mut holders: HashMap<ChunkId, BTreeSet<NodeId>> = HashMap::new();
         for (node, held) in join_all(answers).await.into_iter().flatten() {
-            for (id, _) in ids.iter().zip(held).filter(|(_, held)| *held) {
-                holders.entry(*id).or_default().insert(node);
+            for id in confirmed(ids, held) {
+                holders.entry(id).or_default().insert(node);
             }
         }
         // This is read after the query, so that a member that has begun to leave meanwhile does not count.

@@ -21,15 +21,16 @@ mod status;
 mod yielding;
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_proto::{Chunk, ChunkId, NodeId};
 use quorumfs_runtime::{Step, StepResult};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
 use self::arrivals::Arrivals;
@@ -37,10 +38,10 @@ use self::excess::ExcessReplicas;
 use self::ledger::{FetchTime, Ledger, Totals, WalkReason};
 use super::context::Context;
 use super::names::FileNameCache;
-use crate::rate::{Pacer, RateMeter};
+use crate::rate::RateMeter;
 use quorumfs_consensus::AppliedEffects;
 use quorumfs_content::ContentError;
-use quorumfs_metadata::Failure;
+use quorumfs_metadata::{ChunkRecord, Failure};
 use quorumfs_runtime::wall_clock::unix_ms;
 
 pub use self::lacking::Lack;
@@ -53,8 +54,6 @@ const ARRIVAL_GRACE_MS: u64 = 1_500;
 const PASS_INTERVAL: Duration = Duration::from_secs(30);
 /// Chunks compared in one step.
 const PAGE_CHUNKS: usize = 4096;
-/// Maximum time that a status request waits for applied effects to be processed.
-const CATCH_UP_MS_MAX: u64 = 5_000;
 
 /// Fetches missing chunks and deletes excess replicas.
 #[derive(quorumfs_macros::ThreadSafe)]
@@ -64,47 +63,48 @@ pub struct Recovery {
     ledger: Mutex<Ledger>,
     excess: ExcessReplicas,
     arrivals: Arrivals,
-    pace: Mutex<Pacer>,
-    rate: Mutex<RateMeter>,
+    bytes_per_s_max: u64,
+    // Locked after the ledger.
+    statistics: Mutex<Statistics>,
     fetch_wakeup: Notify,
     pass_wakeup: Notify,
-    walking: AtomicBool,
-    fetches_in_flight: AtomicU64,
-    fetched_chunks: AtomicU64,
-    fetched_bytes: AtomicU64,
+    /// Wakes all waiters when effects have been handled or a pass has ended.
+    progressed: Notify,
     effects_handled: AtomicU64,
     /// The `share_version` of the placement at the last walk, if it did not change during the walk.
     compared_under: Mutex<Option<u64>>,
-    last_pass: Mutex<Option<PassReport>>,
-    last_complete_pass: Mutex<Option<PassReport>>,
-    complete_passes: AtomicU64,
     names: FileNameCache,
     /// The members at the last call of [`Recovery::note_members`].
     members: Mutex<BTreeSet<NodeId>>,
 }
 
+/// What recovery has done, for the status.
+#[derive(Default)]
+struct Statistics {
+    fetches_in_flight: u64,
+    fetched: Totals,
+    rate: RateMeter,
+    last_pass: Option<PassReport>,
+    last_complete_pass: Option<PassReport>,
+    complete_passes: u64,
+}
+
 impl Recovery {
-    /// Starts to fetch missing chunks, at up to `bytes_per_s`, and to delete excess ones.
-    pub fn start(context: &Arc<Context>, bytes_per_s: u64) -> Arc<Recovery> {
+    /// Starts to fetch missing chunks, at up to `bytes_per_s_max`, and to delete excess ones.
+    pub fn start(context: &Arc<Context>, bytes_per_s_max: u64) -> Arc<Recovery> {
         let recovery = Arc::new(Recovery {
             context: context.clone(),
-            names: FileNameCache::new(context.metadata.clone()),
+            names: FileNameCache::default(),
             ledger: Mutex::new(Ledger::new()),
             excess: ExcessReplicas::default(),
             arrivals: Arrivals::default(),
-            pace: Mutex::new(Pacer::new(bytes_per_s)),
-            rate: Mutex::default(),
+            bytes_per_s_max,
+            statistics: Mutex::default(),
             fetch_wakeup: Notify::new(),
             pass_wakeup: Notify::new(),
-            walking: AtomicBool::new(false),
-            fetches_in_flight: AtomicU64::new(0),
-            fetched_chunks: AtomicU64::new(0),
-            fetched_bytes: AtomicU64::new(0),
+            progressed: Notify::new(),
             effects_handled: AtomicU64::new(0),
             compared_under: Mutex::new(None),
-            last_pass: Mutex::new(None),
-            last_complete_pass: Mutex::new(None),
-            complete_passes: AtomicU64::new(0),
             members: Mutex::default(),
         });
         context
@@ -118,15 +118,23 @@ impl Recovery {
             .worker("recovery-log", &recovery)
             .every(log_release::ASK_INTERVAL)
             .start(Self::release_from_log);
-        context
-            .tasks
-            .supervise("recovery-placement", recovery.clone(), Self::follow_placement);
-        let disks = (recovery.clone(), recovery.context.content.generation());
-        context
-            .tasks
-            .supervise("recovery-disks", disks, |(recovery, generation)| {
-                recovery.follow_disks(generation)
+        // These subscriptions must be older than the first pass.
+        for (name, changes, reason) in [
+            (
+                "recovery-placement",
+                context.placement.share_versions(),
+                WalkReason::PlacementChanged,
+            ),
+            (
+                "recovery-disks",
+                context.content.generation(),
+                WalkReason::ContentLost,
+            ),
+        ] {
+            context.tasks.supervise(name, recovery.clone(), move |recovery| {
+                recovery.follow(changes.clone(), reason)
             });
+        }
         context
             .tasks
             .worker("recovery-passes", &recovery)
@@ -136,7 +144,9 @@ impl Recovery {
             .start(Self::run_pass);
         context
             .tasks
-            .supervise("recovery-fetches", recovery.clone(), fetch::run);
+            .worker("recovery-fetches", &recovery)
+            .on_notify(|recovery| &recovery.fetch_wakeup)
+            .start_with_state(Self::start_fetches);
         recovery
     }
 
@@ -149,9 +159,9 @@ impl Recovery {
 
     /// Schedules the fetch of `id` if a file refers to it. If that is unknown, requests a comparison for `reason`.
     fn schedule_fetch(&self, id: ChunkId, time: FetchTime, reason: WalkReason) {
-        match self.length_if_referenced(id) {
-            Ok(Some(length)) => {
-                self.ledger.lock().add(id, length, time);
+        match self.record_of(id) {
+            Ok(Some(record)) => {
+                self.ledger.lock().add(id, record.length, time);
                 self.fetch_wakeup.notify_one();
             }
             Ok(None) => {}
@@ -187,10 +197,11 @@ impl Recovery {
             AppliedEffects::Installed { .. } => self.request_comparison(WalkReason::SnapshotInstalled),
         }
         self.effects_handled.fetch_add(1, Ordering::Release);
+        self.progressed.notify_waiters();
     }
 
     /// Stores a replica of a new chunk from the head of its chain, which may be this node.
-    pub async fn store_replica(self: &Arc<Self>, chunk: Chunk) -> Result<(), ContentError> {
+    pub async fn store_replica(&self, chunk: Chunk) -> Result<(), ContentError> {
         let id = chunk.id();
         if id.counter < quorumfs_content::COMPACTION_COUNTER_MIN {
             self.context.peers.note_foreground_work(chunk.payload().len());
@@ -202,22 +213,16 @@ impl Recovery {
 
     /// Detects a substitute replica that arrives after its chunk was referenced, too late for [`Recovery::on_applied`] to mark it as
     /// excess.
-    async fn note_if_excess(self: &Arc<Self>, id: ChunkId) {
+    async fn note_if_excess(&self, id: ChunkId) {
         if self.context.placement.should_hold(id) {
             return;
         }
-        let recovery = Arc::clone(self);
-        let length = quorumfs_runtime::blocking(move || recovery.length_if_referenced(id));
-        match length.await {
-            Ok(Ok(Some(_))) => self.excess.add(id),
+        match self.context.read_metadata(move |view| view.chunk(id)).await {
+            Ok(Some(_)) => self.excess.add(id),
             // The chunk is not referenced yet. `on_applied` checks it when the reference is added.
-            Ok(Ok(None)) => {}
-            Ok(Err(fault)) => {
+            Ok(None) => {}
+            Err(fault) => {
                 warn!(chunk = %id, %fault, "cannot look up a pushed chunk in the metadata");
-                self.request_comparison(WalkReason::EffectsDropped);
-            }
-            Err(panic) => {
-                warn!(chunk = %id, %panic, "cannot look up a pushed chunk in the metadata");
                 self.request_comparison(WalkReason::EffectsDropped);
             }
         }
@@ -232,7 +237,7 @@ impl Recovery {
     /// Requests a complete pass for an administrator, and retries all missing chunks.
     pub fn sync(&self) -> SyncReport {
         let mut ledger = self.ledger.lock();
-        let already_running = self.walking.load(Ordering::Acquire) || ledger.walk_requested().is_some();
+        let already_running = ledger.awaits_walk();
         if !already_running {
             ledger.request_walk(WalkReason::Requested);
             self.pass_wakeup.notify_one();
@@ -256,43 +261,43 @@ impl Recovery {
 
     /// Retries the missing chunks if a node has joined since the last call: it may have those that nobody else has.
     fn note_members(&self) {
-        let members = BTreeSet::from_iter(self.context.consensus.members().iter().map(|member| member.id));
+        let members = self.context.member_ids();
         let mut known = self.members.lock();
         if !known.is_empty() && !members.is_subset(&known) {
-            self.ledger.lock().retry_now();
-            self.fetch_wakeup.notify_one();
+            self.retry_now();
         }
         *known = members;
     }
 
-    /// Requests a complete pass whenever the placement assigns other chunks to this node.
-    async fn follow_placement(self: Arc<Self>) {
-        let mut changes = self.context.placement.changes();
-        let mut version = 0;
-        while let Ok(next) = changes
-            .wait_for(|now| now.share_version != version)
-            .await
-            .map(|now| now.share_version)
-        {
-            version = next;
-            let mut ledger = self.ledger.lock();
-            ledger.request_walk(WalkReason::PlacementChanged);
-            // Chunks that are no longer needed are dropped when their turn comes.
-            ledger.retry_now();
-            drop(ledger);
-            self.pass_wakeup.notify_one();
-            self.fetch_wakeup.notify_one();
+    /// Requests a complete pass whenever the placement assigns other chunks to this node, or a disk leaves or enters service.
+    async fn follow(self: Arc<Self>, mut changes: watch::Receiver<u64>, reason: WalkReason) {
+        while changes.changed().await.is_ok() {
+            self.request_comparison(reason);
+            // A new disk may have missing chunks, or the space for them. Chunks that are no longer needed are dropped when their turn comes.
+            self.retry_now();
         }
     }
 
-    /// Requests a complete pass whenever a disk leaves or enters service. `generation` must be older than the first pass.
-    async fn follow_disks(self: Arc<Self>, mut generation: tokio::sync::watch::Receiver<u64>) {
-        while generation.changed().await.is_ok() {
-            self.request_comparison(WalkReason::ContentLost);
-            // A new disk may have missing chunks, or the space for them.
-            self.ledger.lock().retry_now();
-            self.fetch_wakeup.notify_one();
-        }
+    fn retry_now(&self) {
+        self.ledger.lock().retry_now();
+        self.fetch_wakeup.notify_one();
+    }
+
+    /// Waits until `check` succeeds, or returns its error after `patience`. It may depend on the applied entries and the walks.
+    async fn until<T, E>(&self, patience: Duration, check: impl Fn() -> Result<T, E>) -> Result<T, E> {
+        let succeeded = async {
+            loop {
+                let progressed = pin!(self.progressed.notified());
+                let applied = self.context.consensus.next_applied();
+                if let Ok(found) = check() {
+                    return found;
+                }
+                futures::future::select(progressed, applied).await;
+            }
+        };
+        tokio::time::timeout(patience, succeeded)
+            .await
+            .or_else(|_| check())
     }
 
     async fn run_pass(self: Arc<Self>) -> StepResult {
@@ -311,9 +316,7 @@ impl Recovery {
         let reason = {
             let mut ledger = self.ledger.lock();
             ledger.note_dropped_effects(dropped);
-            let reason = ledger.begin_walk();
-            self.walking.store(reason.is_some(), Ordering::Release);
-            reason
+            ledger.begin_walk()
         };
         let result = match reason {
             Some(_) => self.walk(),
@@ -322,7 +325,7 @@ impl Recovery {
         if let (Some(reason), Err(_)) = (reason, &result) {
             self.ledger.lock().request_walk(reason);
         }
-        self.walking.store(false, Ordering::Release);
+        self.ledger.lock().is_walking = false;
         let examined = result?;
         let missing = self.ledger.lock().missing();
         if let (Some(reason), true) = (reason, missing.chunks > 0) {
@@ -346,11 +349,13 @@ impl Recovery {
             chunks_checked: examined,
             chunks_missing: missing.chunks,
         };
-        if report.kind == PassKind::Complete {
-            *self.last_complete_pass.lock() = Some(report.clone());
-            self.complete_passes.fetch_add(1, Ordering::Release);
+        let mut statistics = self.statistics.lock();
+        if reason.is_some() {
+            statistics.last_complete_pass = Some(report.clone());
+            statistics.complete_passes += 1;
         }
-        *self.last_pass.lock() = Some(report);
+        statistics.last_pass = Some(report);
+        self.progressed.notify_waiters();
         self.fetch_wakeup.notify_one();
         Ok(())
     }
@@ -401,8 +406,8 @@ impl Recovery {
         delayed.len() as u64
     }
 
-    fn length_if_referenced(&self, id: ChunkId) -> Result<Option<u32>, Failure> {
-        let record = self.context.metadata.view()?.chunk(id)?;
-        Ok(record.map(|record| record.length))
+    /// Returns the record of `id`, if a file refers to it.
+    fn record_of(&self, id: ChunkId) -> Result<Option<ChunkRecord>, Failure> {
+        self.context.metadata.view()?.chunk(id)
     }
 }

@@ -43,35 +43,32 @@ impl Recovery {
         sha256: Sha256,
         payload: Bytes,
     ) -> Result<OfferOutcome, OfferError> {
-        let failed = |reason: String| OfferError::Failed(reason);
         let hashed = {
             let payload = payload.clone();
             quorumfs_runtime::blocking(move || Sha256::of(&payload)).await
         };
-        if hashed.map_err(|panic| failed(panic.to_string()))? != sha256 {
+        if hashed.map_err(failed)? != sha256 {
             return Err(OfferError::WrongDigest);
         }
-        let view = self
-            .context
-            .metadata
-            .view()
-            .map_err(|fault| failed(fault.to_string()))?;
-        let record = view.chunk(id).map_err(|fault| failed(fault.to_string()))?;
-        let record = record.ok_or(OfferError::NotNamed)?;
+        let record = self.record_of(id).map_err(failed)?.ok_or(OfferError::NotNamed)?;
         if record.sha256 != sha256 || record.length as usize != payload.len() {
             return Err(OfferError::OtherContent);
         }
         if self.context.content.holds(id) {
             return Ok(OfferOutcome::AlreadyHeld);
         }
-        let chunk = Chunk::with_sha256(id, sha256, payload).map_err(|bad| failed(bad.to_string()))?;
+        let chunk = Chunk::with_sha256(id, sha256, payload).map_err(failed)?;
         match self.context.content.put(chunk).await {
             Ok(()) => {
                 self.ledger.lock().remove(id);
                 Ok(OfferOutcome::Stored)
             }
             Err(ContentError::NoSpace) => Err(OfferError::NoSpace),
-            Err(error) => Err(failed(error.to_string())),
+            Err(error) => Err(failed(error)),
         }
     }
+}
+
+fn failed(reason: impl ToString) -> OfferError {
+    OfferError::Failed(reason.to_string())
 }

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::{CATCH_UP_MS_MAX, Recovery};
+use super::Recovery;
 use crate::replication::names::CHUNKS_MAX;
 
 pub use quorumfs_api::healing::{PassKind, PassReport, RecoveryStatus, SyncReport};
 
 /// Maximum number of file names in a status.
 const FILES_NAMED_MAX: usize = 10;
-/// How often a status request checks whether recovery has caught up with the applied entries.
-const CATCH_UP_TICK_MS: u64 = 2;
+/// Maximum time that a status request waits for applied effects to be processed.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Recovery {
     /// Whether all missing chunks were just written and are still in transit.
@@ -31,9 +31,7 @@ impl Recovery {
 
     /// Whether the list of missing chunks is up to date with the entries that this node has applied.
     pub fn knows_what_is_missing(&self) -> bool {
-        self.effects_handled.load(Ordering::Acquire) >= self.context.consensus.effects_sent_and_dropped().0
-            && self.ledger.lock().walk_requested().is_none()
-            && !self.walking.load(Ordering::Acquire)
+        self.has_processed(self.context.consensus.effects_sent_and_dropped().0)
     }
 
     /// Returns the bytes of the chunks that files and snapshots refer to; 0 until they have been counted.
@@ -49,54 +47,60 @@ impl Recovery {
         let view = self.context.metadata.view().ok();
         let now = view.as_ref().map(|view| view.named_change());
         let total_files = view.map_or(0, |view| view.inode_count().saturating_sub(1));
-        let (named, missing, lost, walk_requested) = {
-            let ledger = self.ledger.lock();
-            let named = now.and_then(|now| ledger.named(now));
-            let lost = ledger.lost().len() as u64;
-            (named, ledger.missing(), lost, ledger.walk_requested().is_some())
-        };
-        let walking = self.walking.load(Ordering::Acquire);
-        let bytes_per_s = self.rate.lock().bytes_per_s(Instant::now());
+        let (replica_count, excess_chunks, trouble) = (
+            self.context.placement.copies(),
+            self.excess.count(),
+            self.context.consensus.trouble(),
+        );
+        let (ledger, mut statistics) = (self.ledger.lock(), self.statistics.lock());
+        let (named, missing) = (now.and_then(|now| ledger.named(now)), ledger.missing());
+        let bytes_per_s = statistics.rate.bytes_per_s(Instant::now());
         RecoveryStatus {
             // Recovery is also running between two fetches that the rate limit delays.
-            running: walking
-                || self.fetches_in_flight.load(Ordering::Acquire) > 0
+            running: ledger.is_walking
+                || statistics.fetches_in_flight > 0
                 || (missing.chunks > 0 && bytes_per_s > 0),
-            counted: named.is_some() && !walking && !walk_requested,
+            counted: named.is_some() && !ledger.awaits_walk(),
             total_files,
             local_files: (missing.chunks == 0).then_some(total_files),
             referenced_chunks: named.unwrap_or_default().chunks,
             referenced_bytes: named.unwrap_or_default().bytes,
             held_chunks,
             held_bytes,
-            replica_count: self.context.placement.copies(),
-            excess_chunks: self.excess.count(),
+            replica_count,
+            excess_chunks,
             missing_chunks: missing.chunks,
             missing_bytes: missing.bytes,
-            lost_chunks: lost,
+            lost_chunks: ledger.lost().len() as u64,
             missing_files: Vec::new(),
-            fetched_chunks: self.fetched_chunks.load(Ordering::Relaxed),
-            fetched_bytes: self.fetched_bytes.load(Ordering::Relaxed),
+            fetched_chunks: statistics.fetched.chunks,
+            fetched_bytes: statistics.fetched.bytes,
             bytes_per_s,
             seconds_to_go: (bytes_per_s > 0 && missing.bytes > 0)
                 .then(|| missing.bytes.div_ceil(bytes_per_s)),
-            last_pass: self.last_pass.lock().clone(),
-            last_complete_pass: self.last_complete_pass.lock().clone(),
-            complete_passes: self.complete_passes.load(Ordering::Acquire),
-            trouble: self.context.consensus.trouble(),
+            last_pass: statistics.last_pass.clone(),
+            last_complete_pass: statistics.last_complete_pass.clone(),
+            complete_passes: statistics.complete_passes,
+            trouble,
         }
     }
 
     /// Like [`Recovery::status`], but includes file names, and first waits up to a few seconds for recovery to process all entries
     /// applied before the call.
     pub async fn status_now(self: &Arc<Self>) -> RecoveryStatus {
-        self.caught_up().await;
+        let sent = self.context.consensus.effects_sent_and_dropped().0;
+        // After the timeout, the status is preliminary.
+        let _ = self
+            .until(CATCH_UP_TIMEOUT, || {
+                self.has_processed(sent).then_some(()).ok_or(())
+            })
+            .await;
         let recovery = Arc::clone(self);
         let named = quorumfs_runtime::blocking(move || {
             let mut status = recovery.status();
             if status.missing_chunks > 0 {
-                let missing = || recovery.ledger.lock().missing_ids(CHUNKS_MAX);
-                let names = recovery.names.files_of(missing);
+                let missing = recovery.ledger.lock().missing_ids(CHUNKS_MAX);
+                let names = recovery.names.files_of(&recovery.context.metadata, missing);
                 if names.complete {
                     status.local_files = Some(status.total_files.saturating_sub(names.paths.len() as u64));
                 }
@@ -107,17 +111,8 @@ impl Recovery {
         named.await.unwrap_or_else(|_| self.status())
     }
 
-    /// Waits until recovery has processed all entries applied before the call and no walk is due. Gives up after [`CATCH_UP_MS_MAX`].
-    async fn caught_up(&self) {
-        let sent = self.context.consensus.effects_sent_and_dropped().0;
-        let pending = || {
-            self.effects_handled.load(Ordering::Acquire) < sent
-                || self.walking.load(Ordering::Acquire)
-                || self.ledger.lock().walk_requested().is_some()
-        };
-        let until = Instant::now() + Duration::from_millis(CATCH_UP_MS_MAX);
-        while pending() && Instant::now() < until {
-            tokio::time::sleep(Duration::from_millis(CATCH_UP_TICK_MS)).await;
-        }
+    /// Whether the first `sent` effects have been processed, and no walk is due.
+    fn has_processed(&self, sent: u64) -> bool {
+        self.effects_handled.load(Ordering::Acquire) >= sent && !self.ledger.lock().awaits_walk()
     }
 }
