@@ -18,7 +18,7 @@ use self::filter::ClockFilter;
 use self::ntp::NtpServers;
 
 pub use self::filter::ClockState;
-pub use crate::command_clock::{CommandClock, uptime};
+pub use crate::command_clock::uptime;
 
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::wall_clock::unix_ms_ago;
@@ -66,14 +66,11 @@ impl ClockMonitor {
         }
         let servers = servers.get_or_insert_with(|| NtpServers::new(self.servers.clone()));
         let round = servers.ask().await;
-        let (worth_telling, pause) = {
-            let mut filter = self.filter.lock();
-            (filter.record(round), filter.pause(self.interval))
-        };
+        let worth_telling = self.filter.lock().record(round);
         if worth_telling {
             self.tell();
         }
-        Ok(Step::Rest(pause))
+        Ok(Step::Rest(self.filter.lock().pause(self.interval)))
     }
 
     fn tell(&self) {
@@ -102,21 +99,26 @@ impl ClockMonitor {
     /// Whether an NTP server has confirmed the date after `since`.
     pub fn confirms_date(&self, since: Instant) -> bool {
         const ERROR_US_MAX: u64 = 60_000_000;
-        self.filter.lock().estimate().is_some_and(|estimate| {
-            estimate.sample.at > since && estimate.sample.offset_us.unsigned_abs() <= ERROR_US_MAX
-        })
+        self.filter
+            .lock()
+            .estimate()
+            .is_some_and(|estimate| estimate.at > since && estimate.offset_us.unsigned_abs() <= ERROR_US_MAX)
     }
 
     /// Returns the information for the other nodes.
     pub fn belief(&self) -> ClockBelief {
-        let now = Instant::now();
-        let filter = self.filter.lock();
-        let estimate = filter.estimate();
+        let ClockReport {
+            state,
+            offset_us,
+            uncertainty_us,
+            reason,
+            ..
+        } = self.report();
         ClockBelief {
-            state: filter.state(),
-            offset_us: estimate.map(|estimate| estimate.sample.offset_us),
-            uncertainty_us: estimate.map(|estimate| estimate.uncertainty_us(now)),
-            reason: filter.reason().map(ToString::to_string),
+            state,
+            offset_us,
+            uncertainty_us,
+            reason,
         }
     }
 
@@ -125,21 +127,21 @@ impl ClockMonitor {
         let now = Instant::now();
         let filter = self.filter.lock();
         let estimate = filter.estimate();
-        let (rounds, failed_rounds) = filter.counts();
-        let ago = filter.last_success().map(|at| now.saturating_duration_since(at));
+
+        let ago = filter.selected.as_ref().map(|sample| now - sample.at);
         ClockReport {
-            state: filter.state(),
-            offset_us: estimate.map(|estimate| estimate.sample.offset_us),
-            delay_us: estimate.map(|estimate| estimate.sample.delay_us),
+            state: filter.state,
+            offset_us: estimate.map(|estimate| estimate.offset_us),
+            delay_us: estimate.map(|estimate| estimate.delay_us),
             uncertainty_us: estimate.map(|estimate| estimate.uncertainty_us(now)),
             server: estimate.map(|estimate| estimate.server.clone()),
-            stratum: estimate.map(|estimate| estimate.sample.stratum),
+            stratum: estimate.map(|estimate| estimate.stratum),
             last_success_ms_ago: ago.map(whole_ms),
             last_success_unix_ms: ago.map(unix_ms_ago),
-            rounds,
-            failed_rounds,
+            rounds: filter.rounds,
+            failed_rounds: filter.failed_rounds,
             servers: self.servers.clone(),
-            reason: filter.reason().map(ToString::to_string),
+            reason: filter.reason.clone(),
         }
     }
 }
@@ -151,7 +153,7 @@ pub fn whole_ms(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::filter::{Estimate, Sample};
+    use super::filter::Sample;
     use super::*;
 
     #[test]
@@ -162,14 +164,15 @@ mod tests {
         assert!(!monitor.confirms_date(jump));
         for (at, offset_s, confirms) in [(before, 0, false), (after, -3600, false), (after, 2, true)] {
             let sample = Sample {
+                server: server.clone(),
                 offset_us: offset_s * 1_000_000,
                 delay_us: 0,
                 root_us: 0,
                 stratum: 1,
                 at,
             };
-            let server = server.clone();
-            monitor.filter.lock().record(Ok(Estimate { server, sample }));
+
+            monitor.filter.lock().record(Ok(sample));
             assert_eq!(monitor.confirms_date(jump), confirms);
         }
     }

@@ -13,14 +13,13 @@
 //! A clock may be wrong from the start, and a node may become leader before its first probe round. Its first timestamps therefore
 //! wait briefly for a comparison with a majority ([`CommandClock::stamp`]).
 
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::{Mutex, MutexGuard};
 use quorumfs_proto::{SteadyTime, Timestamp};
-use tokio::sync::watch;
+use tokio::sync::SetOnce;
 
 /// Maximum amount by which the wall clock may be ahead and still be trusted.
 const LEAP_MAX: Duration = Duration::from_secs(2);
@@ -33,27 +32,18 @@ pub fn uptime() -> Duration {
 }
 
 /// The source of command timestamps.
-#[derive(Debug)]
 pub struct CommandClock {
     // Locked for a comparison, and for each command.
     anchor: Mutex<Anchor>,
-    /// Whether there was a comparison with a majority.
-    compared: watch::Sender<bool>,
-    applied: AppliedTime,
+    /// Set by the first comparison with a majority.
+    compared: SetOnce<()>,
+    /// Returns the last timestamp that was applied on this node.
+    applied: Box<dyn Fn() -> Timestamp + Send + Sync>,
     began: Instant,
     // Locked only while the time is read or advanced.
     steady: Mutex<SteadyTime>,
     /// Whether the time of the log is being set back.
     is_returning: AtomicBool,
-}
-
-/// Returns the last timestamp that was applied on this node.
-struct AppliedTime(Box<dyn Fn() -> Timestamp + Send + Sync>);
-
-impl fmt::Debug for AppliedTime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        (self.0)().fmt(f)
-    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -95,7 +85,7 @@ impl CommandClock {
     /// applied.
     pub fn new(applied: impl Fn() -> Timestamp + Send + Sync + 'static) -> CommandClock {
         CommandClock {
-            applied: AppliedTime(Box::new(applied)),
+            applied: Box::new(applied),
             began: Instant::now(),
             steady: Mutex::default(),
             is_returning: AtomicBool::new(false),
@@ -106,16 +96,14 @@ impl CommandClock {
                 ahead: None,
                 is_shared: false,
             }),
-            compared: watch::Sender::new(false),
+            compared: SetOnce::new(),
         }
     }
 
     /// Returns the timestamp for a command. Waits for the first comparison, but at most a second.
     pub async fn stamp(&self) -> Timestamp {
         if !self.is_compared() {
-            let mut compared = self.compared.subscribe();
-            let _ =
-                tokio::time::timeout(FIRST_COMPARISON_WAIT, compared.wait_for(|compared| *compared)).await;
+            let _ = tokio::time::timeout(FIRST_COMPARISON_WAIT, self.compared.wait()).await;
         }
         self.advance()
     }
@@ -127,13 +115,12 @@ impl CommandClock {
 
     /// Whether there was a comparison with a majority.
     pub fn is_compared(&self) -> bool {
-        *self.compared.borrow()
+        self.compared.initialized()
     }
 
     /// Records that there was a comparison with a majority.
     pub fn note_compared(&self) {
-        self.compared
-            .send_if_modified(|compared| !std::mem::replace(compared, true));
+        let _ = self.compared.set(());
     }
 
     /// Returns the current time. A later call may return an earlier time, so the result must not be used as a command timestamp.
@@ -155,7 +142,7 @@ impl CommandClock {
         let floor = if self.is_returning.load(Ordering::Relaxed) {
             wall
         } else {
-            (self.applied.0)()
+            (self.applied)()
         };
         steady.forget_lead_over(floor.max(wall));
         steady.advance(moment, floor);
@@ -164,27 +151,21 @@ impl CommandClock {
 
     /// Whether the log has a timestamp that the wall clock will not reach soon.
     pub fn is_far_ahead_of_wall_clock(&self) -> bool {
-        (self.applied.0)() > self.wall().1.plus(SteadyTime::LEAD_MAX)
+        (self.applied)() > self.wall().1.plus(SteadyTime::LEAD_MAX)
     }
 
     /// Checks whether a date in the future was corrected: a majority's clocks are far behind the log, and nearer than the log to the
     /// time that the cluster has observed. If so, timestamps ignore the log until the returned guard is dropped. The caller must set
     /// the log's time back meanwhile.
     pub fn return_to_wall_clock(&self, observed_s: i64) -> Option<impl Drop + Send + use<'_>> {
-        struct Returning<'a>(&'a AtomicBool);
-        impl Drop for Returning<'_> {
-            fn drop(&mut self) {
-                self.0.store(false, Ordering::Relaxed);
-            }
-        }
         let (_, wall) = self.wall();
         let anchor = *self.anchor.lock();
         let is_confirmed =
             anchor.is_shared && Timestamp::from(anchor.expected(Instant::now())) <= wall.plus(LEAP_MAX);
-        let is_nearer = wall.seconds.abs_diff(observed_s) < (self.applied.0)().seconds.abs_diff(observed_s);
+        let is_nearer = wall.seconds.abs_diff(observed_s) < (self.applied)().seconds.abs_diff(observed_s);
         (is_confirmed && is_nearer && self.is_far_ahead_of_wall_clock()).then(|| {
             self.is_returning.store(true, Ordering::Relaxed);
-            Returning(&self.is_returning)
+            scopeguard::guard((), |()| self.is_returning.store(false, Ordering::Relaxed))
         })
     }
 
@@ -203,39 +184,29 @@ impl CommandClock {
 
     /// Compares `wall`, this node's clock at `now`, with the peers' clocks at the same moment. Returns whether the clock changed
     /// between trusted and untrusted.
-    pub fn compare(&self, wall: SystemTime, now: Instant, others: Vec<SystemTime>) -> bool {
+    pub fn compare(&self, wall: SystemTime, now: Instant, mut others: Vec<SystemTime>) -> bool {
         let mut anchor = self.anchor.lock();
         let before = anchor.ahead.is_some();
         let later = others
             .iter()
             .filter(|other| **other > wall + SteadyTime::LEAD_MAX / 2);
         let is_shared = later.count() * 2 <= others.len();
-        *anchor = match ahead_of_median(wall, others) {
-            Some((ahead, median)) if ahead > LEAP_MAX => Anchor {
-                wall: median,
-                at: now,
-                uptime: uptime(),
-                ahead: Some(ahead),
-                is_shared,
-            },
-            _ => Anchor {
-                wall,
-                at: now,
-                uptime: uptime(),
-                ahead: None,
-                is_shared,
-            },
+        others.sort_unstable();
+        // With an even number of peers the later middle value is used, because this node and half of its peers form a majority.
+        let median = others.get(others.len() / 2).unwrap_or(&wall);
+        let ahead = wall
+            .duration_since(*median)
+            .ok()
+            .filter(|ahead| *ahead > LEAP_MAX);
+        *anchor = Anchor {
+            wall: wall - ahead.unwrap_or_default(),
+            at: now,
+            uptime: uptime(),
+            ahead,
+            is_shared,
         };
         before != anchor.ahead.is_some()
     }
-}
-
-/// Returns how far `wall` is ahead of the peers' median, and that median; `None` if it is not ahead or there are no peers. With an
-/// even number of peers the later middle value is used, because this node and half of its peers form a majority.
-fn ahead_of_median(wall: SystemTime, mut others: Vec<SystemTime>) -> Option<(Duration, SystemTime)> {
-    others.sort_unstable();
-    let median = *others.get(others.len() / 2)?;
-    Some((wall.duration_since(median).ok()?, median))
 }
 
 #[cfg(test)]
@@ -354,10 +325,10 @@ mod tests {
 
     #[test]
     fn one_that_is_far_behind_does_not_draw_the_others_back() {
-        let wall = SystemTime::now();
-        let (ahead, _) = ahead_of_median(wall, vec![wall - HOUR, wall]).unwrap();
-        assert_eq!(ahead, Duration::ZERO);
-        let four = vec![wall - HOUR, wall - HOUR, wall, wall];
-        assert_eq!(ahead_of_median(wall, four).unwrap().0, Duration::ZERO);
+        let Trace { clock, wall, now } = Trace::begin();
+        for pairs in [1, 2] {
+            assert!(!clock.compare(wall, now, [wall - HOUR, wall].repeat(pairs)));
+            assert_eq!(clock.anchor.lock().wall, wall);
+        }
     }
 }

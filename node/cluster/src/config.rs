@@ -69,7 +69,7 @@ pub struct Settings {
         value_name = "HOST:PORT,…",
         value_delimiter = ','
     )]
-    #[serde(default, deserialize_with = "list_or_text")]
+    #[serde(deserialize_with = "list_or_text")]
     members: Option<Vec<String>>,
     /// Join a running cluster through any of these gRPC addresses (instead of --members)
     #[arg(
@@ -78,7 +78,7 @@ pub struct Settings {
         value_name = "HOST:PORT,…",
         value_delimiter = ','
     )]
-    #[serde(default, deserialize_with = "list_or_text")]
+    #[serde(deserialize_with = "list_or_text")]
     join: Option<Vec<String>>,
     /// gRPC address that this node advertises (required with --join; default: its entry in --members)
     #[arg(long, env = "QUORUMFS_GRPC", value_name = "HOST:PORT")]
@@ -91,7 +91,7 @@ pub struct Settings {
     data: Option<PathBuf>,
     /// Directory of a further disk for file data; may be repeated (see also `quorumfs disk`)
     #[arg(long, env = "QUORUMFS_DISK", value_name = "DIR", value_delimiter = ',')]
-    #[serde(default, deserialize_with = "list_or_text")]
+    #[serde(deserialize_with = "list_or_text")]
     disk: Option<Vec<String>>,
     /// Name of the room, rack or site whose nodes may fail together (default: the node is a zone of its own)
     #[arg(long, env = "QUORUMFS_ZONE", value_name = "NAME")]
@@ -122,7 +122,7 @@ pub struct Settings {
     listen_s3: Option<String>,
     /// Also serve each bucket under the host name BUCKET.NAME (virtual-host addressing); may be repeated
     #[arg(long, env = "QUORUMFS_S3_DOMAIN", value_name = "NAME", value_delimiter = ',')]
-    #[serde(default, deserialize_with = "list_or_text")]
+    #[serde(deserialize_with = "list_or_text")]
     s3_domain: Option<Vec<String>>,
     /// PEM file of the CA certificate that signs the certificates of all nodes and clients
     #[arg(long, env = "QUORUMFS_TLS_CA", value_name = "FILE")]
@@ -170,7 +170,7 @@ pub struct Settings {
         value_name = "HOST[:PORT],…",
         value_delimiter = ','
     )]
-    #[serde(default, deserialize_with = "list_or_text")]
+    #[serde(deserialize_with = "list_or_text")]
     ntp: Option<Vec<String>>,
     /// Interval of the NTP queries, in milliseconds (default: 64000)
     #[arg(long, env = "QUORUMFS_NTP_INTERVAL_MS", value_name = "MS", hide = true)]
@@ -348,32 +348,28 @@ impl Settings {
     /// # Errors
     /// [`ConfigError`] for the first invalid setting.
     pub fn resolve(self) -> Result<Config, ConfigError> {
-        let settings = match &self.config {
-            None => self,
-            Some(path) => {
-                let fail = |reason: String| ConfigError::File {
-                    file: path.clone(),
-                    reason,
-                };
-                let bytes = std::fs::read(path).map_err(|e| fail(e.to_string()))?;
-                let text = settings_text::decode(&bytes).map_err(|e| fail(e.to_string()))?;
-                let file = toml::from_str(&text).or_else(|error| {
-                    // Ignore invalid values that a flag or an environment variable overrides.
-                    let mut table: toml::Table = toml::from_str(&text).map_err(|_| error.clone())?;
-                    self.given()
-                        .into_iter()
-                        .for_each(|name| drop(table.remove(&name)));
-                    table.try_into().map_err(|_| error)
-                });
-                let file: Settings = file.map_err(|error| fail(webhook::without_urls(&error.to_string())))?;
-                self.or(file)
-            }
+        let Some(path) = &self.config else {
+            return self.validate();
         };
-        settings.validate()
+        let fail = |reason: String| ConfigError::File {
+            file: path.clone(),
+            reason,
+        };
+        let bytes = std::fs::read(path).map_err(|e| fail(e.to_string()))?;
+        let text = settings_text::decode(&bytes).map_err(|e| fail(e.to_string()))?;
+        let file = toml::from_str(&text).or_else(|error| {
+            // Ignore invalid values that a flag or an environment variable overrides.
+            let mut table: toml::Table = toml::from_str(&text).map_err(|_| error.clone())?;
+            self.given()
+                .into_iter()
+                .for_each(|name| drop(table.remove(&name)));
+            table.try_into().map_err(|_| error)
+        });
+        let file: Settings = file.map_err(|error| fail(webhook::without_urls(&error.to_string())))?;
+        self.or(file).validate()
     }
 
     fn validate(self) -> Result<Config, ConfigError> {
-        let invalid = |field, reason: String| ConfigError::Invalid { field, reason };
         let slot = self.slot.ok_or(ConfigError::Missing("slot", "QUORUMFS_SLOT"))?;
         let (members, grpc, bootstraps) = match self.join {
             Some(join) => {
@@ -398,14 +394,8 @@ impl Settings {
         check_address("http", &http)?;
         quorumfs_flow::RESOLVER.load(&data.join(ADDRESS_FILE));
         let mut listener_names = ListenerNames::default();
-        let listen_grpc = match &self.listen_grpc {
-            Some(address) => listener_names.resolve("listen-grpc", address)?,
-            None => listener_names.resolve("grpc", &grpc)?,
-        };
-        let listen_http = match &self.listen_http {
-            Some(address) => listener_names.resolve("listen-http", address)?,
-            None => listener_names.resolve("http", &http)?,
-        };
+        let listen_grpc = listener_names.resolve(("listen-grpc", self.listen_grpc), ("grpc", &grpc))?;
+        let listen_http = listener_names.resolve(("listen-http", self.listen_http), ("http", &http))?;
         let tls = match (self.tls_ca, self.tls_cert, self.tls_key) {
             (Some(authority), Some(certificate), Some(key)) => Some(TlsFiles {
                 authority,
@@ -415,7 +405,7 @@ impl Settings {
             _ => {
                 return Err(invalid(
                     "tls-ca",
-                    "--tls-ca, --tls-cert and --tls-key go together; give all three".into(),
+                    "--tls-ca, --tls-cert and --tls-key go together; give all three",
                 ));
             }
         };
@@ -429,7 +419,13 @@ impl Settings {
         )?;
         let mut listeners = vec![("listen-grpc", listen_grpc), ("listen-http", listen_http)];
         if let Some(s3) = &s3 {
-            s3.require_own_port([listen_grpc, listen_http])?;
+            if [listen_grpc, listen_http].contains(&s3.listen) {
+                let reason = format!(
+                    "{} already serves gRPC or HTTP; S3 needs a port of its own",
+                    s3.listen
+                );
+                return Err(invalid("s3", reason));
+            }
             listeners.push(("s3", s3.listen));
         }
         for (field, address) in listeners {
@@ -452,7 +448,8 @@ impl Settings {
             );
             return Err(invalid("open", reason));
         }
-        let ntp = ntp_servers(self.ntp.unwrap_or_else(|| vec![NTP_DEFAULT.to_string()]))?;
+        let ntp = ntp_servers(self.ntp.unwrap_or_else(|| vec![NTP_DEFAULT.to_string()]))
+            .map_err(|reason| invalid("ntp", reason))?;
         let secret = self.secret_file.as_deref().map(read_secret).transpose()?;
         let webhook = self
             .webhook
@@ -467,10 +464,7 @@ impl Settings {
         }
         let fixed_weight_bytes = match (self.witness, self.weight) {
             (Some(true), Some(Weight(1..))) => {
-                return Err(invalid(
-                    "weight",
-                    "a witness has none; omit it or --witness".into(),
-                ));
+                return Err(invalid("weight", "a witness has none; omit it or --witness"));
             }
             (Some(true), _) => Some(0),
             (_, weight) => weight.map(|Weight(bytes)| bytes),
@@ -519,6 +513,13 @@ impl Settings {
     }
 }
 
+fn invalid(field: &'static str, reason: impl Into<String>) -> ConfigError {
+    ConfigError::Invalid {
+        field,
+        reason: reason.into(),
+    }
+}
+
 /// Checks a list of addresses, which must not contain duplicates.
 fn joined(field: &'static str, addresses: Vec<String>) -> Result<Vec<String>, ConfigError> {
     let addresses: Vec<String> = addresses.into_iter().map(|m| m.trim().to_string()).collect();
@@ -526,7 +527,7 @@ fn joined(field: &'static str, addresses: Vec<String>) -> Result<Vec<String>, Co
         check_address(field, address)?;
         if addresses[..at].contains(address) {
             let reason = format!("{address} is named twice; each member needs its own address");
-            return Err(ConfigError::Invalid { field, reason });
+            return Err(invalid(field, reason));
         }
     }
     Ok(addresses)
@@ -534,24 +535,23 @@ fn joined(field: &'static str, addresses: Vec<String>) -> Result<Vec<String>, Co
 
 /// Checks the members of a new cluster; returns them and this node's address.
 fn initial_members(members: Vec<String>, slot: u16) -> Result<(Vec<String>, String), ConfigError> {
-    let invalid = |field, reason: String| Err(ConfigError::Invalid { field, reason });
     let members = joined("members", members)?;
     let count = members.len();
     if !(1..=MEMBERS_MAX).contains(&count) {
         let reason = format!("{count} addresses; a cluster has 1 to {MEMBERS_MAX} members");
-        return invalid("members", reason);
+        return Err(invalid("members", reason));
     }
     let own = usize::from(slot).checked_sub(1).and_then(|at| members.get(at));
     let Some(own) = own.cloned() else {
         let reason = format!("{slot} is not a position in --members; give a number from 1 to {count}");
-        return invalid("slot", reason);
+        return Err(invalid("slot", reason));
     };
     Ok((members, own))
 }
 
 /// Deserializes a list from either a TOML array or a comma-separated string.
 fn list_or_text<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<Vec<String>>, D::Error> {
-    match <toml::Value as serde::Deserialize>::deserialize(value)? {
+    match toml::Value::deserialize(value)? {
         toml::Value::String(text) => Ok(Some(text.split(',').map(String::from).collect())),
         list => list.try_into().map(Some).map_err(serde::de::Error::custom),
     }
@@ -559,10 +559,7 @@ fn list_or_text<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<Vec
 
 /// Reads the cluster's secret from a file.
 fn read_secret(path: &Path) -> Result<ClusterSecret, ConfigError> {
-    let fail = |reason: String| ConfigError::Invalid {
-        field: "secret-file",
-        reason,
-    };
+    let fail = |reason| invalid("secret-file", reason);
     let content = std::fs::read(path).map_err(|e| fail(format!("{}: {e}", path.display())))?;
     ClusterSecret::new(&content).ok_or_else(|| {
         fail(format!(
@@ -585,7 +582,7 @@ fn check_address(field: &'static str, address: &str) -> Result<(), ConfigError> 
         return Ok(());
     }
     let reason = format!("{address:?} is not HOST:PORT, as in 127.0.0.1:3030");
-    Err(ConfigError::Invalid { field, reason })
+    Err(invalid(field, reason))
 }
 
 #[cfg(test)]

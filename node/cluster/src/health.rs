@@ -16,7 +16,7 @@ mod bulk;
 mod disks;
 mod encoding;
 mod members;
-pub mod merged;
+mod merged;
 pub mod peer_health;
 mod report;
 
@@ -36,7 +36,7 @@ use tracing::{info, warn};
 
 use self::encoding::{VIEWS_MAX, node_from_wire, view_from_wire, view_to_wire};
 use self::members::{Committed, Confirmation};
-use self::merged::{AgedView, Belief, Merged, View};
+use self::merged::{Belief, Merged, View};
 use self::peer_health::{Change, HealthState, PeerHealth};
 use crate::clock::ClockMonitor;
 use crate::replication::Context;
@@ -183,7 +183,7 @@ impl HealthMonitor {
     /// Returns the states that the healthy peers share.
     pub fn notifier_states(&self) -> Vec<Bytes> {
         let is_healthy =
-            |peer: &&Peer| peer.health.as_ref().map(PeerHealth::state) == Some(HealthState::Healthy);
+            |peer: &&Peer| peer.health.as_ref().map(|health| health.state) == Some(HealthState::Healthy);
         let peers = self.peers.lock();
         peers
             .values()
@@ -260,10 +260,7 @@ impl HealthMonitor {
             confirm_leader: leadership == Leadership::Confirm,
             ..Default::default()
         };
-        let answer = rpc::call(peer, REQUEST_TIMEOUT, |mut peer| async move {
-            peer.probe(request).await
-        })
-        .await?;
+        let answer = rpc::call(peer, REQUEST_TIMEOUT, async |mut peer| peer.probe(request).await).await?;
         match node_from_wire(answer.node.as_ref()) {
             Some(id) if id == member.id => Ok(answer),
             Some(id) => Err(format!("a different node, {id}, responds at its address")),
@@ -326,9 +323,9 @@ impl HealthMonitor {
     pub fn shortest_round_trips(&self) -> BTreeMap<NodeId, Duration> {
         let round_trip = |(id, peer): (&NodeId, &Peer)| {
             let health = peer.health.as_ref()?;
-            let time = health.times().recent_minimum()?;
+            let time = health.times.recent_minimum()?;
             let is_local = is_loopback(&peer.grpc_address);
-            (health.state() == HealthState::Healthy)
+            (health.state == HealthState::Healthy)
                 .then_some((*id, if is_local { Duration::ZERO } else { time }))
         };
         self.peers.lock().iter().filter_map(round_trip).collect()
@@ -337,8 +334,8 @@ impl HealthMonitor {
     /// Returns the members that `observer` has recently reported as unreachable.
     pub fn unreachable_from(&self, observer: NodeId) -> Vec<NodeId> {
         let merged = self.merged(Instant::now());
-        let view = merged.views().get(&observer);
-        let beliefs = view.into_iter().flat_map(|aged| &aged.view.beliefs);
+        let view = merged.views.get(&observer);
+        let beliefs = view.into_iter().flat_map(|view| &view.beliefs);
         let unhealthy = beliefs.filter(|belief| belief.state == HealthState::Unhealthy);
         unhealthy.map(|belief| belief.subject).collect()
     }
@@ -346,17 +343,17 @@ impl HealthMonitor {
     /// Stores the received views that come from members and are newer than the stored ones.
     fn learn(&self, views: &[wire::HealthView]) {
         let now = Instant::now();
-        let members = self.context.others();
+        let members = self.context.member_ids();
         let heard = views.iter().take(VIEWS_MAX).filter_map(view_from_wire);
         let mut peers = self.peers.lock();
-        for (observer, aged) in heard {
-            let Some(made_at) = now.checked_sub(aged.age) else {
+        for (observer, view) in heard {
+            let Some(made_at) = now.checked_sub(view.age) else {
                 continue;
             };
-            if members.iter().any(|member| member.id == observer) {
-                let view = &mut peers.entry(observer).or_default().view;
-                view.take_if(|(_, at)| *at < made_at);
-                view.get_or_insert((aged.view, made_at));
+            if observer != self.own && members.contains(&observer) {
+                let known = &mut peers.entry(observer).or_default().view;
+                known.take_if(|(_, at)| *at < made_at);
+                known.get_or_insert((view, made_at));
             }
         }
     }
@@ -370,31 +367,26 @@ impl HealthMonitor {
             .filter_map(|(id, peer)| Some((*id, peer.health.as_ref()?)));
         let beliefs = probed.map(|(subject, health)| Belief {
             subject,
-            state: health.state(),
-            state_age: now.saturating_duration_since(health.since()),
-            last_error: health.last_error().map(ToString::to_string),
-            mean_us: health.times().mean_us(),
+            state: health.state,
+            state_age: now.saturating_duration_since(health.since),
+            last_error: health.last_error.clone(),
+            mean_us: health.times.mean_us(),
         });
         View {
             beliefs: beliefs.collect(),
             clock,
+            age: Duration::ZERO,
         }
     }
 
     /// Returns this node's view and all received views.
-    fn views(&self, now: Instant) -> BTreeMap<NodeId, AgedView> {
-        let own = AgedView {
-            view: self.own_view(now),
-            age: Duration::ZERO,
-        };
+    fn views(&self, now: Instant) -> BTreeMap<NodeId, View> {
+        let own = self.own_view(now);
         let peers = self.peers.lock();
         let heard = peers.iter().filter_map(|(observer, peer)| {
             let (view, made_at) = peer.view.as_ref()?;
-            let aged = AgedView {
-                view: view.clone(),
-                age: now.saturating_duration_since(*made_at),
-            };
-            Some((*observer, aged))
+            let age = now - *made_at;
+            Some((*observer, View { age, ..view.clone() }))
         });
         heard.chain([(self.own, own)]).collect()
     }
@@ -403,9 +395,9 @@ impl HealthMonitor {
     /// always includes this node's view.
     fn views_for(&self, receiver: Option<NodeId>, message: Message) -> Vec<wire::HealthView> {
         let mut views = self.views(Instant::now());
-        views.retain(|_, aged| aged.age <= self.fresh());
+        views.retain(|_, view| view.age <= self.fresh());
         let of_receiver = receiver.and_then(|receiver| views.remove(&receiver));
-        for belief in of_receiver.iter().flat_map(|aged| &aged.view.beliefs) {
+        for belief in of_receiver.iter().flat_map(|view| &view.beliefs) {
             if belief.state == HealthState::Healthy
                 && (belief.subject != self.own || message == Message::Probe)
             {
@@ -414,11 +406,11 @@ impl HealthMonitor {
         }
         let mut views = Vec::from_iter(views);
         // This node's view has age zero, so it is always within the limit.
-        views.sort_by_key(|(_, aged)| aged.age);
+        views.sort_by_key(|(_, view)| view.age);
         views
             .iter()
             .take(VIEWS_MAX)
-            .map(|(observer, aged)| view_to_wire(*observer, aged))
+            .map(|(observer, view)| view_to_wire(*observer, view))
             .collect()
     }
 
@@ -428,10 +420,10 @@ impl HealthMonitor {
     }
 
     fn merged(&self, now: Instant) -> Merged {
-        let mut members: Vec<NodeId> = self.context.others().iter().map(|member| member.id).collect();
-        members.push(self.own);
+        let mut members = self.context.member_ids();
+        members.insert(self.own);
         let round = self.interval + REQUEST_TIMEOUT;
-        Merged::new(members, self.views(now), self.fresh(), round)
+        Merged::new(Vec::from_iter(members), self.views(now), self.fresh(), round)
     }
 
     /// Returns the peers' clocks, extrapolated to `now`.
@@ -454,8 +446,12 @@ impl HealthMonitor {
         let voters = self.context.consensus.voter_sets();
         let is_majority = voters.iter().next().is_some()
             && voters.is_quorum(|voter| *voter == self.own || clocks.contains_key(voter));
-        let others: Vec<SystemTime> = clocks.into_values().collect();
-        if self.context.stamps.compare(wall, now, others) {
+
+        if self
+            .context
+            .stamps
+            .compare(wall, now, clocks.into_values().collect())
+        {
             match self.context.stamps.ahead() {
                 Some(ahead) => warn!(
                     ahead_ms = ahead.as_millis() as u64,

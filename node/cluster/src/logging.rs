@@ -5,13 +5,12 @@
 //! node's own retry loops use [`RecentMessages`] directly.
 
 use std::collections::HashMap;
-use std::fmt::{self, Write as _};
-use std::hash::{DefaultHasher, Hasher as _};
+use std::fmt::{self};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tracing::field::{Field, Visit};
-use tracing::{Event, Level, Metadata, Subscriber, callsite};
+use tracing::field::Field;
+use tracing::{Event, Level, Subscriber, callsite};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Time for which a repeated message is suppressed.
@@ -25,7 +24,7 @@ const LIMITED_TARGET: &str = "openraft";
 #[derive(Debug, Default)]
 pub struct RecentMessages {
     since: Option<Instant>,
-    said: Vec<u64>,
+    said: Vec<String>,
 }
 
 impl RecentMessages {
@@ -42,12 +41,10 @@ impl RecentMessages {
             self.since = Some(now);
             self.said.clear();
         }
-        let mut hasher = DefaultHasher::new();
-        hasher.write(text.as_bytes());
-        let hash = hasher.finish();
-        let is_new = self.said.len() < DIFFERENT_MAX && !self.said.contains(&hash);
+
+        let is_new = self.said.len() < DIFFERENT_MAX && !self.said.iter().any(|said| said == text);
         if is_new {
-            self.said.push(hash);
+            self.said.push(text.to_string());
         }
         is_new
     }
@@ -57,33 +54,16 @@ impl RecentMessages {
 #[derive(Debug, Default)]
 pub struct Limited(Mutex<HashMap<callsite::Identifier, RecentMessages>>);
 
-impl Limited {
-    fn concerns(metadata: &Metadata<'_>) -> bool {
-        let crate_name = metadata.target().split("::").next();
-        *metadata.level() == Level::WARN && crate_name == Some(LIMITED_TARGET)
-    }
-}
-
 impl<S: Subscriber> Layer<S> for Limited {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        if !Limited::concerns(metadata) {
+        if *metadata.level() != Level::WARN || metadata.target().split("::").next() != Some(LIMITED_TARGET) {
             return true;
         }
-        let mut text = Text(String::new());
-        event.record(&mut text);
+        let mut text = String::new();
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| text += &format!("{field}={value:?} "));
         let mut recent = self.0.lock();
-        recent.entry(metadata.callsite()).or_default().is_new(&text.0)
-    }
-}
-
-/// The fields of an event, one after the other.
-struct Text(String);
-
-impl Visit for Text {
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        // Writing to a string cannot fail.
-        let _ = write!(self.0, "{}={value:?} ", field.name());
+        recent.entry(metadata.callsite()).or_default().is_new(&text)
     }
 }
 

@@ -409,8 +409,8 @@ impl Compactor {
             .max(Duration::from_millis(sending))
             .min(PAUSE_MAX / YIELDING_PAUSE);
         let index = metadata.position().index;
-        let disk = source.map_or_else(|| content.home_store(), |id| content.store_of(id));
-        disk.pacer.rest(took, Pace::Share(2)).await;
+        let pacer = source.map_or_else(|| content.home_pacer(), |id| content.pacer_of(id));
+        pacer.rest(took, Pace::Share(2)).await;
         if slow_rate.is_some() || peers.is_busy() || metadata.position().index != index {
             sleep(took * (YIELDING_PAUSE - 1)).await;
         }

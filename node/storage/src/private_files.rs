@@ -50,7 +50,8 @@ pub fn become_owner_of(file: &Path) -> io::Result<()> {
 pub fn make_private(directory: &Path) {
     let mut failures = Failures::default();
     failures.note(directory, restrict(directory, DIRECTORY_MODE));
-    failures.walk(directory, DEPTH_MAX);
+    let listed = failures.walk(directory, DEPTH_MAX);
+    failures.note(directory, listed);
     if let Some((path, error)) = failures.first {
         warn!(
             path, %error, failures = failures.count,
@@ -73,38 +74,32 @@ impl Failures {
         self.first.get_or_insert((path.display().to_string(), error));
     }
 
-    fn walk(&mut self, directory: &Path, depth: usize) {
+    /// Stops at the first error of the listing, because a failing one may return errors forever.
+    fn walk(&mut self, directory: &Path, depth: usize) -> io::Result<()> {
         let entries = match fs::read_dir(directory) {
-            Ok(entries) => entries,
             // Root's `lost+found` cannot be listed, but other users cannot enter it either: the caller has checked its mode.
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return,
-            Err(error) => return self.note(directory, Err(error)),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
+            entries => entries?,
         };
         for entry in entries {
-            let entry = match entry {
-                Ok(entry) => entry,
-                // Stop here, because a failing listing may return errors forever.
-                Err(error) => return self.note(directory, Err(error)),
-            };
-            let path = entry.path();
+            let path = entry?.path();
             // Follow symlinks, because the chunk store may be on another disk. Skip files that have been deleted.
-            let kind = match fs::metadata(&path) {
-                Ok(metadata) => metadata.file_type(),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) => {
-                    self.note(&path, Err(error));
-                    continue;
+            let result = match fs::metadata(&path) {
+                Ok(found) if found.is_dir() => {
+                    self.note(&path, restrict(&path, DIRECTORY_MODE));
+                    if depth > 1 {
+                        self.walk(&path, depth - 1)
+                    } else {
+                        Ok(())
+                    }
                 }
+                Ok(found) if found.is_file() => restrict(&path, FILE_MODE),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                _ => Ok(()),
             };
-            if kind.is_dir() {
-                self.note(&path, restrict(&path, DIRECTORY_MODE));
-                if depth > 1 {
-                    self.walk(&path, depth - 1);
-                }
-            } else if kind.is_file() {
-                self.note(&path, restrict(&path, FILE_MODE));
-            }
+            self.note(&path, result);
         }
+        Ok(())
     }
 }
 

@@ -59,19 +59,17 @@ pub struct Disks {
     discarding: Mutex<()>,
     /// The counts of closed stores, so that the totals never decrease. Locked after `stores`.
     closed_counts: Mutex<FlushCounts>,
-    generation: watch::Sender<u64>,
 }
 
 impl Disks {
     /// Returns the disks of a node that has only the store in its data directory so far. Blocking.
     pub fn single(home: ContentStore) -> Arc<Disks> {
-        let generation = watch::Sender::new(0);
         let data = home
             .directory()
             .parent()
             .map(Path::to_path_buf)
             .unwrap_or_default();
-        let home = Store::new(data, home, true, generation.clone());
+        let home = Store::new(data, home, true, watch::Sender::new(0));
         Arc::new(Disks {
             stores: RwLock::new(vec![home.clone()]),
             home,
@@ -79,7 +77,6 @@ impl Disks {
             duplicates: Arc::default(),
             discarding: Mutex::default(),
             closed_counts: Mutex::new(FlushCounts { flushes: 0, puts: 0 }),
-            generation,
         })
     }
 
@@ -94,19 +91,24 @@ impl Disks {
     }
 
     /// Returns the pacer of the disk that has the metadata.
-    pub fn home_pacer(&self) -> &Pacer {
-        &self.home.pacer
+    pub fn home_pacer(&self) -> Arc<Pacer> {
+        self.home.pacer.clone()
+    }
+
+    /// Returns the pacer of the disk that has `id`, or else that of the home disk.
+    pub fn pacer_of(&self, id: ChunkId) -> Arc<Pacer> {
+        self.store_of(id).pacer.clone()
     }
 
     /// Returns a counter that increases whenever a disk enters or leaves service, or finishes a write that nobody waits for any
     /// more, so that chunks may have appeared or vanished unnoticed.
     pub fn generation(&self) -> watch::Receiver<u64> {
-        self.generation.subscribe()
+        self.home.generation.subscribe()
     }
 
     /// Prepares a store for [`Disks::attach`]. Blocking.
     pub(super) fn new_store(&self, path: &Path, content: ContentStore) -> Arc<Store> {
-        Store::new(path.to_path_buf(), content, false, self.generation.clone())
+        Store::new(path.to_path_buf(), content, false, self.home.generation.clone())
     }
 
     pub(super) fn attach(&self, store: Arc<Store>) {
@@ -114,7 +116,7 @@ impl Disks {
         self.absent.lock().remove(&store.path);
         stores.push(store);
         drop(stores);
-        self.generation.send_modify(|generation| *generation += 1);
+        self.home.next_generation();
     }
 
     /// Removes and returns the stores that were taken out. Their disks are listed as failed.
@@ -229,13 +231,13 @@ impl Disks {
             };
             let Some(result) = ended else {
                 let (duplicates, id) = (self.duplicates.clone(), chunk.id());
-                let (others, generation) = (stores.clone(), self.generation.clone());
+                let (others, home) = (stores.clone(), self.home.clone());
                 quorumfs_runtime::spawn(async move {
                     if put.await.is_ok() {
                         duplicates.add(id);
                         // If the chunk was deleted meanwhile, it has now reappeared, like the chunks of a disk that returns.
                         if !others.iter().any(|other| other.content.contains(id)) {
-                            generation.send_modify(|generation| *generation += 1);
+                            home.next_generation();
                         }
                     }
                 });

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use quorumfs_content::{Activity, ContentError, ContentStore, Rewritten, Space};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{Chunk, ChunkId};
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 
 use crate::disk_reads::DiskReads;
 use crate::pacer::Pacer;
@@ -38,14 +38,8 @@ pub(super) struct Operations {
 
 impl Operations {
     pub fn count<T>(&self, operation: impl FnOnce() -> T) -> T {
-        struct Running<'a>(&'a AtomicU64);
-        impl Drop for Running<'_> {
-            fn drop(&mut self) {
-                self.0.fetch_add(1, Ordering::SeqCst);
-            }
-        }
         self.begun.fetch_add(1, Ordering::SeqCst);
-        let _running = Running(&self.ended);
+        scopeguard::defer! { self.ended.fetch_add(1, Ordering::SeqCst); }
         operation()
     }
 
@@ -76,8 +70,8 @@ pub(super) struct Observed {
 
 /// A chunk store and its state.
 pub struct Store {
-    /// Paces the background jobs on this disk.
-    pub pacer: Pacer,
+    /// Paces the background jobs on this disk. A job that rests need not keep the store open.
+    pub(super) pacer: Arc<Pacer>,
     pub(super) path: PathBuf,
     pub(super) content: Arc<ContentStore>,
     pub(super) observed: Mutex<Observed>,
@@ -90,9 +84,9 @@ pub struct Store {
     is_draining: AtomicBool,
     readers: DiskReads,
     /// Why the store was taken out.
-    failure: watch::Sender<Option<Arc<str>>>,
+    failure: SetOnce<Arc<str>>,
     /// The counter behind `Disks::generation`.
-    generation: watch::Sender<u64>,
+    pub(super) generation: watch::Sender<u64>,
 }
 
 impl Store {
@@ -109,7 +103,7 @@ impl Store {
             ..Observed::default()
         };
         Arc::new(Store {
-            pacer: Pacer::default(),
+            pacer: Arc::default(),
             path,
             content: Arc::new(content),
             observed: Mutex::new(observed),
@@ -120,7 +114,7 @@ impl Store {
             is_home,
             is_draining: AtomicBool::new(false),
             readers: DiskReads::default(),
-            failure: watch::Sender::new(None),
+            failure: SetOnce::new(),
             generation,
         })
     }
@@ -162,23 +156,23 @@ impl Store {
     }
 
     pub(super) fn failure(&self) -> Option<Arc<str>> {
-        self.failure.borrow().clone()
+        self.failure.get().cloned()
     }
 
     pub(super) fn is_in_service(&self) -> bool {
-        self.is_home || self.failure.borrow().is_none()
+        !self.failure.initialized()
     }
 
     /// Takes the store out of service: its chunks no longer count as held, and all callers that wait for it get an error.
     pub(super) fn take_out(&self, reason: &str) {
-        let set_first = |failure: &mut Option<Arc<str>>| {
-            let is_first = failure.is_none();
-            failure.get_or_insert_with(|| reason.into());
-            is_first
-        };
-        if !self.is_home && self.failure.send_if_modified(set_first) {
-            self.generation.send_modify(|generation| *generation += 1);
+        if !self.is_home && self.failure.set(reason.into()).is_ok() {
+            self.next_generation();
         }
+    }
+
+    /// Announces that chunks may have appeared or vanished unnoticed.
+    pub(super) fn next_generation(&self) {
+        self.generation.send_modify(|generation| *generation += 1);
     }
 
     /// Measures and records the space. Blocks on the disk.
@@ -232,9 +226,7 @@ impl Store {
             }
             Err(ContentError::NoSpace) => self.observed.lock().rejected_at = Some(Instant::now()),
             // Recovery may have seen the chunk here before its flush failed.
-            Err(_) if self.content.is_read_only() => {
-                self.generation.send_modify(|generation| *generation += 1)
-            }
+            Err(_) if self.content.is_read_only() => self.next_generation(),
             // A filesystem that has lost its device may reject every write, so that no flush ever fails.
             Err(failed @ ContentError::Io { error, .. })
                 if failed.is_corruption() || error.kind() == ErrorKind::ReadOnlyFilesystem =>
@@ -359,14 +351,10 @@ impl Store {
         if self.is_home {
             return work.await;
         }
-        let mut failure = self.failure.subscribe();
-        let failed = async {
-            let failure = failure.wait_for(Option::is_some).await;
-            failure.ok().and_then(|reason| reason.clone()).unwrap_or_default()
-        };
+
         let result = tokio::select! {
             biased;
-            reason = failed => Err(ContentError::Fatal { reason }),
+            reason = self.failure.wait() => Err(ContentError::Fatal { reason: reason.clone() }),
             result = work => result,
         };
         if let Err(ContentError::Fatal { reason }) = &result

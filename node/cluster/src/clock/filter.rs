@@ -21,6 +21,8 @@ const DRIFT_PPM: u64 = 15;
 /// One response from an NTP server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sample {
+    /// Name and address of the server.
+    pub server: String,
     /// The value to add to this node's clock to get the server's time, in microseconds.
     pub offset_us: i64,
     /// Round-trip time excluding the server's processing time, in microseconds.
@@ -31,15 +33,6 @@ pub struct Sample {
     pub stratum: u8,
     /// Time of arrival.
     pub at: Instant,
-}
-
-/// The result of a round of queries.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Estimate {
-    /// Address of the server.
-    pub server: String,
-    /// The sample that was selected.
-    pub sample: Sample,
 }
 
 impl Sample {
@@ -60,77 +53,57 @@ impl Sample {
                 .uncertainty_us(newer.at)
                 .saturating_add(newer.uncertainty_us(newer.at))
     }
-}
 
-impl Estimate {
-    /// Returns the possible error of `offset_us` at `now`, in microseconds.
-    pub fn uncertainty_us(&self, now: Instant) -> u64 {
-        self.sample.uncertainty_us(now)
-    }
-
-    fn agrees_with(&self, other: &Estimate) -> bool {
-        let apart = self.sample.offset_us.abs_diff(other.sample.offset_us);
-        let own = self.uncertainty_us(self.sample.at);
-        apart <= own.saturating_add(other.uncertainty_us(other.sample.at))
+    fn agrees_with(&self, other: &Sample) -> bool {
+        self.offset_us.abs_diff(other.offset_us)
+            <= self
+                .uncertainty_us(self.at)
+                .saturating_add(other.uncertainty_us(other.at))
     }
 }
 
 /// Returns the estimate with the shortest delay among those that agree with a majority, or among all if there is no majority.
-pub fn best_estimate(estimates: Vec<Estimate>) -> Option<Estimate> {
-    let agreeing = |one: &Estimate| estimates.iter().filter(|other| one.agrees_with(other)).count();
-    let majority: Vec<&Estimate> = estimates
+pub fn best_estimate(estimates: Vec<Sample>) -> Option<Sample> {
+    let is_outlier =
+        |one: &Sample| estimates.iter().filter(|other| one.agrees_with(other)).count() <= estimates.len() / 2;
+    estimates
         .iter()
-        .filter(|one| agreeing(one) > estimates.len() / 2)
-        .collect();
-    let candidates = if majority.is_empty() {
-        estimates.iter().collect()
-    } else {
-        majority
-    };
-    let best = candidates.into_iter().min_by_key(|one| one.sample.delay_us);
-    best.cloned()
+        .min_by_key(|one| (is_outlier(one), one.delay_us))
+        .cloned()
 }
 
 /// The estimate of this node's clock over several rounds.
-#[derive(Clone, Debug)]
-pub struct ClockFilter {
-    state: ClockState,
-    estimate: Option<Estimate>,
-    reason: Option<String>,
-    rounds: u64,
-    failed_rounds: u64,
+#[derive(Default)]
+pub(super) struct ClockFilter {
+    pub state: ClockState,
+    /// The sample that the last successful round selected, which may be from an earlier round.
+    pub selected: Option<Sample>,
+    /// Why the last round failed, if it did.
+    pub reason: Option<String>,
+    pub rounds: u64,
+    pub failed_rounds: u64,
     failed_in_row: u32,
 }
 
 impl ClockFilter {
     /// Returns the state before the first round. `off` means that no server is configured.
     pub fn new(off: bool) -> ClockFilter {
-        let (state, reason) = if off {
-            (ClockState::Off, None)
-        } else {
-            (
-                ClockState::Unsynchronized,
-                Some("no NTP server has been queried yet".to_string()),
-            )
-        };
-        ClockFilter {
-            state,
-            estimate: None,
-            reason,
-            rounds: 0,
-            failed_rounds: 0,
-            failed_in_row: 0,
+        let mut filter = ClockFilter::default();
+        if !off {
+            filter.state = ClockState::Unsynchronized;
+            filter.reason = Some("no NTP server has been queried yet".to_string());
         }
+        filter
     }
 
     /// Records the result of a round. Returns whether it is worth reporting: the state has changed, or it was the first
     /// round.
-    pub fn record(&mut self, round: Result<Estimate, String>) -> bool {
+    pub fn record(&mut self, round: Result<Sample, String>) -> bool {
         self.rounds += 1;
         let before = self.state;
         match round {
             Ok(estimate) => {
-                let offset_us = estimate.sample.offset_us.unsigned_abs();
+                let offset_us = estimate.offset_us.unsigned_abs();
                 let skewed = match before {
                     ClockState::Skewed => offset_us >= STRAIGHT_US_MAX,
                     _ => offset_us > SKEWED_US_MIN,
@@ -140,7 +113,7 @@ impl ClockFilter {
                 } else {
                     ClockState::Synchronized
                 };
-                self.estimate = Some(estimate);
+                self.selected = Some(estimate);
                 self.reason = None;
                 self.failed_in_row = 0;
             }
@@ -148,7 +121,7 @@ impl ClockFilter {
                 self.failed_rounds += 1;
                 self.failed_in_row = self.failed_in_row.saturating_add(1);
                 self.reason = Some(reason);
-                if self.estimate.is_none() || self.failed_in_row >= FAILED_ROUNDS_MAX {
+                if self.selected.is_none() || self.failed_in_row >= FAILED_ROUNDS_MAX {
                     self.state = ClockState::Unsynchronized;
                 }
             }
@@ -156,31 +129,11 @@ impl ClockFilter {
         self.state != before || self.rounds == 1
     }
 
-    /// Returns the state of the clock.
-    pub fn state(&self) -> ClockState {
-        self.state
-    }
-
     /// Returns the result of the last successful round; `None` if it is too old.
-    pub fn estimate(&self) -> Option<&Estimate> {
-        self.estimate
+    pub fn estimate(&self) -> Option<&Sample> {
+        self.selected
             .as_ref()
             .filter(|_| self.state != ClockState::Unsynchronized)
-    }
-
-    /// Returns the arrival time of the sample that the last successful round selected. That sample may be from an earlier round.
-    pub fn last_success(&self) -> Option<Instant> {
-        self.estimate.as_ref().map(|estimate| estimate.sample.at)
-    }
-
-    /// Returns why the last round failed, if it did.
-    pub fn reason(&self) -> Option<&str> {
-        self.reason.as_deref()
-    }
-
-    /// Returns the number of rounds, and of failed ones.
-    pub fn counts(&self) -> (u64, u64) {
-        (self.rounds, self.failed_rounds)
     }
 
     /// Returns the pause before the next round: `interval`, or up to four times that while the servers do not respond.
@@ -193,8 +146,9 @@ impl ClockFilter {
 mod tests {
     use super::*;
 
-    fn sample(offset_us: i64, delay_us: u64) -> Sample {
+    fn estimate(server: &str, offset_us: i64, delay_us: u64) -> Sample {
         Sample {
+            server: server.to_string(),
             offset_us,
             delay_us,
             root_us: 100,
@@ -203,17 +157,10 @@ mod tests {
         }
     }
 
-    fn estimate(server: &str, offset_us: i64, delay_us: u64) -> Estimate {
-        Estimate {
-            server: server.to_string(),
-            sample: sample(offset_us, delay_us),
-        }
-    }
-
     #[test]
     fn uncertainty_is_half_the_delay_the_servers_own_and_grows_with_age() {
         let one = estimate("a", 0, 400);
-        let at = one.sample.at;
+        let at = one.at;
         assert_eq!(one.uncertainty_us(at), 200 + 100);
         assert_eq!(
             one.uncertainty_us(at + Duration::from_secs(1000)),
@@ -240,18 +187,18 @@ mod tests {
     #[test]
     fn a_clock_is_skewed_above_a_second_in_either_direction_and_does_not_flap() {
         let mut filter = ClockFilter::new(false);
-        assert_eq!(filter.state(), ClockState::Unsynchronized);
+        assert_eq!(filter.state, ClockState::Unsynchronized);
         assert!(filter.record(Ok(estimate("a", 999_000, 10))));
-        assert_eq!(filter.state(), ClockState::Synchronized);
+        assert_eq!(filter.state, ClockState::Synchronized);
         assert!(filter.record(Ok(estimate("a", -1_000_001, 10))));
-        assert_eq!(filter.state(), ClockState::Skewed);
+        assert_eq!(filter.state, ClockState::Skewed);
         assert!(
             !filter.record(Ok(estimate("a", 999_000, 10))),
             "still skewed, told once"
         );
-        assert_eq!(filter.state(), ClockState::Skewed);
+        assert_eq!(filter.state, ClockState::Skewed);
         assert!(filter.record(Ok(estimate("a", 400_000, 10))));
-        assert_eq!(filter.state(), ClockState::Synchronized);
+        assert_eq!(filter.state, ClockState::Synchronized);
     }
 
     #[test]
@@ -265,7 +212,7 @@ mod tests {
             assert!(!silent.record(Err("nobody".to_string())));
         }
         assert_eq!(
-            (silent.state(), silent.reason()),
+            (silent.state, silent.reason.as_deref()),
             (ClockState::Unsynchronized, Some("nobody"))
         );
 
@@ -273,13 +220,16 @@ mod tests {
         lost.record(Ok(estimate("a", 5, 10)));
         for _ in 0..7 {
             assert!(!lost.record(Err("gone".to_string())));
-            assert_eq!(lost.state(), ClockState::Synchronized);
+            assert_eq!(lost.state, ClockState::Synchronized);
         }
         assert!(lost.record(Err("gone".to_string())));
-        assert_eq!(lost.state(), ClockState::Unsynchronized);
+        assert_eq!(lost.state, ClockState::Unsynchronized);
         assert_eq!(lost.estimate(), None);
         assert!(lost.record(Ok(estimate("a", 5, 10))));
-        assert_eq!((lost.state(), lost.counts()), (ClockState::Synchronized, (10, 8)));
+        assert_eq!(
+            (lost.state, (lost.rounds, lost.failed_rounds)),
+            (ClockState::Synchronized, (10, 8))
+        );
     }
 
     #[test]

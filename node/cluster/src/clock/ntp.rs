@@ -12,11 +12,12 @@ use std::collections::{HashSet, VecDeque};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use itertools::Itertools as _;
 use sntpc::{KissOfDeathCode, NtpContext, NtpResult, NtpTimestampGenerator, get_time};
 use sntpc_net_tokio::UdpSocketWrapper;
 use tokio::net::UdpSocket;
 
-use super::filter::{Estimate, Sample, best_estimate};
+use super::filter::{Sample, best_estimate};
 use crate::replication::rpc::without_errno;
 
 /// Samples of one server that are kept, as in other clients.
@@ -35,7 +36,7 @@ const ROUNDS_APART_MAX: u64 = 64;
 const DENIED_MAX: usize = 1 << 10;
 
 /// The servers, and the state kept from round to round.
-#[derive(Debug)]
+#[derive(Default)]
 pub struct NtpServers {
     names: Vec<String>,
     round: u64,
@@ -67,80 +68,62 @@ enum NoSample {
     TooOften(String),
 }
 
-impl Server {
-    /// Returns an estimate based on the sample with the smallest uncertainty at `now`.
-    fn estimate(&self, now: Instant) -> Option<Estimate> {
-        let estimates = self.samples.iter().map(|sample| Estimate {
-            server: label(&self.name, self.address),
-            sample: sample.clone(),
-        });
-        estimates.min_by_key(|estimate| estimate.uncertainty_us(now))
-    }
-
-    /// Records the result of the query in `round`, and returns its error, if any.
-    fn answered(&mut self, round: u64, answer: Result<Sample, NoSample>) -> Option<NoSample> {
-        self.unanswered += 1;
-        let missing = match answer {
-            Ok(sample) => {
-                self.unanswered = 0;
-                self.samples.retain(|older| older.fits(&sample));
-                self.samples.push_back(sample);
-                if self.samples.len() > SAMPLES_MAX {
-                    self.samples.pop_front();
-                }
-                None
-            }
-            Err(NoSample::TooOften(reason)) => {
-                self.unanswered = 0;
-                self.rounds_apart = (2 * self.rounds_apart).min(ROUNDS_APART_MAX);
-                Some(NoSample::TooOften(reason))
-            }
-            Err(failed) => Some(failed),
-        };
-        self.due = round + self.rounds_apart;
-        missing
-    }
-}
-
 impl NtpServers {
     /// Makes the list of servers; `names` are `HOST:PORT`.
     pub fn new(names: Vec<String>) -> NtpServers {
         NtpServers {
             names,
-            round: 0,
-            servers: Vec::new(),
-            denied: HashSet::new(),
+            ..NtpServers::default()
         }
     }
 
     /// Queries the servers that are due. Returns the best estimate, or the reason why there is none.
-    pub async fn ask(&mut self) -> Result<Estimate, String> {
+    pub async fn ask(&mut self) -> Result<Sample, String> {
         self.round += 1;
         let mut reasons = self.find().await;
         let round = self.round;
         let due = self.servers.iter().filter(|server| server.due <= round);
-        let answers = futures::future::join_all(due.map(|server| sample(server.address))).await;
+        let answers = futures::future::join_all(due.map(|server| sample(&server.name, server.address))).await;
         let asked = self.servers.iter_mut().filter(|server| server.due <= round);
         let mut is_new = answers.is_empty();
         for (server, answer) in asked.zip(answers) {
-            let label = label(&server.name, server.address);
-            match server.answered(round, answer) {
-                None => is_new = true,
-                Some(NoSample::Failed(reason) | NoSample::TooOften(reason)) => {
-                    reasons.push(format!("{label}: {reason}"));
+            let failures = std::mem::take(&mut server.unanswered);
+            let reason = match answer {
+                Ok(sample) => {
+                    is_new = true;
+                    server.samples.retain(|older| older.fits(&sample));
+                    server.samples.push_back(sample);
+                    if server.samples.len() > SAMPLES_MAX {
+                        server.samples.pop_front();
+                    }
+                    None
                 }
-                Some(NoSample::Denied(reason)) => {
-                    reasons.push(format!("{label}: {reason}"));
+                Err(NoSample::Failed(reason)) => {
+                    server.unanswered = failures + 1;
+                    Some(reason)
+                }
+                Err(NoSample::Denied(reason)) => {
                     self.denied.insert(server.address);
+                    Some(reason)
                 }
-            }
+                Err(NoSample::TooOften(reason)) => {
+                    server.rounds_apart = (2 * server.rounds_apart).min(ROUNDS_APART_MAX);
+                    Some(reason)
+                }
+            };
+            server.due = round + server.rounds_apart;
+            reasons.extend(reason.map(|reason| format!("{}: {reason}", label(&server.name, server.address))));
         }
-        let denied = &self.denied;
         self.servers
-            .retain(|server| server.unanswered < UNANSWERED_MAX && !denied.contains(&server.address));
+            .retain(|server| server.unanswered < UNANSWERED_MAX && !self.denied.contains(&server.address));
         let now = Instant::now();
-        let estimates = self.servers.iter().filter_map(|server| server.estimate(now));
-        let best = best_estimate(estimates.collect()).filter(|_| is_new);
+        let estimates = self.servers.iter().filter_map(|server| {
+            server
+                .samples
+                .iter()
+                .min_by_key(|sample| sample.uncertainty_us(now))
+        });
+        let best = best_estimate(estimates.cloned().collect()).filter(|_| is_new);
         best.ok_or_else(|| format!("no NTP server responds: {}", without_errno(&reasons.join("; "))))
     }
 
@@ -194,16 +177,16 @@ async fn resolve(name: &str) -> Result<Vec<SocketAddr>, String> {
     match tokio::time::timeout(timeout, quorumfs_flow::RESOLVER.resolve(host)).await {
         Err(_) => Err(format!("its name was not resolved in {RESOLVE_TIMEOUT_MS} ms")),
         Ok(Err(error)) => Err(error.to_string()),
-        Ok(Ok(found)) => {
-            let mut found = Vec::from_iter(found.into_iter().map(|ip| SocketAddr::new(ip, port)));
-            found.dedup();
-            found.truncate(ADDRESSES_PER_NAME_MAX);
-            Ok(found)
-        }
+        Ok(Ok(found)) => Ok(found
+            .into_iter()
+            .dedup()
+            .take(ADDRESSES_PER_NAME_MAX)
+            .map(|ip| SocketAddr::new(ip, port))
+            .collect()),
     }
 }
 
-async fn sample(address: SocketAddr) -> Result<Sample, NoSample> {
+async fn sample(name: &str, address: SocketAddr) -> Result<Sample, NoSample> {
     let failed = |what: &str, error: std::io::Error| NoSample::Failed(format!("{what}: {error}"));
     let any: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -223,11 +206,11 @@ async fn sample(address: SocketAddr) -> Result<Sample, NoSample> {
     match tokio::time::timeout(Duration::from_millis(SAMPLE_TIMEOUT_MS), question).await {
         Err(_) => Err(NoSample::Failed(format!("no response in {SAMPLE_TIMEOUT_MS} ms"))),
         Ok(Err(refused)) => Err(no_sample(refused)),
-        Ok(Ok(answer)) => Ok(evaluated(&answer, Instant::now())),
+        Ok(Ok(answer)) => Ok(evaluated(&answer, label(name, address))),
     }
 }
 
-fn evaluated(answer: &NtpResult, at: Instant) -> Sample {
+fn evaluated(answer: &NtpResult, server: String) -> Sample {
     // Seconds with 16 bits of fraction (RFC 5905, short format).
     let short_us = |value: u32| (u64::from(value) * 1_000_000) >> 16;
     Sample {
@@ -235,7 +218,8 @@ fn evaluated(answer: &NtpResult, at: Instant) -> Sample {
         delay_us: answer.roundtrip(),
         root_us: short_us(answer.root_delay()) / 2 + short_us(answer.root_dispersion()),
         stratum: answer.stratum(),
-        at,
+        at: Instant::now(),
+        server,
     }
 }
 
@@ -249,13 +233,13 @@ fn no_sample(refused: sntpc::Error) -> NoSample {
                 _ => NoSample::Failed(told),
             };
         }
-        sntpc::Error::UnsynchronizedClock => "it is not synchronized itself (leap indicator 3)".to_string(),
-        sntpc::Error::IncorrectStratumHeaders => "it is not synchronized itself (stratum 16)".to_string(),
-        sntpc::Error::ExcessiveRootDistance => "it is too far from a reference clock".to_string(),
-        sntpc::Error::Network => "it cannot be reached, or its port is closed".to_string(),
-        other => format!("its response is not valid ({other:?})"),
+        sntpc::Error::UnsynchronizedClock => "it is not synchronized itself (leap indicator 3)",
+        sntpc::Error::IncorrectStratumHeaders => "it is not synchronized itself (stratum 16)",
+        sntpc::Error::ExcessiveRootDistance => "it is too far from a reference clock",
+        sntpc::Error::Network => "it cannot be reached, or its port is closed",
+        other => &format!("its response is not valid ({other:?})"),
     };
-    NoSample::Failed(words)
+    NoSample::Failed(words.to_string())
 }
 
 /// The wall clock at the anchor, continued by the monotonic clock.
@@ -325,7 +309,7 @@ mod tests {
         answer
     }
 
-    async fn ask(names: Vec<String>) -> Result<Estimate, String> {
+    async fn ask(names: Vec<String>) -> Result<Sample, String> {
         NtpServers::new(names).ask().await
     }
 
@@ -333,7 +317,7 @@ mod tests {
     async fn a_right_answer_is_an_offset_and_an_uncertainty() {
         let address = server(|question| right(question, Duration::from_secs(5))).await;
         let estimate = ask(vec![address.to_string()]).await.unwrap();
-        let sample = &estimate.sample;
+        let sample = &estimate;
         assert!(sample.offset_us.abs_diff(5_000_000) < 100_000, "{sample:?}");
         assert!(sample.delay_us < 1_000_000, "{sample:?}");
         assert_eq!((sample.root_us, sample.stratum), (750_000, 2));
@@ -428,7 +412,7 @@ mod tests {
         .await;
         let mut servers = NtpServers::new(vec![address.to_string()]);
         for hours in 0..3 {
-            let offset_us = servers.ask().await.unwrap().sample.offset_us;
+            let offset_us = servers.ask().await.unwrap().offset_us;
             assert!(
                 offset_us.abs_diff(3_600_000_000 * hours) < 1_000_000,
                 "{offset_us}"

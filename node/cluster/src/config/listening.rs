@@ -17,8 +17,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 pub struct ListenerNames(Vec<(String, IpAddr)>);
 
 impl ListenerNames {
-    /// Returns the socket address of `address`, the value of the setting `field`.
-    pub(super) fn resolve(&mut self, field: &'static str, address: &str) -> Result<SocketAddr, ConfigError> {
+    /// Returns the socket address of the setting `listen` if it is given, and otherwise of `advertised`. Each is a name and a value.
+    pub(super) fn resolve(
+        &mut self,
+        listen: (&'static str, Option<String>),
+        advertised: (&'static str, &str),
+    ) -> Result<SocketAddr, ConfigError> {
+        let (field, address) = listen
+            .1
+            .as_deref()
+            .map_or(advertised, |address| (listen.0, address));
         check_address(field, address)?;
         if let Ok(literal) = address.parse() {
             return Ok(literal);

@@ -1,6 +1,6 @@
 //! Validates the list of NTP servers.
 
-use super::{ConfigError, check_address};
+use super::is_host_and_port;
 
 /// Default NTP server.
 pub(super) const NTP_DEFAULT: &str = "pool.ntp.org";
@@ -9,15 +9,14 @@ const NTP_PORT: u16 = 123;
 const NTP_SERVERS_MAX: usize = 8;
 
 /// Returns the servers as `HOST:PORT`, or an empty list if the setting is `none`.
-pub(super) fn ntp_servers(given: Vec<String>) -> Result<Vec<String>, ConfigError> {
-    let invalid = |reason: String| ConfigError::Invalid { field: "ntp", reason };
+pub(super) fn ntp_servers(given: Vec<String>) -> Result<Vec<String>, String> {
     let given: Vec<&str> = given.iter().map(|server| server.trim()).collect();
     if given == ["none"] {
         return Ok(Vec::new());
     }
     if given.is_empty() || given.len() > NTP_SERVERS_MAX {
         let reason = format!("{} servers; give 1 to {NTP_SERVERS_MAX}, or `none`", given.len());
-        return Err(invalid(reason));
+        return Err(reason);
     }
     let with_port = |server: &str| {
         // An IPv6 address contains colons: it has a port only after brackets.
@@ -29,12 +28,11 @@ pub(super) fn ntp_servers(given: Vec<String>) -> Result<Vec<String>, ConfigError
         } else {
             format!("{server}:{NTP_PORT}")
         };
-        let reason = || {
-            invalid(format!(
+        if !is_host_and_port(&whole) {
+            return Err(format!(
                 "{server:?} is not HOST or HOST:PORT, as in pool.ntp.org:123"
-            ))
-        };
-        check_address("ntp", &whole).map_err(|_| reason())?;
+            ));
+        }
         Ok(whole)
     };
     given.into_iter().map(with_port).collect()

@@ -96,15 +96,17 @@ impl Profile {
 
     /// Describes the settings that are given but differ from the node's `record`, and the remedy.
     pub fn difference_from(&self, slot: Slot, record: &MemberRecord) -> Option<String> {
-        let zone = self.zone.as_ref().filter(|_| self.zone != record.zone);
-        let weight = self
-            .fixed_weight_bytes
-            .filter(|bytes| Some(*bytes) != record.fixed_weight_bytes);
-        let zone = zone.map(|zone| format!(" --zone {zone}"));
-        let options = String::from_iter(
-            zone.into_iter()
-                .chain(weight.map(|bytes| format!(" --weight {bytes}"))),
-        );
+        let mut options = String::new();
+        if let Some(zone) = &self.zone
+            && self.zone != record.zone
+        {
+            options += &format!(" --zone {zone}");
+        }
+        if let Some(bytes) = self.fixed_weight_bytes
+            && Some(bytes) != record.fixed_weight_bytes
+        {
+            options += &format!(" --weight {bytes}");
+        }
         (!options.is_empty()).then(|| {
             format!(
                 "the zone or weight in the node's settings differs from the layout table, and has no effect: apply it with \

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::{ConfigError, ListenerNames, check_address};
+use super::{ConfigError, ListenerNames, check_address, invalid};
 
 /// The validated settings of the S3 service.
 #[derive(Clone, Debug)]
@@ -31,10 +31,7 @@ impl S3Config {
             return Ok(None);
         };
         check_address("s3", &address)?;
-        let listen = match &listen {
-            Some(listen) => names.resolve("listen-s3", listen)?,
-            None => names.resolve("s3", &address)?,
-        };
+        let listen = names.resolve(("listen-s3", listen), ("s3", &address))?;
         // Clients cannot connect to 0.0.0.0.
         if let Ok(given) = address.parse::<SocketAddr>()
             && given.ip().is_unspecified()
@@ -49,18 +46,6 @@ impl S3Config {
             domains: domains.collect::<Result<_, _>>()?,
         }))
     }
-
-    /// Fails if one of the node's `other` listeners has the same port.
-    pub(super) fn require_own_port(&self, other: [SocketAddr; 2]) -> Result<(), ConfigError> {
-        if other.contains(&self.listen) {
-            let reason = format!(
-                "{} already serves gRPC or HTTP; S3 needs a port of its own",
-                self.listen
-            );
-            return Err(ConfigError::Invalid { field: "s3", reason });
-        }
-        Ok(())
-    }
 }
 
 fn domain(given: &str) -> Result<String, ConfigError> {
@@ -70,10 +55,8 @@ fn domain(given: &str) -> Result<String, ConfigError> {
     if name.split('.').all(is_label) && name.parse::<IpAddr>().is_err() {
         return Ok(name);
     }
-    Err(ConfigError::Invalid {
-        field: "s3-domain",
-        reason: format!(
-            "{given:?} is not a domain name; give one without a port or wildcard, as in s3.example.org"
-        ),
-    })
+    Err(invalid(
+        "s3-domain",
+        format!("{given:?} is not a domain name; give one without a port or wildcard, as in s3.example.org"),
+    ))
 }

@@ -44,23 +44,26 @@ impl HealthMonitor {
     /// Tests the link if that is due.
     pub(super) async fn test_bulk_link(self: Arc<Self>) -> StepResult {
         let status = self.context.consensus.status();
-        let is_known = matches!(*self.bulk.lock(), LastTest::Passed(index, at) if index == status.committed && at.elapsed() < IDLE_INTERVAL);
-        if !is_known {
-            let leader = status.leader.filter(|leader| {
-                leader.id != self.own && self.context.consensus.voters().contains(&self.own)
-            });
-            let result = match leader {
-                None => LastTest::None,
-                // A single failure may have been a pause of the leader or an outage that has just ended.
-                Some(leader)
-                    if self.drops_large_probe(&leader).await && self.drops_large_probe(&leader).await =>
-                {
-                    LastTest::Blocked(status.term)
-                }
-                Some(_) => LastTest::Passed(status.committed, Instant::now()),
-            };
-            *self.bulk.lock() = result;
+        if let LastTest::Passed(index, at) = *self.bulk.lock()
+            && index == status.committed
+            && at.elapsed() < IDLE_INTERVAL
+        {
+            return Ok(Step::Idle);
         }
+        let leader = status
+            .leader
+            .filter(|leader| leader.id != self.own && self.context.consensus.voters().contains(&self.own));
+        let result = match leader {
+            None => LastTest::None,
+            // A single failure may have been a pause of the leader or an outage that has just ended.
+            Some(leader)
+                if self.drops_large_probe(&leader).await && self.drops_large_probe(&leader).await =>
+            {
+                LastTest::Blocked(status.term)
+            }
+            Some(_) => LastTest::Passed(status.committed, Instant::now()),
+        };
+        *self.bulk.lock() = result;
         Ok(Step::Idle)
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorumfs_proto::NodeId;
 use quorumfs_wire as wire;
 
-use super::merged::{AgedView, Belief, View};
+use super::merged::{Belief, View};
 use super::peer_health::HealthState;
 use crate::clock::{ClockBelief, ClockState, whole_ms};
 use crate::replication::rpc::without_errno;
@@ -28,28 +28,26 @@ pub fn node_from_wire(node: Option<&wire::NodeRef>) -> Option<NodeId> {
 }
 
 /// Encodes the view of `observer`.
-pub fn view_to_wire(observer: NodeId, aged: &AgedView) -> wire::HealthView {
-    let beliefs = aged.view.beliefs.iter().take(BELIEFS_MAX);
+pub fn view_to_wire(observer: NodeId, view: &View) -> wire::HealthView {
+    let beliefs = view.beliefs.iter().take(BELIEFS_MAX);
     wire::HealthView {
         observer: Some(observer.into()),
-        age_ms: whole_ms(aged.age),
+        age_ms: whole_ms(view.age),
         beliefs: beliefs.map(belief_to_wire).collect(),
-        clock: Some(clock_to_wire(&aged.view.clock)),
+        clock: Some(clock_to_wire(&view.clock)),
     }
 }
 
 /// Decodes a view and its observer; `None` if the observer is missing or invalid.
-pub fn view_from_wire(view: &wire::HealthView) -> Option<(NodeId, AgedView)> {
+pub fn view_from_wire(view: &wire::HealthView) -> Option<(NodeId, View)> {
     let observer = node_from_wire(view.observer.as_ref())?;
     let beliefs = view.beliefs.iter().take(BELIEFS_MAX);
-    let aged = AgedView {
-        view: View {
-            beliefs: beliefs.filter_map(belief_from_wire).collect(),
-            clock: view.clock.as_ref().map(clock_from_wire).unwrap_or_default(),
-        },
+    let decoded = View {
+        beliefs: beliefs.filter_map(belief_from_wire).collect(),
+        clock: view.clock.as_ref().map(clock_from_wire).unwrap_or_default(),
         age: Duration::from_millis(view.age_ms),
     };
-    Some((observer, aged))
+    Some((observer, decoded))
 }
 
 fn belief_to_wire(belief: &Belief) -> wire::HealthBelief {
@@ -134,24 +132,22 @@ mod tests {
             last_error: last_error.map(ToString::to_string),
             mean_us,
         };
-        let aged = AgedView {
-            view: View {
-                beliefs: vec![
-                    belief(2, HealthState::Healthy, None, Some(250)),
-                    belief(3, HealthState::Unhealthy, Some("refused"), None),
-                    belief(4, HealthState::Unknown, None, None),
-                ],
-                clock: ClockBelief {
-                    state: ClockState::Skewed,
-                    offset_us: Some(-3_000_000),
-                    uncertainty_us: Some(80),
-                    reason: None,
-                },
+        let view = View {
+            beliefs: vec![
+                belief(2, HealthState::Healthy, None, Some(250)),
+                belief(3, HealthState::Unhealthy, Some("refused"), None),
+                belief(4, HealthState::Unknown, None, None),
+            ],
+            clock: ClockBelief {
+                state: ClockState::Skewed,
+                offset_us: Some(-3_000_000),
+                uncertainty_us: Some(80),
+                reason: None,
             },
             age: Duration::from_millis(17),
         };
-        let wire = view_to_wire(node(1), &aged);
-        assert_eq!(view_from_wire(&wire), Some((node(1), aged)));
+        let wire = view_to_wire(node(1), &view);
+        assert_eq!(view_from_wire(&wire), Some((node(1), view)));
         let nameless = wire::HealthView {
             observer: None,
             ..wire

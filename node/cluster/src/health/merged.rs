@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use quorumfs_proto::NodeId;
 
 use super::peer_health::HealthState;
@@ -36,54 +37,31 @@ pub struct View {
     pub beliefs: Vec<Belief>,
     /// The state of the observer's clock.
     pub clock: ClockBelief,
-}
-
-/// A view and its age.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AgedView {
-    /// The beliefs of the node.
-    pub view: View,
     /// Age of the view.
     pub age: Duration,
 }
 
-/// A node's reachability, according to the fresh views.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ObservedHealth {
-    /// Nodes that reach the node.
-    pub reached_by: Vec<NodeId>,
-    /// Nodes that do not reach the node.
-    pub not_reached_by: Vec<NodeId>,
-}
-
 /// The views of all nodes at one moment.
 #[derive(Debug)]
-pub struct Merged {
-    members: Vec<NodeId>,
-    views: BTreeMap<NodeId, AgedView>,
+pub(super) struct Merged {
+    /// All members, in the order of their slots.
+    pub members: Vec<NodeId>,
+    /// The fresh views.
+    pub views: BTreeMap<NodeId, View>,
     round: Duration,
-}
-
-/// One direction of a pair: the belief of `from` about `to`.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Reach {
-    /// `from` has been reaching `to` for the duration `lasts`, according to a view of this `age`.
-    Yes { lasts: Duration, age: Duration },
-    /// `from` has been failing to reach `to` for the duration `lasts`.
-    No { lasts: Duration },
 }
 
 impl Merged {
     /// Merges the views of `members` that are at most `fresh` old. A round of probes takes at most `round`.
     pub fn new(
         mut members: Vec<NodeId>,
-        views: BTreeMap<NodeId, AgedView>,
+        mut views: BTreeMap<NodeId, View>,
         fresh: Duration,
         round: Duration,
     ) -> Merged {
         members.sort_unstable();
-        let mut views = views;
-        views.retain(|observer, aged| members.contains(observer) && aged.age <= fresh);
+
+        views.retain(|observer, view| members.contains(observer) && view.age <= fresh);
         Merged {
             members,
             views,
@@ -91,101 +69,78 @@ impl Merged {
         }
     }
 
-    /// Returns all members, in the order of their slots.
-    pub fn members(&self) -> &[NodeId] {
-        &self.members
+    fn belief(&self, from: NodeId, to: NodeId) -> Option<&Belief> {
+        self.views
+            .get(&from)?
+            .beliefs
+            .iter()
+            .find(|belief| belief.subject == to)
     }
 
-    /// Returns the fresh views.
-    pub fn views(&self) -> &BTreeMap<NodeId, AgedView> {
-        &self.views
+    /// Returns for how long `from` has found `to` in `state`, if it does.
+    fn finds(&self, from: NodeId, to: NodeId, state: HealthState) -> Option<Duration> {
+        let belief = self.belief(from, to)?;
+        (belief.state == state).then(|| belief.state_age + self.views[&from].age)
     }
 
-    fn reach(&self, from: NodeId, to: NodeId) -> Option<Reach> {
-        let AgedView { view, age } = self.views.get(&from)?;
-        let belief = view.beliefs.iter().find(|belief| belief.subject == to)?;
-        let lasts = belief.state_age + *age;
-        match belief.state {
-            HealthState::Unknown => None,
-            HealthState::Healthy => Some(Reach::Yes { lasts, age: *age }),
-            HealthState::Unhealthy => Some(Reach::No { lasts }),
-        }
-    }
-
-    /// Returns which nodes reach `subject` and which do not.
-    pub fn observed(&self, subject: NodeId) -> ObservedHealth {
-        let mut observed = ObservedHealth::default();
-        for observer in self.members.iter().filter(|member| **member != subject) {
-            match self.reach(*observer, subject) {
-                Some(Reach::Yes { .. }) => observed.reached_by.push(*observer),
-                Some(Reach::No { .. }) => observed.not_reached_by.push(*observer),
-                None => {}
-            }
-        }
-        observed
+    /// Returns the slots of the other nodes that find `subject` in `state`.
+    pub fn observers(&self, subject: NodeId, state: HealthState) -> Vec<u16> {
+        self.members
+            .iter()
+            .filter(|from| **from != subject && self.finds(**from, subject, state).is_some())
+            .map(|from| from.slot)
+            .collect()
     }
 
     /// Returns descriptions of pairs of nodes that are both alive but do not reach each other, or only in one
     /// direction.
     pub fn partitions(&self) -> Vec<String> {
-        let mut named = Vec::new();
-        for (at, a) in self.members.iter().enumerate() {
-            for b in &self.members[at + 1..] {
-                match (self.reach(*a, *b), self.reach(*b, *a)) {
-                    (Some(yes), Some(no)) if self.is_one_way(yes, no) => named.push(one_way(*a, *b)),
-                    (Some(no), Some(yes)) if self.is_one_way(yes, no) => named.push(one_way(*b, *a)),
-                    (Some(Reach::No { .. }), Some(Reach::No { .. })) => {
-                        if let Some(between) = self.reaches_both(*a, *b) {
-                            named.push(format!(
-                                "node {} and node {} do not reach each other, though node {} reaches both: the network \
-                                 between them is partitioned",
-                                a.slot, b.slot, between.slot
-                            ));
-                        }
-                    }
-                    _ => {}
-                }
-            }
-        }
-        named
+        self.members
+            .iter()
+            .array_combinations()
+            .filter_map(|[&a, &b]| self.one_way(a, b).or(self.one_way(b, a)).or(self.both_ways(a, b)))
+            .collect()
     }
 
-    fn is_one_way(&self, yes: Reach, no: Reach) -> bool {
-        match (yes, no) {
-            (Reach::Yes { lasts: reached, age }, Reach::No { lasts: unreached }) => {
-                age < unreached && reached > self.round
-            }
-            _ => false,
-        }
+    fn one_way(&self, through: NodeId, stuck: NodeId) -> Option<String> {
+        let reached = self.finds(through, stuck, HealthState::Healthy)?;
+        let unreached = self.finds(stuck, through, HealthState::Unhealthy)?;
+        (self.views[&through].age < unreached && reached > self.round).then(|| {
+            format!(
+                "one-way partition: node {0} reaches node {1}, but node {1} does not reach node {0}",
+                through.slot, stuck.slot
+            )
+        })
     }
 
-    fn reaches_both(&self, a: NodeId, b: NodeId) -> Option<NodeId> {
-        let reaches = |from, to| matches!(self.reach(from, to), Some(Reach::Yes { .. }));
-        let others = self.members.iter().filter(|member| ![a, b].contains(member));
-        others.copied().find(|c| reaches(*c, a) && reaches(*c, b))
+    fn both_ways(&self, a: NodeId, b: NodeId) -> Option<String> {
+        self.finds(a, b, HealthState::Unhealthy)?;
+        self.finds(b, a, HealthState::Unhealthy)?;
+        let reaches = |from, to| self.finds(from, to, HealthState::Healthy).is_some();
+        let between = self.members.iter().find(|&&c| reaches(c, a) && reaches(c, b))?;
+        Some(format!(
+            "node {} and node {} do not reach each other, though node {} reaches both: the network \
+             between them is partitioned",
+            a.slot, b.slot, between.slot
+        ))
     }
 
     /// Returns descriptions of nodes that no node with a fresh view reaches.
     pub fn unreachable(&self, own: NodeId) -> Vec<String> {
-        let others: Vec<&NodeId> = self.members.iter().filter(|member| **member != own).collect();
-        let lost: Vec<&NodeId> = others
-            .iter()
-            .filter(|node| {
-                let observed = self.observed(***node);
-                observed.reached_by.is_empty() && !observed.not_reached_by.is_empty()
-            })
-            .copied()
-            .collect();
-        if lost.len() == others.len() && lost.len() > 1 {
+        let mut lost = self.members.clone();
+        lost.retain(|&node| {
+            node != own
+                && self.observers(node, HealthState::Healthy).is_empty()
+                && !self.observers(node, HealthState::Unhealthy).is_empty()
+        });
+        if lost.len() + 1 == self.members.len() && lost.len() > 1 {
             let all =
                 "this node reaches none of the others: it is partitioned from them, or they are all down";
             return vec![all.to_string()];
         }
-        let describe = |node: &&NodeId| {
+        let describe = |node: &NodeId| {
             let why = self
-                .views
-                .get(&own)
-                .and_then(|own| own.view.beliefs.iter().find(|belief| belief.subject == **node))
+                .belief(own, *node)
                 .and_then(|belief| belief.last_error.as_deref())
                 .map_or(String::new(), |error| format!(" ({error})"));
             format!(
@@ -195,13 +150,6 @@ impl Merged {
         };
         lost.iter().map(describe).collect()
     }
-}
-
-fn one_way(through: NodeId, stuck: NodeId) -> String {
-    format!(
-        "one-way partition: node {} reaches node {}, but node {} does not reach node {}",
-        through.slot, stuck.slot, stuck.slot, through.slot
-    )
 }
 
 #[cfg(test)]
@@ -238,9 +186,9 @@ mod tests {
             let view = View {
                 beliefs: beliefs.iter().map(belief).collect(),
                 clock: ClockBelief::default(),
+                age: Duration::from_secs(*age),
             };
-            let age = Duration::from_secs(*age);
-            (node(*observer), AgedView { view, age })
+            (node(*observer), view)
         });
         Merged::new(vec![node(3), node(1), node(2)], views.collect(), FRESH, ROUND)
     }
@@ -254,7 +202,7 @@ mod tests {
         ]);
         assert!(all.partitions().is_empty());
         assert!(all.unreachable(node(1)).is_empty());
-        assert_eq!(all.observed(node(3)).reached_by, [node(1), node(2)]);
+        assert_eq!(all.observers(node(3), HealthState::Healthy), [1, 2]);
     }
 
     #[test]
@@ -323,13 +271,15 @@ mod tests {
         let lost = alone.unreachable(node(1));
         assert_eq!(lost.len(), 1);
         assert!(lost[0].contains("reaches none of the others"), "{lost:?}");
-        assert!(!alone.views().contains_key(&node(2)), "too old to count");
+        assert!(!alone.views.contains_key(&node(2)), "too old to count");
     }
 
     #[test]
     fn what_is_not_decided_says_nothing() {
         let early = merged(&[(1, 0, &[(2, '?', 1), (3, '-', 30)]), (2, 0, &[(1, '-', 1)])]);
-        assert_eq!(early.observed(node(2)), ObservedHealth::default());
+        for state in [HealthState::Healthy, HealthState::Unhealthy] {
+            assert!(early.observers(node(2), state).is_empty());
+        }
         assert!(early.partitions().is_empty());
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use itertools::Itertools as _;
 pub use quorumfs_api::health::HealthState;
 
 /// Number of consecutive failures that makes a peer unhealthy.
@@ -30,15 +31,17 @@ pub enum Change {
 
 /// The probe statistics and health state of one peer.
 #[derive(Clone, Debug)]
-pub struct PeerHealth {
-    state: HealthState,
-    since: Instant,
-    failures_in_row: u32,
-    probes: u64,
-    failures: u64,
-    last_success: Option<Instant>,
-    last_error: Option<String>,
-    times: ResponseTimes,
+pub(super) struct PeerHealth {
+    pub state: HealthState,
+    /// When the peer entered that state.
+    pub since: Instant,
+    pub failures_in_row: u32,
+    pub probes: u64,
+    pub failures: u64,
+    pub last_success: Option<Instant>,
+    /// The reason for the last failed probe.
+    pub last_error: Option<String>,
+    pub times: ResponseTimes,
 }
 
 impl PeerHealth {
@@ -70,7 +73,7 @@ impl PeerHealth {
             Err(reason) => {
                 self.failures += 1;
                 self.failures_in_row = self.failures_in_row.saturating_add(1);
-                self.last_error = Some(shortened(reason));
+                self.last_error = Some(reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_string());
                 if self.failures_in_row >= FAILURES_MAX {
                     self.state = HealthState::Unhealthy;
                 }
@@ -91,51 +94,6 @@ impl PeerHealth {
             HealthState::Unknown => None,
         }
     }
-
-    /// Returns the current state.
-    pub fn state(&self) -> HealthState {
-        self.state
-    }
-
-    /// Returns when the peer entered its current state.
-    pub fn since(&self) -> Instant {
-        self.since
-    }
-
-    /// Returns the number of failures since the last success.
-    pub fn failures_in_row(&self) -> u32 {
-        self.failures_in_row
-    }
-
-    /// Returns the number of probes, and of failed ones.
-    pub fn counts(&self) -> (u64, u64) {
-        (self.probes, self.failures)
-    }
-
-    /// Returns the time of the last successful probe.
-    pub fn last_success(&self) -> Option<Instant> {
-        self.last_success
-    }
-
-    /// Returns the reason for the last failed probe.
-    pub fn last_error(&self) -> Option<&str> {
-        self.last_error.as_deref()
-    }
-
-    /// Returns the latest response times.
-    pub fn times(&self) -> &ResponseTimes {
-        &self.times
-    }
-}
-
-fn shortened(mut reason: String) -> String {
-    if reason.len() > REASON_BYTES_MAX {
-        let end = (0..=REASON_BYTES_MAX)
-            .rev()
-            .find(|at| reason.is_char_boundary(*at));
-        reason.truncate(end.unwrap_or(0));
-    }
-    reason
 }
 
 /// A bounded window of the latest response times of one peer.
@@ -149,8 +107,7 @@ impl ResponseTimes {
         if self.latest_us.len() == WINDOW_PROBES {
             self.latest_us.pop_front();
         }
-        self.latest_us
-            .push_back(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+        self.latest_us.push_back(time.as_micros() as u64);
     }
 
     /// Returns the number of samples.
@@ -173,17 +130,19 @@ impl ResponseTimes {
 
     /// Returns the mean, in microseconds.
     pub fn mean_us(&self) -> Option<u64> {
-        let sum = self.latest_us.iter().map(|us| u128::from(*us)).sum::<u128>();
-        let mean = sum.checked_div(self.latest_us.len() as u128)?;
-        Some(u64::try_from(mean).unwrap_or(u64::MAX))
+        self.latest_us
+            .iter()
+            .sum::<u64>()
+            .checked_div(self.count() as u64)
     }
 
     /// Returns the 99th percentile, in microseconds.
     pub fn p99_us(&self) -> Option<u64> {
-        let mut sorted: Vec<u64> = self.latest_us.iter().copied().collect();
-        sorted.sort_unstable();
-        let rank = (sorted.len() * 99).div_ceil(100);
-        sorted.get(rank.checked_sub(1)?).copied()
+        self.latest_us
+            .iter()
+            .sorted()
+            .nth_back(self.count() / 100)
+            .copied()
     }
 }
 
@@ -201,28 +160,28 @@ mod tests {
     fn three_failures_in_a_row_make_unhealthy_and_one_success_heals() {
         let start = Instant::now();
         let mut peer = PeerHealth::new(start);
-        assert_eq!(peer.state(), HealthState::Unknown);
+        assert_eq!(peer.state, HealthState::Unknown);
         assert_eq!(
             peer.record(start + SECOND, Ok(SECOND)),
             Some(Change::BecameHealthy(None))
         );
         assert_eq!(fails(&mut peer, start + 2 * SECOND, "a"), None);
         assert_eq!(fails(&mut peer, start + 3 * SECOND, "b"), None);
-        assert_eq!(peer.state(), HealthState::Healthy, "two are not three");
-        assert_eq!(peer.since(), start + SECOND);
+        assert_eq!(peer.state, HealthState::Healthy, "two are not three");
+        assert_eq!(peer.since, start + SECOND);
         assert_eq!(
             fails(&mut peer, start + 4 * SECOND, "c"),
             Some(Change::BecameUnhealthy("c".to_string()))
         );
-        assert_eq!((peer.failures_in_row(), peer.counts()), (3, (4, 3)));
+        assert_eq!((peer.failures_in_row, (peer.probes, peer.failures)), (3, (4, 3)));
         assert_eq!(fails(&mut peer, start + 5 * SECOND, "d"), None, "told once");
-        assert_eq!(peer.since(), start + 4 * SECOND);
+        assert_eq!(peer.since, start + 4 * SECOND);
         assert_eq!(
             peer.record(start + 9 * SECOND, Ok(SECOND)),
             Some(Change::BecameHealthy(Some(5 * SECOND)))
         );
         assert_eq!(
-            (peer.failures_in_row(), peer.last_error()),
+            (peer.failures_in_row, peer.last_error.as_deref()),
             (0, Some("d")),
             "the count begins anew, the reason is kept"
         );
@@ -239,7 +198,7 @@ mod tests {
                 Err(String::new())
             };
             peer.record(start + round * SECOND, outcome);
-            assert_ne!(peer.state(), HealthState::Unhealthy, "round {round}");
+            assert_ne!(peer.state, HealthState::Unhealthy, "round {round}");
         }
     }
 
@@ -249,7 +208,7 @@ mod tests {
         let mut peer = PeerHealth::new(start);
         fails(&mut peer, start, "refused");
         fails(&mut peer, start, "refused");
-        assert_eq!(peer.state(), HealthState::Unknown);
+        assert_eq!(peer.state, HealthState::Unknown);
         assert!(matches!(
             fails(&mut peer, start, "refused"),
             Some(Change::BecameUnhealthy(_))
@@ -294,9 +253,9 @@ mod tests {
     fn a_long_reason_is_cut_between_characters() {
         let mut peer = PeerHealth::new(Instant::now());
         fails(&mut peer, Instant::now(), &"ä".repeat(150));
-        assert_eq!(peer.last_error().unwrap().len(), 200);
+        assert_eq!(peer.last_error.as_deref().unwrap().len(), 200);
         let mut peer = PeerHealth::new(Instant::now());
         fails(&mut peer, Instant::now(), &format!("x{}", "ä".repeat(150)));
-        assert_eq!(peer.last_error().unwrap().len(), 199);
+        assert_eq!(peer.last_error.as_deref().unwrap().len(), 199);
     }
 }

@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use itertools::Itertools as _;
 use quorumfs_api::health::{
-    BeliefReport, ClockSummary, MergedState, NodeReport, PeerReport, ResponseReport, ViewReport,
+    BeliefReport, ClockSummary, HealthState, MergedState, NodeReport, PeerReport, ResponseReport, ViewReport,
 };
 use quorumfs_proto::NodeId;
 
 use super::HealthMonitor;
-use super::merged::{AgedView, Belief, Merged};
+use super::merged::{Belief, Merged, View};
 use crate::clock::{ClockBelief, ClockState, whole_ms};
 use quorumfs_runtime::wall_clock::unix_ms_ago;
 
@@ -27,7 +28,7 @@ impl HealthMonitor {
         let mut problems = merged.unreachable(self.own);
         problems.extend(partitions.iter().chain(&clock_problems).cloned());
         let nodes: Vec<NodeReport> = merged
-            .members()
+            .members
             .iter()
             .map(|member| node_report(&merged, *member))
             .collect();
@@ -40,7 +41,7 @@ impl HealthMonitor {
             probe_interval_ms: whole_ms(self.interval),
             peers: self.peer_reports(now),
             nodes,
-            views: merged.views().iter().map(view_report).collect(),
+            views: merged.views.iter().map(view_report).collect(),
             clock: self.clock.report(),
         }
     }
@@ -52,20 +53,20 @@ impl HealthMonitor {
         let ago = |at: Instant| whole_ms(now.saturating_duration_since(at));
         let report = |(id, peer): (&NodeId, &super::Peer)| {
             let health = peer.health.as_ref()?;
-            let (probes, failures) = health.counts();
-            let times = health.times();
+
+            let times = &health.times;
             Some(PeerReport {
                 slot: id.slot,
                 incarnation: format!("{:016x}", id.incarnation),
                 grpc_address: peer.grpc_address.clone(),
-                state: health.state(),
-                since_unix_ms: unix_ms_ago(now.saturating_duration_since(health.since())),
-                since_ms_ago: ago(health.since()),
-                probes,
-                failures,
-                failures_in_row: health.failures_in_row(),
-                last_error: health.last_error().map(ToString::to_string),
-                last_success_ms_ago: health.last_success().map(ago),
+                state: health.state,
+                since_unix_ms: unix_ms_ago(now.saturating_duration_since(health.since)),
+                since_ms_ago: ago(health.since),
+                probes: health.probes,
+                failures: health.failures,
+                failures_in_row: health.failures_in_row,
+                last_error: health.last_error.clone(),
+                last_success_ms_ago: health.last_success.map(ago),
                 probed_us_ms_ago: peer.probed_us.map(ago),
                 response: ResponseReport {
                     count: times.count(),
@@ -81,13 +82,13 @@ impl HealthMonitor {
 
     fn clock_problems(&self, merged: &Merged, now: Instant) -> Vec<String> {
         let said = merged
-            .views()
+            .views
             .iter()
-            .filter_map(|(observer, AgedView { view, .. })| clock_problem(observer.slot, &view.clock));
+            .filter_map(|(observer, view)| clock_problem(observer.slot, &view.clock));
         let mut problems: Vec<String> = said.collect();
         let mut clocks = self.clocks_of_others(now);
         clocks.insert(self.own, SystemTime::now());
-        problems.extend(clocks_apart(&clocks.into_iter().collect::<Vec<_>>()));
+        problems.extend(clocks_apart(&Vec::from_iter(clocks)));
         if let Some(ahead) = self.context.stamps.ahead() {
             problems.push(format!(
                 "node {} does not use its clock for timestamps, because it is {} ahead of the other nodes",
@@ -100,42 +101,42 @@ impl HealthMonitor {
 }
 
 fn node_report(merged: &Merged, member: NodeId) -> NodeReport {
-    let observed = merged.observed(member);
-    let slots = |nodes: &[NodeId]| nodes.iter().map(|node| node.slot).collect::<Vec<u16>>();
-    let state = match (observed.reached_by.len(), observed.not_reached_by.len()) {
+    let reached_by = merged.observers(member, HealthState::Healthy);
+    let not_reached_by = merged.observers(member, HealthState::Unhealthy);
+    let state = match (reached_by.len(), not_reached_by.len()) {
         // A single node has no observers. It is serving this request, so it is healthy.
-        (0, 0) if merged.members().len() == 1 => MergedState::Healthy,
+        (0, 0) if merged.members.len() == 1 => MergedState::Healthy,
         (0, 0) => MergedState::Unknown,
         (0, _) => MergedState::Unhealthy,
         (_, 0) => MergedState::Healthy,
         _ => MergedState::Disputed,
     };
-    let clock = merged.views().get(&member).map(|aged| ClockSummary {
-        state: aged.view.clock.state,
-        offset_us: aged.view.clock.offset_us,
-        uncertainty_us: aged.view.clock.uncertainty_us,
+    let clock = merged.views.get(&member).map(|view| ClockSummary {
+        state: view.clock.state,
+        offset_us: view.clock.offset_us,
+        uncertainty_us: view.clock.uncertainty_us,
     });
     NodeReport {
         slot: member.slot,
         state,
-        reached_by: slots(&observed.reached_by),
-        not_reached_by: slots(&observed.not_reached_by),
+        reached_by,
+        not_reached_by,
         clock,
     }
 }
 
-fn view_report((observer, aged): (&NodeId, &AgedView)) -> ViewReport {
+fn view_report((observer, view): (&NodeId, &View)) -> ViewReport {
     let belief = |belief: &Belief| BeliefReport {
         slot: belief.subject.slot,
         state: belief.state,
-        since_ms_ago: whole_ms(belief.state_age + aged.age),
+        since_ms_ago: whole_ms(belief.state_age + view.age),
         mean_us: belief.mean_us,
         last_error: belief.last_error.clone(),
     };
     ViewReport {
         observer: observer.slot,
-        age_ms: whole_ms(aged.age),
-        beliefs: aged.view.beliefs.iter().map(belief).collect(),
+        age_ms: whole_ms(view.age),
+        beliefs: view.beliefs.iter().map(belief).collect(),
     }
 }
 
@@ -164,9 +165,12 @@ fn clock_problem(slot: u16, clock: &ClockBelief) -> Option<String> {
 
 /// Describes the clocks that are far from the median. With an even number of clocks, the median is the later middle value.
 fn clocks_apart(clocks: &[(NodeId, SystemTime)]) -> Vec<String> {
-    let mut sorted: Vec<SystemTime> = clocks.iter().map(|(_, clock)| *clock).collect();
-    sorted.sort_unstable();
-    let Some(median) = sorted.get(sorted.len() / 2).copied() else {
+    let Some(median) = clocks
+        .iter()
+        .map(|(_, clock)| *clock)
+        .sorted()
+        .nth(clocks.len() / 2)
+    else {
         return Vec::new();
     };
     let problem = |(node, clock): &(NodeId, SystemTime)| {

@@ -159,7 +159,7 @@ impl Auditor {
     async fn ask_leader(&self) -> Result<(), String> {
         let leader = self.context.consensus.leader().ok_or("no leader is known")?;
         let peer = self.context.transport.peer(&leader, Purpose::Control);
-        let send = |mut peer: Peer| async move { peer.begin_audit(wire::BeginAuditRequest {}).await };
+        let send = async |mut peer: Peer| peer.begin_audit(wire::BeginAuditRequest {}).await;
         rpc::call(peer, REPLY_TIMEOUT, send).await.map(drop)
     }
 

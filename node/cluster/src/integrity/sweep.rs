@@ -104,12 +104,7 @@ struct Freed {
 }
 
 /// Counts of events that may leave dead data without a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Misses {
-    effects_dropped: u64,
-    snapshots_installed: u64,
-    left_here: u64,
-}
+type Misses = [u64; 3];
 
 /// The progress of the passes.
 #[derive(Default)]
@@ -387,11 +382,8 @@ impl Sweeper {
         // A disk that returns has missed the deletions in between.
         let left_here = self.missed.load(Ordering::Relaxed) + *self.context.content.generation().borrow();
         let looked = self.context.read_metadata(move |view| {
-            let misses = Misses {
-                effects_dropped,
-                snapshots_installed: view.named_change().generation,
-                left_here,
-            };
+            let snapshots_installed = view.named_change().generation;
+            let misses = [effects_dropped, snapshots_installed, left_here];
             let mark = |(session, record): (_, SessionRecord)| match record.ended {
                 Some(_) => (session, ENDED),
                 None => (session, record.chunk_low_water),

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_planner::voters::PAUSED_MEMBERS_MAX;
-use quorumfs_proto::layout::{LayoutChange, LayoutTable};
+use quorumfs_proto::layout::{LayoutChange, LayoutTable, MemberRecord, Slot};
 use quorumfs_proto::{FsError, Member, NodeId};
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
@@ -112,7 +112,7 @@ impl MembershipChanges {
             context: context.clone(),
             surveyor: Surveyor::new(context),
             health: health.clone(),
-            changing: tokio::sync::Mutex::new(()),
+            changing: tokio::sync::Mutex::default(),
             rejoining: tokio::sync::Mutex::default(),
             departures: Mutex::default(),
         });
@@ -141,16 +141,14 @@ impl MembershipChanges {
     ) -> Result<Vec<Member>, ChangeError> {
         self.must_lead()?;
         let view = self.context.metadata.view();
-        let level = view
-            .map_err(|fault| ChangeError::Unavailable(fault.to_string()))?
-            .feature_level();
+        let level = view.map_err(unavailable)?.feature_level();
         if knows < level {
             return Err(ChangeError::Refused(format!(
                 "node {} supports feature level {knows}, but the cluster is at {level}: upgrade the node",
                 member.id.slot
             )));
         }
-        let _turn = self.changing.lock().await;
+        let _turn = self.turn().await;
         let members = self.context.consensus.members();
         if members.iter().any(|known| known.id == member.id) {
             return Ok(members);
@@ -236,11 +234,11 @@ impl MembershipChanges {
             members: members.into_iter().map(Into::into).collect(),
         };
         let peer = self.context.transport.peer_at(address, Purpose::Control);
-        rpc::call(peer, HELLO_TIMEOUT, |mut peer| async move {
+        rpc::call(peer, HELLO_TIMEOUT, async |mut peer| {
             peer.invite(invitation).await
         })
         .await
-        .map_err(|reason| ChangeError::Unavailable(format!("cannot invite {address}: {reason}")))?;
+        .map_err(|reason| unavailable(format!("cannot invite {address}: {reason}")))?;
         Ok(found)
     }
 
@@ -260,7 +258,7 @@ impl MembershipChanges {
     async fn promote(&self) -> Result<(), ChangeError> {
         if self.context.consensus.voter_sets().are_changing() {
             // Finish an interrupted change. The lock waits for any change that this leader has in progress.
-            let _turn = self.changing.lock().await;
+            let _turn = self.turn().await;
             let former = match self.latest_table().await? {
                 Some(_) => FormerVoters::Stay,
                 None => FormerVoters::Leave,
@@ -278,7 +276,7 @@ impl MembershipChanges {
     pub async fn latest_table(&self) -> Result<Option<Arc<LayoutTable>>, ChangeError> {
         let confirmed = self.context.consensus.barrier().await;
         self.must_lead()?;
-        confirmed.map_err(|error| ChangeError::Unavailable(error.to_string()))?;
+        confirmed.map_err(unavailable)?;
         Ok(self.context.metadata.layout())
     }
 
@@ -299,7 +297,7 @@ impl MembershipChanges {
                 Ok(true)
             }
             Err(ProposeError::NotLeader { leader }) => Err(ChangeError::NotLeader(leader)),
-            Err(error) => Err(ChangeError::Unavailable(error.to_string())),
+            Err(error) => Err(unavailable(error)),
         }
     }
 
@@ -313,6 +311,19 @@ impl MembershipChanges {
     pub fn is_witness(&self, slot: u16) -> bool {
         let table = self.context.metadata.layout();
         table.is_some_and(|table| table.members.get(&slot).is_some_and(|record| record.is_witness()))
+    }
+
+    fn voter_slots(&self) -> BTreeSet<Slot> {
+        BTreeSet::from_iter(slots_of(&self.context.consensus.voters()))
+    }
+
+    /// Whether `slot` votes, if only until the current change of the voters ends.
+    fn votes(&self, slot: Slot) -> bool {
+        self.context
+            .consensus
+            .voter_sets()
+            .iter()
+            .any(|voter| voter.slot == slot)
     }
 
     /// Fails unless this node leads.
@@ -343,6 +354,14 @@ impl MembershipChanges {
             .member(member, purpose)
             .map_err(|error| error.to_string())
     }
+}
+
+fn unavailable(reason: impl ToString) -> ChangeError {
+    ChangeError::Unavailable(reason.to_string())
+}
+
+fn takes_groups(table: &LayoutTable, slot: Slot) -> bool {
+    table.members.get(&slot).is_some_and(MemberRecord::takes_groups)
 }
 
 fn slots_of(ids: &BTreeSet<NodeId>) -> Vec<u16> {

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use quorumfs_planner::voters;
 use quorumfs_proto::layout::{LayoutTable, Slot};
 
-use super::identity::{DataDirectory, IdentityError};
+use super::identity::{DataDirectory, IdentityError, io};
 use crate::config::Profile;
 use quorumfs_node_storage::private_files::create_private;
 
@@ -66,11 +66,7 @@ impl OwnProfile {
                 std::fs::remove_file(&path)
             };
             let synced = changed.and_then(|()| File::open(&self.directory)?.sync_all());
-            synced.map_err(|error| IdentityError::Io {
-                what: "write",
-                path,
-                error,
-            })?;
+            synced.map_err(io("write", &path))?;
         }
         self.profile.lock().begins_table = begins_table;
         Ok(())

@@ -108,7 +108,7 @@ struct Remains {
 }
 
 /// The contents of the identity file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 struct Identity {
     id: NodeId,
     reborn: bool,
@@ -174,23 +174,20 @@ impl DataDirectory {
         if !file_path.try_exists().map_err(io("read", &file_path))? {
             write(path, &Identity::new(slot)).map_err(io("write identity in", path))?;
         }
-        let mut identity = read(path, slot)?;
-        let remains = identity.leaves_behind.take();
-        if let Some(remains) = &remains {
+        let directory = DataDirectory::load(path, slot, lock)?;
+        let Identity {
+            leaves_behind,
+            version,
+            ..
+        } = directory.identity.lock().clone();
+        if let Some(remains) = &leaves_behind {
             quarantine(path, remains)?;
         }
         // Write the new version before any store is converted, so that an older binary cannot misread the directory.
-        if remains.is_some() || identity.version < DIRECTORY_VERSION {
-            identity.version = identity.version.max(DIRECTORY_VERSION);
-            write(path, &identity).map_err(io("write identity in", path))?;
+        if leaves_behind.is_some() || version < DIRECTORY_VERSION {
+            directory.change(|identity| identity.leaves_behind = None)?;
         }
-        Ok(DataDirectory {
-            path: path.to_path_buf(),
-            id: identity.id,
-            identity: Mutex::new(identity),
-            marked_disk: None,
-            _lock: lock,
-        })
+        Ok(directory)
     }
 
     /// Locks and reads an existing directory. Unlike [`DataDirectory::open`], this modifies nothing.
@@ -198,6 +195,10 @@ impl DataDirectory {
         // A directory without a lock file, such as a restored backup, is not in use by any node.
         let lock = File::open(path.join(LOCK_FILE)).or_else(|_| File::open(path));
         let lock = take_lock(lock.map_err(io("open data directory", path))?, path)?;
+        DataDirectory::load(path, slot, lock)
+    }
+
+    fn load(path: &Path, slot: u16, lock: Flock<File>) -> Result<DataDirectory, IdentityError> {
         let identity = read(path, slot)?;
         Ok(DataDirectory {
             path: path.to_path_buf(),
@@ -350,18 +351,13 @@ impl Identity {
         let incarnation = rand::random_range(1..=u64::MAX);
         Identity {
             id: NodeId { slot, incarnation },
-            reborn: false,
-            took_part: false,
-            contradicted_at: None,
-            leaves_behind: None,
-            replaces: Vec::new(),
-            membership: None,
             version: DIRECTORY_VERSION,
+            ..Identity::default()
         }
     }
 }
 
-fn io(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> IdentityError + use<> {
+pub(super) fn io(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> IdentityError + use<> {
     let path = path.to_path_buf();
     move |error| IdentityError::Io { what, path, error }
 }
@@ -415,10 +411,6 @@ fn make_directory(path: &Path) -> std::io::Result<()> {
         .create(path)
 }
 
-fn temporary_name() -> String {
-    format!("{IDENTITY_FILE}.new")
-}
-
 fn write(directory: &Path, identity: &Identity) -> std::io::Result<()> {
     let membership = identity.membership.as_ref();
     let file = IdentityFile {
@@ -432,8 +424,10 @@ fn write(directory: &Path, identity: &Identity) -> std::io::Result<()> {
         replaces: identity.replaces.iter().map(ClusterId::to_string).collect(),
         cluster: membership.map(|m| m.cluster.to_string()),
         members: membership
-            .map(|m| m.initial_members.iter().map(entry_of).collect())
-            .unwrap_or_default(),
+            .iter()
+            .flat_map(|m| &m.initial_members)
+            .map(entry_of)
+            .collect(),
     };
     let text = toml::to_string(&file).map_err(std::io::Error::other)?;
     let path = directory.join(IDENTITY_FILE);
@@ -473,13 +467,13 @@ fn parse(text: &str) -> Result<Identity, String> {
     let cluster_of = |text: &String| {
         ClusterId::from_hex(text).ok_or_else(|| format!("cluster {text:?} is not 32 hex digits"))
     };
-    let number = |text: &str| u64::from_str_radix(text, 16).map_err(|e| format!("incarnation {text:?}: {e}"));
-    let id = NodeId {
-        slot: file.slot,
-        incarnation: number(&file.incarnation)?,
+    let node = |slot, text: &str| {
+        u64::from_str_radix(text, 16)
+            .map(|incarnation| NodeId { slot, incarnation })
+            .map_err(|e| format!("incarnation {text:?}: {e}"))
     };
     let mut identity = Identity {
-        id,
+        id: node(file.slot, &file.incarnation)?,
         reborn: file.reborn,
         took_part: file.took_part,
         contradicted_at: file.contradicted_at,
@@ -493,16 +487,16 @@ fn parse(text: &str) -> Result<Identity, String> {
     };
     let cluster = cluster_of(&cluster)?;
     let mut initial_members = Vec::new();
-    for entry in file.members {
+    for MemberEntry {
+        slot,
+        incarnation,
+        grpc,
+        http,
+    } in file.members
+    {
         initial_members.push(Member {
-            id: NodeId {
-                slot: entry.slot,
-                incarnation: number(&entry.incarnation)?,
-            },
-            addresses: Addresses {
-                grpc: entry.grpc,
-                http: entry.http,
-            },
+            id: node(slot, &incarnation)?,
+            addresses: Addresses { grpc, http },
         });
     }
     identity.membership = Some(Membership {
@@ -516,7 +510,7 @@ fn parse(text: &str) -> Result<Identity, String> {
 fn has_other_files(path: &Path) -> std::io::Result<bool> {
     for entry in std::fs::read_dir(path)? {
         let name = entry?.file_name();
-        if name != LOCK_FILE && name != "lost+found" && name != temporary_name().as_str() {
+        if name != LOCK_FILE && name != "lost+found" && name != format!("{IDENTITY_FILE}.new").as_str() {
             return Ok(true);
         }
     }

@@ -212,7 +212,7 @@ async fn look_up(address: &str) {
 async fn ask(transport: &Transport, member: &Member, cluster: ClusterId) -> Result<(), String> {
     look_up(&member.addresses.grpc).await;
     let peer = transport.peer_at(&member.addresses.grpc, Purpose::Control);
-    let answer = rpc::call(peer, REPLY_TIMEOUT, |mut peer| async move {
+    let answer = rpc::call(peer, REPLY_TIMEOUT, async |mut peer| {
         peer.hello(wire::HelloRequest::default()).await
     })
     .await

@@ -179,7 +179,7 @@ impl RejoinRequest<'_> {
             },
         };
         let peer = self.transport.peer_at(&address, Purpose::Control);
-        let answer = rpc::call(peer, REPLY_TIMEOUT, |mut peer| async move {
+        let answer = rpc::call(peer, REPLY_TIMEOUT, async |mut peer| {
             peer.may_renounce(request).await
         })
         .await?;

@@ -285,7 +285,7 @@ impl PeerChunks {
             chunks: ids.iter().map(|id| (*id).into()).collect(),
         });
         request.set_timeout(HELD_TIMEOUT);
-        let answer = rpc::call(peer, HELD_TIMEOUT, |mut peer| async move {
+        let answer = rpc::call(peer, HELD_TIMEOUT, async |mut peer| {
             peer.held_chunks(request).await
         })
         .await
@@ -302,7 +302,7 @@ impl PeerChunks {
         let request = VerifyChunksRequest {
             chunks: ids.iter().map(|id| (*id).into()).collect(),
         };
-        let answer = rpc::call(peer, VERIFY_TIMEOUT, |mut peer| async move {
+        let answer = rpc::call(peer, VERIFY_TIMEOUT, async |mut peer| {
             peer.verify_chunks(request).await
         })
         .await

@@ -207,7 +207,7 @@ impl Surveyor {
             through_index: self.context.metadata.position().index,
             table_epoch,
         };
-        let answer = rpc::call(peer, CHECK_TIMEOUT, |mut peer| async move {
+        let answer = rpc::call(peer, CHECK_TIMEOUT, async |mut peer| {
             peer.content_complete(request).await
         })
         .await?;

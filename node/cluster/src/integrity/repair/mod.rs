@@ -261,18 +261,15 @@ impl Repair {
                 self.end_scrub_pass();
                 return Ok(());
             };
-            let (disk, began, repair) = (
-                self.context.content.store_of(*first),
-                Instant::now(),
-                self.clone(),
-            );
+            let pacer = self.context.content.pacer_of(*first);
+            let (repair, began) = (self.clone(), Instant::now());
             let bytes = quorumfs_runtime::blocking(move || repair.scrub_slice(slice)).await??;
             let slowdown = if self.context.peers.is_busy() {
                 BUSY_SLOWDOWN
             } else {
                 1
             };
-            disk.pacer
+            pacer
                 .rest(began.elapsed(), Pace::Rate(&mut limit, bytes * slowdown))
                 .await;
             if saved.elapsed() >= Duration::from_millis(SAVE_INTERVAL_MS) {

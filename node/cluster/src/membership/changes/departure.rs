@@ -17,7 +17,7 @@ use quorumfs_planner::voters;
 use quorumfs_proto::layout::{LayoutChange, LayoutTable, MemberRecord, Participation, Slot};
 use tracing::info;
 
-use super::{ChangeError, MembershipChanges, slots_of};
+use super::{ChangeError, MembershipChanges, slots_of, takes_groups, unavailable};
 
 /// What the leader knows about removals beyond the table.
 #[derive(Default)]
@@ -62,10 +62,7 @@ impl MembershipChanges {
         if let Some(table) = self.context.placement.enabled_table()
             && slots.iter().all(|slot| table.members.contains_key(slot))
         {
-            slots = voters::wanted(
-                &table,
-                &BTreeSet::from_iter(slots_of(&self.context.consensus.voters())),
-            );
+            slots = voters::wanted(&table, &self.voter_slots());
         }
         slots
     }
@@ -87,12 +84,7 @@ impl MembershipChanges {
     }
 
     pub(super) fn member_slots(&self) -> BTreeSet<Slot> {
-        self.context
-            .consensus
-            .members()
-            .iter()
-            .map(|member| member.id.slot)
-            .collect()
+        BTreeSet::from_iter(slots_of(&self.context.member_ids()))
     }
 
     /// Returns the members that are being removed, at any stage.
@@ -116,34 +108,27 @@ impl MembershipChanges {
             copies: self.copies_in(table),
             voters: slots_of(&self.context.consensus.voters()),
         };
-        let takes_groups = |slot: Slot| table.members.get(&slot).is_some_and(MemberRecord::takes_groups);
+
         let dead = requested.iter().find(|slot| {
-            takes_groups(**slot) && self.is_unreachable(**slot) && goal().can_spare(table, **slot)
+            takes_groups(table, **slot) && self.is_unreachable(**slot) && goal().can_spare(table, **slot)
         });
         let Some(slot) = dead else { return Ok(()) };
-        let _turn = self.changing.lock().await;
+        let _turn = self.turn().await;
         self.mark(*slot, Participation::Out).await
     }
 
     /// Marks the requested members as leaving once they have no vote.
     async fn mark_leaving(&self, table: &LayoutTable) -> Result<(), ChangeError> {
-        let votes = |slot: Slot| {
-            self.context
-                .consensus
-                .voter_sets()
-                .iter()
-                .any(|voter| voter.slot == slot)
-        };
-        let _turn = self.changing.lock().await;
+        let _turn = self.turn().await;
         for slot in leaving_in(table) {
             // A manual recovery can make a leaving member the only voter.
-            if votes(slot) {
+            if self.votes(slot) {
                 self.keep(slot).await?;
             }
         }
         let requested = self.departures.lock().requested.clone();
         for slot in requested {
-            if votes(slot) {
+            if self.votes(slot) {
                 continue;
             }
             self.mark(slot, Participation::Leaving).await?;
@@ -164,17 +149,12 @@ impl MembershipChanges {
         if voters.len() == 1 {
             self.require_second_replica(table, &drained).await?;
         }
-        let secured = self
-            .surveyor
-            .secure(&voters)
-            .await
-            .map_err(ChangeError::Unavailable)?;
+        let secured = self.surveyor.secure(&voters).await.map_err(unavailable)?;
         let release = gate::release_drained(drained, secured.on_absent_disks).ok_or_else(|| {
-            ChangeError::Unavailable(
-                "a missing or failed disk may have the only replica of some data: bring it back, or give it up with \
-                 `quorumfs disk forget`".to_string())
+            unavailable("a missing or failed disk may have the only replica of some data: bring it back, or give it up with \
+                 `quorumfs disk forget`")
         })?;
-        let _turn = self.changing.lock().await;
+        let _turn = self.turn().await;
         if self
             .latest_table()
             .await?
@@ -199,12 +179,12 @@ impl MembershipChanges {
             return Ok(());
         }
         let mut holders = self.member_slots();
-        holders.retain(|slot| table.members.get(slot).is_some_and(MemberRecord::takes_groups));
+        holders.retain(|slot| takes_groups(table, *slot));
         let survey = self.surveyor.survey(table, holders.clone()).await;
         let (complete, lacking): (Vec<Slot>, Vec<Slot>) =
             holders.into_iter().partition(|slot| survey.is_complete(*slot));
         match lacking.first() {
-            Some(slot) if complete.len() < 2 => Err(ChangeError::Unavailable(format!(
+            Some(slot) if complete.len() < 2 => Err(unavailable(format!(
                 "node {slot} must first have all its data; if it is down, start it, or cancel this removal"
             ))),
             _ => Ok(()),
@@ -214,7 +194,7 @@ impl MembershipChanges {
     /// Removes the members that were declared lost, and retires the records of slots without a member. The members from before a
     /// disaster recovery are only out: their data is rebuilt where possible, but they are awaited.
     async fn forget_lost(&self, table: &LayoutTable) -> Result<(), ChangeError> {
-        let _turn = self.changing.lock().await;
+        let _turn = self.turn().await;
         let lost = &self.departures.lock().lost & &leaving_in(table);
         self.release_lost(lost).await?;
         let (members, latest) = (self.member_slots(), self.context.metadata.layout());
@@ -240,8 +220,7 @@ impl MembershipChanges {
     }
 
     async fn release(&self, Release { slots, evidence, .. }: &Release) -> Result<(), ChangeError> {
-        let mut learners =
-            BTreeSet::from_iter(self.context.consensus.members().iter().map(|member| member.id));
+        let mut learners = self.context.member_ids();
         learners.retain(|learner| slots.contains(&learner.slot));
         self.context.consensus.remove_learners(learners).await?;
         self.departures.lock().lost.retain(|slot| !slots.contains(slot));

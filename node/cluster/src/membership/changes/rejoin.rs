@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use quorumfs_proto::NodeId;
 use tracing::info;
 
-use super::{ChangeError, MembershipChanges};
+use super::{ChangeError, MembershipChanges, unavailable};
 
 /// Minimum time between granting permission to two different nodes. If two nodes stopped participating at the same time, the rest
 /// might not form a quorum. Both final requests would then be rejected, and neither node could be rebuilt.
@@ -21,7 +21,7 @@ impl MembershipChanges {
     pub async fn permit_rejoin(&self, node: NodeId, applied: u64) -> Result<(), ChangeError> {
         self.must_lead()?;
         let mut let_go = self.rejoining.lock().await;
-        let unavailable = ChangeError::Unavailable;
+
         let reached = self.context.metadata.position().index;
         if reached < applied {
             return Err(unavailable(format!(

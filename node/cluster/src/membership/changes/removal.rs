@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use itertools::Itertools as _;
 use quorumfs_planner::departure::{headroom_percent, shortfall_bytes, with_leaving};
 use quorumfs_planner::quorum::has_dominant_zone;
 use quorumfs_planner::voters;
 use quorumfs_proto::layout::{LayoutTable, Participation, Slot};
+use tokio::time::Instant;
 use tracing::info;
 
-use super::{ChangeError, MembershipChanges, slots_of};
+use super::{ChangeError, MembershipChanges, slots_of, takes_groups, unavailable};
 
 /// Maximum time that a request waits for completion.
 const REMOVAL_WAIT: Duration = Duration::from_secs(30);
@@ -44,7 +46,7 @@ impl MembershipChanges {
         data: TheirData,
     ) -> Result<Option<String>, ChangeError> {
         self.must_lead()?;
-        let deadline = tokio::time::Instant::now() + REMOVAL_WAIT;
+        let deadline = Instant::now() + REMOVAL_WAIT;
         let table = self.latest_table().await?;
         let awaited = slots & &self.context.placement.quorum().awaited();
         if let (Some(slot), TheirData::Needed) = (awaited.first(), data) {
@@ -69,7 +71,7 @@ impl MembershipChanges {
             self.require_odd_voters(&slots)?;
         }
         for slot in awaited {
-            let _turn = self.changing.lock().await;
+            let _turn = self.turn().await;
             if !self.member_slots().contains(&slot) {
                 self.mark(slot, Participation::Leaving).await?;
                 info!(
@@ -82,26 +84,20 @@ impl MembershipChanges {
             return self.depart(&slots, data, deadline).await;
         }
         // A dead member keeps the feature level from rising, so there must be a way to get rid of it without a table.
-        let _turn = self.changing.lock().await;
-        if data == TheirData::Lost
-            && self
-                .context
-                .consensus
-                .voter_sets()
-                .iter()
-                .all(|voter| !slots.contains(&voter.slot))
-        {
+        let _turn = self.turn().await;
+        if data == TheirData::Lost && !slots.iter().any(|slot| self.votes(*slot)) {
             return self.release_lost(slots).await.map(|()| None);
         }
-        Err(ChangeError::Unavailable(
+        Err(unavailable(
             "nodes can be removed once all members run this release: upgrade or start them, replace a dead voter in its \
-             slot with --replace, or remove a dead learner with --accept-loss".to_string()))
+             slot with --replace, or remove a dead learner with --accept-loss",
+        ))
     }
 
     /// Cancels any removal of the members in `slots`.
     pub async fn cancel_removal(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
         self.must_lead()?;
-        let _turn = self.changing.lock().await;
+        let _turn = self.turn().await;
         if let Some(slot) = slots.difference(&self.member_slots()).next() {
             return Err(ChangeError::Refused(format!(
                 "there is no member in slot {slot}; a node that has been removed can join again with an empty data directory"
@@ -130,7 +126,7 @@ impl MembershipChanges {
 
     /// While the planner is paused, only voters store data, so no removal may cost a remaining member its vote.
     fn require_odd_voters(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
-        let voters = BTreeSet::from_iter(slots_of(&self.context.consensus.voters()));
+        let voters = self.voter_slots();
         let staying = &(&self.member_slots() - slots) - &self.departing();
         let left = voters.difference(slots).count();
         if left.is_multiple_of(2) && staying.is_subset(&voters) {
@@ -147,14 +143,14 @@ impl MembershipChanges {
         &self,
         slots: &BTreeSet<Slot>,
         data: TheirData,
-        deadline: tokio::time::Instant,
+        deadline: Instant,
     ) -> Result<Option<String>, ChangeError> {
         if data == TheirData::Lost {
             let mut departures = self.departures.lock();
             departures.requested.extend(slots);
             departures.lost.extend(slots);
         } else {
-            let _turn = self.changing.lock().await;
+            let _turn = self.turn().await;
             if let Some(table) = self.latest_table().await?
                 && !slots.is_subset(&self.departing())
             {
@@ -162,7 +158,7 @@ impl MembershipChanges {
                 // A replacement that has just joined would be overlooked, and the cluster would give up votes and replicas.
                 let staying = &self.member_slots() - &departing;
                 if let Some(slot) = staying.iter().find(|slot| !table.members.contains_key(slot)) {
-                    return Err(ChangeError::Unavailable(format!(
+                    return Err(unavailable(format!(
                         "node {slot} has not reported its size yet: check that it runs, or remove it too"
                     )));
                 }
@@ -182,13 +178,13 @@ impl MembershipChanges {
             }
             if remaining.is_empty() {
                 // The membership shows a change before it is committed.
-                let _turn = self.changing.lock().await;
+                let _turn = self.turn().await;
                 return self.latest_table().await.map(|_| None);
             }
             if !remaining.is_subset(&departing) {
                 return Err(ChangeError::Refused("the removal was cancelled".to_string()));
             }
-            if tokio::time::Instant::now() >= deadline
+            if Instant::now() >= deadline
                 && let Some(progress) = self.pending_removal()
             {
                 return Ok(Some(progress));
@@ -199,12 +195,7 @@ impl MembershipChanges {
     /// Checks that the members that are not `departing` can hold the data.
     fn require_capacity(&self, table: &LayoutTable, departing: &BTreeSet<Slot>) -> Result<(), ChangeError> {
         let after = &with_leaving(table, departing);
-        let members = self.member_slots();
-        if !after
-            .members
-            .iter()
-            .any(|(slot, record)| record.takes_groups() && members.contains(slot))
-        {
+        if !self.member_slots().iter().any(|slot| takes_groups(after, *slot)) {
             return Err(ChangeError::Refused(
                 "that would leave no node that stores data: start a replacement with --join first"
                     .to_string(),
@@ -214,13 +205,7 @@ impl MembershipChanges {
         let claims = self.health.space.claims();
         // Removing dead members is a repair, which may use more space than a planned move. A brief silence costs no snapshot.
         let is_dead = |slot: &Slot| self.is_unreachable(*slot);
-        let is_out = |slot: &Slot| {
-            is_dead(slot)
-                && table
-                    .members
-                    .get(slot)
-                    .is_none_or(|record| !record.takes_groups())
-        };
+        let is_out = |slot: &Slot| is_dead(slot) && !takes_groups(table, *slot);
         let free_percent = if departing.iter().all(is_dead) {
             0
         } else {
@@ -297,7 +282,7 @@ impl MembershipChanges {
                 .unwrap_or("the remaining nodes are checking their data")
                 .to_string()
         };
-        let slots = Vec::from_iter(slots.iter().map(Slot::to_string));
-        Some(format!("slots {}: {reason}{remedy}", slots.join(", ")))
+
+        Some(format!("slots {}: {reason}{remedy}", slots.iter().join(", ")))
     }
 }

@@ -11,13 +11,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use quorumfs_planner::departure::with_leaving;
-use quorumfs_planner::quorum::{dominant_zone, has_dominant_zone, is_group_durable};
+use quorumfs_planner::quorum::{dominant_zone, has_dominant_zone};
 use quorumfs_planner::voters;
 use quorumfs_proto::NodeId;
-use quorumfs_proto::layout::{LayoutTable, MemberRecord, Slot};
+use quorumfs_proto::layout::{LayoutTable, Slot};
 use tracing::info;
 
-use super::{ChangeError, LAG_ENTRIES_MAX, MembershipChanges, slots_of};
+use super::{ChangeError, LAG_ENTRIES_MAX, MembershipChanges, slots_of, takes_groups, unavailable};
+use crate::replication::survey::has_enough_holders;
 use quorumfs_consensus::FormerVoters;
 
 type Voters = BTreeSet<NodeId>;
@@ -29,7 +30,7 @@ impl MembershipChanges {
         table: &LayoutTable,
         departing: &BTreeSet<Slot>,
     ) -> Result<(), ChangeError> {
-        let (current, members) = (self.context.consensus.voters(), self.context.consensus.members());
+        let (current, members) = (self.context.consensus.voters(), self.member_slots());
         if current
             .iter()
             .any(|voter| !table.members.contains_key(&voter.slot))
@@ -38,9 +39,7 @@ impl MembershipChanges {
         }
         let mut records = table.without_groups();
         // After a manual recovery, the table still has the members of the old cluster.
-        records
-            .members
-            .retain(|slot, _| members.iter().any(|member| member.id.slot == *slot));
+        records.members.retain(|slot, _| members.contains(slot));
         let records = with_leaving(&records, departing);
         let mut ready = self.able_to_vote();
         if current.iter().any(|voter| departing.contains(&voter.slot)) {
@@ -48,22 +47,18 @@ impl MembershipChanges {
             ready.sort_by_key(|node| departing.contains(&node.slot));
             let count = voters::wanted_count(&records, current.len()).min((current.len() - 1) | 1);
             let mut next = choose(&records, &current, &ready, count).ok_or_else(|| {
-                ChangeError::Unavailable(
-                    "no other member is running and current enough to take over the vote".to_string(),
-                )
+                unavailable("no other member is running and current enough to take over the vote")
             })?;
             if current.len() == 2
                 && next == Voters::from([self.context.consensus.id()])
                 && !groups_allow(table, &current, &next)
             {
                 // The departing voter keeps its groups for as long as it votes, so a member that stays must take the second vote.
-                let stays = |node: &&NodeId| {
-                    records
-                        .members
-                        .get(&node.slot)
-                        .is_some_and(MemberRecord::takes_groups)
-                };
-                next.extend(ready.iter().filter(stays).find(|node| !current.contains(node)));
+                next.extend(
+                    ready
+                        .iter()
+                        .find(|node| takes_groups(&records, node.slot) && !current.contains(node)),
+                );
             }
             return self.move_towards(table, &current, next, &ready).await;
         }
@@ -129,7 +124,7 @@ impl MembershipChanges {
             successors.sort_by_key(|node| self.context.consensus.lag_of(*node));
             if !successors.is_empty() {
                 let transferred = self.context.consensus.transfer_to_any(successors).await;
-                let to = transferred.map_err(|error| ChangeError::Unavailable(error.to_string()))?;
+                let to = transferred.map_err(unavailable)?;
                 info!(%to, "transferring leadership, because this node is to lose its vote");
                 return Ok(());
             }
@@ -147,27 +142,22 @@ impl MembershipChanges {
             return Err(too_few_replicas());
         }
         let secured = if needs_other_replicas(table, current, &next) {
-            Some(
-                self.surveyor
-                    .secure(&next)
-                    .await
-                    .map_err(ChangeError::Unavailable)?,
-            )
+            Some(self.surveyor.secure(&next).await.map_err(unavailable)?)
         } else {
             None
         };
         // The reports may be seconds old, and a joint configuration without a majority would stop the cluster.
         self.health.refresh().await;
-        let _turn = self.changing.lock().await;
+        let _turn = self.turn().await;
         require_majority(&next, &self.able_to_vote())?;
         let latest = self.latest_table().await?;
         if self.context.consensus.voters() != *current
             || latest.is_some_and(|latest| latest.members != table.members)
         {
-            return Err(ChangeError::Unavailable("the members have changed".to_string()));
+            return Err(unavailable("the members have changed"));
         }
         if let Some(secured) = &secured {
-            self.surveyor.recheck(secured).map_err(ChangeError::Unavailable)?;
+            self.surveyor.recheck(secured).map_err(unavailable)?;
         }
         self.context
             .consensus
@@ -220,7 +210,7 @@ fn require_majority(voters: &Voters, ready: &[NodeId]) -> Result<(), ChangeError
     if 2 * absent.len() < voters.len() {
         return Ok(());
     }
-    Err(ChangeError::Unavailable(format!(
+    Err(unavailable(format!(
         "the remaining voters would have no majority, because the nodes {:?} are down or behind",
         slots_of(&absent)
     )))
@@ -239,14 +229,9 @@ fn needs_other_replicas(table: &LayoutTable, current: &Voters, next: &Voters) ->
 
 /// Whether the groups could be enough for `next`. This spares the members a survey that cannot succeed.
 fn groups_allow(table: &LayoutTable, current: &Voters, next: &Voters) -> bool {
-    let slots = slots_of(next);
-    !needs_other_replicas(table, current, next)
-        || table
-            .groups
-            .iter()
-            .all(|group| is_group_durable(table, &slots, group, |_| true))
+    !needs_other_replicas(table, current, next) || has_enough_holders(table, &slots_of(next))
 }
 
 fn too_few_replicas() -> ChangeError {
-    ChangeError::Unavailable("the data must first get the replicas that the new voters need".to_string())
+    unavailable("the data must first get the replicas that the new voters need")
 }

@@ -216,7 +216,7 @@ impl Recovery {
             Ok(()) => {
                 debug!(target: "chunks", chunk = %id, "the missing replica was fetched");
                 let now = Instant::now();
-                self.context.content.store_of(id).pacer.claim(now, now - began);
+                self.context.content.pacer_of(id).claim(now, now - began);
                 let mut statistics = self.statistics.lock();
                 statistics.fetched.add(length);
                 statistics.rate.add(now, length.into());

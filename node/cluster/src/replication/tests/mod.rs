@@ -529,6 +529,5 @@ async fn a_peer_that_comes_back_is_found_again() {
     pair.start();
     pair.push(&chunk(300, 1000)).await.unwrap();
     assert!(pair.store.holds(id(300)));
-    pair.chunks.forget(pair.member.id);
     pair.push(&chunk(301, 1000)).await.unwrap();
 }
