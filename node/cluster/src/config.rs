@@ -5,10 +5,8 @@
 //! would replace only that function: `figment` loses line numbers, and `confique` needs a second version of `toml` and extra
 //! attributes on every flag.
 
-mod disks;
 mod listening;
 mod log_filter;
-mod ntp;
 mod number;
 mod profile;
 mod recover;
@@ -16,18 +14,17 @@ mod s3;
 mod scrub;
 mod webhook;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use clap::Parser;
 use quorumfs_proto::settings_text;
 use serde::Deserialize;
 
-pub use self::disks::disk_path;
 pub use self::listening::{ADDRESS_FILE, ListenerNames};
 use self::log_filter::check_log_filter;
 pub use self::log_filter::with_moved_modules;
-use self::ntp::{NTP_DEFAULT, ntp_servers};
 use self::number::Number;
 use self::profile::{LayoutKind, Weight};
 use quorumfs_consensus::transport::ClusterSecret;
@@ -50,6 +47,11 @@ const SLOT_MAX: u16 = 255;
 const LOG_DEFAULT: &str = "info,openraft=warn,openraft::core::heartbeat=error";
 const DAY_S: u64 = 86_400;
 const YEAR_S: u64 = 365 * DAY_S;
+/// Default NTP server.
+const NTP_DEFAULT: &str = "pool.ntp.org";
+const NTP_PORT: u16 = 123;
+/// Maximum number of NTP servers.
+const NTP_SERVERS_MAX: usize = 8;
 
 /// Run one node of a QuorumFS cluster. A node stores replicas of file data and takes part in Raft consensus.
 ///
@@ -475,7 +477,7 @@ impl Settings {
             bootstraps,
             replace: self.replace.unwrap_or(false),
             grpc,
-            disks: disks::disk_paths(self.disk, &data).map_err(|reason| invalid("disk", reason))?,
+            disks: disk_paths(self.disk, &data).map_err(|reason| invalid("disk", reason))?,
             data,
             http,
             listen_grpc,
@@ -587,3 +589,67 @@ fn check_address(field: &'static str, address: &str) -> Result<(), ConfigError> 
 
 #[cfg(test)]
 mod tests;
+
+/// Returns the servers as `HOST:PORT`, or an empty list if the setting is `none`.
+fn ntp_servers(given: Vec<String>) -> Result<Vec<String>, String> {
+    let given: Vec<&str> = given.iter().map(|server| server.trim()).collect();
+    if given == ["none"] {
+        return Ok(Vec::new());
+    }
+    if given.is_empty() || given.len() > NTP_SERVERS_MAX {
+        let reason = format!("{} servers; give 1 to {NTP_SERVERS_MAX}, or `none`", given.len());
+        return Err(reason);
+    }
+    let with_port = |server: &str| {
+        // An IPv6 address contains colons: it has a port only after brackets.
+        let bare_ipv6 = server.parse::<std::net::Ipv6Addr>().is_ok();
+        let whole = if bare_ipv6 {
+            format!("[{server}]:{NTP_PORT}")
+        } else if server.contains(':') && !server.ends_with(']') {
+            server.to_string()
+        } else {
+            format!("{server}:{NTP_PORT}")
+        };
+        if !is_host_and_port(&whole) {
+            return Err(format!(
+                "{server:?} is not HOST or HOST:PORT, as in pool.ntp.org:123"
+            ));
+        }
+        Ok(whole)
+    };
+    given.into_iter().map(with_port).collect()
+}
+
+/// Returns the path by which a node knows the disk at `text`. It does no I/O, because a disk may be unmounted or hang.
+///
+/// # Errors
+/// The problem and its remedy.
+pub fn disk_path(text: &str) -> Result<PathBuf, String> {
+    let path = Path::new(text);
+    if !path.is_absolute()
+        || text.contains(char::is_control)
+        || path.components().any(|part| part == Component::ParentDir)
+    {
+        return Err(format!(
+            "{text:?} is not an absolute path without `..` and control characters, as in /mnt/disk1"
+        ));
+    }
+    Ok(path.components().collect())
+}
+
+/// Returns the paths of the configured disks, each once.
+fn disk_paths(given: Option<Vec<String>>, data: &Path) -> Result<Vec<PathBuf>, String> {
+    let given = given
+        .iter()
+        .flatten()
+        .map(|text| text.trim())
+        .filter(|text| !text.is_empty());
+    let paths: BTreeSet<PathBuf> = given.map(disk_path).collect::<Result<_, _>>()?;
+    if let Some(path) = paths.iter().find(|path| path.starts_with(data)) {
+        return Err(format!(
+            "{} is part of the data directory; name only further disks, mounted outside it",
+            path.display()
+        ));
+    }
+    Ok(Vec::from_iter(paths))
+}

@@ -16,6 +16,10 @@ const MOVED: &[(&str, &str)] = &[
         "quorumfs_node_leader::connection_info",
     ),
     ("quorumfs_node_core::disks", "quorumfs_node_storage"),
+    (
+        "quorumfs_node_core::integrity::repair::metadata",
+        "quorumfs_node_cluster::integrity::repair",
+    ),
     ("quorumfs_node_core::leader", "quorumfs_node_leader"),
     ("quorumfs_node_core::observe", "quorumfs_node_status"),
     (

@@ -10,18 +10,17 @@
 //! applies only while a quorum is reachable; without one, calls wait instead (P6). During a leader's first seconds, nodes that have
 //! not reported yet count as having space.
 
-mod commands;
 mod demand;
-mod figures;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_proto::limits::QUEUE_BYTES_MAX;
-use quorumfs_proto::{Member, NodeId};
+use quorumfs_proto::limits::{HELD_ASKED_MAX, QUEUE_BYTES_MAX};
+use quorumfs_proto::{Command, InodeNumber, Member, NodeId, Operation, SessionId};
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use tokio::sync::watch;
@@ -36,12 +35,12 @@ use quorumfs_consensus::transport::{Peer, Purpose};
 use quorumfs_content::ContentOptions;
 use quorumfs_node_storage::DiskState;
 use quorumfs_planner::reports::{NodeSpace, QuorumSpace, Reports};
-use quorumfs_planner::space::SpaceView;
+use quorumfs_planner::space::{Claims, SpaceView};
 use quorumfs_planner::spread::Spread;
 use quorumfs_planner::thresholds::{AMPLE_BYTES, FULL_BYTES, RESUME_BYTES};
 
 pub use self::demand::{Demand, Outlook, Waiter};
-pub use self::figures::ClusterSpace;
+pub use quorumfs_api::status::ClusterSpace;
 
 /// Interval at which the local disk is checked and peers are polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -503,6 +502,144 @@ impl SpaceMonitor {
         });
         *self.evaluation.lock() = None;
         Ok(status)
+    }
+
+    /// Whether `session` belongs to the leader's background work.
+    pub fn is_background(&self, session: SessionId) -> bool {
+        self.context
+            .metadata
+            .view()
+            .is_ok_and(|view| view.only_makes_content(session))
+    }
+
+    /// Returns the first deleted files that are kept for `session`, in ascending order.
+    pub fn held_by(&self, session: SessionId) -> Vec<InodeNumber> {
+        let view = self.context.metadata.view().ok();
+        view.and_then(|view| {
+            view.unlinked_held_by(session, InodeNumber(0), HELD_ASKED_MAX)
+                .ok()
+        })
+        .unwrap_or_default()
+    }
+
+    /// Returns the bytes that `command` reserves at least, assuming that all space of its files lies within the reserved ranges.
+    pub fn newly_reserved_bytes(&self, command: &Command) -> u64 {
+        let occupied = |inode| {
+            Some(
+                self.context
+                    .metadata
+                    .view()
+                    .ok()?
+                    .attributes(inode)
+                    .ok()?
+                    .allocated_bytes,
+            )
+        };
+        let reserved = command.operations.iter().map(|operation| match operation {
+            Operation::Allocate {
+                inode,
+                range,
+                clears: false,
+                ..
+            } => range
+                .length
+                .saturating_sub(inode.number().and_then(occupied).unwrap_or(0)),
+            _ => 0,
+        });
+        reserved.fold(0, u64::saturating_add)
+    }
+
+    /// Whether `command` is a reservation of `reserved_bytes` for which a quota has no room.
+    pub fn exceeds_quota(&self, command: &Command, reserved_bytes: u64) -> bool {
+        let Some(Operation::Allocate { inode, .. }) = command.operations.first() else {
+            return false;
+        };
+        let quotas = inode
+            .number()
+            .and_then(|inode| self.context.metadata.view().ok()?.quotas(inode).ok());
+        quotas.iter().flatten().any(|quota| {
+            quota
+                .limits
+                .bytes
+                .is_some_and(|limit| reserved_bytes > limit.saturating_sub(quota.used.bytes))
+        })
+    }
+
+    /// Whether all `written` file ranges were reserved with `fallocate`, and the disks are not physically full.
+    pub fn has_reserved(&self, written: &[(InodeNumber, Range<u64>)]) -> bool {
+        let Ok(view) = self.context.metadata.view() else {
+            return false;
+        };
+        let is_set_aside = |(inode, range): &(InodeNumber, Range<u64>)| {
+            let found = view.is_reserved(*inode, range.clone());
+            matches!(found, Ok(true))
+        };
+        !written.is_empty()
+            && written.iter().all(is_set_aside)
+            && self.quorum_space_now(0) != QuorumSpace::Full
+    }
+
+    /// Returns the space of the cluster. A capacity is the free space plus the space that the cluster uses, so it excludes unrelated
+    /// files on the same disks.
+    pub fn figures(&self) -> ClusterSpace {
+        let (forecast, reserved_bytes) = (self.view().present.forecast, self.reserved_bytes());
+        let available_bytes = forecast.available_bytes(reserved_bytes);
+        let used_bytes = self.judge(SpaceView::stored_bytes) + reserved_bytes.min(forecast.data_bytes);
+        ClusterSpace {
+            capacity_bytes: used_bytes.saturating_add(available_bytes),
+            available_bytes,
+            used_bytes,
+            fully_replicated_bytes: forecast.replicated_bytes.saturating_sub(reserved_bytes),
+            limiting_node: forecast.limiting_slot,
+            witness_available_bytes: forecast.witness_bytes,
+            needs_witness: forecast.needs_witness,
+        }
+    }
+
+    /// Returns the cluster's capacity and free space, in bytes.
+    pub fn cluster_bytes(&self) -> (u64, u64) {
+        let figures = self.figures();
+        (figures.capacity_bytes, figures.available_bytes)
+    }
+
+    /// Returns what uses or claims the space.
+    pub fn claims(&self) -> Claims {
+        Claims {
+            referenced_bytes: self.recovery.referenced_bytes(),
+            reclaimable_bytes: self.reclaimable_bytes.load(Ordering::Relaxed),
+            reserved_bytes: self.reserved_bytes(),
+            queue_bytes: self.sessions() * QUEUE_BYTES_MAX,
+            accepted_bytes: self.accepted_bytes(),
+        }
+    }
+
+    /// Applies one of the planner's rules to what is known now.
+    pub fn judge<T>(&self, rule: impl FnOnce(&SpaceView, &Claims) -> T) -> T {
+        rule(&self.view(), &self.claims())
+    }
+
+    /// Like [`SpaceMonitor::cluster_bytes`], but counts the space of unprotected snapshots as free if writes can have it.
+    pub fn usable_bytes(&self) -> (u64, u64) {
+        let (capacity_bytes, free_bytes) = self.cluster_bytes();
+        let reclaimable_bytes = self.judge(SpaceView::reclaimable_bytes);
+        (
+            capacity_bytes,
+            capacity_bytes.min(free_bytes.saturating_add(reclaimable_bytes)),
+        )
+    }
+
+    /// Records how many bytes only unprotected snapshots retain.
+    pub fn set_reclaimable(&self, bytes: u64) {
+        self.reclaimable_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns a number that grows by the space that is freed, even if writes take that space immediately.
+    pub fn supplied_bytes(&self) -> u64 {
+        self.view()
+            .present
+            .forecast
+            .data_bytes
+            .saturating_add(self.own().accepted_before)
     }
 }
 

@@ -7,10 +7,11 @@
 //! The corrupt replica is deleted once the replacement is on disk. Each corrupt replica is thus counted once, however it was found,
 //! and is in exactly one state: repaired, obsolete (unreferenced or assigned to other nodes), or under repair. A chunk under repair
 //! is reported as unrepairable if every node has responded and none has an intact replica.
+//!
+//! The metadata is scrubbed at startup and then hourly, at the same rate. The aim is to find corruption before a query does, so that
+//! the node can be rebuilt while its peers are still intact.
 
-mod metadata;
 pub mod scrub_pass;
-mod status;
 pub mod verify;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ use tracing::{debug, error, info, warn};
 use self::scrub_pass::ScrubPass;
 use crate::clock::uptime;
 use crate::config::ScrubPolicy;
+use crate::replication::lost::LostChunks;
 use crate::replication::names::FileNameCache;
 use crate::replication::recovery::Recovery;
 use crate::replication::recovery::ledger::{Totals, WalkReason};
@@ -39,8 +41,7 @@ use quorumfs_content::{ContentError, Quarantined};
 use quorumfs_metadata::ChunkRecord;
 use quorumfs_runtime::wall_clock::unix_ms;
 
-pub use self::metadata::MetadataCheck;
-pub use self::status::RepairStatus;
+pub use quorumfs_api::healing::{MetadataCheck, RepairStatus};
 
 /// Maximum number of corrupt replicas tracked until their replacement. Replicas beyond this limit are still repaired, by a full
 /// recovery pass.
@@ -60,6 +61,10 @@ const SAVE_INTERVAL_MS: u64 = 5_000;
 const BUSY_SLOWDOWN: u64 = 4;
 /// Interval between checks for replacement replicas.
 const SETTLE_TICK: Duration = Duration::from_millis(100);
+/// Time from the end of one check of the metadata to the start of the next.
+const METADATA_INTERVAL: Duration = Duration::from_secs(3600);
+/// Bytes of rows read between two checks of the rate.
+const METADATA_SLICE_BYTES: u64 = 1 << 20;
 
 /// The settings of the scrub.
 #[derive(Clone, Debug)]
@@ -151,7 +156,7 @@ impl Repair {
         context
             .tasks
             .worker("metadata-check", &repair)
-            .now_and_every(metadata::CHECK_INTERVAL)
+            .now_and_every(METADATA_INTERVAL)
             .logging(|line| warn!("{line}"))
             .start(Self::record_metadata_check);
         repair
@@ -405,6 +410,97 @@ impl Repair {
         drop(state);
         for id in repaired {
             info!(chunk = %id, "a corrupt replica was replaced by an intact one");
+        }
+    }
+
+    /// Checks the metadata, and records the result for the status.
+    async fn record_metadata_check(self: Arc<Self>) -> StepResult {
+        let check = self
+            .check_metadata()
+            .await
+            .inspect_err(|error| self.state.lock().note_error(error.to_string()))
+            .context("cannot check the metadata on the disk")?;
+        debug!(?check, "the metadata on the disk is intact");
+        self.state.lock().metadata_check = Some(check);
+        Ok(Step::Idle)
+    }
+
+    async fn check_metadata(&self) -> anyhow::Result<MetadataCheck> {
+        let mut limit = RateLimit::new(self.bytes_per_s());
+        let (mut rows, mut bytes, mut from) = (0, 0, None);
+        loop {
+            let (metadata, began) = (self.context.metadata.clone(), Instant::now());
+            let read =
+                quorumfs_runtime::blocking(move || metadata.check(from, METADATA_SLICE_BYTES)).await??;
+            rows += read.rows;
+            bytes += read.bytes;
+            from = read.next;
+            if from.is_none() {
+                return Ok(MetadataCheck {
+                    unix_ms: unix_ms(),
+                    rows,
+                    bytes,
+                });
+            }
+            let pace = Pace::Rate(&mut limit, read.bytes);
+            self.context
+                .content
+                .home_pacer()
+                .rest(began.elapsed(), pace)
+                .await;
+        }
+    }
+
+    /// Returns how many replicas on this node were found to be corrupt since it started, and how many of them were replaced.
+    pub fn bad_and_repaired(&self) -> (u64, u64) {
+        let state = self.state.lock();
+        (state.found_corrupt, state.repaired)
+    }
+
+    /// Returns the status. Blocking: if a chunk is unrepairable, the names of files are looked up.
+    pub fn status(self: &Arc<Self>, lost: LostChunks) -> RepairStatus {
+        let lost_chunks = lost.ids.len() as u64;
+        let files = self.names.files_of(&self.context.metadata, lost.ids);
+        let (held_chunks, held_bytes) = self.context.content.counts();
+        let whole = cost_bytes(held_chunks, held_bytes);
+        let (rate, interval, due_in) = (self.bytes_per_s(), self.interval(), self.due_in());
+        let quarantined = self.context.content.quarantined_files();
+        let state = self.state.lock();
+        let pass = state.pass;
+        let left = whole.saturating_sub(cost_bytes(pass.chunks, pass.bytes));
+        let begun = pass.is_unfinished();
+        let completed = pass.completed > 0;
+        RepairStatus {
+            running: state.is_scrubbing,
+            verified_chunks: state.verified.chunks,
+            verified_bytes: state.verified.bytes,
+            found_corrupt: state.found_corrupt,
+            repaired: state.repaired,
+            obsolete: state.obsolete,
+            under_repair: state.under_repair.len() as u64,
+            unrepairable_chunks: lost_chunks,
+            unrepairable_files: files.paths,
+            unrepairable_files_complete: files.complete && !lost.has_more,
+            progress_percent: if begun { pass.percent(held_bytes) } else { 0.0 },
+            progress_chunks: pass.chunks,
+            progress_bytes: pass.bytes,
+            scrub_pass_began_unix_ms: begun.then_some(pass.began_unix_ms),
+            scrub_pass_seconds_to_go: begun.then(|| left.div_ceil(rate)),
+            scrub_pass_seconds: whole.div_ceil(rate),
+            scrub_interval_seconds: interval.as_secs(),
+            next_scrub_pass_in_seconds: (!begun).then_some(due_in.as_secs()),
+            scrub_passes_completed: pass.completed,
+            last_scrub_pass_unix_ms: completed.then_some(pass.completed_unix_ms),
+            last_scrub_pass_duration_ms: completed.then_some(pass.completed_duration_ms),
+            last_scrub_pass_chunks: completed.then_some(pass.completed_chunks),
+            bytes_per_s_max: rate,
+            files_quarantined: quarantined
+                .iter()
+                .map(|path| path.display().to_string())
+                .collect(),
+            last_error: state.last_error.clone(),
+            metadata_check: state.metadata_check.clone(),
+            trouble: self.context.consensus.trouble(),
         }
     }
 }

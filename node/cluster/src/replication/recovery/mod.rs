@@ -16,7 +16,6 @@ mod fetch;
 mod lacking;
 pub mod ledger;
 mod log_release;
-mod offer;
 mod status;
 mod yielding;
 
@@ -44,8 +43,8 @@ use quorumfs_content::ContentError;
 use quorumfs_metadata::{ChunkRecord, Failure};
 use quorumfs_runtime::wall_clock::unix_ms;
 
+pub use self::arrivals::{OfferError, OfferOutcome};
 pub use self::lacking::Lack;
-pub use self::offer::{OfferError, OfferOutcome};
 pub use self::status::{PassKind, PassReport, RecoveryStatus, SyncReport};
 
 /// Time before a newly referenced chunk is fetched, because it is usually in transit from the leader.
