@@ -38,6 +38,7 @@
 //! - `applied-effects`: passes the effects of applied commands to recovery and the sweep.
 //! - `audit-schedule`, `audit-comparing`: start audits and compare the digests.
 //! - `certificates`: reloads changed TLS files; also runs in mounts.
+//! - `client-streams`: has the open streams check their mount tokens, and send changes of the cluster.
 //! - `clock`†: queries NTP servers.
 //! - `consensus-barrier`: confirms leadership for reads.
 //! - `consensus-maintenance`: bounds the length of the log, and reacts to a full or slow disk.

@@ -11,6 +11,7 @@ use quorumfs_api::metrics::{ClusterIndicators, MetricsReport};
 use quorumfs_api::status::TaskReport;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
+use tokio::sync::Notify;
 
 use quorumfs_consensus::Consensus;
 use quorumfs_metadata::Failure;
@@ -65,6 +66,7 @@ pub struct Node {
     history: History,
     notifier: Option<Arc<Notifier>>,
     tasks: Arc<Tasks>,
+    stream_checks: Notify,
     parts: OnceLock<Components>,
     /// Set instead of the components if the metadata is lost but the log is intact. The node then only votes.
     log_only: OnceLock<(ClusterId, Consensus)>,
@@ -177,6 +179,7 @@ impl Node {
             invitation: Invitation::default(),
             metrics: Arc::default(),
             tasks,
+            stream_checks: Notify::new(),
             parts: OnceLock::new(),
             log_only: OnceLock::new(),
         }
@@ -364,6 +367,11 @@ impl Node {
     /// Returns the cell that receives a leader's invitation to join its cluster.
     pub fn invitation(&self) -> &Invitation {
         &self.invitation
+    }
+
+    /// Returns the signal at which all streams of clients check their tokens and their views of the cluster.
+    pub fn stream_checks(&self) -> &Notify {
+        &self.stream_checks
     }
 
     /// Returns this node as a member.

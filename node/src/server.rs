@@ -229,13 +229,7 @@ async fn run_parts(
     begin_log(config, node, &state.context.consensus, &membership).await?;
     let parts = node.begin(assemble(config, node, state));
     parts.health.start();
-    start_client(
-        node.tasks(),
-        config.clone(),
-        membership.cluster,
-        transport.certificates(),
-        client,
-    );
+    start_client(&parts.context, config, client);
     info!("the node is participating in its cluster");
     await_failure(config, parts).await
 }

@@ -24,9 +24,11 @@ use super::read::ReadPath;
 use super::sessions::SessionTracker;
 use super::write::WritePath;
 
-/// The interval between two checks. A check that comes later counts for no more than two intervals, because this process may have been
-/// stopped while the holders were not.
+/// The interval between two checks while there are write leases. A check that comes later counts for no more than two intervals, because
+/// this process may have been stopped while the holders were not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval without write leases, when a check only repeats open recalls.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Returned leases are removed from the log's record once in this many checks.
 const CHECKS_PER_TRIM: u64 = 2;
 /// Eviction timeout for a holder whose host has closed the connection. A running mount never closes its active connection, so either
@@ -52,23 +54,32 @@ impl Evictor {
         context
             .tasks
             .worker("write-leases", self)
-            .now_and_every(CHECK_INTERVAL)
+            .now_and_every(IDLE_INTERVAL)
+            .on(|own| own.read_path.context.consensus.next_applied())
+            .gathering(CHECK_INTERVAL)
             .while_leading(&context.consensus)
             .logging(|line| warn!("{line}"))
             .start_with_state(Self::step);
     }
 
-    async fn step(self: Arc<Self>, (checks, idle_since): &mut (u64, Option<Instant>)) -> StepResult {
-        let mut result = Ok(());
-        if let Some(since) = idle_since
-            && self.leases.has_entered(self.read_path.context.consensus.term())
-        {
-            let passed = since.elapsed().min(2 * CHECK_INTERVAL);
-            result = self.check(passed, checks.is_multiple_of(CHECKS_PER_TRIM)).await;
+    async fn step(self: Arc<Self>, (checks, checked_at): &mut (u64, Option<Instant>)) -> StepResult {
+        let passed = checked_at
+            .take()
+            .map_or(Duration::ZERO, |at| at.elapsed().min(2 * CHECK_INTERVAL));
+        *checks += 1;
+        if self.leases.has_entered(self.read_path.context.consensus.term()) {
+            self.check(passed, checks.is_multiple_of(CHECKS_PER_TRIM))
+                .await
+                .context("cannot check the write leases")?;
         }
-        (*checks, *idle_since) = (*checks + 1, Some(Instant::now()));
-        result.context("cannot check the write leases")?;
-        Ok(Step::Idle)
+        // A lease is recorded before it is granted, so an applied entry announces the next one.
+        if self.leases.writers().is_empty()
+            && self.read_path.context.metadata.view()?.write_leases()?.is_empty()
+        {
+            return Ok(Step::Idle);
+        }
+        *checked_at = Some(Instant::now());
+        Ok(Step::Rest(CHECK_INTERVAL))
     }
 
     async fn check(&self, step: Duration, trims: bool) -> Result<(), Failure> {

@@ -21,6 +21,8 @@ use quorumfs_node_cluster::replication::Context;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failed attempt to finish a purge, because each attempt scans the whole history.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// The interval at which the end of that pause is noticed.
+const RETRY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// While only immovable chunks are left, the pause doubles up to this limit. A new purge ends it.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// The number of rows that one step reads or writes: a few milliseconds in `apply`.
@@ -49,6 +51,8 @@ struct Purge {
     trees_removed: Option<(u64, Instant)>,
     /// The start and the length of the pause after an attempt that left immovable chunks.
     pause: Option<(Instant, Duration)>,
+    /// The time and the error of a failed attempt.
+    failure: Option<(Instant, String)>,
 }
 
 impl Purge {
@@ -96,6 +100,7 @@ impl OmissionWorker {
         context
             .tasks
             .worker("snapshots-purges", &omissions)
+            .now_and_every(RETRY_CHECK_INTERVAL)
             .on(|own| own.context.consensus.next_applied())
             .gathering(CHECK_INTERVAL)
             .while_leading(&context.consensus)
@@ -124,6 +129,12 @@ impl OmissionWorker {
     }
 
     async fn purge(self: Arc<Self>, state: &mut Purge) -> StepResult {
+        // The error is repeated throughout the pause, so that the status keeps showing it.
+        if let Some((at, error)) = &state.failure
+            && at.elapsed() < RETRY_PAUSE
+        {
+            anyhow::bail!("cannot free the data of a purged path now: {error}");
+        }
         let view = self.context.metadata.view()?;
         let Some(index) = view.purge_to_finish()? else {
             return Ok(Step::Idle);
@@ -142,9 +153,9 @@ impl OmissionWorker {
         let obstacle = match self.free_purged(index).await {
             Ok(left) => explain(&left),
             Err(error) => {
-                warn!(%error, "cannot free the data of a purged path now; will retry");
                 *state = Purge::default();
-                return Ok(Step::Rest(RETRY_PAUSE));
+                state.failure = Some((Instant::now(), error.to_string()));
+                return Ok(Step::Busy);
             }
         };
         *self.obstacle.lock() = obstacle.clone().map(|text| (index, text));

@@ -37,6 +37,8 @@ pub use self::records::MemberChange;
 
 /// Interval at which the members' reports are examined. Steps follow each other without this pause.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval while there is nothing to move, all members respond, and no entries are applied.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maintains the layout table.
 pub struct Rebalancer {
@@ -140,7 +142,7 @@ impl Rebalancer {
         context
             .tasks
             .worker("rebalancer", &rebalancer)
-            .now_and_every(POLL_INTERVAL)
+            .now_and_every(IDLE_INTERVAL)
             .on_notify(|rebalancer| &rebalancer.wakeup)
             .while_leading(&context.consensus)
             .logging(|line| debug!("{line}"))
@@ -148,36 +150,49 @@ impl Rebalancer {
         context
             .tasks
             .worker("rebalancer-absences", &rebalancer)
-            .every(POLL_INTERVAL)
+            .now_and_every(IDLE_INTERVAL)
+            .on(|rebalancer| rebalancer.context.consensus.next_applied())
+            .gathering(POLL_INTERVAL)
             .start_with_state(Self::watch);
         rebalancer
     }
 
     async fn watch(self: Arc<Self>, idle_since: &mut Option<Instant>) -> StepResult {
-        let began = idle_since.unwrap_or_else(Instant::now);
-        let is_led = self.health.why_no_leader().is_none();
-        self.observe(if is_led { began.elapsed() } else { Duration::ZERO });
+        let reports = self.reports();
+        let led_since = idle_since.filter(|_| self.health.why_no_leader().is_none());
+        self.observe(
+            &reports,
+            led_since.map_or(Duration::ZERO, |since| since.elapsed()),
+        );
         self.refresh().await;
         // The estimate needs samples even while nobody asks for it.
-        self.progress();
+        let progress = self.progress();
+        let is_calm = progress.is_none() && reports.values().all(Option::is_some);
+        // A step that is under way keeps its own pace.
+        if progress.is_none_or(|progress| progress.groups_moving == 0) {
+            self.wakeup.notify_one();
+        }
         *idle_since = Some(Instant::now());
-        Ok(Step::Idle)
+        Ok(if is_calm {
+            Step::Idle
+        } else {
+            Step::Rest(POLL_INTERVAL)
+        })
     }
 
-    fn observe(&self, led: Duration) {
+    fn observe(&self, reports: &Reports, led: Duration) {
         let Some(table) = self.context.metadata.layout() else {
             return;
         };
-        let presence = |report: NodeSummary| Presence {
+        let presence = |report: &NodeSummary| Presence {
             capacity_bytes: report.usable_bytes,
             participates: report.not_participating.is_none(),
             has_lost_disk: report.disks.iter().any(|disk| disk.is_lost()),
             drains_disk: report.disks.iter().any(|disk| disk.state.starts_with("drain")),
         };
-        let members = self
-            .reports()
-            .into_iter()
-            .map(|(slot, report)| (slot, report.map(presence)))
+        let members = reports
+            .iter()
+            .map(|(slot, report)| (*slot, report.as_ref().map(presence)))
             .collect();
         self.absences.lock().observe(&table, &members, led);
     }

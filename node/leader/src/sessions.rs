@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, SESSION_TIMEOUT_MS};
 use quorumfs_proto::{InodeNumber, Refusal, SessionId, Timestamp};
@@ -29,10 +30,12 @@ use quorumfs_consensus::ProposeError;
 use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
 use quorumfs_node_cluster::replication::Context;
 
-/// Interval at which the leader checks sessions.
+/// Interval at which the leader checks sessions while entries are applied, or a session is silent or owes a reply.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Old records of ended sessions are deleted once in this many checks.
-const CHECKS_PER_FORGETTING: u64 = 120;
+/// The interval at other times.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which old records of ended sessions are deleted.
+const FORGETTING_INTERVAL: Duration = Duration::from_mins(1);
 /// Time for which the results of an ended session are kept, in seconds: a day.
 const RESULTS_KEPT_S: i64 = 24 * 3600;
 /// Maximum number of live sessions; each costs a keep-alive every few seconds.
@@ -118,7 +121,7 @@ pub struct SessionTracker {
     contacts: Mutex<HashMap<SessionId, Contact>>,
     answers: mpsc::Sender<PendingReply>,
     answers_due: tokio::sync::Mutex<mpsc::Receiver<PendingReply>>,
-    /// Notified when there may be something to free.
+    /// Notified at each check, and whenever sessions have released something.
     freeable: Notify,
 }
 
@@ -136,7 +139,9 @@ impl SessionTracker {
         context
             .tasks
             .worker("sessions-expiry", &tracker)
-            .every(CHECK_INTERVAL)
+            .every(IDLE_INTERVAL)
+            .on(|tracker| tracker.context.consensus.next_applied())
+            .gathering(CHECK_INTERVAL)
             .logging(|line| tracing::warn!("{line}"))
             .start_with_state(Self::expire);
         context
@@ -145,10 +150,9 @@ impl SessionTracker {
         context
             .tasks
             .worker("sessions-reclaiming", &tracker)
-            .now_and_every(CHECK_INTERVAL)
             .on_notify(|tracker| &tracker.freeable)
             .while_leading(&context.consensus)
-            .logging(|line| tracing::warn!("{line}"))
+            .logging(|line| tracing::debug!("{line}"))
             .start(Self::reclaim);
         tracker
     }
@@ -294,52 +298,64 @@ impl SessionTracker {
         decided.await.map_err(|_| stopped())?
     }
 
-    async fn expire(self: Arc<Self>, Checks { term, count, times }: &mut Checks) -> StepResult {
-        let (checked_at, asked_at) = times.get_or_insert((Instant::now(), Instant::now()));
-        *count += 1;
-        let leads_in = self
-            .context
-            .consensus
-            .claims_to_lead()
-            .then(|| self.context.consensus.term());
-        if leads_in.is_none() || term.as_ref().is_some_and(|term| Some(term.number) != leads_in) {
+    async fn expire(self: Arc<Self>, term: &mut Option<Term>) -> StepResult {
+        let consensus = &self.context.consensus;
+        let (number, now) = (consensus.term(), Instant::now());
+        if !consensus.claims_to_lead() || term.as_ref().is_some_and(|term| term.number != number) {
             *term = None;
             self.contacts.lock().clear();
         }
-        if !self.context.consensus.is_leader() {
+        if !consensus.is_leader() {
             return Ok(Step::Idle);
         }
+        self.freeable.notify_one();
+        let silences = self.context.metadata.view()?.silences();
+        let term = term.get_or_insert_with(|| {
+            info!(term = number, "this node leads");
+            Term {
+                number,
+                silences,
+                since: now,
+                checked_at: now,
+                asked_at: now,
+                forgot_at: now,
+            }
+        });
         // A check is late if this leader had no quorum or its process was stopped. Sessions could not reach it during that
         // time, so at most two intervals count as their silence.
-        let gap = std::mem::replace(checked_at, Instant::now()).elapsed();
-        if let Some(outage) = gap.checked_sub(2 * CHECK_INTERVAL) {
-            term.iter_mut().for_each(|term| term.since += outage);
+        if let Some(outage) = (now - term.checked_at).checked_sub(2 * IDLE_INTERVAL) {
+            term.since += outage;
             self.contacts
                 .lock()
                 .values_mut()
                 .for_each(|contact| contact.pass_over(outage));
         }
-        let done = async {
-            let term = match term {
-                Some(term) => term,
-                none => {
-                    let number = self.context.consensus.term();
-                    info!(term = number, "this node leads");
-                    none.insert(Term {
-                        number,
-                        since: Instant::now(),
-                        silences: self.context.metadata.view()?.silences(),
-                    })
-                }
-            };
-            self.end_silent_sessions(term).await?;
-            if count.is_multiple_of(CHECKS_PER_FORGETTING) {
-                self.forget_ended_sessions().await?;
+        term.checked_at = now;
+        self.check(term).await.context("cannot check the sessions")
+    }
+
+    async fn check(&self, term: &mut Term) -> StepResult {
+        self.end_silent_sessions(term).await?;
+        if term.forgot_at.elapsed() >= FORGETTING_INTERVAL {
+            term.forgot_at = Instant::now();
+            self.forget_ended_sessions().await?;
+        }
+        // Request a keep-alive from the sessions that have not yet reported on all unlinked inodes.
+        let view = self.context.metadata.view()?;
+        let to_ask = view.sessions_to_ask()?;
+        let pause = Duration::from_millis(view.living_count() as u64 * 1_000 / ASKED_PER_S_MAX);
+        if view.feature_level() >= level::BOUNDED_WORK && term.asked_at.elapsed() >= pause {
+            term.asked_at = Instant::now();
+            for session in &to_ask {
+                self.request_keep_alive(*session);
             }
-            self.request_keep_alives(asked_at)
-        };
-        done.await.context("cannot check the sessions")?;
-        Ok(Step::Idle)
+        }
+        let is_calm = to_ask.is_empty() && view.silences().is_empty();
+        Ok(if is_calm {
+            Step::Idle
+        } else {
+            Step::Rest(CHECK_INTERVAL)
+        })
     }
 
     async fn end_silent_sessions(&self, term: &Term) -> Result<(), Failure> {
@@ -404,20 +420,6 @@ impl SessionTracker {
         Ok(())
     }
 
-    /// Requests a keep-alive from the sessions that have not yet reported on all unlinked inodes.
-    fn request_keep_alives(&self, asked_at: &mut Instant) -> Result<(), Failure> {
-        let view = self.context.metadata.view()?;
-        let pause = Duration::from_millis(view.living_count() as u64 * 1_000 / ASKED_PER_S_MAX);
-        if view.feature_level() < level::BOUNDED_WORK || asked_at.elapsed() < pause {
-            return Ok(());
-        }
-        *asked_at = Instant::now();
-        for session in view.sessions_to_ask()? {
-            self.request_keep_alive(session);
-        }
-        Ok(())
-    }
-
     async fn run_replies(self: Arc<Self>) {
         let mut due = self.answers_due.lock().await;
         while let Some(first) = due.recv().await {
@@ -441,7 +443,6 @@ impl SessionTracker {
 
     /// Frees unreachable data and counts usage for new quotas. While there is work, it runs at most half of the time.
     async fn reclaim(self: Arc<Self>) -> StepResult {
-        use futures::StreamExt as _;
         let began = Instant::now();
         let view = self.context.metadata.view()?;
         if view.feature_level() >= level::BOUNDED_WORK {
@@ -453,26 +454,23 @@ impl SessionTracker {
                     .then_some(LogBody::CountForQuotas { entries_max })
             };
             if let Some(step) = step {
-                return Ok(match self.propose(step).await {
-                    Ok(()) => Step::Rest(began.elapsed()),
-                    // The next check, on this node or the next leader, tries again.
-                    Err(_) => Step::Idle,
-                });
+                self.context.propose(step).await?;
+                return Ok(Step::Rest(began.elapsed()));
             }
             if !view.has_orphans()? {
                 return Ok(Step::Idle);
             }
         }
         let commands = view.reclaimable(RECLAIM_INODES_MAX)?.into_iter().map(|inode| {
-            self.propose_some(LogBody::ReclaimUnlinked {
+            self.propose(LogBody::ReclaimUnlinked {
                 inode,
                 extents_max: RECLAIM_EXTENTS_MAX,
             })
         });
         futures::stream::iter(commands)
             .buffer_unordered(RECLAIM_CONCURRENCY)
-            .for_each(|_| std::future::ready(()))
-            .await;
+            .try_collect::<()>()
+            .await?;
         Ok(Step::Idle)
     }
 
@@ -491,10 +489,14 @@ impl SessionTracker {
     }
 }
 
-/// The state of one term of leadership.
+/// The state of one term of leadership. It outlasts a loss of the quorum, which does not end the term.
 struct Term {
     number: u64,
     since: Instant,
+    checked_at: Instant,
+    /// The time of the last request for keep-alives.
+    asked_at: Instant,
+    forgot_at: Instant,
     /// The silences in the log at the start of the term, in milliseconds.
     silences: imbl::OrdMap<SessionId, u64>,
 }
@@ -505,15 +507,6 @@ struct RecordedSilence {
     now_ms: u64,
     /// The recorded silence when this node began to lead.
     carried_ms: u64,
-}
-
-/// What the expiry keeps between its checks. It outlasts a loss of the quorum, which does not end the term.
-#[derive(Default)]
-struct Checks {
-    term: Option<Term>,
-    count: u64,
-    /// The times of the last check, and of the last request for keep-alives.
-    times: Option<(Instant, Instant)>,
 }
 
 /// The action for a session.

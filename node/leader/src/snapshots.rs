@@ -130,6 +130,7 @@ impl SnapshotKeeper {
             .worker("snapshots-freeing", &keeper)
             .every(POLL_INTERVAL)
             .on_notify(|keeper| keeper.space.demand.arrivals())
+            .logging(|line| tracing::debug!("{line}"))
             .start_with_state(Self::free_if_needed);
         context
             .tasks

@@ -12,76 +12,61 @@ use tracing::info;
 
 use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::membership::credential;
+use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::{ClientHandle, filesystem_options};
 use quorumfs_node_leader::metrics::kinds::REST_DESCRIPTION;
-use quorumfs_runtime::Tasks;
-use quorumfs_runtime::tls::Certificates;
+use quorumfs_runtime::{Step, StepResult};
 
 /// Pause after a failed attempt to open the session.
-const CLIENT_RETRY_INTERVAL_MS: u64 = 500;
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time that a stopping node waits for the cluster to end its session.
 const CLOSE_TIMEOUT_MS: u64 = 2_500;
 
 /// Opens the session in the background.
-pub fn start_client(
-    tasks: &Arc<Tasks>,
-    config: Config,
-    cluster: quorumfs_proto::ClusterId,
-    tls: Option<Arc<Certificates>>,
-    client: watch::Sender<ClientHandle>,
-) {
-    let session = (config, tls, client, tasks.clone());
-    tasks.supervise_until_done("own-session", session, move |(config, tls, client, tasks)| {
-        open_client(config, cluster, tls, client, tasks)
-    });
+pub fn start_client(context: &Arc<Context>, config: &Config, client: watch::Sender<ClientHandle>) {
+    context
+        .tasks
+        .worker("own-session", &(context.clone(), config.clone(), client))
+        .start(open_client);
 }
 
 /// Opens the session through which the HTTP API reads and writes files, retrying until there is a leader.
 async fn open_client(
-    config: Config,
-    cluster: quorumfs_proto::ClusterId,
-    tls: Option<Arc<Certificates>>,
-    client: watch::Sender<ClientHandle>,
-    tasks: Arc<Tasks>,
-) {
-    let mut addresses = vec![config.grpc.clone()];
-    addresses.extend(
-        config
-            .members
-            .iter()
-            .filter(|member| **member != config.grpc)
-            .cloned(),
-    );
-    loop {
-        let options = ClientOptions {
-            addresses: addresses.clone(),
-            // After a recovery, the other addresses may still serve the former cluster.
-            cluster: Some(cluster),
-            description: format!("{REST_DESCRIPTION} {} at {}", config.slot, config.http),
-            call_timeout: Some(Duration::from_millis(config.request_timeout_ms)),
-            connect_timeout: Duration::from_millis(config.request_timeout_ms),
-            tls: tls.clone(),
-            tasks: tasks.clone(),
-            ..ClientOptions::default()
-        };
-        match Client::connect(options).await {
-            Ok(connected) => {
-                let filesystem = Filesystem::new(connected.clone(), filesystem_options(), &tasks);
-                client.send_replace(ClientHandle::Ready(filesystem));
-                let keeping = (config.data.clone(), connected);
-                tasks.supervise("session-credential", keeping, |(directory, client)| async move {
-                    credential::keep(&directory, client).await;
-                });
-                return;
-            }
-            Err(error) => {
-                client.send_replace(ClientHandle::Connecting {
-                    reason: error.to_string(),
-                });
-            }
+    (context, config, client): (Arc<Context>, Config, watch::Sender<ClientHandle>),
+) -> StepResult {
+    let mut addresses = config.members;
+    addresses.retain(|member| *member != config.grpc);
+    addresses.insert(0, config.grpc);
+    let timeout = Duration::from_millis(config.request_timeout_ms);
+    let options = ClientOptions {
+        addresses,
+        // After a recovery, the other addresses may still serve the former cluster.
+        cluster: Some(context.consensus.cluster()),
+        description: format!("{REST_DESCRIPTION} {} at {}", config.slot, config.http),
+        call_timeout: Some(timeout),
+        connect_timeout: timeout,
+        tls: context.transport.certificates(),
+        tasks: context.tasks.clone(),
+        ..ClientOptions::default()
+    };
+    let connected = match Client::connect(options).await {
+        Ok(connected) => connected,
+        Err(error) => {
+            client.send_replace(ClientHandle::Connecting {
+                reason: error.to_string(),
+            });
+            return Ok(Step::Rest(RETRY_INTERVAL));
         }
-        tokio::time::sleep(Duration::from_millis(CLIENT_RETRY_INTERVAL_MS)).await;
-    }
+    };
+    let filesystem = Filesystem::new(connected.clone(), filesystem_options(), &context.tasks);
+    client.send_replace(ClientHandle::Ready(filesystem));
+    let keeping = (config.data, connected);
+    context
+        .tasks
+        .supervise("session-credential", keeping, |(directory, client)| async move {
+            credential::keep(&directory, client).await;
+        });
+    Ok(Step::Done)
 }
 
 /// Ends this node's session, so that nothing waits for it.

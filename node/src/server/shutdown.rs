@@ -9,6 +9,7 @@ use quorumfs_consensus::transport::Purpose;
 use quorumfs_node_leader::living_mounts::living_mounts;
 use quorumfs_node_leader::mounts::STOP_GRACE;
 use quorumfs_proto::level;
+use quorumfs_runtime::Retry;
 use quorumfs_wire::AdministerMountsRequest;
 use quorumfs_wire::administer_mounts_request::Action;
 
@@ -29,9 +30,10 @@ pub(super) async fn let_mounts_commit(node: &Node) {
         return;
     }
     let asking = async {
+        // Only the pauses count, because a leader may be replaced after it has waited for the mounts.
         let mut searched = Duration::ZERO;
         while !request_commits(parts).await && searched < LEADER_TIMEOUT {
-            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            Retry::every(LEADER_POLL_INTERVAL).again().await;
             searched += LEADER_POLL_INTERVAL;
         }
     };

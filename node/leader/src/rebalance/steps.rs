@@ -219,7 +219,7 @@ impl Rebalancer {
             let is_fetching = busy.any(|report| report.recovery_seconds_to_go.is_some());
             // Each commit makes members compare their chunks with the metadata, so the finished groups wait for the rest.
             if !steps.is_stalled(survey.missing_bytes(), is_fetching) {
-                return Ok(Step::Idle);
+                return Ok(Step::IdleFor(POLL_INTERVAL));
             }
         }
         if done.is_empty() {

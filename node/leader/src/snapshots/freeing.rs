@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use bytes::Bytes;
 use quorumfs_metadata::{Freeing, LogBody, SnapshotSpace};
 use quorumfs_planner::gate::{self, SnapshotDeletion};
@@ -16,7 +17,7 @@ use quorumfs_proto::limits::{KEEP_ALIVE_INTERVAL_MS, SESSION_TIMEOUT_MS};
 use quorumfs_proto::snapshot::{SnapshotId, SnapshotKind};
 use quorumfs_runtime::blocking;
 use quorumfs_runtime::{Step, StepResult};
-use tracing::{debug, warn};
+use tracing::warn;
 
 use super::{PAUSE_PER_SCAN, SnapshotKeeper, uptime};
 use crate::retention::{Ages, select_useful};
@@ -87,17 +88,15 @@ impl SnapshotKeeper {
         let is_pressed = demand.has_waiters() || self.is_short_of_space() || self.shortage(None).is_some();
         if is_pressed {
             let _ = tokio::time::timeout(URGENT_INTERVAL, self.sweeper.hurry()).await;
-        } else {
+        }
+        let leads = self.led_for().is_some();
+        if !is_pressed || !leads {
             (rounds.releasing, rounds.unreleased) = (None, None);
         }
-        if self.led_for().is_none() {
-            (rounds.releasing, rounds.unreleased) = (None, None);
-        } else {
-            let outlook = self.free(rounds, is_pressed).await.unwrap_or_else(|error| {
-                debug!(%error, "cannot free the space of snapshots now; will retry");
-                Outlook::Uncertain
-            });
-            demand.publish(began, outlook);
+        if leads {
+            let outlook = self.free(rounds, is_pressed).await;
+            demand.publish(began, *outlook.as_ref().unwrap_or(&Outlook::Uncertain));
+            outlook.context("cannot free the space of snapshots now")?;
         }
         Ok(if demand.has_waiters() {
             Step::IdleFor(URGENT_INTERVAL)

@@ -19,6 +19,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,7 @@ use quorumfs_content::ContentError;
 use quorumfs_flow::BULK_BYTES_MIN;
 use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{Chunk, Member, NodeId};
+use quorumfs_runtime::Retry;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
@@ -51,7 +53,7 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReplicaError {
     #[error("{0}")]
-    Own(ContentError),
+    Own(#[from] ContentError),
     #[error("its disk did not store the chunk in {DISK_TIMEOUT:?}")]
     HungDisk,
     #[error("{0}")]
@@ -348,20 +350,18 @@ impl Replica {
     }
 
     async fn store(&self) -> Result<(), ReplicaError> {
-        let storing = self.of.head.recovery.store_replica(self.of.chunk.clone());
-        let hung = async {
-            sleep(STALL_TIME).await;
-            self.report_lag();
-            sleep(DISK_TIMEOUT - STALL_TIME).await;
-            // If no client is waiting, there is no reason to give up on the write.
-            if self.of.events.is_closed() {
-                std::future::pending::<()>().await;
+        let mut storing = pin!(self.of.head.recovery.store_replica(self.of.chunk.clone()));
+        for patience in [STALL_TIME, DISK_TIMEOUT - STALL_TIME] {
+            if let Ok(stored) = timeout(patience, &mut storing).await {
+                return Ok(stored?);
             }
-        };
-        tokio::select! {
-            biased;
-            stored = storing => stored.map_err(ReplicaError::Own),
-            () = hung => Err(ReplicaError::HungDisk),
+            self.report_lag();
+        }
+        // If no client is waiting, there is no reason to give up on the write.
+        if self.of.events.is_closed() {
+            Ok(storing.await?)
+        } else {
+            Err(ReplicaError::HungDisk)
         }
     }
 
@@ -449,8 +449,7 @@ impl Replica {
         let known = relay.state.wait_for(|state| *state != Relaying::Pending);
         let mut is_forwarding = known.await.is_ok_and(|state| *state == Relaying::Forwarding);
         let began = Instant::now();
-        while is_forwarding {
-            sleep(CHECK_INTERVAL).await;
+        while is_forwarding && Retry::every(CHECK_INTERVAL).again().await {
             // A relay whose own link is slow makes progress and cannot tell that others are faster.
             let is_awaited = !self.of.events.is_closed();
             if is_awaited && self.of.head.context.peers.would_outpace_relay(began.elapsed()) {

@@ -9,13 +9,12 @@
 //!
 //! A token confines its client even with a certificate, or without TLS. A call on an inode outside the token's directory fails with
 //! `Stale`. `unlinked` lists no such inode, and a recall has no names of a directory that has been moved outside. An open stream ends
-//! within a second after its token has stopped working. An older node rejects the TLS handshake of a client without a certificate.
+//! about a second after its token has stopped working. An older node rejects the TLS handshake of a client without a certificate.
 //!
 //! With TLS, `AdministerSnapshots`, `SetObject` and the condition `Completing` need the certificate of a node or an administrator. No
 //! mount token permits the queries, operations and conditions of S3.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::node::{Components, NodeHandle};
 use futures::{Stream, StreamExt as _, stream};
@@ -31,8 +30,6 @@ use tonic::{Request, Status};
 use super::tickets::TicketKey;
 use crate::api::token_text::TokenText;
 
-/// The interval at which an open stream checks whether its token is still valid.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REMEDY: &str = "get a new one with `quorumfs token create NAME --mount`";
 
 /// A mount token whose secret the client has presented.
@@ -207,7 +204,7 @@ pub(super) fn while_valid<A: Send + 'static>(
     };
     let ended = Box::pin(async move {
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            node.stream_checks().notified().await;
             if let Some(status) = node.parts().and_then(|parts| confinement.check(parts).err()) {
                 return status;
             }

@@ -5,16 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::node::{Components, NodeHandle};
 use quorumfs_node_leader::call_stream::Notice;
 use quorumfs_proto::layout::{Layout, LayoutTable, Slot};
 use quorumfs_wire::{ClusterView, GroupUpdate};
 use tokio::sync::mpsc::{Sender, WeakSender};
-
-/// Polling interval for changes. A new member takes longer than this to become a voter.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// While this node leads, sends the view immediately and after each change. `digest` identifies the groups that the client has, if it
 /// understands groups. Returns when the `notices` stream ends.
@@ -37,7 +33,7 @@ pub(super) async fn publish(
                 client.update(parts, allows_stand_ins, &notices);
             }
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        node.stream_checks().notified().await;
     }
 }
 

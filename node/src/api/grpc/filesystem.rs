@@ -6,7 +6,7 @@
 //! Every method begins with [`admit`], because the TLS handshake also accepts clients without a certificate.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{self, PollNext};
@@ -15,6 +15,7 @@ use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{Chunk, InodeNumber, SessionId, codec};
+use quorumfs_runtime::Step;
 use quorumfs_wire as wire;
 use quorumfs_wire::calls::{ReplyStream, answer_calls, wants_notices};
 use quorumfs_wire::file_system_server::FileSystem;
@@ -37,6 +38,10 @@ use quorumfs_node_leader::write::PutError;
 
 /// Maximum number of concurrent chunks of one stream, within the budget of all streams ([`TransferBudget`]).
 const CHUNKS_PER_STREAM_MAX: usize = 48;
+/// Interval at which open streams notice that a token has expired, or that the free space has changed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time within which they notice an applied entry. A new member takes longer than this to become a voter.
+const CHECK_DELAY: Duration = Duration::from_millis(500);
 
 /// The service for mounts.
 pub struct FileSystemService {
@@ -49,6 +54,18 @@ impl FileSystemService {
     /// Creates the service of `node`, which may not have found its cluster yet. Without `allows_stand_ins`, clients send all chunks
     /// to this node while it leads.
     pub fn new(node: Arc<Node>, allows_stand_ins: bool) -> FileSystemService {
+        node.tasks()
+            .worker("client-streams", &node)
+            .every(CHECK_INTERVAL)
+            .on(|node| match node.parts() {
+                Some(parts) => parts.context.consensus.next_applied(),
+                None => Box::pin(std::future::pending()),
+            })
+            .gathering(CHECK_DELAY)
+            .start(async |node: Arc<Node>| {
+                node.stream_checks().notify_waiters();
+                Ok(Step::Idle)
+            });
         FileSystemService {
             node: Arc::new(node),
             transfers: TransferBudget::default(),
