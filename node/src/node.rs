@@ -10,7 +10,7 @@ use quorumfs_api::health::ClusterHealth;
 use quorumfs_api::metrics::{ClusterIndicators, MetricsReport};
 use quorumfs_api::status::TaskReport;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
-use quorumfs_proto::{ClusterId, FileKind, InodeNumber, Member, Name};
+use quorumfs_proto::{FileKind, InodeNumber, Member, Name};
 use tokio::sync::Notify;
 
 use quorumfs_consensus::Consensus;
@@ -46,7 +46,7 @@ use quorumfs_node_status::metrics::report::{self, Sources};
 use quorumfs_node_status::notifier::{Notifier, Observation};
 use quorumfs_node_storage::DiskManager;
 use quorumfs_runtime::Tasks;
-use quorumfs_runtime::tls::{Certificates, ending};
+use quorumfs_runtime::tls::ending;
 
 /// The warning for a cluster that [requires no tokens yet](Node::is_open_until_token).
 pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster predates tokens: anyone who can reach the port can read \
@@ -69,7 +69,7 @@ pub struct Node {
     stream_checks: Notify,
     parts: OnceLock<Components>,
     /// Set instead of the components if the metadata is lost but the log is intact. The node then only votes.
-    log_only: OnceLock<(ClusterId, Consensus)>,
+    log_only: OnceLock<Consensus>,
 }
 
 /// A type-erased reference to the node, for the gRPC services. Without `dyn`, the compiler would check every component for `Send` and
@@ -81,8 +81,7 @@ pub type NodeHandle = Arc<dyn Deref<Target = Node> + Send + Sync>;
 pub struct Components {
     /// The log, the stores and the other members.
     pub context: Arc<Context>,
-    /// The cluster's ID.
-    pub cluster: ClusterId,
+
     /// Adds and removes disks.
     pub disk_manager: Arc<DiskManager>,
     /// The write path.
@@ -106,7 +105,7 @@ pub struct Components {
     /// Tracks which sessions may serve data from their caches.
     pub leases: Arc<Leases>,
     /// Executes commands and queries under the lease protocol.
-    pub calls: LeaderCalls,
+    pub calls: Arc<LeaderCalls>,
     /// Adds and removes members.
     pub membership_changes: Arc<MembershipChanges>,
     /// Maintains the layout table.
@@ -119,8 +118,6 @@ pub struct Components {
     pub sessions: Arc<SessionTracker>,
     /// Tracks the members' reachability, status reports and clocks.
     pub health: Arc<HealthMonitor>,
-    /// The node's certificates, if it uses TLS.
-    pub certificates: Option<Arc<Certificates>>,
 }
 
 impl Components {
@@ -144,11 +141,7 @@ impl Components {
 
     /// Returns the number of live sessions: mounts, and nodes that serve REST.
     pub fn living_sessions(&self) -> Result<usize, Failure> {
-        let sessions = self.context.metadata.view()?.sessions()?;
-        Ok(sessions
-            .iter()
-            .filter(|(_, record)| record.ended.is_none())
-            .count())
+        Ok(self.context.metadata.view()?.living_count())
     }
 
     /// Returns the number of entries in the recovery directory, according to this node's own metadata. A query through a session
@@ -203,17 +196,15 @@ impl Node {
     }
 
     /// Enters log-only mode, in which the node votes but serves nothing else.
-    pub fn begin_with_log_only(&self, cluster: ClusterId, consensus: Consensus) {
-        let _ = self.log_only.set((cluster, consensus));
+    pub fn begin_with_log_only(&self, consensus: Consensus) {
+        let _ = self.log_only.set(consensus);
     }
 
-    /// Returns the cluster and the consensus in which the node takes part, with or without its state.
-    pub fn consensus(&self) -> Option<(ClusterId, &Consensus)> {
-        let of_parts = self
-            .parts()
-            .map(|parts| (parts.cluster, &parts.context.consensus));
-        let alone = || self.log_only.get();
-        of_parts.or_else(|| alone().map(|(cluster, consensus)| (*cluster, consensus)))
+    /// Returns the consensus in which the node takes part, with or without its state.
+    pub fn consensus(&self) -> Option<&Consensus> {
+        self.parts()
+            .map(|parts| &parts.context.consensus)
+            .or(self.log_only.get())
     }
 
     /// Returns cluster health from the latest known state, without contacting other nodes.
@@ -319,7 +310,9 @@ impl Node {
 
     /// Returns a warning for each certificate of this node or its mounts that needs renewal.
     pub fn expiring_certificates(&self) -> Vec<String> {
-        let own = self.parts().and_then(|parts| parts.certificates.as_ref());
+        let own = self
+            .parts()
+            .and_then(|parts| parts.context.transport.certificates());
         let own = own.map(|own| (format!("node {}", self.own.id.slot), own.ends_unix_s()));
         let mounts = self.metrics.mounts.rows().into_iter();
         let mounts = mounts.filter_map(|mount| {
@@ -453,6 +446,11 @@ impl Node {
     /// Returns the components, once the node knows its cluster and has opened its state.
     pub fn parts(&self) -> Option<&Components> {
         self.parts.get()
+    }
+
+    /// Returns the components, or why there are none yet.
+    pub fn ready(&self) -> Result<&Components, String> {
+        self.parts().ok_or_else(|| self.not_ready())
     }
 
     /// Returns why the node is not ready yet.

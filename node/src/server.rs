@@ -14,6 +14,7 @@ mod reporting;
 mod shutdown;
 mod stores;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -143,10 +144,8 @@ async fn serve_with(
     ));
 
     let run = async {
-        match run_parts(&config, &node, &transport, client).await {
-            Err(error) => Err(may_start_again(&config, &node, &transport, error).await),
-            ended => ended,
-        }
+        let Err(error) = run_parts(&config, &node, &transport, client).await;
+        may_start_again(&config, &node, &transport, error).await
     };
     let result = tokio::select! {
         () = &mut shutdown => {
@@ -154,15 +153,12 @@ async fn serve_with(
             let_mounts_commit(&node).await;
             Ok(())
         }
-        result = run => match result {
-            Err(error) => {
-                if let Some(StartAgain::AsNew(_)) = error.downcast_ref() {
-                    node.directory().discard_state(&[LOG_DIRECTORY, METADATA_FILE])?;
-                }
-                Err(error)
+        error = run => {
+            if let Some(StartAgain::AsNew(_)) = error.downcast_ref() {
+                node.directory().discard_state(&[LOG_DIRECTORY, METADATA_FILE])?;
             }
-            ended => ended,
-        },
+            Err(error)
+        }
         change = config.listener_names.moved() => Err(StartAgain::AsItWas(change).into()),
         result = grpc_server => Err(service_ended("gRPC", result)),
         result = &mut http_server => Err(service_ended("HTTP", result)),
@@ -197,7 +193,7 @@ async fn may_start_again(
         own: node.own(),
         cluster: membership.cluster,
         transport,
-        consensus: node.consensus().map(|(_, consensus)| consensus.clone()),
+        consensus: node.consensus().cloned(),
         why,
     };
     match rejoining.wait(|waits| node.set_trouble(waits)).await {
@@ -212,7 +208,7 @@ async fn run_parts(
     node: &Arc<Node>,
     transport: &Arc<Transport>,
     client: watch::Sender<ClientHandle>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Infallible> {
     let membership = find_membership(
         config,
         node.directory(),
@@ -306,7 +302,7 @@ async fn open_state(
 }
 
 /// Waits until the node cannot continue, and fails with the reason.
-async fn await_failure(config: &Config, parts: &Components) -> anyhow::Result<()> {
+async fn await_failure(config: &Config, parts: &Components) -> anyhow::Result<Infallible> {
     let home = parts.context.content.home();
     // A failed flush is never retried, because the state of the disk is unknown.
     let (reason, storage_failed) = tokio::select! {

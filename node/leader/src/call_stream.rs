@@ -36,7 +36,7 @@ const WAITING_CALLS_MAX: usize = CALLS_PER_STREAM_MAX - 64;
 
 /// The state of one client's call stream.
 pub struct CallStream {
-    /// Oldest first.
+    /// At most one for each session, oldest first.
     claims: Mutex<Vec<Claim>>,
     /// The most recently authenticated session, or 0.
     proven: AtomicU64,
@@ -85,10 +85,9 @@ pub struct Notices {
 }
 
 /// A client's claim to own a session.
-#[derive(Clone, Copy)]
 struct Claim {
     session: SessionId,
-    secret: Sha256,
+    key: SessionKey,
     /// Whether the session was opened on this stream, with this secret.
     has_opened: bool,
 }
@@ -100,7 +99,7 @@ impl CallStream {
         let (nudges, nudged) = mpsc::channel(1);
         let (notices, noticed) = mpsc::channel(NOTICES_QUEUED_MAX);
         let stream = CallStream {
-            claims: Mutex::new(Vec::new()),
+            claims: Mutex::default(),
             proven: AtomicU64::new(0),
             connection,
             token,
@@ -127,33 +126,32 @@ impl CallStream {
 
     /// Records the session and secret that the client presents.
     pub fn hello(&self, hello: &wire::SessionHello) {
-        self.claim(SessionId(hello.session), Sha256::of(&hello.secret));
+        self.claim(SessionId(hello.session), &hello.secret);
     }
 
     /// Records the claim to a session that is being opened on this stream, and returns the key to store for it.
     pub fn key_of_new(&self, session: SessionId, secret: &SessionSecret) -> SessionKey {
-        let secret = Sha256::of(&secret.0);
-        self.claim(session, secret);
-        SessionKey {
-            secret,
-            certificate: None,
-        }
+        self.claim(session, &secret.0)
     }
 
-    fn claim(&self, session: SessionId, secret: Sha256) {
+    fn claim(&self, session: SessionId, secret: &[u8]) -> SessionKey {
+        let key = SessionKey {
+            secret: Sha256::of(secret),
+            certificate: None,
+        };
         let mut claims = self.claims.lock();
         let has_opened = claims
-            .iter()
-            .any(|claim| claim.session == session && claim.secret == secret && claim.has_opened);
-        claims.retain(|claim| claim.session != session);
+            .extract_if(.., |claim| claim.session == session)
+            .any(|earlier| earlier.key == key && earlier.has_opened);
         if claims.len() >= CLAIMS_MAX {
             claims.remove(0);
         }
         claims.push(Claim {
             session,
-            secret,
+            key: key.clone(),
             has_opened,
         });
+        key
     }
 
     /// Records that this stream created `session`.
@@ -197,17 +195,14 @@ impl CallStream {
     pub fn key_of_opened(&self, session: SessionId) -> Option<SessionKey> {
         let claims = self.claims.lock();
         let claim = claims.iter().find(|claim| claim.session == session)?;
-        claim.has_opened.then_some(SessionKey {
-            secret: claim.secret,
-            certificate: None,
-        })
+        claim.has_opened.then(|| claim.key.clone())
     }
 
     /// Whether this stream has presented the session's secret. The comparison runs in constant time.
     pub fn shows(&self, session: SessionId, key: &SessionKey) -> bool {
         let claims = self.claims.lock();
         let claim = claims.iter().find(|claim| claim.session == session);
-        claim.is_some_and(|claim| claim.secret.0.ct_eq(&key.secret.0).into())
+        claim.is_some_and(|claim| claim.key.secret.0.ct_eq(&key.secret.0).into())
     }
 
     /// Detects a proxy by comparing the client's local socket `addresses` with the connection's peer address.

@@ -17,6 +17,7 @@ use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
 use quorumfs_metadata::{ApplyResult, Failure, LeaseRecordChange, LogBody, TokenId, View, level};
+use quorumfs_node_cluster::replication::Context;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
@@ -35,7 +36,7 @@ use super::names::NamesInUse;
 use super::read::ReadPath;
 use super::removals::{self, Removers};
 use super::rewrite::Rewriter;
-use super::sessions::RECLAIM_WORK_MAX;
+use super::sessions::{RECLAIM_WORK_MAX, SessionTracker};
 use super::snapshots::SnapshotKeeper;
 use super::space_advice::space_advice;
 use super::write::WritePath;
@@ -44,9 +45,13 @@ use crate::call_stream::Occasion;
 /// Maximum number of steps that free removed trees for one command. The largest multipart upload takes ten.
 const REGAINING_STEPS_MAX: usize = 16;
 
-/// Executes commands and queries on the leader.
+/// Executes commands and queries on the leader. [`crate::eviction`] and [`crate::mounts`] work with the same components.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct LeaderCalls {
+    /// The log, the stores and the other members.
+    pub context: Arc<Context>,
+    /// Tracks which clients are alive.
+    pub sessions: Arc<SessionTracker>,
     /// The leases of all sessions.
     pub leases: Arc<Leases>,
     /// Locks on the names that running commands use.
@@ -55,7 +60,7 @@ pub struct LeaderCalls {
     pub removing: Removers,
     /// Commits commands, compacting extents first if necessary.
     pub rewriter: Arc<Rewriter>,
-    /// Logs the write leases that are granted with directory listings.
+    /// Commits all other changes.
     pub write_path: Arc<WritePath>,
     /// Executes queries.
     pub read_path: Arc<ReadPath>,
@@ -67,6 +72,23 @@ pub struct LeaderCalls {
 pub type Granted = (ClientResponse, Option<LeaseGrant>);
 
 impl LeaderCalls {
+    /// Initializes the lease table for the current term. The nodes' own sessions never take leases and are left out, so that calls do
+    /// not wait for the session of a failed leader.
+    ///
+    /// # Errors
+    /// [`Refusal`] if this node cannot be confirmed as leader.
+    pub async fn enter_term(&self) -> Result<(), Refusal> {
+        let term = self.context.consensus.term();
+        if self.leases.has_entered(term) {
+            return Ok(());
+        }
+        // The barrier ensures that the view includes sessions opened just before the previous leader failed.
+        self.read_path.barrier().await?;
+        self.leases
+            .enter(term, &self.view()?)
+            .map_err(Refusal::unavailable)
+    }
+
     /// Extends the leases of the sender of `call`.
     pub fn renew(&self, call: &LeaseCall) -> LeaseGrant {
         self.leases.grant(call, &ShownInodes::These(Vec::new()), 0, None)
@@ -95,11 +117,7 @@ impl LeaderCalls {
     }
 
     fn view(&self) -> Result<View, Refusal> {
-        self.read_path
-            .context
-            .metadata
-            .view()
-            .map_err(Refusal::unavailable)
+        self.context.metadata.view().map_err(Refusal::unavailable)
     }
 
     /// Commits a mutation. Returns once no other session can observe the previous state.
@@ -167,7 +185,7 @@ impl LeaderCalls {
         } else {
             None
         };
-        let (quotas, growth) = self.growth_below_quotas(command)?;
+        let (quotas, growth) = footprint::growth_below_quotas(&self.view()?, command);
         let claim = (!quotas.is_empty()).then(|| leases.claim(quotas.clone(), growth));
         if growth != Allowance::default() {
             self.regain_quota(&quotas, growth).await?;
@@ -198,7 +216,7 @@ impl LeaderCalls {
         let (shown, as_of) = match &reply {
             ClientResponse::Outcome(Ok(outcome)) => (ShownInodes::by_outcome(outcome), outcome.index),
             // An error carries no log index, so assume that it reflects the current state.
-            ClientResponse::Outcome(Err(_)) => (named, self.read_path.context.metadata.position().index),
+            ClientResponse::Outcome(Err(_)) => (named, self.context.metadata.position().index),
             _ => {
                 debug!(target: "requests", ?reply, "not decided");
                 return Ok((reply, None));
@@ -232,22 +250,18 @@ impl LeaderCalls {
             return Ok(None);
         }
         let view = self.view()?;
-        let admitted = if footprint::quotas_of(&view, command).is_empty()
-            && !footprint::changes_quotas(&view, command)
-        {
-            let taking = async {
-                let used = self.names.take(names_of(command), command.finds_by_name()).await;
-                (
-                    used,
-                    self.leases
-                        .admit(session, Admission::InTurn, || self.concerned_by(command))
-                        .await,
-                )
-            };
-            taking.now_or_never()
-        } else {
-            None
+        let is_free =
+            footprint::quotas_of(&view, command).is_empty() && !footprint::changes_quotas(&view, command);
+        let taking = async {
+            let used = self.names.take(names_of(command), command.finds_by_name()).await;
+            (
+                used,
+                self.leases
+                    .admit(session, Admission::InTurn, || self.concerned_by(command))
+                    .await,
+            )
         };
+        let admitted = is_free.then(|| taking.now_or_never()).flatten();
         if admitted.is_none() {
             command.operations.remove(0);
         }
@@ -260,16 +274,6 @@ impl LeaderCalls {
         self.view().map_or(ShownInodes::Any, |view| {
             footprint::concerned_inodes(&view, command)
         })
-    }
-
-    /// Returns the quotas that `command` affects, and the maximum usage that the command adds beyond the allowance of its sender.
-    fn growth_below_quotas(&self, command: &Command) -> Result<(Vec<InodeNumber>, Allowance), Refusal> {
-        let view = self.view()?;
-        let quotas = footprint::quotas_of(&view, command);
-        if quotas.is_empty() || command.is_deferred() {
-            return Ok((quotas, Allowance::default()));
-        }
-        Ok((quotas, footprint::growth_max(&view, command)))
     }
 
     /// Frees removed trees while `growth` does not fit `quotas`. Their files count until then, so a multipart upload that has just
@@ -359,7 +363,7 @@ impl LeaderCalls {
         request: &CallRequest,
     ) -> Result<Granted, Refusal> {
         if matches!(query, Query::SpaceAdvice) && token.is_none() {
-            let advice = space_advice(&self.snapshots, &self.read_path.context.metadata);
+            let advice = space_advice(&self.snapshots, &self.context.metadata);
             return Ok((
                 ClientResponse::Reply(advice.map(Reply::SpaceAdvice).ok_or(FsError::Io)),
                 None,

@@ -17,7 +17,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use futures::{Stream, StreamExt as _};
-use parking_lot::Mutex;
 use quorumfs_flow::{Activity, Watched};
 use rustls::pki_types::pem::PemObject as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -63,10 +62,12 @@ pub enum Role {
 pub fn role_of(certificate: &CertificateDer<'_>) -> Role {
     let uris = uris_of(certificate);
     let has = |role: &str| uris.iter().any(|uri| uri == role);
-    match (has(NODE_URI), has(ADMINISTRATOR_URI)) {
-        (true, _) => Role::Node,
-        (false, true) => Role::Administrator,
-        (false, false) => Role::Mount,
+    if has(NODE_URI) {
+        Role::Node
+    } else if has(ADMINISTRATOR_URI) {
+        Role::Administrator
+    } else {
+        Role::Mount
     }
 }
 
@@ -93,7 +94,7 @@ pub fn require_role_of_node(tls: &IdentityFiles, data: &Path) -> anyhow::Result<
 pub struct Connection {
     peer: Option<SocketAddr>,
     ended: Arc<AtomicBool>,
-    has_token: Arc<AtomicBool>,
+
     arrivals: Activity,
     slot: Arc<Slot>,
 }
@@ -111,7 +112,6 @@ impl Connection {
 
     /// Records that the client has presented a valid mount token.
     pub fn note_token(&self) {
-        self.has_token.store(true, Ordering::Relaxed);
         self.slot.note_user(User::Client);
     }
 
@@ -136,7 +136,6 @@ impl Connection {
             peer: None,
             ended,
             slot: Slots::new(1).admit(Activity::default()),
-            has_token: Arc::default(),
             arrivals: Activity::default(),
         }
     }
@@ -166,8 +165,7 @@ pub fn role_of_client(extensions: &Extensions) -> Option<Role> {
     let Some(tls) = extensions.get::<TlsConnectInfo<Connection>>() else {
         return Some(Role::Node);
     };
-    tls.peer_certs()
-        .and_then(|certificates| certificates.first().map(role_of))
+    tls.peer_certs()?.first().map(role_of)
 }
 
 /// Rejects a TLS request unless the client has a node certificate.
@@ -197,7 +195,7 @@ fn note_user(request: &Request<()>, user: User) {
 }
 
 /// The connections that arrive at `listener`, of which at most `connections_max` stay open.
-pub fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<Item = io::Result<Incoming>> {
+pub fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<Item = Incoming> {
     futures::stream::unfold(
         (listener, Slots::new(connections_max)),
         |(listener, slots)| async move {
@@ -207,7 +205,6 @@ pub fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<It
             let connection = Connection {
                 peer: stream.peer_addr().ok(),
                 ended: Arc::default(),
-                has_token: Arc::default(),
                 arrivals: arrivals.clone(),
                 slot: slots.admit(arrivals.clone()),
             };
@@ -217,7 +214,7 @@ pub fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<It
                 token_due: None,
                 _socket: socket,
             };
-            Some((Ok(incoming), (listener, slots)))
+            Some((incoming, (listener, slots)))
         },
     )
     .boxed()
@@ -243,42 +240,40 @@ async fn accept(listener: &TcpListener) -> TcpStream {
 /// Performs the TLS handshakes of `incoming` concurrently. Failures are logged, at most once a minute per peer and reason, because
 /// the peer sees only a closed connection.
 pub fn protected(
-    incoming: impl Stream<Item = io::Result<Incoming>>,
+    incoming: impl Stream<Item = Incoming>,
     certificates: Arc<Certificates>,
 ) -> impl Stream<Item = io::Result<TlsStream<Incoming>>> {
-    let refused = Arc::new(Mutex::new(RecentMessages::default()));
-    let accept = move |accepted: io::Result<Incoming>| {
-        let (acceptor, refused) = (certificates.acceptor(Port::Grpc), Arc::clone(&refused));
-        async move {
-            let stream = match accepted {
-                Ok(stream) => stream,
-                Err(error) => return Some(Err(error)),
-            };
-            let from = stream.connection.peer.map(|peer| peer.ip().to_canonical());
-            let reason = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-                Ok(Ok(mut stream)) => {
-                    let (incoming, tls) = stream.get_mut();
-                    if tls.peer_certificates().is_none() {
-                        incoming.token_due = Some(Instant::now() + ANONYMOUS_TIME_MAX);
-                    }
-                    return Some(Ok(stream));
-                }
-                // The peer was only checking whether the port is open.
-                Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => return None,
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => return None,
-            };
-            let from = from.map_or_else(|| "an unknown address".to_string(), |from| from.to_string());
-            if refused.lock().is_new(&format!("{from} {reason}")) {
-                warn!(%from, reason, "a TLS handshake failed");
-            }
-            None
-        }
+    let handshake = move |stream: Incoming| {
+        let (peer, accepting) = (
+            stream.connection.peer,
+            certificates.acceptor(Port::Grpc).accept(stream),
+        );
+        async move { (peer, tokio::time::timeout(HANDSHAKE_TIMEOUT, accepting).await) }
     };
-    incoming
-        .map(accept)
-        .buffer_unordered(NEWCOMERS_MAX + 1)
-        .filter_map(std::future::ready)
+    let mut refused = RecentMessages::default();
+    let handshakes = incoming.map(handshake).buffer_unordered(NEWCOMERS_MAX + 1);
+    handshakes.filter_map(move |(peer, result)| {
+        std::future::ready(match result {
+            Ok(Ok(mut stream)) => {
+                let (incoming, tls) = stream.get_mut();
+                if tls.peer_certificates().is_none() {
+                    incoming.token_due = Some(Instant::now() + ANONYMOUS_TIME_MAX);
+                }
+                Some(Ok(stream))
+            }
+            // A peer that just closes the connection was only checking whether the port is open.
+            Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => {
+                let from = peer.map_or("an unknown address".into(), |peer| {
+                    peer.ip().to_canonical().to_string()
+                });
+                if refused.is_new(&format!("{from} {error}")) {
+                    warn!(%from, reason = error.to_string(), "a TLS handshake failed");
+                }
+                None
+            }
+            _ => None,
+        })
+    })
 }
 
 /// A TCP stream that notes when its other end closes it.
@@ -322,7 +317,7 @@ impl AsyncRead for Incoming {
     ) -> Poll<io::Result<()>> {
         if self
             .token_due
-            .is_some_and(|due| !self.connection.has_token.load(Ordering::Relaxed) && due <= Instant::now())
+            .is_some_and(|due| !self.connection.slot.has_user() && due <= Instant::now())
         {
             return Poll::Ready(Err(io::ErrorKind::PermissionDenied.into()));
         }
@@ -380,7 +375,7 @@ mod tests {
         let mut arriving = Box::pin(incoming(listener, 4));
         let client = TcpStream::connect(address).await.unwrap();
         let own = client.local_addr().unwrap().to_string();
-        let mut accepted = arriving.next().await.unwrap().unwrap();
+        let mut accepted = arriving.next().await.unwrap();
         let connection = accepted.connect_info();
         assert!(connection.comes_from(&[String::from("127.0.0.1:1"), own]));
         assert!(!connection.comes_from(&[]));
@@ -394,7 +389,7 @@ mod tests {
     async fn a_connection_without_a_certificate_lasts_only_with_a_token() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         drop(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
-        let mut accepted = Box::pin(incoming(listener, 4)).next().await.unwrap().unwrap();
+        let mut accepted = Box::pin(incoming(listener, 4)).next().await.unwrap();
         accepted.token_due = Some(Instant::now());
         assert!(accepted.read(&mut [0; 8]).await.is_err());
         accepted.connect_info().note_token();

@@ -19,10 +19,7 @@ use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_runtime::{Step, StepResult};
 use tracing::warn;
 
-use super::leases::Leases;
-use super::read::ReadPath;
-use super::sessions::SessionTracker;
-use super::write::WritePath;
+use super::calls::LeaderCalls;
 
 /// The interval between two checks while there are write leases. A check that comes later counts for no more than two intervals, because
 /// this process may have been stopped while the holders were not.
@@ -35,101 +32,90 @@ const CHECKS_PER_TRIM: u64 = 2;
 /// the process has exited, or something else reset the connection and the mount will reconnect.
 const CLOSED_TIME_MAX: Duration = Duration::from_millis(LEASE_MS as u64);
 
-/// Evicts unresponsive holders of write leases.
-pub struct Evictor {
-    /// The leases of all sessions.
-    pub leases: Arc<Leases>,
-    /// Tracks which connections were closed.
-    pub sessions: Arc<SessionTracker>,
-    /// Provides the metadata, the leadership state and the free space.
-    pub read_path: Arc<ReadPath>,
-    /// Commits changes to the recorded leases.
-    pub write_path: Arc<WritePath>,
+/// Starts to check the holders while this node leads.
+pub fn start(leader: &Arc<LeaderCalls>) {
+    leader
+        .context
+        .tasks
+        .worker("write-leases", leader)
+        .now_and_every(IDLE_INTERVAL)
+        .on(|own| own.context.consensus.next_applied())
+        .gathering(CHECK_INTERVAL)
+        .while_leading(&leader.context.consensus)
+        .logging(|line| warn!("{line}"))
+        .start_with_state(step);
 }
 
-impl Evictor {
-    /// Starts to check the holders while this node leads.
-    pub fn start(self: &Arc<Self>) {
-        let context = &self.read_path.context;
-        context
-            .tasks
-            .worker("write-leases", self)
-            .now_and_every(IDLE_INTERVAL)
-            .on(|own| own.read_path.context.consensus.next_applied())
-            .gathering(CHECK_INTERVAL)
-            .while_leading(&context.consensus)
-            .logging(|line| warn!("{line}"))
-            .start_with_state(Self::step);
+async fn step(leader: Arc<LeaderCalls>, (checks, checked_at): &mut (u64, Option<Instant>)) -> StepResult {
+    let passed = checked_at
+        .take()
+        .map_or(Duration::ZERO, |at| at.elapsed().min(2 * CHECK_INTERVAL));
+    *checks += 1;
+    if leader.leases.has_entered(leader.context.consensus.term()) {
+        check(&leader, passed, checks.is_multiple_of(CHECKS_PER_TRIM))
+            .await
+            .context("cannot check the write leases")?;
     }
+    // A lease is recorded before it is granted, so an applied entry announces the next one.
+    if leader.leases.writers().is_empty() && leader.context.metadata.view()?.write_leases()?.is_empty() {
+        return Ok(Step::Idle);
+    }
+    *checked_at = Some(Instant::now());
+    Ok(Step::Rest(CHECK_INTERVAL))
+}
 
-    async fn step(self: Arc<Self>, (checks, checked_at): &mut (u64, Option<Instant>)) -> StepResult {
-        let passed = checked_at
-            .take()
-            .map_or(Duration::ZERO, |at| at.elapsed().min(2 * CHECK_INTERVAL));
-        *checks += 1;
-        if self.leases.has_entered(self.read_path.context.consensus.term()) {
-            self.check(passed, checks.is_multiple_of(CHECKS_PER_TRIM))
-                .await
-                .context("cannot check the write leases")?;
-        }
-        // A lease is recorded before it is granted, so an applied entry announces the next one.
-        if self.leases.writers().is_empty()
-            && self.read_path.context.metadata.view()?.write_leases()?.is_empty()
-        {
-            return Ok(Step::Idle);
-        }
-        *checked_at = Some(Instant::now());
-        Ok(Step::Rest(CHECK_INTERVAL))
+async fn check(leader: &LeaderCalls, step: Duration, trims: bool) -> Result<(), Failure> {
+    let view = leader.context.metadata.view()?;
+    // A session that is missing from the view does not count as ended, because it may have been opened since.
+    let has_ended = |session| matches!(view.session(session), Ok(Some(record)) if record.ended.is_some());
+    let holders = leader.leases.pass_time(step, has_ended);
+    // Something other than this cluster may have filled the disks.
+    if !holders.is_empty() && !leader.read_path.space.has_space_for_write_back(0) {
+        leader.leases.recall_all_writes();
     }
+    let eviction_time = Duration::from_secs(view.write_back()?.eviction_s.into());
+    for (session, silence) in holders {
+        let closed_for = leader.sessions.closed_for(session).unwrap_or_default();
+        if silence >= eviction_time || silence.min(closed_for) >= CLOSED_TIME_MAX {
+            evict(leader, &view, session, silence).await?;
+        }
+    }
+    if trims {
+        let view = leader.context.metadata.view()?;
+        let through = view.index();
+        for (session, inodes) in leader.leases.trim_records(&view.write_leases()?, through) {
+            // If this fails, the next check finds the same difference.
+            change(leader, session, LeaseRecordChange::Retain { through, inodes }).await;
+        }
+    }
+    Ok(())
+}
 
-    async fn check(&self, step: Duration, trims: bool) -> Result<(), Failure> {
-        let view = self.read_path.context.metadata.view()?;
-        // A session that is missing from the view does not count as ended, because it may have been opened since.
-        let has_ended = |session| matches!(view.session(session), Ok(Some(record)) if record.ended.is_some());
-        let holders = self.leases.pass_time(step, has_ended);
-        // Something other than this cluster may have filled the disks.
-        if !holders.is_empty() && !self.read_path.space.has_space_for_write_back(0) {
-            self.leases.recall_all_writes();
-        }
-        let eviction_time = Duration::from_secs(view.write_back()?.eviction_s.into());
-        for (session, silence) in holders {
-            let closed_for = self.sessions.closed_for(session).unwrap_or_default();
-            if silence >= eviction_time || silence.min(closed_for) >= CLOSED_TIME_MAX {
-                self.evict(&view, session, silence).await?;
-            }
-        }
-        if trims {
-            let view = self.read_path.context.metadata.view()?;
-            let through = view.index();
-            for (session, inodes) in self.leases.trim_records(&view.write_leases()?, through) {
-                // If this fails, the next check finds the same difference.
-                self.change(session, LeaseRecordChange::Retain { through, inodes })
-                    .await;
-            }
-        }
-        Ok(())
+async fn evict(
+    leader: &LeaderCalls,
+    view: &View,
+    session: SessionId,
+    silence: Duration,
+) -> Result<(), Failure> {
+    if change(leader, session, LeaseRecordChange::Evict).await {
+        leader
+            .leases
+            .evict(session, leader.context.metadata.position().index);
+        let description = view.session(session)?.map(|record| record.description);
+        warn!(
+            %session,
+            description,
+            silent_s = silence.as_secs(),
+            "evicted a mount that did not return its write leases; other mounts continue without its deferred changes"
+        );
     }
+    Ok(())
+}
 
-    async fn evict(&self, view: &View, session: SessionId, silence: Duration) -> Result<(), Failure> {
-        if self.change(session, LeaseRecordChange::Evict).await {
-            self.leases
-                .evict(session, self.read_path.context.metadata.position().index);
-            let description = view.session(session)?.map(|record| record.description);
-            warn!(
-                %session,
-                description,
-                silent_s = silence.as_secs(),
-                "evicted a mount that did not return its write leases; other mounts continue without its deferred changes"
-            );
-        }
-        Ok(())
-    }
-
-    /// Returns whether the change was committed.
-    async fn change(&self, session: SessionId, change: LeaseRecordChange) -> bool {
-        let committed = self
-            .write_path
-            .housekeep(LogBody::WriteLeases { session, change });
-        committed.await.is_ok()
-    }
+/// Returns whether the change was committed.
+async fn change(leader: &LeaderCalls, session: SessionId, change: LeaseRecordChange) -> bool {
+    let committed = leader
+        .write_path
+        .housekeep(LogBody::WriteLeases { session, change });
+    committed.await.is_ok()
 }

@@ -139,8 +139,13 @@ pub fn spaces(view: &View, quotas: &[InodeNumber]) -> Vec<QuotaSpace> {
     quotas.iter().filter_map(own).collect()
 }
 
-/// Returns an upper bound on the usage that `command` adds to a quota, including files that it moves or links into the tree.
-pub fn growth_max(view: &View, command: &Command) -> Allowance {
+/// Returns the quotas that `command` affects, and an upper bound on the usage that it adds beyond the allowance of its sender. That
+/// includes files that it moves or links into the tree.
+pub fn growth_below_quotas(view: &View, command: &Command) -> (Vec<InodeNumber>, Allowance) {
+    let quotas = quotas_of(view, command);
+    if quotas.is_empty() || command.is_deferred() {
+        return (quotas, Allowance::default());
+    }
     let mut growth = command.growth_max();
     for operation in &command.operations {
         let signature = operation.signature();
@@ -154,7 +159,7 @@ pub fn growth_max(view: &View, command: &Command) -> Allowance {
             growth.bytes = bytes.fold(growth.bytes, u64::saturating_add);
         }
     }
-    growth
+    (quotas, growth)
 }
 
 /// Returns the inodes to which the names of `operation` refer.

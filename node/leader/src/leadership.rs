@@ -123,30 +123,25 @@ impl Leadership {
     }
 
     async fn transfer_if_better(&self, members: &[NodeView]) {
+        let consensus = &self.context.consensus;
         let Ok(_turn) = self.transferring.try_lock() else {
             return;
         };
-        let term = self.context.consensus.term();
+        let term = consensus.term();
         let (own, mut others) = self.candidates(members);
-        let Some(own) = own.filter(|_| self.context.consensus.is_leader()) else {
+        let Some(own) = own.filter(|_| consensus.is_leader()) else {
             self.policy.lock().interrupt();
-            self.context.consensus.rank_successors(BTreeMap::new());
+            consensus.rank_successors(BTreeMap::new());
             return;
         };
-        self.context.consensus.rank_successors(policy::ranks(&others));
+        consensus.rank_successors(policy::ranks(&others));
         let is_blocked = |view: &&NodeView| {
             view.voter && view.report.as_ref().is_some_and(|report| report.is_bulk_blocked)
         };
         let blocked = Vec::from_iter(members.iter().filter(is_blocked).map(|view| view.id));
         // Fewer voters could not work without this node, and would only hand leadership back.
-        if self
-            .context
-            .consensus
-            .voter_sets()
-            .is_quorum(|voter| blocked.contains(voter))
-            && self.why_not_now().is_none()
-        {
-            let transfer = self.context.consensus.transfer_to_any(blocked).await;
+        if consensus.voter_sets().is_quorum(|voter| blocked.contains(voter)) && self.why_not_now().is_none() {
+            let transfer = consensus.transfer_to_any(blocked).await;
             warn!(
                 ?transfer,
                 "large packets do not pass between this node and a majority; giving up leadership"
@@ -189,13 +184,12 @@ impl Leadership {
     ///
     /// # Errors
     /// [`ChangeError`] if no transfer was started.
-    pub async fn transfer(self: &Arc<Self>, slot: Option<u16>) -> Result<Transfer, ChangeError> {
-        let this = self.clone();
+    pub async fn transfer(self: Arc<Self>, slot: Option<u16>) -> Result<Transfer, ChangeError> {
         // If the caller disconnects, the new leader must still learn that it was chosen.
-        ToEnd::new(async move { this.transfer_on_request(slot).await }).await
+        ToEnd::new(self.transfer_on_request(slot)).await
     }
 
-    async fn transfer_on_request(&self, slot: Option<u16>) -> Result<Transfer, ChangeError> {
+    async fn transfer_on_request(self: Arc<Self>, slot: Option<u16>) -> Result<Transfer, ChangeError> {
         let _turn = self.transferring.lock().await;
         let own = self.context.consensus.id().slot;
         self.changes.must_lead()?;
@@ -301,10 +295,12 @@ impl Leadership {
 
     /// Returns this node (if its status report is available) and the other voters.
     fn candidates(&self, members: &[NodeView]) -> (Option<Candidate>, Vec<Candidate>) {
-        let own = members.iter().find(|view| view.id == self.context.consensus.id());
-        let own = own.filter(|view| view.report.is_some());
-        let applied = own.and_then(|view| view.report.as_ref());
-        let applied = applied.map_or(0, |report| report.applied_index);
+        let own = members
+            .iter()
+            .find(|view| view.id == self.context.consensus.id() && view.report.is_some());
+        let applied = own
+            .and_then(|view| view.report.as_ref())
+            .map_or(0, |report| report.applied_index);
         let candidate = |view: &NodeView| {
             let report = view.report.as_ref();
             let priority = report.and_then(|report| report.leader_priority);

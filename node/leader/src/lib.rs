@@ -11,7 +11,6 @@ pub mod eviction;
 mod footprint;
 pub mod leadership;
 pub mod leases;
-pub mod living_mounts;
 pub mod metrics;
 pub mod mounts;
 pub mod names;

@@ -17,10 +17,8 @@ use quorumfs_proto::{FsError, InodeNumber, Refusal, SessionId};
 use quorumfs_runtime::ToEnd;
 use tracing::warn;
 
-use super::leases::{Admission, Leases};
-use super::read::ReadPath;
-use super::sessions::SessionTracker;
-use super::write::WritePath;
+use super::calls::LeaderCalls;
+use super::leases::Admission;
 use crate::call_stream::Occasion;
 
 /// The time in which a mount may commit its buffered data before it is evicted or its token is revoked.
@@ -33,97 +31,81 @@ pub const STOP_GRACE: [Duration; 2] = [Duration::from_secs(6), Duration::from_se
 /// The final result of a request, or the reason to send it again.
 pub type Decision = Result<Result<(), FsError>, Refusal>;
 
-/// The components that the requests need.
-pub struct MountAdministration {
-    /// The leases of all sessions.
-    pub leases: Arc<Leases>,
-    /// Notifies an evicted mount.
-    pub sessions: Arc<SessionTracker>,
-    /// Provides the metadata.
-    pub read_path: Arc<ReadPath>,
-    /// Commits the changes.
-    pub write_path: Arc<WritePath>,
-}
-
-impl MountAdministration {
-    /// Creates a token for `token.directory`. Only the leader can resolve that path, because a mount may have deferred the creation
-    /// of the directory, so the root in `token.scope` is replaced.
-    pub fn create_token(self, id: TokenId, mut token: MountToken) -> ToEnd<Decision> {
-        // If the caller went away, write leases would be granted again while the command is still in flight.
-        ToEnd::new(async move {
-            let _all_needed = self
-                .leases
-                .admit(SessionId(0), Admission::InTurn, || ShownInodes::Any)
-                .await;
-            self.read_path.barrier().await?;
-            let view = self
-                .read_path
-                .context
-                .metadata
-                .view()
-                .map_err(Refusal::unavailable)?;
-            if view
-                .mount_token(id)
-                .is_some_and(|known| known.secret == token.secret)
-            {
-                return Ok(Ok(()));
-            }
-            token.scope.root = match view.resolve(InodeNumber::ROOT, &token.directory) {
-                Ok(found) => found.inode,
-                Err(Failure::Rejected(error)) => return Ok(Err(error)),
-                Err(Failure::Fault(fault)) => return Err(Refusal::unavailable(fault)),
-            };
-            drop(view);
-            let cluster_key = ClusterKey(rand::random());
-            self.commit(LogBody::CreateMountToken {
+/// Creates a token for `token.directory`. Only the leader can resolve that path, because a mount may have deferred the creation
+/// of the directory, so the root in `token.scope` is replaced.
+pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken) -> ToEnd<Decision> {
+    // If the caller went away, write leases would be granted again while the command is still in flight.
+    ToEnd::new(async move {
+        let _all_needed = leader
+            .leases
+            .admit(SessionId(0), Admission::InTurn, || ShownInodes::Any)
+            .await;
+        leader.read_path.barrier().await?;
+        let view = leader.context.metadata.view().map_err(Refusal::unavailable)?;
+        if view
+            .mount_token(id)
+            .is_some_and(|known| known.secret == token.secret)
+        {
+            return Ok(Ok(()));
+        }
+        token.scope.root = match view.resolve(InodeNumber::ROOT, &token.directory) {
+            Ok(found) => found.inode,
+            Err(Failure::Rejected(error)) => return Ok(Err(error)),
+            Err(Failure::Fault(fault)) => return Err(Refusal::unavailable(fault)),
+        };
+        drop(view);
+        let cluster_key = ClusterKey(rand::random());
+        commit(
+            &leader,
+            LogBody::CreateMountToken {
                 id,
                 token,
                 cluster_key,
-            })
-            .await
-        })
-    }
+            },
+        )
+        .await
+    })
+}
 
-    /// Removes a token. The session tracker then ends its sessions.
-    pub async fn revoke_token(&self, id: TokenId) -> Decision {
-        self.let_mounts_commit(Occasion::Commit, EVICTION_GRACE).await;
-        let decision = self.commit(LogBody::RemoveMountToken { id }).await;
-        // The terms of a write lease name the enclosing boundary, which may be gone now.
-        self.leases.recall_all_writes();
-        decision
-    }
+/// Removes a token. The session tracker then ends its sessions.
+pub async fn revoke_token(leader: &LeaderCalls, id: TokenId) -> Decision {
+    let_mounts_commit(leader, Occasion::Commit, EVICTION_GRACE).await;
+    let decision = commit(leader, LogBody::RemoveMountToken { id }).await;
+    // The terms of a write lease name the enclosing boundary, which may be gone now.
+    leader.leases.recall_all_writes();
+    decision
+}
 
-    /// Ends the session of a mount, as if it had expired. Its read leases stay in the table, because it may still be running.
-    pub async fn evict(&self, session: SessionId) -> Decision {
-        // A mount discards the uncommitted data of files whose locks it has lost.
-        self.let_mounts_commit(Occasion::Commit, EVICTION_GRACE).await;
-        let result = self.commit(LogBody::EndSession { session }).await?;
-        self.sessions.request_keep_alive(session);
-        warn!(%session, "an administrator evicted a mount");
-        Ok(result)
-    }
+/// Ends the session of a mount, as if it had expired. Its read leases stay in the table, because it may still be running.
+pub async fn evict(leader: &LeaderCalls, session: SessionId) -> Decision {
+    // A mount discards the uncommitted data of files whose locks it has lost.
+    let_mounts_commit(leader, Occasion::Commit, EVICTION_GRACE).await;
+    let result = commit(leader, LogBody::EndSession { session }).await?;
+    leader.sessions.request_keep_alive(session);
+    warn!(%session, "an administrator evicted a mount");
+    Ok(result)
+}
 
-    /// Has the mounts commit, and defer nothing for a few seconds, because a node is about to stop.
-    ///
-    /// This happens for every node. When all get their signal at once, none can know that it will be the one that ends the quorum.
-    pub async fn prepare_for_stop(&self) {
-        // The request is repeated, because the other mounts may resume deferring while one is awaited.
-        for grace in STOP_GRACE {
-            self.let_mounts_commit(Occasion::Stop, grace).await;
-        }
+/// Has the mounts commit, and defer nothing for a few seconds, because a node is about to stop.
+///
+/// This happens for every node. When all get their signal at once, none can know that it will be the one that ends the quorum.
+pub async fn prepare_for_stop(leader: &LeaderCalls) {
+    // The request is repeated, because the other mounts may resume deferring while one is awaited.
+    for grace in STOP_GRACE {
+        let_mounts_commit(leader, Occasion::Stop, grace).await;
     }
+}
 
-    async fn let_mounts_commit(&self, occasion: Occasion, grace: Duration) {
-        let leases = self.leases.clone();
-        let committing = ToEnd::new(async move { leases.have_all_commit(occasion).await });
-        // A mount that does not respond must not prevent its own eviction, or a shutdown.
-        let _ = tokio::time::timeout(grace, committing).await;
-    }
+async fn let_mounts_commit(leader: &LeaderCalls, occasion: Occasion, grace: Duration) {
+    let leases = leader.leases.clone();
+    let committing = ToEnd::new(async move { leases.have_all_commit(occasion).await });
+    // A mount that does not respond must not prevent its own eviction, or a shutdown.
+    let _ = tokio::time::timeout(grace, committing).await;
+}
 
-    async fn commit(&self, body: LogBody) -> Decision {
-        match self.write_path.housekeep(body).await? {
-            ApplyResult::Outcome(Err(error)) => Ok(Err(error)),
-            _ => Ok(Ok(())),
-        }
+async fn commit(leader: &LeaderCalls, body: LogBody) -> Decision {
+    match leader.write_path.housekeep(body).await? {
+        ApplyResult::Outcome(Err(error)) => Ok(Err(error)),
+        _ => Ok(Ok(())),
     }
 }

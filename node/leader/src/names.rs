@@ -24,12 +24,11 @@ pub struct NamesInUse {
 }
 
 /// The holders of a name lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Users {
-    /// Held exclusively, by a command that finds an inode by this name.
-    One,
-    /// Shared by this many commands.
-    Many(u32),
+#[derive(Debug)]
+struct Users {
+    count: u32,
+    /// Whether the lock is exclusive, because its command finds an inode by this name.
+    alone: bool,
 }
 
 /// A guard that releases a command's name locks when dropped.
@@ -45,9 +44,8 @@ impl NamesInUse {
         names.sort();
         names.dedup();
         loop {
-            let mut released = std::pin::pin!(self.released.notified());
-            // Register before trying, so that no release is missed.
-            released.as_mut().enable();
+            // Subscribe before trying, so that no release is missed.
+            let released = self.released.notified();
             if self.try_take(&names, alone) {
                 return UsedNames { all: self, names };
             }
@@ -58,19 +56,14 @@ impl NamesInUse {
     /// Locks all of the names or none, which prevents deadlocks.
     fn try_take(&self, names: &[Key], alone: bool) -> bool {
         let mut used = self.names.lock();
-        let is_free = |name: &Key| match used.get(name) {
-            None => true,
-            Some(users) => !alone && *users != Users::One,
-        };
+        let is_free = |name: &Key| used.get(name).is_none_or(|users| !alone && !users.alone);
         if !names.iter().all(is_free) {
             return false;
         }
         for name in names {
-            let users = used.entry(name.clone()).or_insert(Users::Many(0));
-            *users = match *users {
-                Users::Many(count) if !alone => Users::Many(count + 1),
-                _ => Users::One,
-            };
+            used.entry(name.clone())
+                .or_insert(Users { count: 0, alone })
+                .count += 1;
         }
         true
     }
@@ -81,9 +74,9 @@ impl Drop for UsedNames<'_> {
         let mut used = self.all.names.lock();
         for name in self.names.drain(..) {
             if let Entry::Occupied(mut users) = used.entry(name) {
-                match *users.get() {
-                    Users::Many(count) if count > 1 => *users.get_mut() = Users::Many(count - 1),
-                    _ => drop(users.remove()),
+                users.get_mut().count -= 1;
+                if users.get().count == 0 {
+                    users.remove();
                 }
             }
         }

@@ -14,7 +14,6 @@ use tracing::{info, warn};
 
 use super::compaction::{Compactor, Immovable};
 use super::snapshots::{CLOSING_TIME_MAX, SnapshotKeeper};
-use super::write::WritePath;
 use quorumfs_node_cluster::replication::Context;
 
 /// Minimum time between two checks for work.
@@ -33,8 +32,7 @@ const CHUNKS_MAX: usize = 2 << 10;
 /// Completes exclusions and purges.
 pub struct OmissionWorker {
     context: Arc<Context>,
-    /// Commits the steps.
-    write_path: Arc<WritePath>,
+
     /// Removes purged bytes from chunks that other files still use.
     compactor: Arc<Compactor>,
     /// Prunes the history.
@@ -84,7 +82,7 @@ impl OmissionWorker {
     ) -> Arc<OmissionWorker> {
         let omissions = Arc::new(OmissionWorker {
             context: context.clone(),
-            write_path: compactor.write_path.clone(),
+
             compactor,
             snapshots: snapshots.clone(),
             obstacle: Mutex::default(),
@@ -121,6 +119,7 @@ impl OmissionWorker {
         }
         let work_max = WALK_WORK_MAX;
         let walked = self
+            .compactor
             .write_path
             .housekeep(LogBody::WalkOmissions { work_max })
             .await;
@@ -191,7 +190,8 @@ impl OmissionWorker {
                 .await?;
             chunks.retain(|id| !left.contains(*id));
             if !chunks.is_empty() || after.is_none() {
-                self.write_path
+                self.compactor
+                    .write_path
                     .housekeep(LogBody::FinishPurge { index, chunks })
                     .await?;
             }

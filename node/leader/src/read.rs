@@ -87,14 +87,21 @@ impl ReadPath {
         Ok((answer, as_of, Some(shown)))
     }
 
+    /// Refers the caller to the leader, unless this node believes that it leads.
+    pub fn must_lead(&self) -> Result<(), Refusal> {
+        if self.context.consensus.is_leader() {
+            Ok(())
+        } else {
+            Err(Refusal::not_leader(self.context.consensus.leader()))
+        }
+    }
+
     /// Waits until this node is confirmed as leader and has applied everything that was acknowledged before the call.
     ///
     /// # Errors
     /// [`Refusal`] if it cannot be confirmed.
     pub async fn barrier(&self) -> Result<(), Refusal> {
-        if !self.context.consensus.is_leader() {
-            return Err(Refusal::not_leader(self.context.consensus.leader()));
-        }
+        self.must_lead()?;
         Ok(self.context.consensus.barrier().await?)
     }
 
@@ -199,8 +206,7 @@ impl ReadPath {
         length: u32,
         responded: &mut Vec<(NodeId, FetchError)>,
     ) -> Result<ChunkRange, ContentError> {
-        let own = self.context.content.read_async(id, offset, length).await;
-        let reason = match own {
+        let reason = match self.context.content.read_async(id, offset, length).await {
             Ok(range) => return Ok(range),
             Err(reason) => reason,
         };
@@ -235,8 +241,10 @@ impl ReadPath {
 
     /// Whether a file refers to the chunk; also true if that cannot be found out.
     fn is_referenced(&self, id: ChunkId) -> bool {
-        let view = self.context.metadata.view().map_err(Failure::from);
-        !matches!(view.and_then(|view| view.chunk(id)), Ok(None))
+        !matches!(
+            self.context.metadata.view().map(|view| view.chunk(id)),
+            Ok(Ok(None))
+        )
     }
 
     /// Whether `member` has been silent for as long as a fetch would wait. Without a table, a quorum always includes a holder, so
@@ -282,8 +290,8 @@ impl ReadPath {
                     Ok(Some((node, Err(error)))) => {
                         pending.retain(|member| member.id != node);
                         debug!(chunk = %id, %error, "a peer could not serve a chunk");
-                        if let FetchError::NotFound { peer, .. } | FetchError::Corrupt { peer, .. } = &error {
-                            responded.push((*peer, error.clone()));
+                        if matches!(error, FetchError::NotFound { .. } | FetchError::Corrupt { .. }) {
+                            responded.push((node, error));
                         }
                         true
                     }

@@ -6,6 +6,7 @@
 //! Granting a write lease in response to a listing takes an extra log entry, so the leader does that only for sessions that are
 //! removing names.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -27,11 +28,10 @@ const PAGE_BYTES_MAX: u32 = 64 << 10;
 
 /// The sessions that have removed a name recently.
 #[derive(Debug, Default)]
-pub struct Removers(Mutex<Vec<Remover>>);
+pub struct Removers(Mutex<BTreeMap<SessionId, Remover>>);
 
 #[derive(Debug)]
 struct Remover {
-    session: SessionId,
     /// The time of the session's last removal.
     at: Instant,
     /// The number of directories removed since the last pause of [`REMOVING_TIME`], and the time of the latest one.
@@ -48,23 +48,24 @@ impl Removers {
         let is_rmdir = |operation: &&Operation| matches!(operation, Operation::RemoveDirectory { .. });
         let count = command.operations.iter().filter(is_rmdir).count();
         let (now, mut removers) = (Instant::now(), self.0.lock());
-        let earlier = removers.iter().find(|remover| remover.session == session);
-        let earlier = earlier
-            .map(|remover| remover.directories)
-            .filter(|(_, at)| at.elapsed() < REMOVING_TIME);
-        let (before, at) = earlier.unwrap_or((0, now));
-        removers.retain(|remover| remover.session != session && remover.at.elapsed() < REMOVING_TIME);
-        removers.push(Remover {
-            session,
+        removers.retain(|_, remover| remover.at.elapsed() < REMOVING_TIME);
+        let remover = removers.entry(session).or_insert(Remover {
             at: now,
-            directories: (before + count, if count > 0 { now } else { at }),
+            directories: (0, now),
         });
+        remover.at = now;
+        let (before, at) = remover.directories;
+        if at.elapsed() >= REMOVING_TIME {
+            remover.directories = (count, now);
+        } else if count > 0 {
+            remover.directories = (before + count, now);
+        }
     }
 
     /// Returns how many directories `session` has removed recently; `None` if it has not removed any name recently.
     pub fn directories(&self, session: SessionId) -> Option<usize> {
         let removers = self.0.lock();
-        let remover = removers.iter().find(|remover| remover.session == session)?;
+        let remover = removers.get(&session)?;
         (remover.at.elapsed() < REMOVING_TIME).then_some(remover.directories.0)
     }
 }

@@ -15,13 +15,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::StreamExt as _;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::limits::BLOCK_BYTES;
 use quorumfs_proto::{
-    Chunk, ChunkBody, ChunkId, ClientResponse, Extent, FsError, InodeNumber, NewChunk, Refusal, SessionId,
-    Sha256,
+    Chunk, ChunkBody, ChunkId, ClientResponse, Extent, FsError, NewChunk, Refusal, SessionId, Sha256,
 };
+use tokio::sync::Mutex;
 use tracing::{debug, info, warn};
 
 use crate::read::ReadPath;
@@ -29,9 +29,8 @@ use crate::sessions::SessionTracker;
 use crate::write::WritePath;
 use quorumfs_content::COMPACTION_COUNTER_MIN;
 use quorumfs_metadata::{
-    ApplyResult, COMMAND_FREED_EXTENTS_MAX, Failure, LogBody, Run, Runs, SessionKey, TooFragmented, View,
+    ApplyResult, COMMAND_FREED_EXTENTS_MAX, Failure, LogBody, SessionKey, TooFragmented, View,
 };
-use quorumfs_node_cluster::replication::Context;
 
 /// Lifetime of a session of this node.
 const SESSION_LIFE: Duration = Duration::from_secs(10);
@@ -45,13 +44,12 @@ const DESCRIPTION: &str = "rewriting of fragmented files";
 /// Copies file data to new chunks.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Rewriter {
-    context: Arc<Context>,
     write_path: Arc<WritePath>,
     read_path: Arc<ReadPath>,
     sessions: Arc<SessionTracker>,
-    session: tokio::sync::Mutex<Option<Arc<OwnSession>>>,
+    session: Mutex<Option<Arc<OwnSession>>>,
     /// Ensures that extents are compacted for only one mutation at a time.
-    combining: tokio::sync::Mutex<()>,
+    combining: Mutex<()>,
 }
 
 /// A session of this node.
@@ -84,18 +82,16 @@ pub(super) enum Rewritten {
 impl Rewriter {
     /// Creates a rewriter.
     pub fn new(
-        context: &Arc<Context>,
         write_path: &Arc<WritePath>,
         read_path: &Arc<ReadPath>,
         sessions: &Arc<SessionTracker>,
     ) -> Arc<Rewriter> {
         Arc::new(Rewriter {
-            context: context.clone(),
             write_path: write_path.clone(),
             read_path: read_path.clone(),
             sessions: sessions.clone(),
-            session: tokio::sync::Mutex::new(None),
-            combining: tokio::sync::Mutex::new(()),
+            session: Mutex::default(),
+            combining: Mutex::default(),
         })
     }
 
@@ -111,31 +107,32 @@ impl Rewriter {
             Err(fragmented) => fragmented,
         };
         let Some(mutation) = again else {
-            let inode = fragmented.inode;
             return Refusal::unavailable(format!(
-                "inode {inode} has too many extents to be changed by one command"
+                "inode {} has too many extents to be changed by one command",
+                fragmented.inode
             ))
             .into();
         };
-        let unavailable = |fragmented: TooFragmented, why: &str| {
-            let inode = fragmented.inode;
-            Refusal::unavailable(format!(
-                "the extents of inode {inode} must be compacted first{why}"
-            ))
-            .into()
-        };
-        let deadline = Instant::now() + Duration::from_millis(COMBINE_MS_MAX);
+        let (deadline, mut why) = (
+            Instant::now() + Duration::from_millis(COMBINE_MS_MAX),
+            String::new(),
+        );
         while Instant::now() < deadline {
             if let Err(reason) = self.combine_extents(fragmented, deadline).await {
                 warn!(inode = %fragmented.inode, reason, "cannot compact the extents that block a write");
-                return unavailable(fragmented, &format!(": {reason}"));
+                why = format!(": {reason}");
+                break;
             }
             match self.write_path.mutate(mutation.clone()).await {
                 Ok(reply) => return reply,
                 Err(again) => fragmented = again,
             }
         }
-        unavailable(fragmented, "")
+        Refusal::unavailable(format!(
+            "the extents of inode {} must be compacted first{why}",
+            fragmented.inode
+        ))
+        .into()
     }
 
     /// Makes one compaction pass over the extents that block a mutation.
@@ -145,11 +142,9 @@ impl Rewriter {
         let mut at = from;
         let mut extents = 0;
         while Instant::now() < deadline {
-            let found = match self.runs(inode, at, to).await? {
-                // The file is gone; the mutation gets that as its result.
-                None => return Ok(()),
-                Some(found) => found,
-            };
+            let found = self.read_metadata(move |view| Ok(Failure::split(view.runs(inode, at, to))?));
+            // If the file is gone, the mutation gets that as its result.
+            let Ok(found) = found.await? else { return Ok(()) };
             if found.has_cuts {
                 let extents_max = COMMAND_FREED_EXTENTS_MAX;
                 let step = LogBody::ReclaimUnlinked { inode, extents_max };
@@ -161,7 +156,15 @@ impl Rewriter {
             }
             extents += found.extents;
             for run in &found.runs {
-                if let Rewritten::Unreadable(chunk) = self.rewrite(inode, run).await? {
+                let body = |chunk| LogBody::Rewrite {
+                    inode,
+                    from: run.from(),
+                    extents: run.replaced,
+                    digest: run.digest,
+                    chunk,
+                };
+                let copying = self.copy(&run.extents, run.from()..run.to(), Purpose::Write, body);
+                if let Rewritten::Unreadable(chunk) = copying.await? {
                     return Err(format!("cannot read chunk {chunk}"));
                 }
             }
@@ -172,19 +175,6 @@ impl Rewriter {
         }
         info!(%inode, from, to, extents, "compacted the extents that blocked a write");
         Ok(())
-    }
-
-    /// Reads a run, stores it as one chunk, and replaces the extents.
-    async fn rewrite(&self, inode: InodeNumber, run: &Run) -> Result<Rewritten, String> {
-        let body = |chunk| LogBody::Rewrite {
-            inode,
-            from: run.from(),
-            extents: run.replaced,
-            digest: run.digest,
-            chunk,
-        };
-        self.copy(&run.extents, run.from()..run.to(), Purpose::Write, body)
-            .await
     }
 
     /// Stores the `range` of a file with these `extents` as one chunk, and commits the command that `body` makes for it.
@@ -228,56 +218,42 @@ impl Rewriter {
             Purpose::Compaction => self.write_path.put_admitted(stored).await,
         };
         put.map_err(|error| error.to_string())?;
-        match self.write_path.commit_with_chunk(body(chunk), id).await {
-            Ok(ApplyResult::Done) => Ok(Rewritten::Done),
-            Ok(ApplyResult::Outcome(Err(FsError::Stale | FsError::TooBig))) => Ok(Rewritten::Overtaken),
-            Ok(other) => {
-                self.forget_session().await;
-                Err(format!("the rewrite has an unexpected result: {other}"))
+        let reason = match self.write_path.commit_with_chunk(body(chunk), id).await {
+            Ok(ApplyResult::Done) => return Ok(Rewritten::Done),
+            Ok(ApplyResult::Outcome(Err(FsError::Stale | FsError::TooBig))) => {
+                return Ok(Rewritten::Overtaken);
             }
-            Err(error) => {
-                self.forget_session().await;
-                Err(error.to_string())
-            }
-        }
+            Ok(other) => format!("the rewrite has an unexpected result: {other}"),
+            Err(error) => error.to_string(),
+        };
+        // Abandon the session and let it expire, because its last command had an unknown or unexpected result.
+        *self.session.lock().await = None;
+        Err(reason)
     }
 
     /// Reads a range of a file, with zeros for holes. An error names the chunk that could not be read, and the reason.
     async fn read(&self, extents: &[Extent], range: Range<u64>) -> Result<bytes::Bytes, (ChunkId, String)> {
         let mut extents = extents.to_vec();
         extents.sort_by_key(|extent| (extent.chunk, extent.chunk_offset));
-        let read = |wanted: ReadRange| async move {
-            let chunk = wanted.chunk();
-            let (offset, length) = (wanted.offset, wanted.end - wanted.offset);
-            let range = self.read_path.chunk_in_background(chunk, offset, length).await;
-            let range = range.map_err(|error| (chunk, error.to_string()))?;
-            let parts = wanted.extents.into_iter().map(|extent| {
-                let bytes = range.exactly(extent.chunk_offset, extent.length);
-                bytes.map(|bytes| (extent, bytes))
-            });
-            let parts: Option<Vec<(Extent, bytes::Bytes)>> = parts.collect();
-            parts.ok_or_else(|| (chunk, "the replica is too short".to_string()))
-        };
-        let parts = futures::stream::iter(read_ranges(&extents))
-            .map(read)
-            .buffered(READS_CONCURRENT_MAX)
-            .try_collect::<Vec<_>>()
-            .await?;
+        let reads = futures::stream::iter(read_ranges(&extents)).map(|wanted| async move {
+            let reading =
+                self.read_path
+                    .chunk_in_background(wanted.chunk(), wanted.offset, wanted.end - wanted.offset);
+            (reading.await, wanted)
+        });
+        let mut reads = reads.buffered(READS_CONCURRENT_MAX);
         let mut bytes = BytesMut::zeroed((range.end - range.start) as usize);
-        for (extent, part) in parts.into_iter().flatten() {
-            let at = (extent.file_offset - range.start) as usize;
-            bytes[at..at + part.len()].copy_from_slice(&part);
+        while let Some((found, wanted)) = reads.next().await {
+            let found = found.map_err(|error| (wanted.chunk(), error.to_string()))?;
+            for extent in wanted.extents {
+                let part = found
+                    .exactly(extent.chunk_offset, extent.length)
+                    .ok_or_else(|| (extent.chunk, "the replica is too short".to_string()))?;
+                let at = (extent.file_offset - range.start) as usize;
+                bytes[at..at + part.len()].copy_from_slice(&part);
+            }
         }
         Ok(bytes.freeze())
-    }
-
-    async fn runs(&self, inode: InodeNumber, from: u64, to: u64) -> Result<Option<Runs>, String> {
-        self.read_metadata(move |view| match view.runs(inode, from, to) {
-            Ok(found) => Ok(Some(found)),
-            Err(Failure::Rejected(_)) => Ok(None),
-            Err(fault) => Err(fault),
-        })
-        .await
     }
 
     /// Reads the metadata on a blocking thread.
@@ -285,7 +261,7 @@ impl Rewriter {
         &self,
         read: impl FnOnce(&View) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, String> {
-        let metadata = self.context.metadata.clone();
+        let metadata = self.read_path.context.metadata.clone();
         let result = quorumfs_runtime::blocking(move || read(&metadata.view()?)).await;
         match result {
             Ok(found) => found.map_err(|fault| fault.to_string()),
@@ -296,7 +272,7 @@ impl Rewriter {
     /// Returns the session that owns new chunks, opening one if necessary.
     async fn own_session(&self) -> Result<Arc<OwnSession>, String> {
         let mut own = self.session.lock().await;
-        let term = self.context.consensus.term();
+        let term = self.read_path.context.consensus.term();
         if let Some(session) = own.as_ref().filter(|session| session.term == term) {
             return Ok(Arc::clone(session));
         }
@@ -323,14 +299,12 @@ impl Rewriter {
 
     /// Ends the session if it is unused and at least `age` old. Its referenced chunks are unaffected.
     pub(super) async fn end_session_after(&self, age: Duration) {
-        let mut own = self.session.lock().await;
-        let ends = own
-            .as_ref()
-            .is_some_and(|session| Arc::strong_count(session) == 1 && session.opened.elapsed() >= age);
-        let Some(session) = own.take_if(|_| ends) else {
-            return;
-        };
-        drop(own);
+        let ended = self
+            .session
+            .lock()
+            .await
+            .take_if(|session| Arc::strong_count(session) == 1 && session.opened.elapsed() >= age);
+        let Some(session) = ended else { return };
         for body in [
             LogBody::EndSession { session: session.id },
             LogBody::ForgetSession { session: session.id },
@@ -340,11 +314,6 @@ impl Rewriter {
                 debug!(%error, "cannot end a session of this node; it will expire");
             }
         }
-    }
-
-    /// Abandons the session and lets it expire, because its last command had an unknown or unexpected result.
-    async fn forget_session(&self) {
-        *self.session.lock().await = None;
     }
 }
 

@@ -8,9 +8,8 @@
 //! A session ends early if its process has evidently exited: its host closed the connection, no proxy is involved, and the client did
 //! not reconnect within [`RECONNECT_MS_MAX`]. It also ends when its mount token is revoked or expires.
 
-mod contacts;
-
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,7 +17,7 @@ use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, SESSION_TIMEOUT_MS};
-use quorumfs_proto::{InodeNumber, Refusal, SessionId, Timestamp};
+use quorumfs_proto::{InodeNumber, Refusal, SessionId};
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -26,6 +25,7 @@ use tracing::info;
 
 use crate::call_stream::CallStream;
 use crate::connection_info::Connection;
+use crate::metrics::kinds::Origin;
 use quorumfs_consensus::ProposeError;
 use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
 use quorumfs_node_cluster::replication::Context;
@@ -131,9 +131,9 @@ impl SessionTracker {
         let (answers, answers_due) = mpsc::channel(REPLIES_PER_COMMAND_MAX);
         let tracker = Arc::new(SessionTracker {
             context: context.clone(),
-            contacts: Mutex::new(HashMap::new()),
+            contacts: Mutex::default(),
             answers,
-            answers_due: tokio::sync::Mutex::new(answers_due),
+            answers_due: answers_due.into(),
             freeable: Notify::new(),
         });
         context
@@ -157,16 +157,6 @@ impl SessionTracker {
         tracker
     }
 
-    /// Returns the time by which mount tokens expire.
-    pub fn now(&self) -> Timestamp {
-        self.context.stamps.now()
-    }
-
-    /// Records a call of `session` on a stream that acts for it.
-    pub fn note_call(&self, session: SessionId, stream: &CallStream) {
-        self.note(session, stream, |_| {});
-    }
-
     /// Records that one of this node's own sessions is in use. Such sessions have no stream.
     pub fn in_use(&self, session: SessionId) {
         let (nobody, _) = mpsc::channel(1);
@@ -177,7 +167,8 @@ impl SessionTracker {
         contact.at = Instant::now();
     }
 
-    fn note(&self, session: SessionId, stream: &CallStream, update: impl FnOnce(&mut Contact)) {
+    /// Records a call of `session` on a stream that acts for it.
+    pub fn note_call(&self, session: SessionId, stream: &CallStream) {
         let mut contacts = self.contacts.lock();
         let contact = contacts
             .entry(session)
@@ -192,7 +183,6 @@ impl SessionTracker {
             contact.connection = stream.connection().cloned();
         }
         contact.is_direct = stream.is_direct();
-        update(contact);
     }
 
     /// Returns the time since this leader noticed that the host of `session` closed its latest connection, as happens when the
@@ -204,24 +194,22 @@ impl SessionTracker {
     /// Records a keep-alive, and clears any logged silence so that the next leader does not count it.
     pub async fn note_keep_alive(
         &self,
+        view: &View,
         session: SessionId,
         stream: &CallStream,
         request: &wire::CallRequest,
     ) -> Result<(), Refusal> {
-        self.note(session, stream, |contact| {
+        stream.comes_from(&request.local_addresses);
+        self.note_call(session, stream);
+        if let Some(contact) = self.contacts.lock().get_mut(&session) {
             contact.nudges = stream.nudges();
-            stream.comes_from(&request.local_addresses);
-            contact.is_direct = stream.is_direct();
-        });
-        let view = self.context.metadata.view().map_err(Refusal::unavailable)?;
-        self.give_key(&view, session, stream)
+        }
+        self.give_key(view, session, stream)
             .await
             .map_err(Refusal::unavailable)?;
         if view.silence_ms(session) > 0 {
             let silences = vec![(session, 0)];
-            self.propose(LogBody::NoteSilences { silences })
-                .await
-                .map_err(Refusal::from)?;
+            self.propose(LogBody::NoteSilences { silences }).await?;
         }
         Ok(())
     }
@@ -278,11 +266,7 @@ impl SessionTracker {
             inodes.extend(others.into_iter().take_while(|inode| *inode <= after));
         }
         if let Some(contact) = self.contacts.lock().get_mut(&session) {
-            contact.asked = if inodes.len() < HELD_ASKED_MAX {
-                InodeNumber(0)
-            } else {
-                inodes[inodes.len() - 1]
-            };
+            contact.asked = inodes.get(HELD_ASKED_MAX - 1).copied().unwrap_or(InodeNumber(0));
         }
         Ok(inodes)
     }
@@ -363,7 +347,7 @@ impl SessionTracker {
         let mut silences = Vec::new();
         // A clock that has not been compared with the others must not let tokens expire.
         let now = if self.context.stamps.is_compared() {
-            self.now()
+            self.context.stamps.now()
         } else {
             self.context.metadata.last_stamp()
         };
@@ -425,8 +409,10 @@ impl SessionTracker {
         while let Some(first) = due.recv().await {
             let mut named = first.0.held.len();
             let mut some = vec![first];
-            while some.len() < REPLIES_PER_COMMAND_MAX && named < HELD_PER_COMMAND_MAX {
-                let Ok(next) = due.try_recv() else { break };
+            while some.len() < REPLIES_PER_COMMAND_MAX
+                && named < HELD_PER_COMMAND_MAX
+                && let Ok(next) = due.try_recv()
+            {
                 named += next.0.held.len();
                 some.push(next);
             }
@@ -487,6 +473,27 @@ impl SessionTracker {
     async fn propose(&self, body: LogBody) -> Result<(), ProposeError> {
         self.context.propose(body).await.map(drop)
     }
+
+    /// Returns each session that has called this leader recently, with its address and the time since its last call.
+    pub fn last_contacts(&self) -> Vec<(SessionId, Option<SocketAddr>, Duration)> {
+        let contacts = self.contacts.lock();
+        Vec::from_iter(contacts.iter().map(|(session, contact)| {
+            let address = contact.connection.as_ref().and_then(Connection::peer);
+            (*session, address, contact.at.elapsed())
+        }))
+    }
+
+    /// Asks the client of `session` for a keep-alive, whose response tells it the state of its session.
+    pub fn request_keep_alive(&self, session: SessionId) {
+        let contacts = self.contacts.lock();
+        if let Some(nudges) = contacts
+            .get(&session)
+            .and_then(|contact| contact.nudges.upgrade())
+        {
+            // If the channel is full, a request is already pending.
+            let _ = nudges.try_send(());
+        }
+    }
 }
 
 /// The state of one term of leadership. It outlasts a loss of the quorum, which does not end the term.
@@ -535,12 +542,27 @@ fn silence_action(contact: Option<&mut Contact>, noted: RecordedSilence, leading
     if silent_ms > SESSION_TIMEOUT_MS && leading_ms >= NEW_LEADER_GRACE_MS {
         return SilenceAction::End(SILENT);
     }
-    let has_grown = silent_ms >= noted.now_ms.saturating_add(SILENCE_RECORDED_MS);
-    match has_grown {
-        true => SilenceAction::Record(silent_ms),
-        false if silent_ms < noted.now_ms && silent_ms < SILENCE_RECORDED_MS => SilenceAction::Record(0),
-        false => SilenceAction::Ignore,
+    if silent_ms >= noted.now_ms.saturating_add(SILENCE_RECORDED_MS) {
+        SilenceAction::Record(silent_ms)
+    } else if silent_ms < noted.now_ms.min(SILENCE_RECORDED_MS) {
+        SilenceAction::Record(0)
+    } else {
+        SilenceAction::Ignore
     }
+}
+
+/// Returns the live sessions that do not belong to nodes.
+pub fn living_mounts(view: &View) -> Result<Vec<SessionId>, Failure> {
+    let mut mounts = Vec::new();
+    for session in view.living_sessions() {
+        if let Some(record) = view.session(session)?
+            && Origin::of_description(&record.description) == Origin::Mount
+            && !view.only_makes_content(session)
+        {
+            mounts.push(session);
+        }
+    }
+    Ok(mounts)
 }
 
 #[cfg(test)]

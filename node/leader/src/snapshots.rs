@@ -4,7 +4,6 @@
 //! `retention` decides which snapshots may be deleted. A new leader finds everything it needs in the metadata, except which snapshots
 //! are being read or restored.
 
-mod details;
 mod freeing;
 mod schedule;
 mod stopwatch;
@@ -22,9 +21,9 @@ use quorumfs_api::status::SnapshotUse;
 use quorumfs_metadata::{ApplyResult, ClockReading, LogBody, SnapshotSpace, View};
 use quorumfs_planner::gate::{self, SnapshotDeletion};
 use quorumfs_planner::space::SpaceView;
-use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, SnapshotAction, SnapshotId, SnapshotKind};
+use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, SnapshotAction, SnapshotDetails, SnapshotId, SnapshotKind};
 use quorumfs_proto::{Name, Query};
-use quorumfs_runtime::blocking;
+use quorumfs_runtime::{Leader as _, blocking};
 use quorumfs_runtime::{Step, StepResult};
 
 use self::stopwatch::Stopwatch;
@@ -204,14 +203,12 @@ impl SnapshotKeeper {
 
     /// Returns a notice if automatic snapshots retain more than their cap allows.
     pub fn why_over_cap(&self) -> Option<String> {
-        let excess = ByteSize(
-            self.over_cap(&self.figures())
-                .map(|permit| permit.wanted_bytes)
-                .filter(|bytes| *bytes >= WORTH_FREEING_BYTES)?,
-        );
-        Some(format!(
-            "automatic snapshots exceed their cap by {excess}; protected ones are kept regardless, and `quorumfs snapshot list` shows them"
-        ))
+        let excess = ByteSize(self.over_cap(&self.figures())?.wanted_bytes);
+        (excess.0 >= WORTH_FREEING_BYTES).then(|| {
+ format!(
+                "automatic snapshots exceed their cap by {excess}; protected ones are kept regardless, and `quorumfs snapshot list` shows them"
+            )
+ })
     }
 
     /// Returns the permit to delete automatic snapshots, if they exceed their cap.
@@ -248,11 +245,7 @@ impl SnapshotKeeper {
 
     /// Returns for how long this node has led, if it does.
     fn led_for(&self) -> Option<Duration> {
-        let term = self
-            .context
-            .consensus
-            .is_leader()
-            .then(|| self.context.consensus.term())?;
+        let term = self.context.consensus.leads_in()?;
         let (mut since, now) = (self.leads_since.lock(), uptime());
         since.take_if(|(known, _)| *known != term);
         Some(now.saturating_sub(since.get_or_insert((term, now)).1))
@@ -281,14 +274,6 @@ impl SnapshotKeeper {
     /// Whether the last date that [`SnapshotKeeper::now`] has returned is more than a brief error.
     fn is_date_steady(&self) -> bool {
         self.is_date_confirmed() && self.skew.lock().1.elapsed() >= DATE_STEADY_AFTER
-    }
-
-    fn is_schedule_off(&self) -> bool {
-        let is_off = |view: View| {
-            view.schedule()
-                .is_ok_and(|schedule| schedule.unwrap_or_default().count() == 0)
-        };
-        self.context.metadata.view().is_ok_and(is_off)
     }
 
     /// Whether NTP and the wall clock agree with that date. Peers are no witnesses, because they usually share a time source.
@@ -403,5 +388,23 @@ impl SnapshotKeeper {
                 .set_reclaimable(if bytes < WORTH_FREEING_BYTES { 0 } else { bytes });
         }
         Ok(Step::Idle)
+    }
+
+    /// Adds the current time, and the protection and space of each snapshot. Uses only cached figures, so that a listing is cheap.
+    pub fn complete(&self, details: &mut SnapshotDetails) {
+        details.now = self.context.stamps.told().unwrap_or(details.now);
+        for (id, protection) in self.protections() {
+            if let Some(status) = details.states.get_mut(&id) {
+                status.protection = Some(protection.to_string());
+            }
+        }
+        let figures = self.figures();
+        for (id, bytes) in figures.data_bytes_of_each() {
+            if let Some(status) = details.states.get_mut(&id) {
+                let unique_bytes = figures.alone(id).data_bytes();
+                status.unique_bytes = Some(unique_bytes);
+                status.shared_bytes = Some(bytes - unique_bytes);
+            }
+        }
     }
 }

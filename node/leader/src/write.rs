@@ -9,13 +9,15 @@
 //!
 //! Every result comes from the log, including ENOSPC: when space is short, the leader proposes a rejection in place of the command.
 //! The retry of a command that was already applied thus gets its original result (P4).
+//!
+//! A write that does not fit waits for as long as space is being freed. The wait counts as progress, so its client neither suspects the
+//! leader nor times out. It ends as soon as the node loses its leadership or its quorum.
 
-mod admission;
 mod chain;
 mod holders;
 mod targets;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -26,15 +28,14 @@ use parking_lot::Mutex;
 use quorumfs_flow::Activity;
 use quorumfs_proto::call::{Mutation, SessionState};
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::limits::SESSION_DESCRIPTION_BYTES_MAX;
+use quorumfs_proto::limits::{QUEUE_BYTES_MAX, SESSION_DESCRIPTION_BYTES_MAX};
 use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{
-    Chunk, ChunkBody, ChunkId, ClientResponse, FsError, Member, NodeId, Refusal, SessionId, Timestamp,
+    Chunk, ChunkBody, ChunkId, ClientResponse, FsError, Member, NodeId, Refusal, SessionId,
 };
 use tracing::{debug, warn};
 
-use self::admission::Grant;
-use self::chain::{Head, ReplicaError, Replicator};
+use self::chain::{Head, Replicator};
 use self::holders::Holders;
 use super::leases::Leases;
 use super::support::{Support, support_of};
@@ -53,6 +54,11 @@ const HELD_TIMEOUT: Duration = Duration::from_secs(10);
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum number of times that a put is admitted, and then finds that other puts have taken the space.
 const PUT_ATTEMPTS_MAX: u32 = 16;
+/// Intervals at which a waiting write checks the free space, and scans the deleted files that its session holds.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const HOLDS_INTERVAL: Duration = Duration::from_millis(200);
+/// The most data that a command may bring into the metadata reserve.
+const RESERVE_DATA_BYTES_MAX: usize = 64 << 10;
 
 /// The write path of a node.
 #[derive(quorumfs_macros::ThreadSafe)]
@@ -97,7 +103,7 @@ impl WritePath {
             space: space.clone(),
             leases: leases.clone(),
             metrics: metrics.clone(),
-            holders: Mutex::new(Holders::default()),
+            holders: Mutex::default(),
         })
     }
 
@@ -199,60 +205,49 @@ impl WritePath {
         Ok(())
     }
 
-    async fn replicate(&self, chunk: Chunk, head: Head) -> Result<BTreeSet<NodeId>, PutError> {
-        let replicated = self.replicator.replicate(chunk, head).await;
-        replicated.map_err(|refusals| self.put_error(&refusals))
-    }
-
     /// Applies a mutation exactly once, however often it is retried.
     ///
     /// # Errors
     /// [`TooFragmented`] if it would replace too many extents. Nothing was changed, and it can be retried after compaction.
     pub async fn mutate(&self, mutation: Mutation) -> Result<ClientResponse, TooFragmented> {
-        let session = mutation.request.session;
-        let within_bounds = mutation
-            .command
-            .validate(session)
-            .and_then(|()| mutation.command.validate_bytes());
+        let (request, command) = (mutation.request, &mutation.command);
+        let within_bounds = command
+            .validate(request.session)
+            .and_then(|()| command.validate_bytes());
         if let Err(error) = within_bounds {
             return Ok(ClientResponse::Refused(Refusal::Invalid {
                 reason: format!("the command is out of bounds: {error}"),
             }));
         }
-        let support = support_of(&mutation.command, self.context.placement.feature_level());
-        if support == Support::Later {
-            return Ok(Refusal::unavailable("not all members are known to run this version yet").into());
+        match support_of(command, self.context.placement.feature_level()) {
+            Support::Full => {}
+            Support::Later => {
+                return Ok(Refusal::unavailable("not all members are known to run this version yet").into());
+            }
+            Support::None => return Ok(self.reject(request, FsError::NotSupported).await),
         }
         let stored = stored_chunks(&mutation);
-        let refuse = |verdict| LogBody::Refuse {
-            request: mutation.request,
-            verdict,
-        };
-        if support == Support::None {
-            return Ok(self.propose(refuse(FsError::NotSupported)).await);
-        }
-        let refusal = refuse(FsError::NoSpace);
         let has_reserved = || {
-            let written = mutation.command.written_ranges();
+            let written = command.written_ranges();
             written.is_some_and(|written| self.space.has_reserved(&written))
         };
-        let reserved_bytes = self.space.newly_reserved_bytes(&mutation.command);
+        let reserved_bytes = self.space.newly_reserved_bytes(command);
         // Snapshots must not give way to a reservation that would then fail.
         if reserved_bytes > 0
             && reserved_bytes > self.space.cluster_bytes().1
-            && self.space.exceeds_quota(&mutation.command, reserved_bytes)
+            && self.space.exceeds_quota(command, reserved_bytes)
         {
-            return Ok(self.propose(refuse(FsError::QuotaExceeded)).await);
+            return Ok(self.reject(request, FsError::QuotaExceeded).await);
         }
-        let grant = if (mutation.command.frees_space() && reserved_bytes == 0)
-            || (mutation.command.restore_source().is_some() && self.space.quorum_has_metadata_reserve())
+        let grant = if (command.frees_space() && reserved_bytes == 0)
+            || (command.restore_source().is_some() && self.space.quorum_has_metadata_reserve())
         {
             Grant::FreeSpace
         } else {
             self.grant(&mutation, reserved_bytes, has_reserved).await
         };
         let result = if grant == Grant::Nothing {
-            self.propose(refusal).await
+            self.reject(request, FsError::NoSpace).await
         } else {
             let unconfirmed = self.unconfirmed(&stored).await;
             if !unconfirmed.is_empty() {
@@ -260,7 +255,7 @@ impl WritePath {
             }
             // Only the log knows whether a rename needs space.
             let spare = (!self.context.consensus.has_room()).then(|| Box::new(mutation.clone()));
-            match self.decide_with(grant, LogBody::Call(mutation), &stored).await {
+            match self.decide(grant, LogBody::Call(mutation), &stored).await {
                 Ok(ApplyResult::TooFragmented(fragmented)) => return Err(fragmented),
                 // Usually a confirmation has only expired. Then no chunk is listed, and the client repeats just the command.
                 Err(ProposeError::Overtaken) => ClientResponse::Refused(Refusal::PutAgain {
@@ -271,9 +266,9 @@ impl WritePath {
                 )
                 .into(),
                 Err(ProposeError::NoSpace) if !self.space.quorum_keeps_free(0) => {
-                    Box::pin(self.wait_for_log(spare, refusal)).await
+                    Box::pin(self.wait_for_log(spare)).await
                 }
-                Err(ProposeError::NoSpace) => self.propose(refusal).await,
+                Err(ProposeError::NoSpace) => self.reject(request, FsError::NoSpace).await,
                 decided => reply_to(decided),
             }
         };
@@ -284,18 +279,16 @@ impl WritePath {
     }
 
     /// Waits for space for a mutation that the log has rejected. Without a copy of the mutation, the client must repeat it first.
-    async fn wait_for_log(&self, mutation: Option<Box<Mutation>>, refusal: LogBody) -> ClientResponse {
+    async fn wait_for_log(&self, mutation: Option<Box<Mutation>>) -> ClientResponse {
         let repeat = ClientResponse::Refused(Refusal::PutAgain { chunks: Vec::new() });
         let Some(mutation) = mutation else { return repeat };
         match self.grant(&mutation, 0, || false).await {
-            Grant::Nothing => self.propose(refusal).await,
+            Grant::Nothing => self.reject(mutation.request, FsError::NoSpace).await,
             Grant::FreeSpace => repeat,
-            grant @ Grant::MetadataReserve => {
-                match self.decide_with(grant, LogBody::Call(*mutation), &[]).await {
-                    Err(ProposeError::NoSpace) => repeat,
-                    decided => reply_to(decided),
-                }
-            }
+            grant @ Grant::MetadataReserve => match self.decide(grant, LogBody::Call(*mutation), &[]).await {
+                Err(ProposeError::NoSpace) => repeat,
+                decided => reply_to(decided),
+            },
         }
     }
 
@@ -308,20 +301,14 @@ impl WritePath {
         if !self.unconfirmed(&[chunk]).await.is_empty() {
             return Err(ProposeError::Overtaken);
         }
-        let decided = self.decide(body, &[chunk]).await;
+        let decided = self.decide(Grant::FreeSpace, body, &[chunk]).await;
         self.holders.lock().forget(&[chunk]);
         decided
     }
 
     /// Commits a maintenance command that references no chunks.
     pub async fn housekeep(&self, body: LogBody) -> Result<ApplyResult, ProposeError> {
-        self.decide(body, &[]).await
-    }
-
-    /// Returns the timestamp that a change would get now, which is at least that of every earlier change. Returns `None` until the
-    /// clock has been compared with a majority.
-    pub fn time(&self) -> Option<Timestamp> {
-        self.context.stamps.told()
+        self.decide(Grant::FreeSpace, body, &[]).await
     }
 
     /// Opens a session. If `key` is given, it is stored to authenticate the session's client. A session with a mount `token` needs
@@ -394,19 +381,11 @@ impl WritePath {
     }
 
     async fn propose(&self, body: LogBody) -> ClientResponse {
-        reply_to(self.decide(body, &[]).await)
-    }
-
-    fn decide(
-        &self,
-        body: LogBody,
-        stored: &[ChunkId],
-    ) -> impl Future<Output = Result<ApplyResult, ProposeError>> {
-        self.decide_with(Grant::FreeSpace, body, stored)
+        reply_to(self.housekeep(body).await)
     }
 
     /// Timestamps and commits a command, provided that the `stored` chunks are still on a quorum when it is proposed.
-    async fn decide_with(
+    async fn decide(
         &self,
         grant: Grant,
         body: LogBody,
@@ -436,25 +415,28 @@ impl WritePath {
         decided
     }
 
-    /// Returns the error for the client when too few replicas were made.
-    fn put_error(&self, refusals: &[(NodeId, ReplicaError)]) -> PutError {
+    /// Returns the quorum that holds `chunk`, or the error for the client if too few replicas were made.
+    async fn replicate(&self, chunk: Chunk, head: Head) -> Result<BTreeSet<NodeId>, PutError> {
+        let refusals = match self.replicator.replicate(chunk, head).await {
+            Ok(holders) => return Ok(holders),
+            Err(refusals) => refusals,
+        };
+        let mut reasons = Vec::new();
         for (node, refusal) in refusals {
             if refusal.is_full() {
-                self.space.note_disk_full(*node);
+                self.space.note_disk_full(node);
             }
+            reasons.push(format!("node {}: {refusal}", node.slot));
         }
         if !self.space.quorum_has_space() {
-            return PutError::NoSpace;
+            return Err(PutError::NoSpace);
         }
-        if refusals.is_empty() {
-            return PutError::Unavailable(String::from("too many nodes are stalled or slow"));
+        if reasons.is_empty() {
+            return Err(PutError::Unavailable("too many nodes are stalled or slow".into()));
         }
-        let reasons: Vec<String> = refusals
-            .iter()
-            .map(|(node, refusal)| format!("node {}: {refusal}", node.slot))
-            .collect();
-        warn!(reasons = reasons.join("; "), "a chunk did not reach a quorum");
-        PutError::Unavailable(reasons.join("; "))
+        let reasons = reasons.join("; ");
+        warn!(reasons, "a chunk did not reach a quorum");
+        Err(PutError::Unavailable(reasons))
     }
 
     /// Returns the chunks that are not known to be on a quorum, after querying the peers about them.
@@ -472,18 +454,10 @@ impl WritePath {
             "asking the peers which chunks of another term they hold"
         );
         let own = self.context.consensus.id();
-        let mut holders: HashMap<ChunkId, BTreeSet<NodeId>> = HashMap::new();
-        for id in &unknown {
-            let here = self.context.content.holds(*id).then_some(own);
-            holders.insert(*id, here.into_iter().collect());
-        }
-        let others: Vec<Member> = self
-            .context
-            .consensus
-            .members()
-            .into_iter()
-            .filter(|member| member.id != own)
-            .collect();
+        let here = |id: &ChunkId| BTreeSet::from_iter(self.context.content.holds(*id).then_some(own));
+        let mut holders = Vec::from_iter(unknown.iter().map(here));
+        let mut others = self.context.consensus.members();
+        others.retain(|member| member.id != own);
         let ask = |member| {
             self.context
                 .peers
@@ -493,7 +467,7 @@ impl WritePath {
         let mut answers = FuturesUnordered::from_iter(others.iter().map(ask));
         let (quorum, mut answered) = (self.context.placement.quorum(), BTreeSet::from([own]));
         let is_quorum = |nodes: &BTreeSet<NodeId>| quorum.is_enough(|node| nodes.contains(node));
-        while !holders.values().all(is_quorum) {
+        while !holders.iter().all(is_quorum) {
             // The previous leader may never respond. Resending the chunks is faster than waiting for the full timeout.
             let patience = if is_quorum(&answered) {
                 self.context.peers.patience(STALL_TIME)
@@ -506,14 +480,16 @@ impl WritePath {
             };
             let Ok(held) = answer else { continue };
             answered.insert(member.id);
-            for (id, _) in unknown.iter().zip(held).filter(|(_, held)| *held) {
-                holders.entry(*id).or_default().insert(member.id);
+            for (nodes, held) in holders.iter_mut().zip(held) {
+                if held {
+                    nodes.insert(member.id);
+                }
             }
         }
         {
             let mut known = self.holders.lock();
-            for (id, nodes) in holders {
-                known.remember(id, term, nodes);
+            for (id, nodes) in unknown.iter().zip(holders) {
+                known.remember(*id, term, nodes);
             }
         }
         self.not_on_quorum(&unknown)
@@ -525,28 +501,117 @@ impl WritePath {
         let known = self.holders.lock();
         known.not_on_quorum(stored, term, &quorum, Instant::now())
     }
+
+    /// Like [`WritePath::gets_space`], but breaks a deadlock. A mount holds all newly deleted files while a creation or a rename is
+    /// in flight, because the reply may refer to them. Such a command cannot wait for their space, so it uses the metadata reserve.
+    async fn grant(
+        &self,
+        mutation: &Mutation,
+        reserved_bytes: u64,
+        has_reserved: impl Fn() -> bool,
+    ) -> Grant {
+        let (session, command) = (mutation.request.session, &mutation.command);
+        let is_in_the_way = async {
+            let only_writes = command
+                .written_ranges()
+                .is_some_and(|written| !written.is_empty());
+            if only_writes
+                || reserved_bytes > 0
+                || command.inline_bytes() > RESERVE_DATA_BYTES_MAX
+                || !stored_chunks(mutation).is_empty()
+            {
+                return false;
+            }
+            let before = self.space.held_by(session);
+            while self
+                .space
+                .held_by(session)
+                .iter()
+                .all(|inode| before.binary_search(inode).is_ok())
+            {
+                tokio::time::sleep(HOLDS_INTERVAL).await;
+            }
+            self.space.quorum_has_metadata_reserve()
+        };
+        tokio::select! {
+            biased;
+            fits = self.gets_space(session, reserved_bytes, has_reserved) => {
+                if fits { Grant::FreeSpace } else { Grant::Nothing }
+            }
+            true = is_in_the_way => Grant::MetadataReserve,
+        }
+    }
+
+    /// Returns `false` if a write of `session` that reserves `reserved_bytes` must fail with ENOSPC. `has_reserved` tells whether it
+    /// fills an earlier reservation. A node that no longer leads returns `true`, and leaves the decision to its successor.
+    async fn gets_space(
+        &self,
+        session: SessionId,
+        reserved_bytes: u64,
+        has_reserved: impl Fn() -> bool,
+    ) -> bool {
+        let free_bytes = || {
+            self.space.judge(|view, claims| {
+                view.present
+                    .forecast
+                    .data_bytes
+                    .saturating_sub(claims.reserved_bytes)
+            })
+        };
+        let fits = || {
+            if reserved_bytes == 0 {
+                self.has_space(session, &has_reserved)
+            } else {
+                reserved_bytes <= self.space.cluster_bytes().1
+            }
+        };
+        if fits() {
+            return true;
+        }
+        // Background work never waits: it must not cause snapshots to be deleted, and space may return only after it has ended.
+        if self.space.is_background(session) || reserved_bytes > self.space.cluster_bytes().0 {
+            return false;
+        }
+        let mut waiter = self.space.demand.enter(reserved_bytes, free_bytes());
+        while self.context.consensus.is_leader() && !fits() {
+            if waiter.is_hopeless(free_bytes()) {
+                return false;
+            }
+            self.waiting.advance();
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+        true
+    }
+
+    /// Whether there is space for more data from `session`. Only holders of write leases may use the space reserved for write-back.
+    fn has_space(&self, session: SessionId, has_reserved: impl Fn() -> bool) -> bool {
+        let writers = self.leases.writers();
+        if writers.contains(&session) {
+            return self.space.quorum_keeps_free(0);
+        }
+        let reserved_bytes = writers.len() as u64 * QUEUE_BYTES_MAX;
+        let keeps_reserve = writers.is_empty() || self.space.quorum_keeps_free(reserved_bytes);
+        (keeps_reserve && self.space.quorum_has_space()) || has_reserved()
+    }
 }
 
 /// Converts the result of a proposal into a client response.
 fn reply_to(decided: Result<ApplyResult, ProposeError>) -> ClientResponse {
-    match decided {
-        Ok(ApplyResult::Outcome(outcome)) => ClientResponse::Outcome(outcome),
-        Ok(ApplyResult::Done) => ClientResponse::Session(SessionState::default()),
-        Ok(ApplyResult::UnknownSession) => ClientResponse::Refused(Refusal::UnknownSession),
-        Ok(ApplyResult::WrongKey) => ClientResponse::Refused(Refusal::Invalid {
-            reason: String::from("another client has opened a session with this id"),
-        }),
-        Ok(ApplyResult::StaleSequence) => ClientResponse::Refused(Refusal::StaleSequence),
-        Ok(ApplyResult::TooFragmented(fragmented)) => {
-            let inode = fragmented.inode;
-            Refusal::unavailable(format!(
-                "inode {inode} has too many extents to be overwritten by one command"
-            ))
-            .into()
-        }
-        Ok(ApplyResult::NeverDecided) => ClientResponse::Refused(Refusal::NeverDecided),
-        Err(error) => Refusal::from(error).into(),
-    }
+    let refusal = match decided {
+        Ok(ApplyResult::Outcome(outcome)) => return ClientResponse::Outcome(outcome),
+        Ok(ApplyResult::Done) => return ClientResponse::Session(SessionState::default()),
+        Ok(ApplyResult::UnknownSession) => Refusal::UnknownSession,
+        Ok(ApplyResult::WrongKey) => Refusal::Invalid {
+            reason: "another client has opened a session with this id".into(),
+        },
+        Ok(ApplyResult::StaleSequence) => Refusal::StaleSequence,
+        Ok(ApplyResult::TooFragmented(TooFragmented { inode, .. })) => Refusal::unavailable(format!(
+            "inode {inode} has too many extents to be overwritten by one command"
+        )),
+        Ok(ApplyResult::NeverDecided) => Refusal::NeverDecided,
+        Err(error) => error.into(),
+    };
+    refusal.into()
 }
 
 fn stored_chunks(mutation: &Mutation) -> Vec<ChunkId> {
@@ -556,4 +621,12 @@ fn stored_chunks(mutation: &Mutation) -> Vec<ChunkId> {
         .iter()
         .filter(|chunk| matches!(chunk.body, ChunkBody::Stored));
     stored.map(|chunk| chunk.id).collect()
+}
+
+/// The space that a command may use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Grant {
+    Nothing,
+    FreeSpace,
+    MetadataReserve,
 }

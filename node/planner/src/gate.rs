@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use quorumfs_proto::layout::Slot;
+use quorumfs_proto::layout::{Participation, Slot};
 use quorumfs_proto::{ChunkId, NodeId};
 
 use crate::quorum::{ContentQuorum, counts};
@@ -98,12 +98,10 @@ pub struct ReplicaDrop {
 /// Returns the number of intact replicas below which the cluster never takes a chunk, if `replicas` are configured. Dead and joining
 /// members count, because neither a failure nor a half-finished change may lower it.
 pub fn replica_floor(quorum: &ContentQuorum, replicas: u8) -> usize {
-    let stores_data = |slot: &Slot| match &quorum.table {
-        Some(table) => table
-            .members
-            .get(slot)
-            .is_none_or(|record| counts(table, *slot) && !record.is_witness()),
-        None => true,
+    let stores_data = |slot: &Slot| {
+        quorum
+            .record(*slot)
+            .is_none_or(|record| record.participation != Participation::Leaving && !record.is_witness())
     };
     let data = BTreeSet::from_iter(
         quorum

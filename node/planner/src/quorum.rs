@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorumfs_proto::NodeId;
-use quorumfs_proto::layout::{Group, LayoutTable, Participation, Slot, Zone};
+use quorumfs_proto::layout::{Group, LayoutTable, MemberRecord, Participation, Slot, Zone};
 
 /// The facts that decide whether a chunk has enough replicas.
 #[derive(Clone, Debug)]
@@ -37,13 +37,22 @@ impl ContentQuorum {
             .collect()
     }
 
+    /// Returns the record of the member in `slot`, if there is a table and it has one.
+    pub(crate) fn record(&self, slot: Slot) -> Option<&MemberRecord> {
+        self.table.as_ref()?.members.get(&slot)
+    }
+
+    /// Whether `counts` is true for a majority of each voter set.
+    pub(crate) fn is_majority(&self, counts: impl Fn(&NodeId) -> bool) -> bool {
+        self.voter_sets
+            .iter()
+            .all(|voters| voters.iter().filter(|id| counts(id)).count() > voters.len() / 2)
+    }
+
     /// Whether the members for which `holds` is true make a chunk durable.
     pub fn is_enough(&self, holds: impl Fn(&NodeId) -> bool) -> bool {
         let Some(table) = &self.table else {
-            let has_majority = |voters: &BTreeSet<NodeId>| {
-                voters.iter().filter(|voter| holds(voter)).count() > voters.len() / 2
-            };
-            return self.voter_sets.iter().all(has_majority);
+            return self.is_majority(holds);
         };
         // Two incarnations of a slot may have confirmed the same replica on the same disk.
         let holders = self.members.iter().filter(|member| holds(member));

@@ -131,9 +131,12 @@ impl Reports {
 
     /// Decides on a command that needs only the log.
     pub fn for_log(&self, has_space: impl Fn(&NodeSpace) -> bool) -> QuorumSpace {
-        if self.is_majority(|id| self.nodes.get(id).map_or(self.awaits_more, &has_space)) {
+        if self
+            .quorum
+            .is_majority(|id| self.nodes.get(id).map_or(self.awaits_more, &has_space))
+        {
             QuorumSpace::Available
-        } else if self.is_majority(|id| self.is_reachable(id)) {
+        } else if self.quorum.is_majority(|id| self.is_reachable(id)) {
             QuorumSpace::Full
         } else {
             QuorumSpace::Unknown
@@ -211,22 +214,14 @@ impl Reports {
         }
     }
 
-    fn is_majority(&self, counts: impl Fn(&NodeId) -> bool) -> bool {
-        let mut sets = self.quorum.voter_sets.iter();
-        sets.all(|voters| voters.iter().filter(|id| counts(id)).count() > voters.len() / 2)
-    }
-
     fn is_reachable(&self, id: &NodeId) -> bool {
         self.awaits_more || self.nodes.contains_key(id)
     }
 
     pub(crate) fn is_witness(&self, id: &NodeId) -> bool {
-        let record = self
-            .quorum
-            .table
-            .as_ref()
-            .and_then(|table| table.members.get(&id.slot));
-        record.is_some_and(|record| record.is_witness())
+        self.quorum
+            .record(id.slot)
+            .is_some_and(|record| record.is_witness())
     }
 
     fn share_of(&self, id: &NodeId, bytes: u64) -> u64 {

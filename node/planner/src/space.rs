@@ -172,11 +172,9 @@ impl SpaceView {
 
 /// Whether the cluster no longer waits for a silent member, because it is out or being removed.
 fn is_gone(present: &Reports, slot: Slot) -> bool {
-    let record = present
+    present
         .quorum
-        .table
-        .as_ref()
-        .and_then(|table| table.members.get(&slot));
-    record.is_some_and(|record| record.participation != Participation::In)
+        .record(slot)
+        .is_some_and(|record| record.participation != Participation::In)
         && present.nodes.keys().all(|id| id.slot != slot)
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use quorumfs_proto::layout::{LayoutTable, Participation, Slot};
 
-use crate::quorum::{ContentQuorum, has_dominant_zone};
+use crate::quorum::{ContentQuorum, counts, has_dominant_zone};
 
 /// The voters do not grow beyond this number, because seven would need a fourth replica of each chunk.
 pub const VOTERS_MAX: usize = 5;
@@ -22,8 +22,9 @@ pub const PAUSED_MEMBERS_MAX: usize = 9;
 
 /// Returns how many voters the cluster should have, if it has `current` voters now.
 pub fn wanted_count(table: &LayoutTable, current: usize) -> usize {
-    let staying = slots_where(table, |participation| participation != Participation::Leaving);
-    let present = slots_where(table, |participation| participation == Participation::In);
+    let staying = staying(table);
+    let mut present = staying.clone();
+    present.retain(|slot| table.members[slot].participation == Participation::In);
     let limit = if table.is_paused() {
         PAUSED_MEMBERS_MAX
     } else {
@@ -63,7 +64,7 @@ pub fn choose(
     count: usize,
 ) -> Option<BTreeSet<Slot>> {
     let is_out = |slot: Slot| table.members[&slot].participation == Participation::Out;
-    let mut eligible = slots_where(table, |participation| participation != Participation::Leaving);
+    let mut eligible = staying(table);
     eligible.retain(|slot| current.contains(slot) || (ready.contains(slot) && !is_out(*slot)));
     let rank = |slot: Slot| {
         let position = ready.iter().position(|other| *other == slot);
@@ -72,10 +73,14 @@ pub fn choose(
     spread(table, &eligible, count, is_out, rank).map(BTreeSet::from_iter)
 }
 
-fn slots_where(table: &LayoutTable, counts: impl Fn(Participation) -> bool) -> Vec<Slot> {
-    let members = table.members.iter();
-    let members = members.filter(|(_, member)| counts(member.participation));
-    members.map(|(slot, _)| *slot).collect()
+/// Returns the members that are not leaving.
+pub(crate) fn staying(table: &LayoutTable) -> Vec<Slot> {
+    table
+        .members
+        .keys()
+        .copied()
+        .filter(|slot| counts(table, *slot))
+        .collect()
 }
 
 /// Returns the largest odd number of voters, up to `limit`, that `slots` can provide. Fewer are better if only they survive the loss
@@ -96,7 +101,7 @@ fn spread<Rank: Ord>(
     rank: impl Fn(Slot) -> Rank,
 ) -> Option<Vec<Slot>> {
     let is_witness = |slot: Slot| table.members[&slot].is_witness();
-    let mut data = slots_where(table, |participation| participation != Participation::Leaving);
+    let mut data = staying(table);
     data.retain(|slot| !is_witness(*slot));
     let data_zones = BTreeSet::from_iter(data.iter().map(|slot| table.zone_of(*slot)));
     let mut chosen: Vec<Slot> = Vec::new();

@@ -13,32 +13,32 @@ const SECRET_DIGITS: usize = 32;
 
 /// A token as a client presents it, including the secret.
 #[derive(Clone, PartialEq, Eq)]
-pub(in crate::api) struct TokenText {
-    pub(in crate::api) id: TokenId,
+pub(super) struct TokenText {
+    pub(super) id: TokenId,
     secret: String,
 }
 
 impl TokenText {
     /// Generates a token with a random ID and secret.
-    pub(in crate::api) fn random() -> TokenText {
+    pub(super) fn random() -> TokenText {
         // ID 0 is reserved for the node's local admin token.
         let id = TokenId(rand::random_range(1..=u64::MAX));
         TokenText::with_id(id)
     }
 
     /// Generates a token with the given ID and a random secret.
-    pub(in crate::api) fn with_id(id: TokenId) -> TokenText {
+    pub(super) fn with_id(id: TokenId) -> TokenText {
         let secret = format!("{:0SECRET_DIGITS$x}", rand::random::<u128>());
         TokenText { id, secret }
     }
 
     /// Returns the digest of the secret, which is stored for verification.
-    pub(in crate::api) fn digest(&self) -> Sha256 {
+    pub(super) fn digest(&self) -> Sha256 {
         Sha256::of(self.secret.as_bytes())
     }
 
     /// Whether the secret is the one with this digest, compared in constant time.
-    pub(in crate::api) fn has_digest(&self, digest: &Sha256) -> bool {
+    pub(super) fn has_digest(&self, digest: &Sha256) -> bool {
         self.digest().0.ct_eq(&digest.0).into()
     }
 }
@@ -57,7 +57,7 @@ impl fmt::Debug for TokenText {
 
 /// The text is not a token.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::api) struct NotAToken;
+pub(super) struct NotAToken;
 
 impl FromStr for TokenText {
     type Err = NotAToken;
@@ -65,12 +65,9 @@ impl FromStr for TokenText {
     fn from_str(text: &str) -> Result<TokenText, NotAToken> {
         let rest = text.trim().strip_prefix(PREFIX).ok_or(NotAToken)?;
         let (id, secret) = rest.split_once('_').ok_or(NotAToken)?;
-        let is_hexadecimal = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if id.len() != ID_DIGITS
-            || secret.len() != SECRET_DIGITS
-            || !is_hexadecimal(id)
-            || !is_hexadecimal(secret)
-        {
+        let is_hexadecimal =
+            |text: &str, digits| text.len() == digits && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !is_hexadecimal(id, ID_DIGITS) || !is_hexadecimal(secret, SECRET_DIGITS) {
             return Err(NotAToken);
         }
         Ok(TokenText {

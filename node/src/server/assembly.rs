@@ -18,10 +18,9 @@ use quorumfs_node_cluster::replication::recovery::Recovery;
 use quorumfs_node_cluster::replication::space::SpaceMonitor;
 use quorumfs_node_leader::calls::LeaderCalls;
 use quorumfs_node_leader::compaction::Compactor;
-use quorumfs_node_leader::eviction::Evictor;
+use quorumfs_node_leader::eviction;
 use quorumfs_node_leader::leadership::Leadership;
 use quorumfs_node_leader::leases::Leases;
-use quorumfs_node_leader::names::NamesInUse;
 use quorumfs_node_leader::omissions::OmissionWorker;
 use quorumfs_node_leader::read::ReadPath;
 use quorumfs_node_leader::rebalance::Rebalancer;
@@ -29,12 +28,11 @@ use quorumfs_node_leader::rewrite::Rewriter;
 use quorumfs_node_leader::sessions::SessionTracker;
 use quorumfs_node_leader::snapshots::SnapshotKeeper;
 use quorumfs_node_leader::write::WritePath;
-use quorumfs_node_storage::DiskManager;
 use quorumfs_node_storage::disk_reads::DiskReads;
+use quorumfs_node_storage::{DiskManager, Mover};
 use tokio::sync::{Mutex, mpsc};
 use tracing::{debug, warn};
 
-use super::stores::start_mover;
 use crate::node::{Components, Node};
 
 /// What exists once the stores are open and Raft runs.
@@ -58,15 +56,13 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
     };
     let repair = Repair::start(context, &recovery, scrub);
     let sweeper = Sweeper::start(context, &repair, Duration::from_secs(config.sweep_interval_s));
-    start_mover(tasks, context.content.clone(), repair.clone());
+    start_mover(context, repair.clone());
     let receivers = (
         Arc::new(Mutex::new(state.applied)),
         recovery.clone(),
         sweeper.clone(),
     );
-    tasks.supervise("applied-effects", receivers, |(applied, recovery, sweeper)| {
-        dispatch_effects(applied, recovery, sweeper)
-    });
+    tasks.supervise("applied-effects", receivers, dispatch_effects);
 
     // The members.
     let clock = ClockMonitor::new(config.ntp.clone(), Duration::from_millis(config.ntp_interval_ms));
@@ -87,7 +83,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
         repair: repair.clone(),
         space: space.clone(),
     });
-    let rewriter = Rewriter::new(context, &write_path, &read_path, &sessions);
+    let rewriter = Rewriter::new(&write_path, &read_path, &sessions);
     let snapshots = SnapshotKeeper::start(
         context,
         &write_path,
@@ -103,31 +99,26 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
         metrics: node.metrics().clone(),
     });
     compactor.start();
-    let evictor = Arc::new(Evictor {
-        leases: leases.clone(),
+    let calls = Arc::new(LeaderCalls {
+        context: context.clone(),
         sessions: sessions.clone(),
-        read_path: read_path.clone(),
+        leases: leases.clone(),
+        names: Default::default(),
+        removing: Default::default(),
+        rewriter,
         write_path: write_path.clone(),
+        read_path: read_path.clone(),
+        snapshots: snapshots.clone(),
     });
-    evictor.start();
+    eviction::start(&calls);
 
     Components {
-        cluster: context.consensus.cluster(),
-        certificates: context.transport.certificates(),
         auditor: start_auditor(context, config, node.clone()),
         relocations: watch_members(context, config, node.own(), node.waiting_for()),
         leadership: Leadership::start(context, config.leader_priority, &health, &membership_changes),
         rebalancer: Rebalancer::start(context, &health, &membership_changes),
         omissions: OmissionWorker::start(context, compactor, &snapshots),
-        calls: LeaderCalls {
-            leases: leases.clone(),
-            names: NamesInUse::default(),
-            removing: Default::default(),
-            rewriter,
-            write_path: write_path.clone(),
-            read_path: read_path.clone(),
-            snapshots: snapshots.clone(),
-        },
+        calls,
         context: state.context,
         disk_manager: state.disk_manager,
         write_path,
@@ -144,6 +135,17 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
     }
 }
 
+fn start_mover(context: &Context, repair: Arc<Repair>) {
+    let mover = Mover {
+        disks: context.content.clone(),
+        report_corrupt: Box::new(move |id, reason| {
+            let repair = repair.clone();
+            Box::pin(async move { repair.report_corrupt(id, reason).await })
+        }),
+    };
+    mover.start(&context.tasks);
+}
+
 fn start_auditor(context: &Arc<Context>, config: &Config, node: Arc<Node>) -> Arc<Auditor> {
     let interval = Duration::from_secs(config.audit_interval_s);
     Auditor::start(context, interval, move |index| {
@@ -155,9 +157,11 @@ fn start_auditor(context: &Arc<Context>, config: &Config, node: Arc<Node>) -> Ar
 
 /// Tells recovery and the sweeper which chunks the applied entries have referenced or released.
 async fn dispatch_effects(
-    applied: Arc<Mutex<mpsc::Receiver<AppliedEffects>>>,
-    recovery: Arc<Recovery>,
-    sweeper: Arc<Sweeper>,
+    (applied, recovery, sweeper): (
+        Arc<Mutex<mpsc::Receiver<AppliedEffects>>>,
+        Arc<Recovery>,
+        Arc<Sweeper>,
+    ),
 ) {
     let mut applied = applied.lock().await;
     while let Some(effects) = applied.recv().await {

@@ -9,23 +9,10 @@ use quorumfs_consensus::Timings;
 use quorumfs_consensus::{Consensus, ConsensusError};
 use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::membership::identity::Membership;
-use quorumfs_proto::Member;
 use quorumfs_runtime::{Step, StepResult};
 
 /// Interval at which a new node checks whether its log has been initialized.
 const TOOK_PART_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Bootstraps the cluster if this node's log is empty. Every initial member does this, with the same result.
-async fn bootstrap(consensus: &Consensus, initial_members: Vec<Member>) -> anyhow::Result<()> {
-    if !consensus.is_empty() {
-        return Ok(());
-    }
-    match consensus.initialize(initial_members).await {
-        // `Initialize` means that another member was faster and its first entries have already arrived.
-        Ok(()) | Err(ConsensusError::Initialize(_)) => Ok(()),
-        Err(error) => Err(error).context("cannot create the cluster"),
-    }
-}
 
 /// Records in the data directory that a log exists. If the log later disappears, the node knows that it has lost its Raft state.
 async fn note_took_part((node, consensus): (Arc<Node>, Consensus)) -> StepResult {
@@ -47,13 +34,18 @@ pub(super) async fn begin_log(
     membership: &Membership,
 ) -> anyhow::Result<()> {
     let is_new = consensus.is_empty();
-    // Only the initial members bootstrap the cluster. On a node that joined later, this list is empty.
-    if membership
-        .initial_members
-        .iter()
-        .any(|member| member.id == node.own().id)
+    // Only the initial members bootstrap the cluster, all with the same result. On a node that joined later, this list is empty.
+    if is_new
+        && membership
+            .initial_members
+            .iter()
+            .any(|member| member.id == node.own().id)
     {
-        bootstrap(consensus, membership.initial_members.clone()).await?;
+        match consensus.initialize(membership.initial_members.clone()).await {
+            // `Initialize` means that another member was faster and its first entries have already arrived.
+            Err(ConsensusError::Initialize(_)) => {}
+            result => result.context("cannot create the cluster")?,
+        }
     }
 
     let logged = (node.clone(), consensus.clone());

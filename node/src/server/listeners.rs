@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use axum::http::Extensions;
 use axum::{Extension, Router};
+use futures::StreamExt as _;
 use nix::sys::socket::{setsockopt, sockopt};
 use quorumfs_flow::Watched;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
@@ -154,7 +155,11 @@ pub async fn serve_grpc(
     let stop = becomes_true(stopped);
     let router = server.add_service(filesystem).add_service(peer);
     match tls {
-        None => router.serve_with_incoming_shutdown(incoming, stop).await?,
+        None => {
+            router
+                .serve_with_incoming_shutdown(incoming.map(std::io::Result::Ok), stop)
+                .await?
+        }
         Some(tls) => {
             let incoming = protected(incoming, tls);
             router.serve_with_incoming_shutdown(incoming, stop).await?;

@@ -34,59 +34,50 @@ impl LogOnly<'_> {
     /// Starts voting if the log is usable. `why` is the reason that the metadata was lost, and `known` is its last known position.
     /// Returns how the node should restart once it has permission.
     pub async fn begin(self, why: StateDiscarded, known: Position) -> StartAgain {
-        match self.start(known).await {
-            Ok(()) => info!("this node votes with its log, without its metadata"),
-            Err(Failed::Start(error)) if error.costs_incarnation() => {
+        let failed = match self.start(known).await {
+            Ok(Ok(consensus)) => {
+                self.node.begin_with_log_only(consensus);
+                info!("this node votes with its log, without its metadata");
+                return StartAgain::AsNew(why);
+            }
+            Ok(Err(error)) if error.costs_incarnation() => {
                 return StartAgain::AsNew(StateDiscarded::Log(error));
             }
-            Err(failed) => warn!(%failed, "this node cannot vote without its metadata"),
-        }
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => format!("{error:#}"),
+        };
+        warn!(%failed, "this node cannot vote without its metadata");
         StartAgain::AsNew(why)
     }
 
-    async fn start(self, known: Position) -> Result<(), Failed> {
+    /// Starts Raft on a new placeholder; [`tidy`] has removed any earlier one. The outer error concerns the placeholder.
+    async fn start(&self, known: Position) -> anyhow::Result<Result<Consensus, ConsensusError>> {
         let path = self.node.directory().path().join(STAND_IN_FILE);
-        let metadata = quorumfs_runtime::blocking(move || {
-            remove(&path)?;
-            MetadataStore::open(&path, MetadataOptions::default())
-                .context("cannot create a placeholder for the lost metadata")
-        });
-        let metadata = metadata
-            .await
-            .map_err(|panicked| Failed::StandIn(panicked.into()));
-        let metadata = metadata?.map_err(Failed::StandIn)?;
-        let cluster = self.options.cluster;
+        let metadata =
+            quorumfs_runtime::blocking(move || MetadataStore::open(&path, MetadataOptions::default()))
+                .await?
+                .context("cannot create a placeholder for the lost metadata")?;
         let options = ConsensusOptions {
             log_only: Some(known),
-            ..self.options
+            ..self.options.clone()
         };
         // Nothing is applied, so there are no effects.
         let (nobody, _) = tokio::sync::mpsc::channel(1);
-        let (metadata, content, transport) =
-            (Arc::new(metadata), self.content.clone(), self.transport.clone());
-        let consensus = Consensus::start(options, metadata, content, transport, nobody).await;
-        self.node
-            .begin_with_log_only(cluster, consensus.map_err(Failed::Start)?);
-        Ok(())
+        Ok(Consensus::start(
+            options,
+            Arc::new(metadata),
+            self.content.clone(),
+            self.transport.clone(),
+            nobody,
+        )
+        .await)
     }
-}
-
-/// Why log-only mode could not start.
-#[derive(Debug, thiserror::Error)]
-enum Failed {
-    #[error("{0:#}")]
-    StandIn(anyhow::Error),
-    #[error(transparent)]
-    Start(ConsensusError),
 }
 
 /// Removes the placeholder database left by an earlier process.
 pub fn tidy(data: &Path) -> anyhow::Result<()> {
-    remove(&data.join(STAND_IN_FILE))
-}
-
-fn remove(path: &Path) -> anyhow::Result<()> {
-    match std::fs::remove_file(path) {
+    let path = data.join(STAND_IN_FILE);
+    match std::fs::remove_file(&path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("cannot remove {}", path.display()))
         }

@@ -6,8 +6,8 @@ use tokio::sync::watch;
 
 use crate::node::{Components, Node};
 use quorumfs_consensus::transport::Purpose;
-use quorumfs_node_leader::living_mounts::living_mounts;
 use quorumfs_node_leader::mounts::STOP_GRACE;
+use quorumfs_node_leader::sessions::living_mounts;
 use quorumfs_proto::level;
 use quorumfs_runtime::Retry;
 use quorumfs_wire::AdministerMountsRequest;
@@ -63,7 +63,7 @@ async fn request_commits(parts: &Components) -> bool {
 
 /// Transfers leadership, stops the services through `stop`, and then stops Raft.
 pub(super) async fn shut_down(node: &Node, stop: &watch::Sender<bool>) {
-    let consensus = node.consensus().map(|(_, consensus)| consensus);
+    let consensus = node.consensus();
     if let Some(consensus) = consensus {
         consensus.resign().await;
     }

@@ -12,14 +12,12 @@ use quorumfs_consensus::{ConsensusOptions, FatalError};
 use quorumfs_content::{ContentOptions, ContentStore, Unlisted};
 use quorumfs_metadata::{MetadataOptions, MetadataStore, StorageFault};
 use quorumfs_node_cluster::config::Config;
-use quorumfs_node_cluster::integrity::repair::Repair;
 use quorumfs_node_cluster::membership::formats::{
     CONTENT_DIRECTORY, LOG_DIRECTORY, METADATA_FILE, record_version, require_known_formats,
 };
 use quorumfs_node_cluster::membership::identity::DataDirectory;
 use quorumfs_node_cluster::membership::rejoin::StateDiscarded;
-use quorumfs_node_storage::{DiskManager, Disks, Mover, Owner, first_marked};
-use quorumfs_runtime::Tasks;
+use quorumfs_node_storage::{DiskManager, Disks, Owner, first_marked};
 
 /// The metadata store (or the error from opening it) and the chunk store.
 type Stores = (anyhow::Result<Arc<MetadataStore>>, Arc<Disks>);
@@ -57,18 +55,6 @@ pub async fn open_disks(
     let manager = DiskManager::open(disks.clone(), owner, config.disks.clone()).await?;
     manager.start(node.tasks());
     Ok(manager)
-}
-
-/// Starts the task that moves chunks between the node's disks.
-pub fn start_mover(tasks: &Arc<Tasks>, disks: Arc<Disks>, repair: Arc<Repair>) {
-    let mover = Mover {
-        disks,
-        report_corrupt: Box::new(move |id, reason| {
-            let repair = repair.clone();
-            Box::pin(async move { repair.report_corrupt(id, reason).await })
-        }),
-    };
-    mover.start(tasks);
 }
 
 /// Opens both stores. A metadata error is returned separately, because log-only mode still needs the chunk store.

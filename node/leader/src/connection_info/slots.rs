@@ -133,6 +133,11 @@ impl Slot {
         }
     }
 
+    /// Whether the connection has carried an authenticated request.
+    pub fn has_user(&self) -> bool {
+        self.user.get().is_some()
+    }
+
     /// Fails if the connection was evicted. Otherwise an eviction will wake the task.
     pub fn check(&self, context: &Context<'_>) -> io::Result<()> {
         self.task.register(context.waker());

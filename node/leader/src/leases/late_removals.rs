@@ -14,7 +14,7 @@ use quorumfs_proto::{Command, FileKind, InodeNumber, Operation, SessionId};
 
 use super::{COMMIT_TIME_MAX, Leases, OPTIONS, State};
 use crate::call_stream::{Notice, Occasion};
-use crate::living_mounts::living_mounts;
+use crate::sessions::living_mounts;
 
 /// Interval at which an unanswered question is repeated, because the mount may have had no stream.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(500);

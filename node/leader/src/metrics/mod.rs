@@ -74,12 +74,7 @@ impl HttpCounter {
             _ => Ending::Failed,
         };
         self.calls.record(ending, bytes, duration);
-        let class = match status {
-            0..300 => 0,
-            300..400 => 1,
-            400..500 => 2,
-            _ => 3,
-        };
+        let class = usize::from(status / 100).clamp(2, 5) - 2;
         self.classes[class].fetch_add(1, Ordering::Relaxed);
     }
 
@@ -139,38 +134,30 @@ impl Metrics {
             ClientResponse::Outcome(outcome) => Ending::of(outcome),
             _ => return self.refused(reply),
         };
-        for (kind, count, bytes) in counted.rows() {
+        for (kind, count) in OperationKind::ALL.into_iter().zip(counted.counts) {
             for nth in 0..count {
-                let bytes = if nth == 0 { bytes } else { 0 };
+                let bytes = match (kind, nth) {
+                    (OperationKind::Write, 0) => counted.written_bytes,
+                    (OperationKind::Append, 0) => counted.appended_bytes,
+                    _ => 0,
+                };
                 self.operation(origin, kind).record(ending, bytes, duration);
             }
         }
     }
 
-    /// Records the reply to a query.
-    pub fn query(&self, origin: Origin, kind: OperationKind, reply: &ClientResponse, duration: Duration) {
-        match reply {
-            ClientResponse::Reply(answer) => {
-                self.operation(origin, kind)
-                    .record(Ending::of(answer), 0, duration);
-            }
-            _ => self.refused(reply),
-        }
-    }
-
-    /// Records that a session was opened, kept alive or closed.
-    pub fn session(&self, origin: Origin, reply: &ClientResponse, duration: Duration) {
-        match reply {
-            ClientResponse::Session(_) => {
-                self.operation(origin, OperationKind::Session)
-                    .record(Ending::Done, 0, duration);
-            }
-            _ => self.refused(reply),
-        }
+    /// Records the reply to a query, or to a call about a session.
+    pub fn call(&self, origin: Origin, kind: OperationKind, reply: &ClientResponse, duration: Duration) {
+        let ending = match reply {
+            ClientResponse::Reply(answer) => Ending::of(answer),
+            ClientResponse::Session(_) => Ending::Done,
+            _ => return self.refused(reply),
+        };
+        self.operation(origin, kind).record(ending, 0, duration);
     }
 
     /// Counts the reply if it is a refusal.
-    pub fn refused(&self, reply: &ClientResponse) {
+    fn refused(&self, reply: &ClientResponse) {
         if let Some(kind) = RefusalKind::of_reply(reply) {
             self.refusals[kind as usize].fetch_add(1, Ordering::Relaxed);
         }
@@ -220,10 +207,7 @@ impl Metrics {
             return *known;
         }
         // Do not cache the default: the description is missing while the session is being opened.
-        let Some(description) = describe() else {
-            return Origin::Mount;
-        };
-        self.opened(session, &description)
+        describe().map_or(Origin::Mount, |description| self.opened(session, &description))
     }
 
     /// Records the description of a session.
@@ -313,22 +297,6 @@ impl CountedCommand {
             }
         }
         counted
-    }
-
-    /// Returns the kinds that occur, with their number and bytes.
-    fn rows(&self) -> impl Iterator<Item = (OperationKind, u16, u64)> {
-        let row = |kind: OperationKind| {
-            let bytes = match kind {
-                OperationKind::Write => self.written_bytes,
-                OperationKind::Append => self.appended_bytes,
-                _ => 0,
-            };
-            (kind, self.counts[kind as usize], bytes)
-        };
-        OperationKind::ALL
-            .into_iter()
-            .map(row)
-            .filter(|(_, count, _)| *count > 0)
     }
 }
 

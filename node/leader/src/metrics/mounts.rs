@@ -11,20 +11,12 @@ use quorumfs_proto::SessionId;
 /// Maximum number of mounts that are tracked; more are not shown.
 const MOUNTS_MAX: usize = 1024;
 /// A mount that was silent for this long (several keep-alives) is not shown any more.
-const SILENCE_MS_MAX: u64 = 30_000;
-
-#[derive(Debug)]
-struct Heard {
-    at: Instant,
-    certificate_expires_unix_s: Option<i64>,
-    description: String,
-    statistics: ClientStatistics,
-}
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// The mounts that reported recently.
 #[derive(Debug, Default)]
 pub struct Mounts {
-    heard: Mutex<HashMap<SessionId, Heard>>,
+    heard: Mutex<HashMap<SessionId, (Instant, MountRow)>>,
 }
 
 impl Mounts {
@@ -38,18 +30,19 @@ impl Mounts {
     ) {
         let mut heard = self.heard.lock();
         if heard.len() >= MOUNTS_MAX && !heard.contains_key(&session) {
-            heard.retain(|_, row| is_fresh(row));
+            heard.retain(|_, (at, _)| at.elapsed() < SILENCE_MAX);
             if heard.len() >= MOUNTS_MAX {
                 return;
             }
         }
-        let row = Heard {
-            at: Instant::now(),
+        let row = MountRow {
+            session: format!("{:016x}", session.0),
+            age_ms: 0,
             certificate_expires_unix_s,
             description,
             statistics,
         };
-        heard.insert(session, row);
+        heard.insert(session, (Instant::now(), row));
     }
 
     /// Removes a mount whose session is over.
@@ -60,22 +53,14 @@ impl Mounts {
     /// Returns the mounts that reported recently, in the order of their descriptions.
     pub fn rows(&self) -> Vec<MountRow> {
         let mut heard = self.heard.lock();
-        heard.retain(|_, row| is_fresh(row));
-        let row = |(session, row): (&SessionId, &Heard)| MountRow {
-            session: format!("{:016x}", session.0),
-            description: row.description.clone(),
-            age_ms: row.at.elapsed().as_millis() as u64,
-            certificate_expires_unix_s: row.certificate_expires_unix_s,
-            statistics: row.statistics.clone(),
-        };
-        let mut rows: Vec<MountRow> = heard.iter().map(row).collect();
+        heard.retain(|_, (at, _)| at.elapsed() < SILENCE_MAX);
+        let mut rows = Vec::from_iter(heard.values().map(|(at, row)| MountRow {
+            age_ms: at.elapsed().as_millis() as u64,
+            ..row.clone()
+        }));
         rows.sort_by(|a, b| (&a.description, &a.session).cmp(&(&b.description, &b.session)));
         rows
     }
-}
-
-fn is_fresh(row: &Heard) -> bool {
-    row.at.elapsed() < Duration::from_millis(SILENCE_MS_MAX)
 }
 
 #[cfg(test)]

@@ -33,14 +33,13 @@ pub struct Replication {
 
 impl Replication {
     /// Starts measuring the replication of a chunk to `places` nodes.
-    pub fn begin(self: &Arc<Self>, bytes: u64, places: usize) -> Arc<ReplicationSpan> {
-        Arc::new(ReplicationSpan {
+    pub fn begin(self: &Arc<Self>, bytes: u64, places: usize) -> ReplicationSpan {
+        ReplicationSpan {
             replication: Arc::clone(self),
             began: Instant::now(),
             bytes,
             left: AtomicU64::new(places as u64),
-            failed: AtomicU64::new(0),
-        })
+        }
     }
 }
 
@@ -50,8 +49,8 @@ pub struct ReplicationSpan {
     replication: Arc<Replication>,
     began: Instant,
     bytes: u64,
+    /// The replicas that have not succeeded.
     left: AtomicU64,
-    failed: AtomicU64,
 }
 
 impl ReplicationSpan {
@@ -63,11 +62,7 @@ impl ReplicationSpan {
             ReplicaPlace::Peer => &self.replication.peer_replicas,
         };
         copies.record(ending, self.bytes, took);
-        if ending == Ending::Failed {
-            self.failed.fetch_add(1, Ordering::Relaxed);
-        }
-        let is_last = self.left.fetch_sub(1, Ordering::AcqRel) == 1;
-        if is_last && self.failed.load(Ordering::Relaxed) == 0 {
+        if ending == Ending::Done && self.left.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.replication.to_all.record_duration(took);
         }
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use quorumfs_proto::measure::{CallCounter, HistogramSnapshot};
 
 /// Length of the window.
-const WINDOW_MS: u64 = 10_000;
+const WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of samples: one per second of the window, plus a margin for uneven intervals.
 const SAMPLES_MAX: usize = 16;
 
@@ -57,13 +57,13 @@ impl<Sample> Window<Sample> {
     /// Adds a sample, and drops those that have left the window.
     pub fn add(&mut self, at: Instant, sample: Sample) {
         self.samples.push_back((at, sample));
-        let window = Duration::from_millis(WINDOW_MS);
+
         // One sample at or before the beginning of the window is kept.
         while self.samples.len() > SAMPLES_MAX
             || self
                 .samples
                 .get(1)
-                .is_some_and(|(second, _)| at.duration_since(*second) >= window)
+                .is_some_and(|(second, _)| at.duration_since(*second) >= WINDOW)
         {
             self.samples.pop_front();
         }

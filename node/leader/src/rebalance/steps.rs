@@ -107,13 +107,11 @@ impl Rebalancer {
         if tried.is_some_and(|(_, blocked)| *blocked == conditions.blocked(table)) {
             return Ok(Step::Idle);
         }
-        let chunks = self
+        let is_empty = self
             .context
             .metadata
             .view()
-            .ok()
-            .and_then(|view| view.chunks_after(None, 1).ok());
-        let is_empty = chunks.is_some_and(|chunks| chunks.is_empty());
+            .is_ok_and(|view| view.chunks_after(None, 1).is_ok_and(|chunks| chunks.is_empty()));
         if !is_empty && self.group_bytes() == 0.0 {
             // This node has just started and is still counting the data, so it cannot tell what fits.
             return Ok(Step::Idle);
@@ -138,9 +136,9 @@ impl Rebalancer {
         let plan = if is_empty {
             (0..)
                 .zip(target)
-                .filter(|(id, new)| new != current(table, *id))
                 .filter(|(id, new)| {
-                    receivers(table, current(table, *id), new).all(|(slot, _)| !blocked.contains(&slot))
+                    let old = current(table, *id);
+                    new != old && receivers(table, old, new).all(|(slot, _)| !blocked.contains(&slot))
                 })
                 .collect()
         } else {

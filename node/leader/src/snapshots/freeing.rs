@@ -17,7 +17,7 @@ use quorumfs_proto::limits::{KEEP_ALIVE_INTERVAL_MS, SESSION_TIMEOUT_MS};
 use quorumfs_proto::snapshot::{SnapshotId, SnapshotKind};
 use quorumfs_runtime::blocking;
 use quorumfs_runtime::{Step, StepResult};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use super::{PAUSE_PER_SCAN, SnapshotKeeper, uptime};
 use crate::retention::{Ages, select_useful};
@@ -96,7 +96,13 @@ impl SnapshotKeeper {
         if leads {
             let outlook = self.free(rounds, is_pressed).await;
             demand.publish(began, *outlook.as_ref().unwrap_or(&Outlook::Uncertain));
-            outlook.context("cannot free the space of snapshots now")?;
+            match outlook {
+                // The runner would retry too late for a waiting write.
+                Err(error) if demand.has_waiters() => {
+                    debug!(%error, "cannot free the space of snapshots now; will retry")
+                }
+                outlook => _ = outlook.context("cannot free the space of snapshots now")?,
+            }
         }
         Ok(if demand.has_waiters() {
             Step::IdleFor(URGENT_INTERVAL)

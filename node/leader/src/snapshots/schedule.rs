@@ -66,7 +66,14 @@ impl SnapshotKeeper {
             self.lock_daily(minute).await?;
         }
         // With the schedule off, the user has asked for the snapshots to go, so they expire by the date once it is confirmed.
-        let is_off = self.is_schedule_off();
+        let is_off = self
+            .context
+            .metadata
+            .view()?
+            .schedule()?
+            .unwrap_or_default()
+            .count()
+            == 0;
         if led_for < READERS_KNOWN_AFTER {
             return Ok(Step::Idle);
         }
@@ -160,7 +167,7 @@ impl SnapshotKeeper {
         // The end is stored in observed time, so its date moves with small corrections of the clock.
         if until.seconds
             > known
-                .map_or(retention.now.date_s, |known| known.seconds)
+                .map_or(i64::MIN, |known| known.seconds)
                 .max(retention.now.date_s)
                 + 60
         {

@@ -112,7 +112,7 @@ struct Relay {
 struct Replication {
     head: Arc<Replicator>,
     chunk: Chunk,
-    span: Arc<ReplicationSpan>,
+    span: ReplicationSpan,
     /// Unbounded, but each replica sends at most three events. The channel closes once the client's result is known.
     events: mpsc::UnboundedSender<(NodeId, Event)>,
 }
@@ -148,18 +148,15 @@ impl Replicator {
         chunk: Chunk,
         head: Head,
     ) -> Result<BTreeSet<NodeId>, Vec<(NodeId, ReplicaError)>> {
-        let (quorum, members) = (self.context.placement.quorum(), self.context.consensus.members());
+        let placement = &self.context.placement;
+        let (quorum, members) = (placement.quorum(), self.context.consensus.members());
         let member = |node: &NodeId| members.iter().find(|member| member.id == *node).cloned();
-        let (snapshot, suspects) = (
-            self.context.placement.snapshot(),
-            self.context.placement.view.having(Trouble::Failed),
-        );
+        let (snapshot, suspects) = (placement.snapshot(), placement.view.having(Trouble::Failed));
         // Otherwise a write would wait for a machine without power each time that the suspicion expires.
-        for node in suspects
-            .iter()
-            .filter(|node| self.context.placement.view.silence_of(**node).is_some())
-        {
-            self.suspect(*node);
+        for &node in &suspects {
+            if placement.view.silence_of(node).is_some() {
+                self.suspect(node);
+            }
         }
         let layout = snapshot.newest().filter(|_| !snapshot.is_everywhere());
         let mut targets = match layout {
@@ -314,22 +311,12 @@ impl Replica {
                 Ok(Receipt { is_forwarding: true }) => Relaying::Forwarding,
                 _ => Relaying::Broken,
             });
-            match receipt {
-                Ok(_) => {}
-                Err(PushError::QueueFull { .. } | PushError::NoSpace { .. }) => self
-                    .of
-                    .head
-                    .context
-                    .placement
-                    .view
-                    .note(self.member.id, Trouble::Overloaded),
-                Err(_) => self
-                    .of
-                    .head
-                    .context
-                    .placement
-                    .view
-                    .note(self.member.id, Trouble::BrokeChain),
+            if let Err(error) = &receipt {
+                let trouble = match error {
+                    PushError::QueueFull { .. } | PushError::NoSpace { .. } => Trouble::Overloaded,
+                    _ => Trouble::BrokeChain,
+                };
+                self.of.head.context.placement.view.note(self.member.id, trouble);
             }
             (ReplicaPlace::Peer, receipt.map(drop).map_err(ReplicaError::from))
         };
@@ -446,27 +433,18 @@ impl Replica {
 
     /// Waits until `relay` has stopped forwarding the chunk, fails to respond, or is much slower than a direct push would be.
     async fn chain_break(&self, relay: &mut Relay) {
+        let peers = &self.of.head.context.peers;
         let known = relay.state.wait_for(|state| *state != Relaying::Pending);
         let mut is_forwarding = known.await.is_ok_and(|state| *state == Relaying::Forwarding);
         let began = Instant::now();
         while is_forwarding && Retry::every(CHECK_INTERVAL).again().await {
             // A relay whose own link is slow makes progress and cannot tell that others are faster.
             let is_awaited = !self.of.events.is_closed();
-            if is_awaited && self.of.head.context.peers.would_outpace_relay(began.elapsed()) {
+            if is_awaited && peers.would_outpace_relay(began.elapsed()) {
                 return;
             }
-            let answer = self
-                .of
-                .head
-                .context
-                .peers
-                .ask_for_receipt(&relay.member, self.of.chunk.id(), false);
-            let patience = self
-                .of
-                .head
-                .context
-                .peers
-                .patience_with(relay.member.id, RELAY_TIMEOUT);
+            let answer = peers.ask_for_receipt(&relay.member, self.of.chunk.id(), false);
+            let patience = peers.patience_with(relay.member.id, RELAY_TIMEOUT);
             let Ok(Ok(receipt)) = timeout(patience, answer).await else {
                 // Sending fails if the client's result is already known.
                 let _ = self.of.events.send((relay.member.id, Event::Silent));

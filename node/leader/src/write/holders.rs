@@ -50,10 +50,10 @@ impl Holders {
                 self.order.push_back(id);
             }
         }
-        while self.order.len() > HOLDERS_REMEMBERED_MAX {
-            if let Some(oldest) = self.order.pop_front() {
-                self.by_chunk.remove(&oldest);
-            }
+        while self.order.len() > HOLDERS_REMEMBERED_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.by_chunk.remove(&oldest);
         }
     }
 

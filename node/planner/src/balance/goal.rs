@@ -30,16 +30,12 @@ impl Goal {
     /// Returns the holders of all groups while the planner is paused: the voters, and other members only if those are too few.
     pub(super) fn hashed_group(&self, table: &LayoutTable) -> Group {
         let voters = voters::wanted(table, &self.voters.iter().copied().collect());
-        let mut staying = Vec::from_iter(
-            table
-                .members
-                .iter()
-                .filter(|(_, record)| record.participation != Participation::Leaving),
-        );
-        staying.sort_by_key(|(slot, record)| (!record.takes_groups(), !voters.contains(slot)));
-        let present = staying.iter().filter(|(_, record)| record.takes_groups()).count();
+        let takes_groups = |slot: &Slot| table.members[slot].takes_groups();
+        let mut staying = voters::staying(table);
+        staying.sort_by_key(|slot| (!takes_groups(slot), !voters.contains(slot)));
+        let present = staying.partition_point(takes_groups);
         staying.truncate(self.copies.max(present.min(voters.len())));
-        Group::hashed(staying.into_iter().map(|(slot, _)| *slot), self.copies as u8)
+        Group::hashed(staying, self.copies as u8)
     }
 
     /// Whether the other members could keep all replicas without the member in `slot`.

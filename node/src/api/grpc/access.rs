@@ -5,11 +5,11 @@
 //! - The token is checked again for each request, because a client that reads no responses never sees its stream end.
 //! - A mount gives up after UNAUTHENTICATED, so a node that may merely be behind, or have a wrong clock, returns UNAVAILABLE.
 //!
-//! The metadata decides which inodes a token covers, and `chunk_access` decides about chunks.
+//! The metadata decides which inodes a token covers, and `chunks` decides about chunks.
 //!
 //! A token confines its client even with a certificate, or without TLS. A call on an inode outside the token's directory fails with
 //! `Stale`. `unlinked` lists no such inode, and a recall has no names of a directory that has been moved outside. An open stream ends
-//! about a second after its token has stopped working. An older node rejects the TLS handshake of a client without a certificate.
+//! at most about a second after its token has stopped working. An older node rejects the TLS handshake of a client without a certificate.
 //!
 //! With TLS, `AdministerSnapshots`, `SetObject` and the condition `Completing` need the certificate of a node or an administrator. No
 //! mount token permits the queries, operations and conditions of S3.
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use crate::node::{Components, NodeHandle};
 use futures::{Stream, StreamExt as _, stream};
 use quorumfs_metadata::{MountToken, TokenId, View};
-use quorumfs_node_leader::connection_info::{connection_of, role_of_client};
+use quorumfs_node_leader::connection_info::{Role, connection_of, role_of_client};
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::lease::{OtherNames, Recall, RecallScope};
 use quorumfs_wire::calls::ReplyStream;
@@ -40,21 +40,34 @@ pub(super) struct Confinement {
     filesystem: String,
 }
 
-/// Authenticates the client of `request`. Resolves to `None` if it may use the entire filesystem.
+/// An admitted client, and the node that serves it.
+pub(super) struct Caller {
+    pub(super) node: NodeHandle,
+    pub(super) role: Role,
+    /// `None` if the client may use the entire filesystem.
+    pub(super) confinement: Option<Confinement>,
+}
+
+/// Authenticates the client of `request`.
 pub(super) fn admit<T>(
     node: NodeHandle,
     request: &Request<T>,
-) -> impl Future<Output = Result<Option<Arc<Confinement>>, Status>> + use<T> {
+) -> impl Future<Output = Result<Arc<Caller>, Status>> + use<T> {
     let header = request.metadata().get(mount_token::HEADER).cloned();
-    let has_role = role_of_client(request.extensions()).is_some();
+    let role = role_of_client(request.extensions());
     let connection = connection_of(request.extensions());
     async move {
         let Some(header) = header else {
-            return has_role.then_some(None).ok_or_else(|| {
+            let role = role.ok_or_else(|| {
                 Status::unauthenticated(
                     "this node requires a client certificate (tls-cert and tls-key) or a mount token (token-file)",
                 )
-            });
+            })?;
+            return Ok(Arc::new(Caller {
+                node,
+                role,
+                confinement: None,
+            }));
         };
         let text = header.to_str().ok().and_then(|text| text.parse().ok());
         let text =
@@ -66,7 +79,11 @@ pub(super) fn admit<T>(
         if let Some(connection) = connection {
             connection.note_token();
         }
-        Ok(Some(Arc::new(confinement)))
+        Ok(Arc::new(Caller {
+            node,
+            role: Role::Mount,
+            confinement: Some(confinement),
+        }))
     }
 }
 
@@ -134,8 +151,8 @@ impl Confinement {
         if view.mount_token(self.id).is_none() {
             return Err(Status::unauthenticated(ended("was revoked")));
         }
-        if self.token.expires.is_some() && self.token.has_expired(parts.sessions.now()) {
-            let is_certain = parts.context.consensus.is_leader() && parts.write_path.time().is_some();
+        if self.token.expires.is_some() && self.token.has_expired(parts.context.stamps.now()) {
+            let is_certain = parts.context.consensus.is_leader() && parts.context.stamps.told().is_some();
             let message = ended("has expired");
             return Err(if is_certain {
                 Status::unauthenticated(message)
@@ -194,18 +211,19 @@ impl Confinement {
 
 /// Ends `responses` with the reason once the client's token, if it has one, is no longer valid.
 pub(super) fn while_valid<A: Send + 'static>(
-    node: NodeHandle,
-    confinement: Option<Arc<Confinement>>,
+    caller: Arc<Caller>,
     responses: impl Stream<Item = Result<A, Status>> + Send + 'static,
 ) -> ReplyStream<A> {
     let responses: ReplyStream<A> = Box::pin(responses);
-    let Some(confinement) = confinement else {
+    if caller.confinement.is_none() {
         return responses;
-    };
+    }
     let ended = Box::pin(async move {
         loop {
-            node.stream_checks().notified().await;
-            if let Some(status) = node.parts().and_then(|parts| confinement.check(parts).err()) {
+            caller.node.stream_checks().notified().await;
+            if let (Some(confinement), Some(parts)) = (&caller.confinement, caller.node.parts())
+                && let Err(status) = confinement.check(parts)
+            {
                 return status;
             }
         }

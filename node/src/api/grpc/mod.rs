@@ -2,8 +2,7 @@
 
 mod access;
 mod calls;
-mod chunk_access;
-mod chunk_parts;
+mod chunks;
 mod cluster_view;
 pub mod filesystem;
 pub mod peer;

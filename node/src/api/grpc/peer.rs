@@ -4,25 +4,32 @@
 //! clusters never mixes. A request that names another cluster, another node, or an earlier incarnation of this node is
 //! refused.
 
-mod chunks;
-mod layout;
-mod mounts;
-
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use quorumfs_flow::Activity;
 use quorumfs_node_cluster::health::encode_disk;
+use quorumfs_node_cluster::replication::ReplicaCheck;
+use quorumfs_node_cluster::replication::messages::{get_error, get_response, put_status, requested_range};
+use quorumfs_node_cluster::replication::peers::VERIFY_IDS_MAX;
+use quorumfs_node_leader::connection_info::reports_for;
+use quorumfs_node_leader::mounts;
+use quorumfs_node_leader::rebalance::{MemberChange, Rebalancer};
 use quorumfs_node_status::metrics::report::throughput;
-use quorumfs_proto::{ClientResponse, ClusterId, FsError, Member, Refusal, codec};
+use quorumfs_proto::{Chunk, ChunkId, ClientResponse, ClusterId, FsError, Member, Refusal, SessionId, codec};
 use quorumfs_wire as wire;
-use quorumfs_wire::calls::ReplyStream;
+use quorumfs_wire::administer_mounts_request::Action;
+use quorumfs_wire::calls::{ReplyStream, answer_calls};
+use quorumfs_wire::change_layout_request::Change;
 use quorumfs_wire::peer_server::Peer;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Rpc;
 use crate::node::{Components, Node, NodeHandle};
 use quorumfs_consensus::transport::{CLUSTER_KEY, NODE_KEY};
-use quorumfs_consensus::{BarrierError, Consensus, ProposeError};
+use quorumfs_consensus::{Consensus, ProposeError};
 use quorumfs_metadata::{Token, TokenId, level};
 use quorumfs_node_cluster::membership::changes::{ChangeError, Gone, IfSilent, TheirData};
 use quorumfs_node_cluster::membership::identity::Membership;
@@ -32,6 +39,12 @@ use quorumfs_node_status::metrics::links::{self, slow_links};
 
 /// The error that peers get while this node starts. It omits the reason, which might quote an error from those same peers.
 const NOT_READY: &str = "the node is still starting; its /status shows the reason";
+/// Maximum number of concurrent chunks of one stream.
+const CHUNKS_PER_STREAM_MAX: usize = 64;
+/// Maximum number of concurrent `AwaitChunks` requests per stream: more than the pushes that a chain head can have in flight.
+const AWAITS_PER_STREAM_MAX: usize = 16 << 10;
+/// Maximum number of chunk IDs accepted in one query of held chunks.
+const HELD_IDS_MAX: usize = 100_000;
 
 /// The service for other nodes.
 pub struct PeerService {
@@ -47,19 +60,17 @@ impl PeerService {
     /// Checks that the request is addressed to this cluster and node, and returns the node's components.
     fn admit<T>(&self, request: &Request<T>) -> Result<&Components, Status> {
         let parts = self.node.parts().ok_or_else(|| Status::unavailable(NOT_READY))?;
-        self.check_recipient(request, parts.cluster)?;
+        self.admit_to_consensus(request)?;
         Ok(parts)
     }
 
     /// Like [`PeerService::admit`], for Raft messages: a node that lost its state still votes with its log.
-    fn admit_to_consensus<T>(&self, request: &Request<T>) -> Result<Consensus, Status> {
-        let consensus = self.node.consensus();
-        let (cluster, consensus) = consensus.ok_or_else(|| Status::unavailable(NOT_READY))?;
-        self.check_recipient(request, cluster)?;
-        Ok(consensus.clone())
-    }
-
-    fn check_recipient<T>(&self, request: &Request<T>, cluster: ClusterId) -> Result<(), Status> {
+    fn admit_to_consensus<T>(&self, request: &Request<T>) -> Result<&Consensus, Status> {
+        let consensus = self
+            .node
+            .consensus()
+            .ok_or_else(|| Status::unavailable(NOT_READY))?;
+        let cluster = consensus.cluster();
         let named = request
             .metadata()
             .get(CLUSTER_KEY)
@@ -76,18 +87,8 @@ impl PeerService {
             Some(meant) if meant.as_bytes() != own.as_bytes() => Err(Status::failed_precondition(format!(
                 "this is node {own}, but the request is for another node"
             ))),
-            _ => Ok(()),
+            _ => Ok(consensus),
         }
-    }
-
-    /// Returns the reason why this node's state cannot be trusted, or an empty string if there is none.
-    fn trouble(&self) -> String {
-        let of_consensus = || {
-            self.node
-                .consensus()
-                .and_then(|(_, consensus)| consensus.trouble())
-        };
-        self.node.trouble().or_else(of_consensus).unwrap_or_default()
     }
 }
 
@@ -100,26 +101,33 @@ fn member_of(member: Option<wire::Member>) -> Result<Member, Status> {
     Member::try_from(member).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-/// Returns `None` if the command was applied. If this node is not the leader, returns the leader's address (empty if unknown).
-fn other_leader(response: ClientResponse) -> Result<Option<String>, Status> {
+/// Returns whether the command must go to another leader, and that leader's address (empty if unknown).
+fn other_leader(response: ClientResponse) -> Result<(bool, String), Status> {
     match response {
-        ClientResponse::Refused(Refusal::NotLeader { leader }) => Ok(Some(leader.unwrap_or_default())),
+        ClientResponse::Refused(Refusal::NotLeader { leader }) => Ok((true, leader.unwrap_or_default())),
         ClientResponse::Refused(Refusal::Unavailable { reason }) => Err(Status::unavailable(reason)),
         ClientResponse::Refused(_) => Err(Status::internal("the command was refused")),
         ClientResponse::Outcome(Err(FsError::NoSpace)) => Err(Status::failed_precondition(
             "the cluster has the maximum number of tokens; revoke one first",
         )),
-        ClientResponse::Outcome(_) | ClientResponse::Session(_) | ClientResponse::Reply(_) => Ok(None),
+        ClientResponse::Outcome(_) | ClientResponse::Session(_) | ClientResponse::Reply(_) => {
+            Ok((false, String::new()))
+        }
     }
 }
 
-/// Returns the gRPC address of the leader, empty if unknown; converts other errors to a status.
-fn leader_or_status(error: ChangeError) -> Result<String, Status> {
-    match error {
-        ChangeError::NotLeader(leader) => Ok(leader.map(|member| member.addresses.grpc).unwrap_or_default()),
-        ChangeError::Refused(reason) => Err(Status::failed_precondition(reason)),
-        ChangeError::Unavailable(reason) => Err(Status::unavailable(reason)),
-        ChangeError::NobodyThere(reason) => Err(Status::not_found(reason)),
+/// Like [`other_leader`], for a change of the cluster. The third value is its result, if this node has made it.
+fn changed_here<T>(result: Result<T, ChangeError>) -> Result<(bool, String, Option<T>), Status> {
+    match result {
+        Ok(value) => Ok((false, String::new(), Some(value))),
+        Err(ChangeError::NotLeader(leader)) => Ok((
+            true,
+            leader.map(|member| member.addresses.grpc).unwrap_or_default(),
+            None,
+        )),
+        Err(ChangeError::Refused(reason)) => Err(Status::failed_precondition(reason)),
+        Err(ChangeError::Unavailable(reason)) => Err(Status::unavailable(reason)),
+        Err(ChangeError::NobodyThere(reason)) => Err(Status::not_found(reason)),
     }
 }
 
@@ -138,26 +146,27 @@ impl Peer for PeerService {
             parts.relocations.claim(&from);
             let consensus = &parts.context.consensus;
             asker_is_member = Some(consensus.members().iter().any(|member| member.id == from.id));
-            if ClusterId::from_bytes(&request.cluster_id) == Some(parts.cluster) {
+            if ClusterId::from_bytes(&request.cluster_id) == Some(consensus.cluster()) {
                 asker_was_removed = consensus.confirms_removal(from.id).await;
                 leader = consensus.leader().map(|leader| leader.addresses.grpc);
             }
         }
-        let membership = self.node.membership();
-        let (cluster_id, members) = match &membership {
-            Some(known) => (
-                Bytes::copy_from_slice(&known.cluster.0),
-                known.initial_members.clone(),
-            ),
-            None => (Bytes::new(), Vec::new()),
-        };
+        let (cluster_id, members) = self
+            .node
+            .membership()
+            .map(|known| (Bytes::copy_from_slice(&known.cluster.0), known.initial_members))
+            .unwrap_or_default();
         Ok(Response::new(wire::HelloResponse {
             node: Some(self.node.own().clone().into()),
             cluster_id,
             empty: self.node.directory().is_fresh(),
             members: members.into_iter().map(Into::into).collect(),
             feature_level: level::NEWEST,
-            trouble: self.trouble(),
+            trouble: self
+                .node
+                .trouble()
+                .or_else(|| self.node.consensus()?.trouble())
+                .unwrap_or_default(),
             asker_is_member,
             asker_was_removed,
             leader,
@@ -168,9 +177,10 @@ impl Peer for PeerService {
     async fn join(&self, request: Request<wire::JoinRequest>) -> Rpc<wire::JoinResponse> {
         let parts = self.node.parts().ok_or_else(|| Status::unavailable(NOT_READY))?;
         let request = request.into_inner();
+        let cluster = parts.context.consensus.cluster();
         let wanted = ClusterId::from_bytes(&request.cluster_id);
-        if wanted.is_some_and(|wanted| wanted != parts.cluster) {
-            return Err(other_cluster(parts.cluster));
+        if wanted.is_some_and(|wanted| wanted != cluster) {
+            return Err(other_cluster(cluster));
         }
         let member = member_of(request.node)?;
         let if_silent = if request.replace {
@@ -182,15 +192,12 @@ impl Peer for PeerService {
             .membership_changes
             .add_learner(&member, request.feature_level, if_silent)
             .await;
-        let (not_leader, leader, members) = match joined {
-            Ok(members) => (false, String::new(), members),
-            Err(error) => (true, leader_or_status(error)?, Vec::new()),
-        };
+        let (not_leader, leader, members) = changed_here(joined)?;
         Ok(Response::new(wire::JoinResponse {
             not_leader,
             leader,
-            cluster_id: Bytes::copy_from_slice(&parts.cluster.0),
-            members: members.into_iter().map(Into::into).collect(),
+            cluster_id: Bytes::copy_from_slice(&cluster.0),
+            members: members.into_iter().flatten().map(Into::into).collect(),
         }))
     }
 
@@ -210,14 +217,13 @@ impl Peer for PeerService {
         if of.is_some_and(|of| self.node.directory().replaces(of)) {
             return Ok(Response::new(wire::MayRenounceResponse::default()));
         }
-        if of != Some(parts.cluster) {
-            return Err(other_cluster(parts.cluster));
+        let cluster = parts.context.consensus.cluster();
+        if of != Some(cluster) {
+            return Err(other_cluster(cluster));
         }
         let node = member_of(request.node)?.id;
-        let (not_leader, leader) = match parts.membership_changes.permit_rejoin(node, request.entry).await {
-            Ok(()) => (false, String::new()),
-            Err(error) => (true, leader_or_status(error)?),
-        };
+        let (not_leader, leader, _) =
+            changed_here(parts.membership_changes.permit_rejoin(node, request.entry).await)?;
         Ok(Response::new(wire::MayRenounceResponse { not_leader, leader }))
     }
 
@@ -250,14 +256,11 @@ impl Peer for PeerService {
             .membership_changes
             .invite(&request.get_ref().grpc_address)
             .await;
-        let (leader, node) = match added {
-            Ok(member) => (None, Some(member.into())),
-            Err(error) => (Some(leader_or_status(error)?), None),
-        };
+        let (not_leader, leader, member) = changed_here(added)?;
         Ok(Response::new(wire::AddMemberResponse {
-            not_leader: leader.is_some(),
-            leader: leader.unwrap_or_default(),
-            node,
+            not_leader,
+            leader,
+            node: member.map(Into::into),
         }))
     }
 
@@ -266,37 +269,43 @@ impl Peer for PeerService {
         request: Request<wire::RemoveMembersRequest>,
     ) -> Rpc<wire::RemoveMembersResponse> {
         let parts = self.admit(&request)?;
-        let wire::RemoveMembersRequest {
-            slots, cancel_slots, ..
-        } = request.get_ref();
-        let slots = slots.iter().chain(cancel_slots).map(|slot| u16::try_from(*slot));
+        let request = request.into_inner();
+        let slots = request
+            .slots
+            .iter()
+            .chain(&request.cancel_slots)
+            .map(|slot| u16::try_from(*slot));
         let slots = slots
             .collect::<Result<_, _>>()
             .map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
-        let gone = if request.get_ref().repeated_request {
+        let gone = if request.repeated_request {
             Gone::PassOver
         } else {
             Gone::Refuse
         };
-        let mut answer = wire::RemoveMembersResponse::default();
+
         let changes = &parts.membership_changes;
-        answer.cancelled = !cancel_slots.is_empty();
-        let removal = if answer.cancelled {
+        let (cancelled, mut warning) = (!request.cancel_slots.is_empty(), String::new());
+        let removal = if cancelled {
             changes.cancel_removal(&slots).await.map(|()| None)
         } else {
-            answer.warning = changes.removal_warning(&slots).unwrap_or_default();
-            let data = if request.get_ref().accept_loss {
+            warning = changes.removal_warning(&slots).unwrap_or_default();
+            let data = if request.accept_loss {
                 TheirData::Lost
             } else {
                 TheirData::Needed
             };
             changes.remove(&slots, gone, data).await
         };
-        match removal {
-            Ok(pending) => answer.pending = pending.unwrap_or_default(),
-            Err(error) => (answer.leader, answer.not_leader) = (leader_or_status(error)?, true),
-        }
-        Ok(Response::new(answer))
+        let (not_leader, leader, pending) = changed_here(removal)?;
+        Ok(Response::new(wire::RemoveMembersResponse {
+            not_leader,
+            leader,
+            cancelled,
+            warning,
+            pending: pending.flatten().unwrap_or_default(),
+            ..Default::default()
+        }))
     }
 
     async fn set_replicas(
@@ -306,11 +315,8 @@ impl Peer for PeerService {
         let parts = self.admit(&request)?;
         let replicas = u8::try_from(request.get_ref().replicas)
             .map_err(|_| Status::invalid_argument("the number of replicas is above 255"))?;
-        let leader = other_leader(parts.write_path.set_replicas(replicas).await)?;
-        Ok(Response::new(wire::SetReplicasResponse {
-            not_leader: leader.is_some(),
-            leader: leader.unwrap_or_default(),
-        }))
+        let (not_leader, leader) = other_leader(parts.write_path.set_replicas(replicas).await)?;
+        Ok(Response::new(wire::SetReplicasResponse { not_leader, leader }))
     }
 
     async fn change_layout(
@@ -318,8 +324,8 @@ impl Peer for PeerService {
         request: Request<wire::ChangeLayoutRequest>,
     ) -> Rpc<wire::ChangeLayoutResponse> {
         let parts = self.admit(&request)?;
-        let result = layout::change(&parts.rebalancer, request.into_inner()).await;
-        let not_leader = result.err().map(leader_or_status).transpose()?.is_some();
+        let result = change_layout(&parts.rebalancer, request.into_inner()).await;
+        let (not_leader, ..) = changed_here(result)?;
         Ok(Response::new(wire::ChangeLayoutResponse { not_leader }))
     }
 
@@ -334,10 +340,11 @@ impl Peer for PeerService {
             previous_slot: parts.context.consensus.id().slot.into(),
             ..wire::MoveLeadershipResponse::default()
         };
-        match parts.leadership.transfer(slot).await {
-            Ok(Transfer::Done(slot)) => response.slot = slot.into(),
-            Ok(Transfer::Failed(reason)) => response.failure = reason,
-            Err(error) => response.not_leader = leader_or_status(error).map(|_| true)?,
+        let (.., transfer) = changed_here(parts.leadership.clone().transfer(slot).await)?;
+        match transfer {
+            Some(Transfer::Done(slot)) => response.slot = slot.into(),
+            Some(Transfer::Failed(reason)) => response.failure = reason,
+            None => response.not_leader = true,
         }
         Ok(Response::new(response))
     }
@@ -349,11 +356,8 @@ impl Peer for PeerService {
             .then(|| codec::decode::<Token>(&token))
             .transpose();
         let token = token.map_err(|error| Status::invalid_argument(format!("not a token: {error}")))?;
-        let leader = other_leader(parts.write_path.set_token(TokenId(id), token).await)?;
-        Ok(Response::new(wire::SetTokenResponse {
-            not_leader: leader.is_some(),
-            leader: leader.unwrap_or_default(),
-        }))
+        let (not_leader, leader) = other_leader(parts.write_path.set_token(TokenId(id), token).await)?;
+        Ok(Response::new(wire::SetTokenResponse { not_leader, leader }))
     }
 
     async fn administer_mounts(
@@ -361,7 +365,16 @@ impl Peer for PeerService {
         request: Request<wire::AdministerMountsRequest>,
     ) -> Rpc<wire::AdministerMountsResponse> {
         let parts = self.admit(&request)?;
-        let response = mounts::administer(&self.node, parts, request.into_inner()).await?;
+        let response = match administer(&self.node, parts, request.into_inner()).await {
+            Ok(response) => response,
+            Err(Refusal::NotLeader { .. }) => wire::AdministerMountsResponse {
+                not_leader: true,
+                ..Default::default()
+            },
+            Err(Refusal::Unavailable { reason }) => return Err(Status::unavailable(reason)),
+            Err(Refusal::Invalid { reason }) => return Err(Status::invalid_argument(reason)),
+            Err(other) => return Err(Status::internal(format!("the command was refused: {other:?}"))),
+        };
         Ok(Response::new(response))
     }
 
@@ -391,7 +404,7 @@ impl Peer for PeerService {
     async fn append_entries(
         &self,
         request: Request<Streaming<wire::RaftMessage>>,
-    ) -> Rpc<ReplyStream<wire::RaftMessage>> {
+    ) -> Rpc<Self::AppendEntriesStream> {
         let consensus = self.admit_to_consensus(&request)?;
         Ok(consensus.append_stream(request.into_inner()))
     }
@@ -426,30 +439,119 @@ impl Peer for PeerService {
     async fn push_chunks(
         &self,
         request: Request<Streaming<wire::PutChunkRequest>>,
-    ) -> Rpc<ReplyStream<wire::PutChunkResponse>> {
+    ) -> Rpc<Self::PushChunksStream> {
         let parts = self.admit(&request)?;
-        Ok(Response::new(chunks::store(parts, request)))
+        let recovery = parts.recovery.clone();
+        let answer = move |request: wire::PutChunkRequest| {
+            let recovery = recovery.clone();
+            async move {
+                let chain = wire::node_ids(&request.forward_to);
+                match Chunk::try_from(request) {
+                    Ok(chunk) => recovery.receive_push(chunk, &chain).await,
+                    Err(malformed) => put_status(malformed.status(), malformed.to_string()),
+                }
+            }
+        };
+        let reports = reports_for(&request, Activity::default());
+        Ok(Response::new(Box::pin(answer_calls(
+            wire::chunk_stream::receive(request, parts.context.peers.inbound.clone()),
+            CHUNKS_PER_STREAM_MAX,
+            (),
+            reports,
+            answer,
+        ))))
     }
 
     async fn await_chunks(
         &self,
         request: Request<Streaming<wire::AwaitChunkRequest>>,
-    ) -> Rpc<ReplyStream<wire::PutChunkResponse>> {
+    ) -> Rpc<Self::AwaitChunksStream> {
         let parts = self.admit(&request)?;
-        Ok(Response::new(chunks::await_arrival(parts, request.into_inner())))
+        let recovery = parts.recovery.clone();
+        let answer = move |request: wire::AwaitChunkRequest| {
+            let recovery = recovery.clone();
+            async move {
+                match request.chunk {
+                    Some(id) => recovery.answer_await(id.into(), request.wait).await,
+                    None => put_status(
+                        wire::ChunkStatus::Invalid,
+                        String::from("the chunk id is missing"),
+                    ),
+                }
+            }
+        };
+        Ok(Response::new(Box::pin(answer_calls(
+            request.into_inner(),
+            AWAITS_PER_STREAM_MAX,
+            (),
+            None,
+            answer,
+        ))))
     }
 
     async fn fetch_chunks(
         &self,
         request: Request<Streaming<wire::GetChunkRequest>>,
-    ) -> Rpc<ReplyStream<wire::GetChunkResponse>> {
+    ) -> Rpc<Self::FetchChunksStream> {
         let parts = self.admit(&request)?;
-        Ok(Response::new(chunks::read(parts, request.into_inner())))
+        let (content, repair) = (parts.context.content.clone(), parts.repair.clone());
+        let peers = parts.context.peers.clone();
+        let answer = move |request: wire::GetChunkRequest| {
+            let (content, repair) = (content.clone(), repair.clone());
+            let is_busy = peers.is_busy();
+            async move {
+                let (id, offset, length) = match requested_range(&request) {
+                    Ok(asked) => asked,
+                    Err(malformed) => return get_error(malformed.status(), malformed.to_string()),
+                };
+                let range = content.read_async(id, offset, length).await;
+                if let Err(bad) = &range
+                    && bad.is_corruption()
+                {
+                    // The caller will try another node, but this replica must still be repaired.
+                    let reason = bad.to_string();
+                    quorumfs_runtime::spawn(async move { repair.report_corrupt(id, reason).await });
+                }
+                // The second condition covers a disk that has returned since the read.
+                let may_have_it =
+                    || content.list().iter().any(|disk| disk.state.is_lost()) || content.contains(id);
+                wire::GetChunkResponse {
+                    is_busy,
+                    holders_unreachable: range.is_err() && may_have_it(),
+                    ..get_response(range)
+                }
+            }
+        };
+        Ok(Response::new(Box::pin(answer_calls(
+            request.into_inner(),
+            CHUNKS_PER_STREAM_MAX,
+            (),
+            None,
+            answer,
+        ))))
     }
 
     async fn held_chunks(&self, request: Request<wire::HeldChunksRequest>) -> Rpc<wire::HeldChunksResponse> {
         let parts = self.admit(&request)?;
-        Ok(Response::new(chunks::held(parts, request.into_inner()).await?))
+        let (content, placement) = (parts.context.content.clone(), parts.context.placement.clone());
+        let chunks = request.into_inner().chunks;
+        if chunks.len() > HELD_IDS_MAX {
+            return Err(Status::invalid_argument(format!(
+                "the query has more than {HELD_IDS_MAX} chunks"
+            )));
+        }
+        // This blocks while excess replicas are deleted, which can wait for the disk, so it must not run on a runtime thread.
+        let answered = quorumfs_runtime::blocking(move || {
+            let holds = |id: &wire::ChunkId| content.holds(ChunkId::from(*id));
+            placement.with_epoch(|| chunks.iter().map(holds).collect())
+        });
+        let (placement_epoch, held) = answered
+            .await
+            .map_err(|failed| Status::internal(failed.to_string()))?;
+        Ok(Response::new(wire::HeldChunksResponse {
+            held,
+            placement_epoch,
+        }))
     }
 
     async fn verify_chunks(
@@ -457,7 +559,33 @@ impl Peer for PeerService {
         request: Request<wire::VerifyChunksRequest>,
     ) -> Rpc<wire::VerifyChunksResponse> {
         let parts = self.admit(&request)?;
-        Ok(Response::new(chunks::verify(parts, request.into_inner()).await?))
+        let ids: Vec<ChunkId> = request
+            .into_inner()
+            .chunks
+            .into_iter()
+            .map(ChunkId::from)
+            .collect();
+        if ids.len() > VERIFY_IDS_MAX {
+            return Err(Status::invalid_argument(format!(
+                "the request has more than {VERIFY_IDS_MAX} chunks"
+            )));
+        }
+        let verdicts = parts.repair.verify_own(ids).await;
+        let answer = |verdict: ReplicaCheck| {
+            let (status, detail) = match verdict {
+                ReplicaCheck::Healthy => (wire::ChunkStatus::Ok, String::new()),
+                ReplicaCheck::Missing => (wire::ChunkStatus::NotFound, String::new()),
+                ReplicaCheck::Corrupt(what) => (wire::ChunkStatus::Corrupt, what),
+                ReplicaCheck::Unknown(why) => (wire::ChunkStatus::Unavailable, why),
+            };
+            wire::ChunkVerdict {
+                status: status.into(),
+                detail,
+            }
+        };
+        Ok(Response::new(wire::VerifyChunksResponse {
+            verdicts: verdicts.into_iter().map(answer).collect(),
+        }))
     }
 
     async fn state_digest(
@@ -481,8 +609,13 @@ impl Peer for PeerService {
 
     async fn read_index(&self, request: Request<wire::ReadIndexRequest>) -> Rpc<wire::ReadIndexResponse> {
         let parts = self.admit(&request)?;
-        let refused = |error: BarrierError| Status::unavailable(error.to_string());
-        parts.context.consensus.barrier().await.map_err(refused)?;
+
+        parts
+            .context
+            .consensus
+            .barrier()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(wire::ReadIndexResponse {
             index: parts.context.metadata.position().index,
         }))
@@ -551,14 +684,114 @@ impl Peer for PeerService {
             flushed_index: Some(parts.context.consensus.flushed_index()),
             bulk_blocked_term: parts.health.bulk_blocked_term(),
             lost: LostChunks::report(&parts.recovery.lost(), &parts.context.placement.snapshot()),
-            uptime_ms: self.node.metrics().uptime().as_millis() as u64,
+            uptime_ms: metrics.uptime().as_millis() as u64,
             aside: Some(aside.unwrap_or_default()),
             ..brief
         }))
     }
 
     async fn probe(&self, request: Request<wire::ProbeRequest>) -> Rpc<wire::ProbeResponse> {
-        let health = self.admit(&request)?.health.clone();
+        let health = &self.admit(&request)?.health;
         Ok(Response::new(health.answer(request.into_inner()).await))
     }
+}
+
+/// Decodes an administrator's change of the layout, which another node has validated and forwarded.
+async fn change_layout(
+    rebalancer: &Rebalancer,
+    request: wire::ChangeLayoutRequest,
+) -> Result<(), ChangeError> {
+    let refused = |reason: &str| ChangeError::Refused(reason.to_string());
+    let slot = u16::try_from(request.slot).map_err(|_| refused("the slot is above 65535"))?;
+    match request.change {
+        Some(Change::Enable(_)) => rebalancer.enable().await,
+        Some(Change::RebuildAfterS(seconds)) => {
+            rebalancer
+                .set_rebuild_after((seconds > 0).then_some(seconds))
+                .await
+        }
+        Some(Change::MaintenanceS(seconds)) => {
+            let duration = (seconds > 0).then(|| Duration::from_secs(seconds.into()));
+            rebalancer.set_maintenance(slot, duration).await
+        }
+        Some(Change::Member(member)) => {
+            let change = MemberChange {
+                zone: member.sets_zone.then_some(member.zone),
+                fixed_weight_bytes: member.sets_weight.then_some(member.fixed_weight_bytes),
+            };
+            rebalancer.set_member(slot, change).await
+        }
+        None => Err(refused("the leader does not know this change: upgrade all nodes")),
+    }
+}
+
+/// Decodes an administrator's request about mounts, which another node has validated and forwarded.
+async fn administer(
+    node: &Node,
+    parts: &Components,
+    request: wire::AdministerMountsRequest,
+) -> Result<wire::AdministerMountsResponse, Refusal> {
+    parts.read_path.must_lead()?;
+    if parts.context.placement.feature_level() < level::MOUNT_TOKENS {
+        return Err(Refusal::unavailable(
+            "not all members are known to support mount tokens yet",
+        ));
+    }
+    let leader = &parts.calls;
+    leader.enter_term().await?;
+    let invalid = |reason: String| Refusal::Invalid { reason };
+    let mut response = wire::AdministerMountsResponse::default();
+    let result = match request.action {
+        Some(Action::List(_)) => {
+            response.contacts = contacts(node, parts);
+            Ok(())
+        }
+        Some(Action::EvictSession(session)) => {
+            let result = mounts::evict(leader, SessionId(session)).await?;
+            node.metrics().mounts.closed(SessionId(session));
+            result
+        }
+        Some(Action::NodeStops(_)) => {
+            mounts::prepare_for_stop(leader).await;
+            Ok(())
+        }
+        Some(Action::SetToken(set)) if set.token.is_empty() => {
+            mounts::revoke_token(leader, TokenId(set.id)).await?
+        }
+        Some(Action::SetToken(set)) => {
+            let token =
+                codec::decode(&set.token).map_err(|error| invalid(format!("not a mount token: {error}")))?;
+            mounts::create_token(leader.clone(), TokenId(set.id), token).await?
+        }
+        None => {
+            return Err(invalid(
+                "the leader does not know this request: upgrade all nodes".into(),
+            ));
+        }
+    };
+    if let Err(error) = result {
+        response.rejection = codec::encode(&error);
+    }
+    Ok(response)
+}
+
+fn contacts(node: &Node, parts: &Components) -> Vec<wire::MountContact> {
+    let rows = node.metrics().mounts.rows();
+    let reports: HashMap<_, _> = rows.iter().map(|row| (row.session.as_str(), row)).collect();
+    let contacts = parts.sessions.last_contacts().into_iter();
+    Vec::from_iter(contacts.map(|(session, address, silence)| {
+        let report = reports.get(session.to_string().as_str()).copied();
+        let bytes_of = |verb: &str| {
+            let mut verbs = report?.statistics.verbs.iter();
+            Some(verbs.find(|row| row.verb == verb).map_or(0, |row| row.bytes))
+        };
+        wire::MountContact {
+            session: session.0,
+            address: address.map(|address| address.ip().to_canonical().to_string()),
+            silent_s: silence.as_secs(),
+            description: report.map(|report| report.description.clone()),
+            read_bytes: bytes_of("read"),
+            written_bytes: bytes_of("write"),
+        }
+    }))
 }

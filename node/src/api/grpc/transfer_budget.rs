@@ -17,36 +17,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// The budget that all streams share. It is more than a fast disk writes in 0.1 s.
 pub const TRANSFER_BYTES_MAX: usize = 256 << 20;
 
-/// The budget of a process. Clones share it.
-#[derive(Clone, Debug)]
-pub struct TransferBudget {
-    shared: Arc<Semaphore>,
-}
-
-impl Default for TransferBudget {
-    fn default() -> TransferBudget {
-        TransferBudget::bounded(TRANSFER_BYTES_MAX)
-    }
-}
-
-impl TransferBudget {
-    /// Creates a shared budget of `bytes_max`.
-    pub fn bounded(bytes_max: usize) -> TransferBudget {
-        TransferBudget {
-            shared: Arc::new(Semaphore::new(bytes_max)),
-        }
-    }
-
-    /// Returns the budget of one stream; `bytes` returns the size of a request or of its response.
-    pub fn stream<Q>(&self, bytes: fn(&Q) -> u32) -> StreamBudget<Q> {
-        StreamBudget {
-            shared: Arc::clone(&self.shared),
-            own: Arc::new(Semaphore::new(1)),
-            bytes,
-        }
-    }
-}
-
 /// The budget of one stream.
 #[derive(Debug)]
 pub struct StreamBudget<Q> {
@@ -54,6 +24,17 @@ pub struct StreamBudget<Q> {
     /// The one chunk that a stream may always transfer.
     own: Arc<Semaphore>,
     bytes: fn(&Q) -> u32,
+}
+
+impl<Q> StreamBudget<Q> {
+    /// Creates a budget that draws on the `shared` one; `bytes` returns the size of a request or of its response.
+    pub fn new(shared: &Arc<Semaphore>, bytes: fn(&Q) -> u32) -> StreamBudget<Q> {
+        StreamBudget {
+            shared: shared.clone(),
+            own: Arc::new(Semaphore::new(1)),
+            bytes,
+        }
+    }
 }
 
 /// Admits a request when its bytes fit in the budget. The bytes are charged until the response has been sent.
@@ -109,8 +90,11 @@ mod tests {
 
     #[tokio::test]
     async fn streams_share_a_budget_and_each_carries_one_chunk_in_any_case() {
-        let budget = TransferBudget::bounded(4 << 20);
-        let (greedy, modest) = (budget.stream(|_| MIB), budget.stream(|_| MIB));
+        let budget = Arc::new(Semaphore::new(4 << 20));
+        let (greedy, modest) = (
+            StreamBudget::new(&budget, |_| MIB),
+            StreamBudget::new(&budget, |_| MIB),
+        );
         let admit = |share: &StreamBudget<()>| share.admit(&()).now_or_never().flatten();
         let mut permits: Vec<_> = std::iter::from_fn(|| admit(&greedy)).collect();
         assert_eq!(permits.len(), 5, "the shared budget, and one chunk of the stream");

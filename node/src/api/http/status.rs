@@ -33,7 +33,7 @@ pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
     let recovery = parts.recovery.status();
     let content = parts.context.content.flush_counts();
     StatusReport {
-        cluster_id: Some(parts.cluster.to_string()),
+        cluster_id: Some(parts.context.consensus.cluster().to_string()),
         role: reported_role(consensus.role),
         is_leader: consensus.role == Role::Leader,
         leader: parts.context.consensus.leader().as_ref().map(about),

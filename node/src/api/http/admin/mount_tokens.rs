@@ -87,8 +87,9 @@ pub(super) fn mount_string(parts: &Components, token: String) -> String {
     // While a node is being replaced, two members have its address.
     addresses.dedup();
     let authority = parts
-        .certificates
-        .as_ref()
+        .context
+        .transport
+        .certificates()
         .map(|certificates| certificates.authority_pem());
     MountString {
         addresses,
@@ -100,7 +101,7 @@ pub(super) fn mount_string(parts: &Components, token: String) -> String {
 
 /// Returns how a client could avoid the limits of a mount token, if it could.
 pub(super) fn warning(node: &Node, parts: &Components) -> Option<String> {
-    let warning = if parts.certificates.is_none() {
+    let warning = if parts.context.transport.certificates().is_none() {
         "this cluster does not use TLS, so anybody who can reach it can mount all files without a token"
     } else if node.is_open_until_token() {
         "HTTP requests need no token yet, so anybody who can reach a node can access all files; to require one, create a \
