@@ -374,7 +374,7 @@ impl Compactor {
             let copied = self
                 .rewriter
                 .copy(&relocation.pieces, 0..bytes, Purpose::Compaction, body);
-            match copied.await.map_err(anyhow::Error::msg)? {
+            match copied.await? {
                 Rewritten::Done => self.metrics.compaction.lock().moved_bytes += bytes,
                 Rewritten::Overtaken => {}
                 Rewritten::Unreadable(chunk) => {

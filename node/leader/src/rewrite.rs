@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use bytes::BytesMut;
 use futures::StreamExt as _;
 use quorumfs_proto::call::Mutation;
@@ -29,7 +30,7 @@ use crate::sessions::SessionTracker;
 use crate::write::WritePath;
 use quorumfs_content::COMPACTION_COUNTER_MIN;
 use quorumfs_metadata::{
-    ApplyResult, COMMAND_FREED_EXTENTS_MAX, Failure, LogBody, SessionKey, TooFragmented, View,
+    ApplyResult, COMMAND_FREED_EXTENTS_MAX, Failure, LogBody, SessionKey, TooFragmented,
 };
 
 /// Lifetime of a session of this node.
@@ -119,7 +120,7 @@ impl Rewriter {
         );
         while Instant::now() < deadline {
             if let Err(reason) = self.combine_extents(fragmented, deadline).await {
-                warn!(inode = %fragmented.inode, reason, "cannot compact the extents that block a write");
+                warn!(inode = %fragmented.inode, %reason, "cannot compact the extents that block a write");
                 why = format!(": {reason}");
                 break;
             }
@@ -136,22 +137,22 @@ impl Rewriter {
     }
 
     /// Makes one compaction pass over the extents that block a mutation.
-    async fn combine_extents(&self, fragmented: TooFragmented, deadline: Instant) -> Result<(), String> {
+    async fn combine_extents(&self, fragmented: TooFragmented, deadline: Instant) -> anyhow::Result<()> {
         let _turn = self.combining.lock().await;
         let TooFragmented { inode, from, to } = fragmented;
         let mut at = from;
         let mut extents = 0;
         while Instant::now() < deadline {
-            let found = self.read_metadata(move |view| Ok(Failure::split(view.runs(inode, at, to))?));
+            let found = self
+                .read_path
+                .context
+                .read_metadata(move |view| Ok(Failure::split(view.runs(inode, at, to))?));
             // If the file is gone, the mutation gets that as its result.
             let Ok(found) = found.await? else { return Ok(()) };
             if found.has_cuts {
                 let extents_max = COMMAND_FREED_EXTENTS_MAX;
                 let step = LogBody::ReclaimUnlinked { inode, extents_max };
-                self.write_path
-                    .housekeep(step)
-                    .await
-                    .map_err(|error| error.to_string())?;
+                self.write_path.housekeep(step).await?;
                 continue;
             }
             extents += found.extents;
@@ -165,7 +166,7 @@ impl Rewriter {
                 };
                 let copying = self.copy(&run.extents, run.from()..run.to(), Purpose::Write, body);
                 if let Rewritten::Unreadable(chunk) = copying.await? {
-                    return Err(format!("cannot read chunk {chunk}"));
+                    bail!("cannot read chunk {chunk}");
                 }
             }
             match found.goes_on_at {
@@ -184,12 +185,16 @@ impl Rewriter {
         range: Range<u64>,
         purpose: Purpose,
         body: impl FnOnce(NewChunk) -> LogBody,
-    ) -> Result<Rewritten, String> {
+    ) -> anyhow::Result<Rewritten> {
         let payload = match self.read(extents, range).await {
             Ok(payload) => payload,
             Err((chunk, reason)) => {
                 debug!(%chunk, reason, "cannot read a chunk in order to copy it");
-                let record = self.read_metadata(move |view| view.chunk(chunk)).await?;
+                let record = self
+                    .read_path
+                    .context
+                    .read_metadata(move |view| view.chunk(chunk))
+                    .await?;
                 return Ok(record.map_or(Rewritten::Overtaken, |_| Rewritten::Unreadable(chunk)));
             }
         };
@@ -204,9 +209,7 @@ impl Rewriter {
             session: session.id,
             counter: first_counter + session.next_counter.fetch_add(1, Ordering::Relaxed),
         };
-        let created = quorumfs_runtime::blocking(move || Chunk::new(id, payload));
-        let stored = created.await.map_err(|panic| panic.to_string())?;
-        let stored = stored.map_err(|bad| bad.to_string())?;
+        let stored = quorumfs_runtime::blocking(move || Chunk::new(id, payload)).await??;
         let chunk = NewChunk {
             id,
             length: stored.length(),
@@ -217,14 +220,14 @@ impl Rewriter {
             Purpose::Write => self.write_path.put_chunk(stored, None).await,
             Purpose::Compaction => self.write_path.put_admitted(stored).await,
         };
-        put.map_err(|error| error.to_string())?;
+        put?;
         let reason = match self.write_path.commit_with_chunk(body(chunk), id).await {
             Ok(ApplyResult::Done) => return Ok(Rewritten::Done),
             Ok(ApplyResult::Outcome(Err(FsError::Stale | FsError::TooBig))) => {
                 return Ok(Rewritten::Overtaken);
             }
-            Ok(other) => format!("the rewrite has an unexpected result: {other}"),
-            Err(error) => error.to_string(),
+            Ok(other) => anyhow!("the rewrite has an unexpected result: {other}"),
+            Err(error) => error.into(),
         };
         // Abandon the session and let it expire, because its last command had an unknown or unexpected result.
         *self.session.lock().await = None;
@@ -256,21 +259,8 @@ impl Rewriter {
         Ok(bytes.freeze())
     }
 
-    /// Reads the metadata on a blocking thread.
-    pub(super) async fn read_metadata<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&View) -> Result<T, Failure> + Send + 'static,
-    ) -> Result<T, String> {
-        let metadata = self.read_path.context.metadata.clone();
-        let result = quorumfs_runtime::blocking(move || read(&metadata.view()?)).await;
-        match result {
-            Ok(found) => found.map_err(|fault| fault.to_string()),
-            Err(panic) => Err(panic.to_string()),
-        }
-    }
-
     /// Returns the session that owns new chunks, opening one if necessary.
-    async fn own_session(&self) -> Result<Arc<OwnSession>, String> {
+    async fn own_session(&self) -> anyhow::Result<Arc<OwnSession>> {
         let mut own = self.session.lock().await;
         let term = self.read_path.context.consensus.term();
         if let Some(session) = own.as_ref().filter(|session| session.term == term) {
@@ -290,10 +280,9 @@ impl Rewriter {
                 certificate: None,
             },
         };
-        match self.write_path.housekeep(open).await {
-            Ok(ApplyResult::Done) => Ok(Arc::clone(own.insert(Arc::new(session)))),
-            Ok(other) => Err(format!("opening a session has an unexpected result: {other}")),
-            Err(error) => Err(error.to_string()),
+        match self.write_path.housekeep(open).await? {
+            ApplyResult::Done => Ok(Arc::clone(own.insert(Arc::new(session)))),
+            other => bail!("opening a session has an unexpected result: {other}"),
         }
     }
 
