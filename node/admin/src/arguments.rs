@@ -1,24 +1,16 @@
 //! The command-line arguments. Clap turns the doc comments in this file into `--help` and the man pages.
 
-mod disk;
 mod empty;
 mod members;
-mod mounts;
 mod setup;
 mod share;
 mod snapshot_protection;
-mod token;
-mod volumes;
 
-pub use disk::DiskAction;
 pub use empty::reject_empty_values;
 pub use members::{LayoutAction, MembersAction};
-pub use mounts::MountsAction;
 pub use setup::{InitArgs, InviteArgs, JoinArgs, NodeOptions, host};
 pub use share::ShareArgs;
 pub use snapshot_protection::{LockArgs, SettingsChanges};
-pub use token::{S3Format, ScopeArg, TokenAction};
-pub use volumes::VolumePluginArgs;
 
 use std::path::PathBuf;
 
@@ -554,6 +546,142 @@ fn parse_yes_or_no(text: &str) -> Result<bool, &'static str> {
         "no" => Ok(false),
         _ => Err("expected `yes` or `no`"),
     }
+}
+
+#[derive(Debug, Subcommand)]
+pub enum DiskAction {
+    /// List the node's disks with their state and usage.
+    List,
+    /// Store file data on another disk; also reopens a failed or replaced disk, and cancels a drain.
+    Add {
+        /// Directory on the node at which the disk is mounted; the node's user must own it.
+        directory: PathBuf,
+        /// Accept a directory on the root filesystem.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Move a disk's data to the node's other disks, in the background.
+    Drain {
+        /// Directory of the disk.
+        directory: PathBuf,
+        /// Show the progress, and return when the disk is empty.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Stop using a drained, failed or missing disk. Its files are left unchanged.
+    Forget {
+        /// Directory of the disk.
+        directory: PathBuf,
+        /// Forget a disk that still has data. The node fetches that data again, provided that other nodes have it.
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum MountsAction {
+    /// List the mounts with their version, scope, traffic and locked files (the default).
+    List,
+    /// End the session of a mount, which releases its locks.
+    ///
+    /// Its applications get I/O errors on the files that they had locked. A mount that is still running continues with a new
+    /// session; to keep it out, revoke its token.
+    Evict {
+        /// The session, as shown by `quorumfs mounts`.
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        session: String,
+    },
+}
+
+/// The permissions of a token. Each scope includes the preceding ones.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum ScopeArg {
+    /// Read files and cluster status.
+    Read,
+    /// Also modify files.
+    Write,
+    /// Also administer the cluster.
+    Admin,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum TokenAction {
+    /// Create a token and print it. It cannot be displayed again.
+    Create {
+        /// A label that describes the token's purpose.
+        name: String,
+        /// Create a token for mounting instead of the API. Save it in a file, and mount with `-o token-file=FILE`.
+        #[arg(long)]
+        mount: bool,
+        /// Print the token's S3 keys instead of the token; --json prints both.
+        #[arg(long, value_enum, value_name = "FORMAT", num_args = 0..=1, require_equals = true)]
+        #[arg(default_missing_value = "env", conflicts_with_all = ["mount", "owner"])]
+        s3: Option<S3Format>,
+        /// Permissions to grant. The default is read, or write with --mount or --s3.
+        #[arg(long, value_enum)]
+        scope: Option<ScopeArg>,
+        /// Make this user and group the owner of everything that the mount creates.
+        #[arg(long, value_name = "UID:GID", requires = "mount")]
+        owner: Option<String>,
+        /// Restrict the token to this directory tree. By default, it is unrestricted.
+        #[arg(long)]
+        directory: Option<String>,
+        /// Number of days until the token expires. By default, it never expires.
+        #[arg(long = "valid-days", value_name = "DAYS")]
+        days: Option<u32>,
+    },
+    /// Print the S3 keys of an existing token.
+    S3 {
+        /// Token ID, as shown by `token list`; only for administrators. Defaults to the token that this command uses.
+        id: Option<String>,
+        /// The form in which to print the keys.
+        #[arg(long, value_enum, default_value = "env")]
+        format: S3Format,
+    },
+    /// List all tokens, without their secrets.
+    List,
+    /// Revoke tokens.
+    Revoke {
+        /// Token IDs, as shown by `token list`.
+        #[arg(required = true)]
+        ids: Vec<String>,
+    },
+}
+
+/// The form in which S3 keys are printed.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum S3Format {
+    /// Shell commands that set the variables of aws, the AWS SDKs and restic, and define the rclone remote `quorumfs:`.
+    Env,
+    /// The profile `quorumfs`, for ~/.aws/config.
+    Aws,
+    /// The remote `quorumfs`, for rclone.conf.
+    Rclone,
+}
+
+#[derive(Debug, Args)]
+pub struct VolumePluginArgs {
+    /// Directory that contains the volumes, as a path from the root of the filesystem.
+    #[arg(
+        long,
+        env = "QUORUMFS_VOLUME_DIRECTORY",
+        default_value = "volumes",
+        value_name = "PATH"
+    )]
+    pub directory: String,
+    /// Further mount options for every volume, such as durability=close.
+    #[arg(long, env = "QUORUMFS_VOLUME_MOUNT_OPTIONS", value_name = "OPTIONS")]
+    pub mount_options: Option<String>,
+    /// Unix socket to listen on. Docker takes the driver's name from the socket's.
+    #[arg(
+        long,
+        default_value = "/run/docker/plugins/quorumfs.sock",
+        value_name = "FILE"
+    )]
+    pub socket: PathBuf,
+    /// Local directory for the mount points and their tokens.
+    #[arg(long, default_value = "/run/quorumfs-volumes", value_name = "DIR")]
+    pub state: PathBuf,
 }
 
 #[cfg(test)]

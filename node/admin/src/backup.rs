@@ -22,6 +22,7 @@ pub use base::Unusable;
 pub use unpack::Removal;
 use unpack::{TEXT_BYTES_MAX, Tree};
 
+use crate::file_errors::{FileContext as _, if_exists};
 use crate::output::{complain, printable};
 use crate::tar_members::TarStream;
 
@@ -48,29 +49,19 @@ struct Manifest {
 }
 
 /// Identifies a snapshot. The time is included because names can be reused.
-#[derive(PartialEq, Eq, Deserialize, Serialize)]
+#[derive(PartialEq, Eq, Deserialize, Serialize, derive_more::Display)]
+#[display("'{name}' (created {})", crate::local_time::shown(time))]
 struct Identity {
     name: String,
     time: String,
 }
 
-impl std::fmt::Display for Identity {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "'{}' (created {})",
-            self.name,
-            crate::local_time::shown(&self.time)
-        )
-    }
-}
-
 fn read_manifest(file: &Path) -> anyhow::Result<Option<Manifest>> {
-    let manifest = match fs::read(file) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        text => text.and_then(|text| Ok(serde_json::from_slice(&text)?)),
+    let read = || match if_exists(fs::read(file))? {
+        Some(text) => anyhow::Ok(serde_json::from_slice(&text)?),
+        None => Ok(None),
     };
-    manifest.with_context(|| format!("cannot read {}", file.display()))
+    read().or_cannot("read", file)
 }
 
 /// Returns the name of the last snapshot that was completely received into `dir`.
@@ -102,8 +93,7 @@ pub fn receive(stream: impl Read, dir: &Path, removal: Removal) -> anyhow::Resul
         manifest.format == FORMAT_WHOLE || removal == Removal::Last,
         "--remove-first deletes the earlier versions that this stream depends on; send it without --reuse"
     );
-    let locked = begin(&mut manifest, dir)
-        .with_context(|| format!("cannot receive the stream into {}", dir.display()))?;
+    let locked = begin(&mut manifest, dir).or_cannot("receive the stream into", dir)?;
     for path in &manifest.excluded {
         complain!(
             "/{} is excluded from snapshots, so its contents are not backed up",

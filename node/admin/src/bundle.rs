@@ -8,12 +8,12 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use quorumfs_api::nodes::NodeView;
 use reqwest::Method;
 
+use crate::file_errors::FileContext as _;
 use crate::node::Node;
 use crate::output::say;
 use crate::settings::DEFAULT_FILE;
@@ -49,7 +49,7 @@ const COMMANDS: [(&str, &[&str]); 6] = [
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn write(node: &Node, config: &Path, file: &Path) -> anyhow::Result<()> {
-    let output = File::create_new(file).with_context(|| format!("cannot create {}", file.display()))?;
+    let output = File::create_new(file).or_cannot("create", file)?;
     let mut archive = tar::Builder::new(GzEncoder::new(output, Compression::default()));
     let mut add = |name: &str, content: &[u8]| {
         let mut header = tar::Header::new_gnu();
@@ -96,7 +96,7 @@ pub fn write(node: &Node, config: &Path, file: &Path) -> anyhow::Result<()> {
         }
     }
     let written = archive.into_inner().and_then(GzEncoder::finish);
-    written.with_context(|| format!("cannot write {}", file.display()))?;
+    written.or_cannot("write", file)?;
     say!("{}", file.display());
     Ok(())
 }

@@ -30,8 +30,8 @@ const FREE_BYTES_MIN: u64 = 10 << 30;
 /// The statfs(2) type of the newer SMB client. nix defines only the older one.
 const CIFS_SUPER_MAGIC: FsType = FsType(0xFF53_4D42);
 
-/// The result of a check, in order of severity.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+/// The result of a check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum CheckResult {
     Good,
@@ -187,11 +187,8 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
             say!("{verdict:<8} {}: {}", finding.subject, finding.text);
         }
     }
-    let worst = findings.iter().map(|finding| finding.verdict).max();
-    Ok(match worst {
-        Some(Problem) => ExitCode::from(ATTENTION),
-        _ => ExitCode::SUCCESS,
-    })
+    let has_problem = findings.iter().any(|finding| finding.verdict == Problem);
+    Ok(ExitCode::from(if has_problem { ATTENTION } else { 0 }))
 }
 
 /// Returns the error of `quorumfs-node --check` for this config file, if that binary is installed next to this one.
@@ -357,7 +354,7 @@ fn disk(found: &mut Examination, subject: &str, data: &Path) {
     };
     let free = filesystem.blocks_available() * filesystem.block_size() as u64;
     let path = data.display();
-    let free_text = format!("{path} has {} free", ByteSize(free).display().iec());
+    let free_text = format!("{path} has {} free", ByteSize(free));
     let kind = filesystem.filesystem_type();
     let remote = [
         NFS_SUPER_MAGIC,

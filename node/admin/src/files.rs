@@ -9,11 +9,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use indicatif::ProgressBar;
 use reqwest::Method;
 use reqwest::blocking::{Body, Response};
 
+use crate::file_errors::FileContext as _;
 use crate::node::{Node, encoded, has_error_code};
 use crate::output::complain;
 use crate::progress;
@@ -48,7 +49,7 @@ pub fn get(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
     let bar = progress::of_bytes(response.content_length());
     let saved = save::save(&mut bar.wrap_read(&mut response), &to);
     bar.finish_and_clear();
-    saved.with_context(|| format!("cannot write {}", to.display()))
+    saved.or_cannot("write", &to)
 }
 
 fn print(mut response: Response) -> anyhow::Result<()> {
@@ -75,7 +76,7 @@ fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<(
     let bar = progress::of_bytes(None);
     let unpacked = unpack::unpack(bar.wrap_read(response), to);
     bar.finish_and_clear();
-    unpacked.with_context(|| format!("cannot copy to {}", to.display()))
+    unpacked.or_cannot("copy to", to)
 }
 
 /// Uploads the local path `from` to the cluster path `to`.
@@ -90,7 +91,7 @@ pub fn put(node: &Node, from: &Path, to: &str) -> anyhow::Result<()> {
         to += &encoded(from.file_name().unwrap_or_default().as_bytes());
     }
     let bar = progress::of_bytes(Some(0));
-    let copied = match from.metadata().with_context(|| cannot_read(from))? {
+    let copied = match from.metadata().or_cannot("read", from)? {
         about if about.is_dir() => put_directory(node, from, &to, &bar),
         about => {
             bar.inc_length(about.len());
@@ -101,14 +102,10 @@ pub fn put(node: &Node, from: &Path, to: &str) -> anyhow::Result<()> {
     copied
 }
 
-fn cannot_read(path: &Path) -> String {
-    format!("cannot read {}", path.display())
-}
-
 /// Uploads one file to the cluster path `to`, which must be percent-encoded.
 fn put_file(node: &Node, file: &Path, to: &str, bar: &ProgressBar) -> anyhow::Result<()> {
-    let content = File::open(file).with_context(|| cannot_read(file))?;
-    let about = content.metadata().with_context(|| cannot_read(file))?;
+    let content = File::open(file).or_cannot("read", file)?;
+    let about = content.metadata().or_cannot("read", file)?;
     // The length of a pipe or a device is not known.
     let body = if about.is_file() {
         Body::sized(bar.wrap_read(content), about.len())
@@ -123,11 +120,11 @@ fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow
     let mut directories = vec![(top.to_path_buf(), to.trim_end_matches('/').to_string())];
     while let Some((directory, to)) = directories.pop() {
         let found_before = files.len() + directories.len();
-        for entry in directory.read_dir().with_context(|| cannot_read(&directory))? {
-            let entry = entry.with_context(|| cannot_read(&directory))?;
+        for entry in directory.read_dir().or_cannot("read", &directory)? {
+            let entry = entry.or_cannot("read", &directory)?;
             let below = format!("{to}/{}", encoded(entry.file_name().as_bytes()));
             let pair = (entry.path(), below.trim_start_matches('/').to_string());
-            match entry.metadata().with_context(|| cannot_read(&pair.0))? {
+            match entry.metadata().or_cannot("read", &pair.0)? {
                 about if about.is_dir() => directories.push(pair),
                 about if about.is_file() => {
                     bar.inc_length(about.len());
@@ -160,7 +157,7 @@ fn put_files(node: &Node, files: &[(PathBuf, String)], bar: &ProgressBar) -> any
         while let Some((file, to)) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
             let copied =
                 put_file(node, file, to, bar).inspect_err(|_| next.store(files.len(), Ordering::Relaxed));
-            copied.with_context(|| format!("cannot upload {}", file.display()))?;
+            copied.or_cannot("upload", file)?;
         }
         Ok(())
     };

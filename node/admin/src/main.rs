@@ -14,6 +14,7 @@ mod bundle;
 mod disk;
 mod doctor;
 mod durability;
+mod file_errors;
 mod files;
 mod help;
 mod layout;

@@ -251,12 +251,10 @@ impl Node {
             match complete(self.request(method, address, path)).send() {
                 Ok(response) => return accepted(response),
                 // Fail over only after a connection error, because a request that reached a node may have taken effect.
-                Err(error) if error.is_connect() => {
-                    problems.push(format!("{address}: {}", innermost(&error)))
-                }
+                Err(error) if error.is_connect() => problems.push(format!("{address}: {}", innermost(error))),
                 Err(error) => bail!(NoResponse(format!(
                     "no response from {address} (check that this is the HTTP port of a node): {}",
-                    innermost(&error)
+                    innermost(error)
                 ))),
             }
         }
@@ -290,7 +288,7 @@ impl Node {
                             .map(|advice| format!("\nThe disks are full or nearly full: {advice}"));
                         bail!(
                             "cannot send to {address}: {}{}",
-                            innermost(&error),
+                            innermost(error),
                             advice.unwrap_or_default()
                         )
                     }
@@ -373,12 +371,8 @@ fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Describes the root cause of `error`, without the errno number.
-fn innermost(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(inner) = cause.source() {
-        cause = inner;
-    }
-    let text = cause.to_string();
+fn innermost(error: reqwest::Error) -> String {
+    let text = anyhow::Error::new(error).root_cause().to_string();
     text.split(" (os error ").next().unwrap_or_default().to_string()
 }
 

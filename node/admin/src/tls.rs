@@ -18,6 +18,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
 use crate::arguments::{TlsAction, TlsArgs};
+use crate::file_errors::FileContext as _;
 use crate::output::say;
 
 /// The mode of a key, which only its owner may read.
@@ -75,7 +76,7 @@ pub fn issue_for_node(dir: &Path, host: &str) -> anyhow::Result<()> {
 
 /// Creates a CA's key and certificate in `dir`.
 pub fn create_ca(dir: &Path) -> anyhow::Result<()> {
-    std::fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
+    std::fs::create_dir_all(dir).or_cannot("create the directory", dir)?;
     let key = KeyPair::generate()?;
     let certificate = ca_parameters()?.self_signed(&key)?;
     write(dir, CA_KEY, &key.serialize_pem(), PRIVATE)?;
@@ -120,8 +121,7 @@ fn sign(options: &TlsArgs, name: &str, role: &str, hosts: &[String]) -> anyhow::
         KeyPair::from_pem(&ca_key).with_context(|| format!("{} is not a private key", file.display()))?;
     // Read the issuer's name from the CA certificate, because users may supply their own CA.
     let file = dir.join(CA_CERT);
-    let ca = std::fs::read_to_string(&file)
-        .with_context(|| format!("cannot read the CA certificate {}", file.display()))?;
+    let ca = std::fs::read_to_string(&file).or_cannot("read the CA certificate", &file)?;
     let ca = Issuer::from_ca_cert_pem(&ca, ca_key)
         .with_context(|| format!("{} is not a CA certificate", file.display()))?;
     let mut certificate = CertificateParams::new(hosts).context("invalid host name or IP address")?;
@@ -142,7 +142,7 @@ fn sign(options: &TlsArgs, name: &str, role: &str, hosts: &[String]) -> anyhow::
     let file = dir.join(&own);
     if options.renew {
         let renewed = renew(&file, certificate, role, &ca);
-        return renewed.with_context(|| format!("cannot renew {}", file.display()));
+        return renewed.or_cannot("renew", &file);
     }
     ensure!(
         !file.exists(),
@@ -194,8 +194,8 @@ fn write(dir: &Path, name: &str, text: &str, mode: u32) -> anyhow::Result<()> {
     let path = dir.join(name);
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(mode).open(&path);
-    let mut file = file.with_context(|| format!("cannot create {}", path.display()))?;
+    let mut file = file.or_cannot("create", &path)?;
     file.write_all(text.as_bytes())
         .and_then(|()| file.sync_all())
-        .with_context(|| format!("cannot write {}", path.display()))
+        .or_cannot("write", &path)
 }

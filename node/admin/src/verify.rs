@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use itertools::Itertools as _;
 use quorumfs_api::healing::{FileResult, FileState, NodeResult, VerifyRequest};
 
 use crate::ATTENTION;
@@ -72,13 +73,16 @@ fn line(copies: &NodeResult) -> String {
         (copies.repaired, "repaired"),
     ];
     let shown = counts.iter().filter(|(count, _)| *count > 0);
-    let shown: Vec<String> = shown.map(|(count, what)| format!("{count} {what}")).collect();
-    let shown = if shown.is_empty() {
-        String::from("no replicas assigned")
-    } else {
-        shown.join(", ")
-    };
-    format!("node {}: {shown}", copies.slot)
+    let shown = shown.map(|(count, what)| format!("{count} {what}")).join(", ");
+    format!(
+        "node {}: {}",
+        copies.slot,
+        if shown.is_empty() {
+            "no replicas assigned"
+        } else {
+            &shown
+        }
+    )
 }
 
 fn sentence(state: FileState) -> &'static str {

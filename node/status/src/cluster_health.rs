@@ -9,6 +9,7 @@ mod hardware;
 pub(crate) mod problem;
 
 use bytesize::ByteSize;
+use itertools::Itertools as _;
 use quorumfs_api::health::{ClusterHealth, ClusterState, Problem};
 use quorumfs_api::nodes::{DiskSummary, NodeSummary, NodeView};
 use quorumfs_proto::NodeId;
@@ -125,8 +126,7 @@ impl Facts {
 
     /// Whether the node has nothing left that it could fetch. Nodes list their lost chunks only if not every node holds everything.
     fn lacks_only_lost_chunks(&self, report: &NodeSummary) -> bool {
-        let mut reports = self.members.iter().flat_map(|member| &member.report);
-        let lost = if reports.any(|other| !other.lost.is_empty()) {
+        let lost = if reports(&self.members).any(|other| !other.lost.is_empty()) {
             report.lost.len() as u64
         } else {
             self.lost_chunks
@@ -135,11 +135,7 @@ impl Facts {
     }
 
     fn summary(&self, may_fail: usize) -> String {
-        let reachable = self
-            .members
-            .iter()
-            .filter_map(|member| member.report.as_ref())
-            .count();
+        let reachable = reports(&self.members).count();
         let verb = if reachable == 1 { "is" } else { "are" };
         let nodes = format!("{reachable} of {} nodes {verb} reachable", self.members.len());
         match &self.obstacle {
@@ -176,8 +172,9 @@ impl Facts {
         let awaited = self
             .hardware
             .iter()
-            .flat_map(|hardware| hardware.quorum.awaited());
-        let awaited = Vec::from_iter(awaited.map(|slot| slot.to_string())).join(" ");
+            .flat_map(|hardware| hardware.quorum.awaited())
+            .join(" ");
+
         // A node that is still reading the log may have an old table.
         if !awaited.is_empty() && matches!(self.obstacle, None | Some(Obstacle::Full(_))) {
             let text = format!(
@@ -187,8 +184,10 @@ impl Facts {
             reasons.push(problem::about("disaster recovery", text));
         }
         if self.lost_chunks > 0 {
-            let reports = self.members.iter().flat_map(|member| &member.report);
-            let first_remedy = if reports.flat_map(|report| &report.disks).any(DiskSummary::is_lost) {
+            let first_remedy = if reports(&self.members)
+                .flat_map(|report| &report.disks)
+                .any(DiskSummary::is_lost)
+            {
                 "bring back the missing or failed disks, or "
             } else if !awaited.is_empty() {
                 "let the earlier members rejoin, or "
@@ -292,6 +291,11 @@ impl Facts {
         }
         notices
     }
+}
+
+/// Returns the reports of the reachable members.
+fn reports(members: &[NodeView]) -> impl Iterator<Item = &NodeSummary> {
+    members.iter().flat_map(|member| &member.report)
 }
 
 fn recovered_files(incidents: u64) -> Option<String> {

@@ -23,6 +23,7 @@ pub mod wire_messages;
 #[path = "../../../node/admin/src"]
 mod admin {
     pub mod backup;
+    pub mod file_errors;
     pub mod local_time;
     pub mod output;
     pub mod tar_members;
@@ -31,7 +32,7 @@ mod admin {
     }
 }
 // The source files of `quorumfs` expect these modules at the crate root.
-use admin::{local_time, output, tar_members};
+use admin::{file_errors, local_time, output, tar_members};
 const FAILED: u8 = 2;
 
 /// Writes `seeds` to the directory that `QUORUMFS_FUZZ_CORPUS` names, if it is set.

@@ -17,18 +17,9 @@ use tar::Entry;
 const MTIME_ERROR_S: u64 = 2;
 
 /// A base file is missing from the backup or cannot be used. Resending with complete files fixes this.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("the earlier version in {_0} cannot be used; send the same snapshot without --reuse")]
 pub struct Unusable(pub(super) String);
-
-impl std::fmt::Display for Unusable {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "the earlier version in {} cannot be used; send the same snapshot without --reuse",
-            self.0
-        )
-    }
-}
 
 /// A tar member's reference to an earlier version of its file.
 pub(super) struct Base {

@@ -26,6 +26,7 @@ use tar::{Entry, EntryType};
 use super::base::{Base, Unusable, copy_ranges, copy_sparse};
 use super::metadata::{Metadata, replaceable_xattrs};
 use super::s3_list::S3List;
+use crate::file_errors::FileContext as _;
 use crate::output::complain;
 
 /// An aligned block of this many zeros is stored as a hole.
@@ -106,9 +107,7 @@ impl Tree {
                 return Ok(());
             }
             let path = self.inside(&member.path_bytes())?;
-            return self
-                .write(&path, &mut member)
-                .with_context(|| format!("cannot write {}", path.display()));
+            return self.write(&path, &mut member).or_cannot("write", &path);
         }
         let (mut list, mut line) = (io::BufReader::new(member), Vec::new());
         while (&mut list).take(TEXT_BYTES_MAX).read_until(0, &mut line)? > 0 {
@@ -131,7 +130,7 @@ impl Tree {
     fn remove_listed(&mut self) -> anyhow::Result<()> {
         for path in std::mem::take(&mut self.removed) {
             let path = self.inside(&path)?;
-            remove(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+            remove(&path).or_cannot("remove", &path)?;
         }
         Ok(())
     }
@@ -141,7 +140,7 @@ impl Tree {
         let disk = File::open(self.dir.join("files")).or_else(|_| File::open(&self.dir))?;
         rustix::fs::syncfs(&disk)?;
         self.remove_listed()?;
-        remove(&self.staging).with_context(|| format!("cannot remove {}", self.staging.display()))?;
+        remove(&self.staging).or_cannot("remove", &self.staging)?;
         if let Some(mtime) = self.top_mtime {
             disk.set_modified(mtime)?;
         }
@@ -151,8 +150,7 @@ impl Tree {
                 "{} was replaced by a symbolic link",
                 path.display()
             );
-            self.set(&path, &metadata)
-                .with_context(|| format!("cannot write {}", path.display()))?;
+            self.set(&path, &metadata).or_cannot("write", &path)?;
         }
         self.s3_list
             .finish()

@@ -1,12 +1,12 @@
 //! Tells whether the local data directory has ever belonged to a cluster. Anything that is not known to be worthless counts as data.
 
-use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 
 use super::system;
+use crate::file_errors::{FileContext as _, if_exists};
 use crate::settings::{DEFAULT_FILE, Settings};
 
 pub const DEFAULT: &str = "/var/lib/quorumfs";
@@ -68,11 +68,8 @@ impl DataDirectory {
             self.identity()?.cluster.is_none(),
             "the node in {path} already belongs to a cluster"
         );
-        let entries = match std::fs::read_dir(&self.0) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            entries => entries.with_context(|| format!("cannot list {path}"))?,
-        };
-        for entry in entries {
+        let entries = if_exists(std::fs::read_dir(&self.0)).or_cannot("list", &self.0)?;
+        for entry in entries.into_iter().flatten() {
             let name = entry?.file_name();
             ensure!(
                 name == "lost+found" || first_files().any(|first| name == first.as_str()),

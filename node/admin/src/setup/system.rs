@@ -2,7 +2,6 @@
 //! than intended.
 
 use std::fs::{self, File};
-use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -11,6 +10,7 @@ use anyhow::{Context as _, bail, ensure};
 use quorumfs_runtime::atomic_file;
 
 use crate::arguments::Arguments;
+use crate::file_errors::{FileContext as _, if_exists};
 use crate::settings::DEFAULT_FILE;
 
 const DIRECTORY: &str = "/etc/quorumfs";
@@ -42,10 +42,9 @@ pub fn lock() -> anyhow::Result<File> {
 
 /// Reads a file. A missing one counts as empty.
 pub fn read(path: impl AsRef<Path>) -> anyhow::Result<String> {
-    match fs::read_to_string(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
-        text => text.with_context(|| format!("cannot read {}", path.as_ref().display())),
-    }
+    Ok(if_exists(fs::read_to_string(&path))
+        .or_cannot("read", path.as_ref())?
+        .unwrap_or_default())
 }
 
 /// Creates or replaces a file, with this mode and group.
@@ -55,7 +54,7 @@ pub fn write(path: &Path, text: &str, mode: u32, group: u32) -> anyhow::Result<(
         fs::create_dir_all(directory)?;
         anyhow::Ok(atomic_file::install(path, text.as_bytes(), mode, Some(group))?)
     };
-    written().with_context(|| format!("cannot write {}", path.display()))
+    written().or_cannot("write", path)
 }
 
 /// Replaces the text of a file that is not secret. Keeps its mode, its group and any symbolic link to it.
@@ -67,10 +66,9 @@ pub fn rewrite(path: impl AsRef<Path>, text: &str) -> anyhow::Result<()> {
 
 /// Removes a file, if it exists.
 pub fn remove(path: &Path) -> anyhow::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| format!("cannot remove {}", path.display())),
-    }
+    if_exists(fs::remove_file(path))
+        .map(drop)
+        .or_cannot("remove", path)
 }
 
 /// Runs a program and returns its output. Fails with the program's own message.

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,6 +17,7 @@ use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
 use quorumfs_runtime::mount_table;
 
 use super::request::VolumeName;
+use crate::file_errors::{FileContext as _, if_exists};
 use crate::output::complain;
 
 const PROGRAM: &str = "quorumfs-mount";
@@ -54,7 +55,7 @@ impl Host {
             .context("cannot find quorumfs-mount; install the package of that name")?;
         let state = fs::create_dir_all(state)
             .and_then(|()| state.canonicalize())
-            .with_context(|| format!("cannot create {}", state.display()))?;
+            .or_cannot("create", state)?;
         check_state(&state)?;
         let lock = File::open(&state)?;
         lock.try_lock().with_context(|| {
@@ -128,7 +129,7 @@ impl Host {
         let (path, token_file) = (self.path(name, MOUNT_POINT), self.path(name, TOKEN));
         fs::create_dir_all(&path)
             .and_then(|()| fs::write(&token_file, token))
-            .with_context(|| format!("cannot write {}", token_file.display()))?;
+            .or_cannot("write", &token_file)?;
         let mut command = Command::new(&self.program);
         if Path::new("/run/systemd/system").exists() {
             command = Command::new("systemd-run");
@@ -148,33 +149,32 @@ impl Host {
             && let Err(error) = rustix::fs::statfs(&path)
         {
             complain!("detaching the failed mount of the volume {name}: {error}");
-            umount2(&path, MntFlags::MNT_DETACH)
-                .with_context(|| format!("cannot detach {}", path.display()))?;
+            umount2(&path, MntFlags::MNT_DETACH).or_cannot("detach", &path)?;
         }
         Ok(())
     }
 
     fn clean_up(&self, name: &VolumeName) -> io::Result<()> {
-        if_present(remove_mount_point(&self.path(name, MOUNT_POINT)))?;
+        if_exists(remove_mount_point(&self.path(name, MOUNT_POINT)))?;
         for file in [TOKEN, USERS, NEW_USERS] {
-            if_present(fs::remove_file(self.path(name, file)))?;
+            if_exists(fs::remove_file(self.path(name, file)))?;
         }
-        if_present(fs::remove_dir(self.path(name, ""))).map(drop)
+        if_exists(fs::remove_dir(self.path(name, ""))).map(drop)
     }
 
     fn users(&self, name: &VolumeName) -> anyhow::Result<BTreeSet<String>> {
         let file = self.path(name, USERS);
-        let read = || match if_present(fs::read(&file))? {
+        let read = || match if_exists(fs::read(&file))? {
             Some(list) if self.mounted_at(name)?.is_some() => anyhow::Ok(serde_json::from_slice(&list)?),
             _ => Ok(BTreeSet::new()),
         };
-        read().with_context(|| format!("cannot read {}", file.display()))
+        read().or_cannot("read", &file)
     }
 
     fn save_users(&self, name: &VolumeName, users: &BTreeSet<String>) -> anyhow::Result<()> {
         let file = self.path(name, USERS);
         atomic_file::replace(&file, &serde_json::to_vec(users)?, ORDINARY, Flush::Nothing)
-            .with_context(|| format!("cannot write {}", file.display()))
+            .or_cannot("write", &file)
     }
 }
 
@@ -212,11 +212,4 @@ fn run(command: &mut Command) -> anyhow::Result<()> {
         output.status
     );
     Ok(())
-}
-
-fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }

@@ -8,7 +8,7 @@
 //! change. The file is replaced atomically and durably, and only when it is out of date.
 
 use std::collections::BTreeSet;
-use std::fs::{self};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;

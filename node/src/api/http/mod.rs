@@ -7,3 +7,12 @@ pub mod metrics;
 pub mod pages;
 pub mod status;
 pub mod stopping;
+
+use crate::node::{Components, Node};
+use quorumfs_node_gateway::files::error::ApiError;
+
+/// Returns the node's components, or 503 if it is still starting.
+fn parts(node: &Node) -> Result<&Components, ApiError> {
+    node.parts()
+        .ok_or_else(|| ApiError::unavailable(node.not_ready()))
+}

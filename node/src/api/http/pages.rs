@@ -7,9 +7,7 @@ use std::sync::LazyLock;
 
 use axum::Router;
 use axum::extract::Path;
-use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue,
-};
+use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderMap};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -80,9 +78,9 @@ async fn asset(Path(name): Path<String>, uri: Uri, headers: HeaderMap) -> Result
     let asset = ASSETS.iter().find(|(known, _)| *known == name);
     let Some((_, text)) = asset else {
         let message = format!("there is no {}", uri.path());
-        return Err(ApiError::new(StatusCode::NOT_FOUND, "no_such_endpoint", message));
+        return Err(ApiError::not_found("no_such_endpoint", message));
     };
-    let tag = HeaderValue::from_static(VERSION.as_str());
+    let tag = VERSION.as_str();
     let known: Option<IfNoneMatch> = headers.typed_get();
     let version = VERSION
         .parse()
@@ -92,8 +90,8 @@ async fn asset(Path(name): Path<String>, uri: Uri, headers: HeaderMap) -> Result
     }
     let media_type = if name.ends_with(".css") { CSS } else { JAVASCRIPT };
     let described = [
-        (CONTENT_TYPE, HeaderValue::from_static(media_type)),
-        (CACHE_CONTROL, HeaderValue::from_static("no-cache")),
+        (CONTENT_TYPE, media_type),
+        (CACHE_CONTROL, "no-cache"),
         (ETAG, tag),
     ];
     Ok((described, *text).into_response())

@@ -11,7 +11,7 @@ use quorumfs_planner::spread::Spread;
 use quorumfs_planner::survival::{Working, tolerance};
 use quorumfs_proto::layout::Zone;
 
-use super::problem;
+use super::{problem, reports};
 
 /// Space is low below this part of the capacity, as in the alert rules. That is before snapshots are deleted to free space.
 const LOW_SPACE_PART: u64 = 10;
@@ -52,14 +52,14 @@ impl Hardware {
                 .collect(),
         };
         let found = tolerance(&self.quorum, &self.spread, &working);
-        let mut reports = members.iter().flat_map(|member| &member.report);
+
         let name = |zone: Zone| match zone {
             Zone::Named(name) => name.to_string(),
             Zone::Alone(slot) => format!("node {slot}"),
         };
         Survival {
             disks: found.nodes,
-            added_disks: reports
+            added_disks: reports(members)
                 .any(|report| report.disks.len() > 1)
                 .then_some(found.added_disks),
             nodes: found.nodes,
@@ -71,10 +71,7 @@ impl Hardware {
     /// Describes what a shortage of space means for new data, while writes still succeed.
     pub(super) fn shortage(&self, members: &[NodeView]) -> Option<String> {
         let (space, left) = (&self.space, ByteSize(self.space.available_bytes));
-        let is_any_full = members
-            .iter()
-            .flat_map(|member| &member.report)
-            .any(|report| !report.has_content_space);
+        let is_any_full = reports(members).any(|report| !report.has_content_space);
         if space.available_bytes == 0 {
             None
         } else if space.needs_witness {
@@ -122,12 +119,7 @@ impl Hardware {
         if !self.supports_table || self.is_layout_enabled() {
             return None;
         }
-        let sizes = || {
-            members
-                .iter()
-                .flat_map(|member| &member.report)
-                .map(|report| report.usable_bytes)
-        };
+        let sizes = || reports(members).map(|report| report.usable_bytes);
         let (smallest, largest) = (sizes().min()?, sizes().max()?);
         let is_spread = members.len() > self.spread.copies().max(2);
         let gain = if is_spread && members.len().is_multiple_of(2) {

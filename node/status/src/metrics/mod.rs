@@ -5,6 +5,5 @@ pub mod exposition;
 pub mod links;
 pub mod memory;
 pub mod report;
-pub mod s3;
 pub mod summary;
 pub mod tradeoffs;

@@ -5,10 +5,9 @@ use std::sync::atomic::Ordering;
 
 use super::links;
 use super::memory;
-use super::s3;
 use quorumfs_api::metrics::{
     CachesReport, ClusterIndicators, ContentReport, HttpRow, MetricsReport, OperationRow, Origin, RaftReport,
-    RefusalRow, ReplicationReport, SpaceReport, StatusRow, Throughput,
+    RefusalRow, ReplicationReport, S3Row, SpaceReport, StatusRow, Throughput,
 };
 use quorumfs_api::statistics::Latency;
 use quorumfs_api::status::{StatusRole, TaskReport};
@@ -59,7 +58,7 @@ pub fn gather(metrics: &Metrics, sources: Sources<'_>, indicators: ClusterIndica
             })
             .collect(),
         http,
-        s3: s3::rows(metrics),
+        s3: s3_rows(metrics),
         links: links::rows(sources.peers),
         compaction: *metrics.compaction.lock(),
         replication: replication(metrics, sources.consensus, sources.placement.copies()),
@@ -267,4 +266,18 @@ pub fn reported_role(role: Role) -> StatusRole {
         Role::Leader => StatusRole::Leader,
         Role::Stopped => StatusRole::Stopped,
     }
+}
+
+fn s3_rows(metrics: &Metrics) -> Vec<S3Row> {
+    let mut rows = Vec::new();
+    for (operation, snapshot, classes) in metrics.s3_requests() {
+        rows.push(S3Row {
+            operation,
+            count: snapshot.durations.count(),
+            statuses: STATUS_CLASSES.into_iter().zip(classes).collect(),
+            bytes: snapshot.bytes,
+            latency: snapshot.durations,
+        });
+    }
+    rows
 }

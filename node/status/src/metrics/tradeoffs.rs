@@ -94,6 +94,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
     };
     let present = evaluate(inputs, now, now, "as it is", "the current configuration");
     let mut alternatives = Vec::new();
+    let mut add = |choice, name: &str, how: &str| alternatives.push(evaluate(inputs, now, choice, name, how));
     for nodes in [1, 3, 5, 7].into_iter().filter(|nodes| *nodes != now.nodes) {
         let choice = Choice {
             nodes,
@@ -106,7 +107,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
             1 => "1 node".to_string(),
             _ => format!("{nodes} nodes"),
         };
-        alternatives.push(evaluate(inputs, now, choice, &name, how));
+        add(choice, &name, how);
     }
     for replicas in 1..=u8::try_from(now.nodes).unwrap_or(u8::MAX) {
         let copies = replicas_among(now.nodes, replicas);
@@ -115,7 +116,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
         }
         let how = format!("POST /membership/replicas with {{\"replicas\": {replicas}}}");
         let name = format!("each chunk on {copies} nodes");
-        alternatives.push(evaluate(inputs, now, Choice { copies, ..now }, &name, &how));
+        add(Choice { copies, ..now }, &name, &how);
     }
     if now.nodes > 1 {
         let all = Choice {
@@ -124,14 +125,14 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
             ..now
         };
         let how = "not offered: one node that is down would stop all writes";
-        alternatives.push(evaluate(inputs, now, all, "acknowledged by all nodes", how));
+        add(all, "acknowledged by all nodes", how);
         let one = Choice { quorum: 1, ..now };
         let how = "not offered: the loss of one node would lose acknowledged writes";
-        alternatives.push(evaluate(inputs, now, one, "acknowledged by one node", how));
+        add(one, "acknowledged by one node", how);
     }
     let unflushed = Choice { flush: false, ..now };
     let how = "not offered: a power loss would lose acknowledged writes; with the mount option durability=fsync, applications wait only in fsync";
-    alternatives.push(evaluate(inputs, now, unflushed, "without flushes", how));
+    add(unflushed, "without flushes", how);
     for inline_bytes_max in [0, 4 << 10, 128 << 10] {
         let choice = Choice {
             inline_bytes_max,
@@ -139,7 +140,7 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
         };
         let name = format!("content of up to {} KiB inside commands", inline_bytes_max >> 10);
         let how = "a compile-time constant (INLINE_BYTES_MAX) that must be changed on all nodes and mounts";
-        alternatives.push(evaluate(inputs, now, choice, &name, how));
+        add(choice, &name, how);
     }
     Tradeoffs {
         advice: advice(inputs, &present, &alternatives),

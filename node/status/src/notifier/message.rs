@@ -1,6 +1,5 @@
 //! A notification, and its delivery in the receiver's format. No error contains the URL.
 
-use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -144,9 +143,7 @@ fn client(webhook: &Webhook, addresses: &[IpAddr]) -> reqwest::Result<Client> {
 }
 
 fn root_cause(error: reqwest::Error) -> String {
-    let error = error.without_url();
-    let innermost = std::iter::successors(error.source(), |&cause| cause.source()).last();
-    without_errno(&innermost.map_or_else(|| error.to_string(), ToString::to_string))
+    without_errno(&anyhow::Error::new(error.without_url()).root_cause().to_string())
 }
 
 struct SharedResolver;

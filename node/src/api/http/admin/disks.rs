@@ -5,12 +5,10 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use axum::extract::rejection::BytesRejection;
-use bytes::Bytes;
 use quorumfs_api::errors;
 use quorumfs_api::nodes::{DiskRequest, LocalDisk, LocalDisks};
 
-use super::parts;
+use super::{RequestBody, parts};
 use crate::node::Node;
 use quorumfs_node_cluster::config::disk_path;
 use quorumfs_node_gateway::files::error::ApiError;
@@ -65,7 +63,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisk
 )]
 pub(super) async fn add(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<Json<LocalDisks>, ApiError> {
     let (path, force) = decode(body)?;
     parts(&node)?
@@ -91,7 +89,7 @@ pub(super) async fn add(
 )]
 pub(super) async fn drain(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<Json<LocalDisks>, ApiError> {
     let (path, _) = decode(body)?;
     parts(&node)?.disk_manager.drain(path).await.map_err(rejection)?;
@@ -113,7 +111,7 @@ pub(super) async fn drain(
 )]
 pub(super) async fn forget(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<Json<LocalDisks>, ApiError> {
     let (path, force) = decode(body)?;
     parts(&node)?
@@ -124,7 +122,7 @@ pub(super) async fn forget(
     list(State(node)).await
 }
 
-fn decode(body: Result<Bytes, BytesRejection>) -> Result<(PathBuf, bool), ApiError> {
+fn decode(body: RequestBody) -> Result<(PathBuf, bool), ApiError> {
     let DiskRequest { path, force } = json_body(body, r#"{"path": "/mnt/disk1"}"#)?;
     let path = disk_path(&path).map_err(|reason| ApiError::bad_request("bad_disk_path", reason))?;
     Ok((path, force))

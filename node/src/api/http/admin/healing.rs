@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::body::Bytes;
 use axum::extract::State;
-use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
 use quorumfs_api::errors;
 use quorumfs_api::healing::{
@@ -14,8 +12,8 @@ use quorumfs_api::healing::{
 use quorumfs_proto::{FsError, Name};
 use quorumfs_wire as wire;
 
-use super::membership::call_leader;
-use super::parts;
+use super::leader::call_leader;
+use super::{RequestBody, blocking, parts};
 use crate::node::Node;
 use quorumfs_consensus::transport::Peer;
 use quorumfs_node_cluster::integrity::repair::verify::VerifyError;
@@ -38,10 +36,7 @@ const PATH_BYTES_MAX: usize = 4096;
 pub(super) async fn repair_status(State(node): State<Arc<Node>>) -> Result<Json<RepairStatus>, ApiError> {
     let parts = parts(&node)?;
     let (repair, lost) = (Arc::clone(&parts.repair), parts.lost_chunks());
-    let status = quorumfs_runtime::blocking(move || repair.status(lost)).await;
-    status
-        .map(Json)
-        .map_err(|panicked| ApiError::internal(panicked.to_string()))
+    blocking(move || repair.status(lost)).await.map(Json)
 }
 
 /// Returns the result of the last audit, which compared this node's metadata with its peers'.
@@ -71,11 +66,8 @@ pub(super) async fn audit(State(node): State<Arc<Node>>) -> Result<Json<Option<A
     )
 )]
 pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusCode, ApiError> {
-    let ask = |mut leader: Peer| async move {
-        let response = leader.begin_audit(wire::BeginAuditRequest {}).await?.into_inner();
-        Ok((!response.not_leader).then_some(()))
-    };
-    call_leader(&node, ask).await?;
+    let ask = |mut leader: Peer| async move { leader.begin_audit(wire::BeginAuditRequest {}).await };
+    call_leader(&node, ask, |reply| reply.not_leader).await?;
     Ok(StatusCode::ACCEPTED)
 }
 
@@ -95,7 +87,7 @@ pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusC
 )]
 pub(super) async fn verify(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<Json<FileResult>, ApiError> {
     let request: VerifyRequest = json_body(body, r#"{"file_path": "docs/letter.txt"}"#)?;
     let path = names(&request.file_path)?;

@@ -6,8 +6,6 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::body::Bytes;
-use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, Path, Request, State};
 use axum::http::StatusCode;
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
@@ -20,7 +18,7 @@ use quorumfs_proto::{ChunkId, SessionId, Sha256};
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
 use utoipa_axum::routes;
 
-use super::parts;
+use super::{RequestBody, parts};
 use crate::node::Node;
 use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_node_cluster::integrity::sweep::DeleteError;
@@ -94,7 +92,7 @@ pub(super) async fn replicate(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
     headers: HeaderMap,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<(StatusCode, Json<Replicated>), ApiError> {
     let id = chunk_id(&name)?;
     let payload =

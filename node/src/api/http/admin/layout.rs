@@ -7,22 +7,21 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use axum::extract::rejection::BytesRejection;
-use bytes::Bytes;
 use quorumfs_api::errors;
 use quorumfs_api::membership::{
-    EnableRequest, LayoutView, MaintenanceRequest, RebuildAfterRequest, SetMemberRequest,
+    EnableRequest, LayoutMember, LayoutView, MaintenanceRequest, RebuildAfterRequest, SetMemberRequest,
 };
+use quorumfs_api::metrics::{HardwareReport, RebalanceFigures};
+use quorumfs_proto::layout::{GROUP_COUNT, LayoutTable, Participation};
 use quorumfs_wire as wire;
 use quorumfs_wire::change_layout_request::Change;
-use tonic::{Code, Status};
 
-use super::layout_view::layout_view;
-use super::membership::call_leader;
-use super::parts;
-use crate::node::Node;
+use super::leader::{call_leader, if_older};
+use super::{RequestBody, parts};
+use crate::node::{Components, Node};
 use quorumfs_consensus::transport::Peer;
 use quorumfs_node_cluster::config::{check_weight, check_zone};
+use quorumfs_node_cluster::health::{decode_disk, encode_disk};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
 
@@ -59,7 +58,7 @@ pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<LayoutVie
 )]
 pub(super) async fn enable(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<Json<LayoutView>, ApiError> {
     let EnableRequest {} = json_body_or_none(body, "{}")?;
     forward(&node, 0, Change::Enable(true)).await
@@ -79,7 +78,7 @@ pub(super) async fn enable(
 )]
 pub(super) async fn set_rebuild_after(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<Json<LayoutView>, ApiError> {
     let RebuildAfterRequest { seconds } =
         json_body(body, r#"{"seconds": 3600}, or {"seconds": null} for never"#)?;
@@ -105,7 +104,7 @@ pub(super) async fn set_rebuild_after(
 )]
 pub(super) async fn set_maintenance(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<Json<LayoutView>, ApiError> {
     let MaintenanceRequest { slot, seconds } = json_body(body, r#"{"slot": 2, "seconds": 86400}"#)?;
     forward(&node, slot, Change::MaintenanceS(seconds)).await
@@ -127,7 +126,7 @@ pub(super) async fn set_maintenance(
 )]
 pub(super) async fn set_member(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<Json<LayoutView>, ApiError> {
     let SetMemberRequest {
         slot,
@@ -157,21 +156,20 @@ pub(super) async fn set_member(
 
 /// Has the leader make the change, and returns the resulting layout.
 async fn forward(node: &Node, slot: u16, change: Change) -> Result<Json<LayoutView>, ApiError> {
-    let ask = |mut leader: Peer| {
-        let request = wire::ChangeLayoutRequest {
-            slot: slot.into(),
-            change: Some(change.clone()),
-        };
-        async move {
-            match leader.change_layout(request).await {
-                Err(status) if status.code() == Code::Unimplemented => Err(Status::failed_precondition(
-                    "the leader runs an older release: upgrade all nodes first",
-                )),
-                response => Ok((!response?.get_ref().not_leader).then_some(())),
-            }
-        }
+    let request = &wire::ChangeLayoutRequest {
+        slot: slot.into(),
+        change: Some(change),
     };
-    call_leader(node, ask).await?;
+    let ask = |mut leader: Peer| async move {
+        let response = leader.change_layout(request.clone()).await;
+        response.map_err(|status| {
+            if_older(
+                status,
+                "the leader runs an older release: upgrade all nodes first",
+            )
+        })
+    };
+    call_leader(node, ask, |reply| reply.not_leader).await?;
     let parts = parts(node)?;
     parts.context.catch_up().await.map_err(|reason| {
         ApiError::unavailable(format!(
@@ -180,4 +178,82 @@ async fn forward(node: &Node, slot: u16, change: Change) -> Result<Json<LayoutVi
     })?;
     parts.rebalancer.refresh().await;
     Ok(Json(layout_view(parts)))
+}
+
+/// Describes the layout from this node's table and the members' latest reports. Sends no requests.
+fn layout_view(parts: &Components) -> LayoutView {
+    let table = parts.context.placement.enabled_table();
+    let table = table.as_deref();
+    LayoutView {
+        enabled: table.is_some(),
+        epoch: table.map_or(0, |table| table.epoch),
+        replica_count: parts.context.placement.copies(),
+        rebuild_after_s: table.and_then(|table| table.settings.rebuild_after_s()),
+        members: table.map(|table| members(parts, table)).unwrap_or_default(),
+        rebalance: parts
+            .rebalancer
+            .progress()
+            .filter(|_| !parts.relocations.is_removed()),
+        notices: parts.rebalancer.notices(),
+    }
+}
+
+fn members(parts: &Components, table: &LayoutTable) -> Vec<LayoutMember> {
+    let (voters, views) = (parts.context.consensus.voters(), parts.health.members());
+    let members = table.members.iter().map(|(&slot, record)| LayoutMember {
+        slot,
+        zone: record.zone.clone(),
+        voter: voters.iter().any(|voter| voter.slot == slot),
+        witness: record.is_witness(),
+        reachable: views
+            .iter()
+            .any(|view| view.slot == slot && view.report.is_some()),
+        state: match record.participation {
+            Participation::In => "in",
+            Participation::Out => "out",
+            Participation::Leaving => "leaving",
+        }
+        .into(),
+        weight_bytes: record.weight_bytes(),
+        fixed_weight: record.fixed_weight_bytes.is_some(),
+        share: table.groups.iter().map(|group| group.share(slot)).sum::<f64>() / GROUP_COUNT as f64,
+        maintenance_s: parts.rebalancer.maintenance_s(record),
+    });
+    members.collect()
+}
+
+/// Returns the metrics of disks, zones and rebalancing.
+pub(super) fn hardware_report(node: &Node, parts: &Components) -> HardwareReport {
+    let LayoutView {
+        members, rebalance, ..
+    } = layout_view(parts);
+    let rebalance = rebalance.unwrap_or_default();
+    let own = members
+        .iter()
+        .find(|member| member.slot == parts.context.consensus.id().slot);
+    HardwareReport {
+        disks: parts
+            .context
+            .content
+            .list()
+            .into_iter()
+            .map(encode_disk)
+            .map(decode_disk)
+            .collect(),
+        zone: own.and_then(|own| own.zone.clone()),
+        weight_bytes: own.map_or(0, |own| own.weight_bytes),
+        members_out: members.iter().filter(|member| member.state == "out").count(),
+        members_in_maintenance: members
+            .iter()
+            .filter(|member| member.maintenance_s.is_some())
+            .count(),
+        survives: node.health().survives.unwrap_or_default(),
+        cluster_space: parts.space.figures(),
+        rebalance: RebalanceFigures {
+            groups_to_move: rebalance.groups_to_move,
+            bytes_to_move: rebalance.bytes_to_move,
+            seconds_to_go: rebalance.seconds_to_go,
+            waiting: rebalance.waiting_for.is_some(),
+        },
+    }
 }

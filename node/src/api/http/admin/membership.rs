@@ -9,34 +9,25 @@ use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::State;
-use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
-use bytes::Bytes;
 use quorumfs_api::errors;
 use quorumfs_api::membership::{
     AddRequest, MemberView, MembershipView, RemoveRequest, ReplicasRequest, TransferRequest, TransferView,
 };
-use quorumfs_proto::Member;
 use quorumfs_wire as wire;
-use tonic::{Code, Status};
 
-use super::parts;
+use super::leader::{LEADER_TIMEOUT, RETRY_INTERVAL, call_leader, if_older};
+use super::{RequestBody, parts};
 use crate::node::Node;
-use quorumfs_consensus::transport::{Peer, Purpose};
+use quorumfs_consensus::transport::Peer;
 use quorumfs_node_cluster::config::is_host_and_port;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
 
-/// The timeout of a change. It is long because a removal may have to re-replicate data first.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(150);
-/// Delay between attempts while leadership changes.
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum time to wait until this node has heard from the new leader.
 const NEWS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum replica count.
 const REPLICAS_MAX: u8 = 9;
-/// How long to keep retrying while there is no leader.
-pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the members of the cluster.
 #[utoipa::path(
@@ -103,7 +94,7 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
 )]
 pub(super) async fn add(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
     let AddRequest { grpc_address } = json_body(body, r#"{"grpc_address": "HOST:PORT"}"#)?;
     if !is_host_and_port(&grpc_address) {
@@ -112,16 +103,9 @@ pub(super) async fn add(
             format!("grpc_address '{grpc_address}' is not of the form HOST:PORT, as in 127.0.0.1:3030"),
         ));
     }
-    let ask = |mut leader: Peer| {
-        let request = wire::AddMemberRequest {
-            grpc_address: grpc_address.clone(),
-        };
-        async move {
-            let response = leader.add_member(request).await?.into_inner();
-            Ok((!response.not_leader).then_some(()))
-        }
-    };
-    call_leader(&node, ask).await?;
+    let request = &wire::AddMemberRequest { grpc_address };
+    let ask = |mut leader: Peer| async move { leader.add_member(request.clone()).await };
+    call_leader(&node, ask, |reply| reply.not_leader).await?;
     Ok((StatusCode::ACCEPTED, Json(view(&node)?)))
 }
 
@@ -149,7 +133,7 @@ pub(super) async fn add(
 )]
 pub(super) async fn remove(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
     let RemoveRequest {
         slots,
@@ -166,27 +150,30 @@ pub(super) async fn remove(
         return cancel_removal(&node, &slots).await;
     }
     // Unless the leader rejected the request, it may have applied the change even though its response was lost.
-    let may_have_been_applied = AtomicBool::new(false);
-    let ask = |mut leader: Peer| {
+    let may_have_been_applied = &AtomicBool::new(false);
+    let slots = &slots;
+    let ask = |mut leader: Peer| async move {
         let request = wire::RemoveMembersRequest {
             slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
             repeated_request: may_have_been_applied.load(Ordering::Relaxed),
             cancel_slots: Vec::new(),
             accept_loss,
         };
-        let may_have_been_applied = &may_have_been_applied;
-        async move {
-            let began = Instant::now();
-            let response = leader.remove_members(request).await;
-            // A node that is not the leader rejects the request immediately, without changing anything.
-            if response.is_err() || began.elapsed() > RETRY_INTERVAL {
-                may_have_been_applied.store(true, Ordering::Relaxed);
-            }
-            let response = response?.into_inner();
-            Ok((!response.not_leader).then_some((response.pending, response.out, response.warning)))
+
+        let began = Instant::now();
+        let response = leader.remove_members(request).await;
+        // A node that is not the leader rejects the request immediately, without changing anything.
+        if response.is_err() || began.elapsed() > RETRY_INTERVAL {
+            may_have_been_applied.store(true, Ordering::Relaxed);
         }
+        response
     };
-    let (pending, out, warning) = call_leader(&node, ask).await?;
+    let wire::RemoveMembersResponse {
+        pending,
+        out,
+        warning,
+        ..
+    } = call_leader(&node, ask, |reply| reply.not_leader).await?;
     let mut view = view(&node)?;
     view.warning = Some(warning).filter(|text| !text.is_empty());
     let status = match (pending.is_empty(), out) {
@@ -222,10 +209,9 @@ async fn cancel_removal(
             cancel_slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
             ..wire::RemoveMembersRequest::default()
         };
-        let response = leader.remove_members(request).await?.into_inner();
-        Ok((!response.not_leader).then_some(response.cancelled))
+        leader.remove_members(request).await
     };
-    if !call_leader(node, ask).await? {
+    if !call_leader(node, ask, |reply| reply.not_leader).await?.cancelled {
         return Err(ApiError::conflict(
             "membership_refused",
             "the leader runs an older release: cancel the removal by adding the node again",
@@ -254,7 +240,7 @@ async fn cancel_removal(
 )]
 pub(super) async fn set_replicas(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<Json<MembershipView>, ApiError> {
     let ReplicasRequest { replicas } = json_body(body, r#"{"replicas": 3}"#)?;
     if !(1..=REPLICAS_MAX).contains(&replicas) {
@@ -265,72 +251,14 @@ pub(super) async fn set_replicas(
     }
     let ask = |mut leader: Peer| async move {
         let replicas = replicas.into();
-        let response = leader.set_replicas(wire::SetReplicasRequest { replicas }).await?;
-        Ok((!response.get_ref().not_leader).then_some(()))
+        leader.set_replicas(wire::SetReplicasRequest { replicas }).await
     };
-    call_leader(&node, ask).await?;
+    call_leader(&node, ask, |reply| reply.not_leader).await?;
     // The leader has applied the change. Wait for this node to apply it too, so that the response reflects it.
     let context = &parts(&node)?.context;
     let is_applied = || context.placement.replicas() == replicas;
     context.consensus.within(LEADER_TIMEOUT, is_applied).await;
     view(&node).map(Json)
-}
-
-/// Calls the leader, retrying across elections. `ask` returns `None` if the node that it called is not the leader.
-///
-/// # Errors
-/// 409 if the leader rejects the change, 422 if it finds no node at an address, 503 if no leader responds in time.
-pub(super) async fn call_leader<Reply, Ask, Asking>(node: &Node, ask: Ask) -> Result<Reply, ApiError>
-where
-    Ask: Fn(Peer) -> Asking,
-    Asking: Future<Output = Result<Option<Reply>, tonic::Status>>,
-{
-    let parts = parts(node)?;
-    let mut deadline = Instant::now() + LEADER_TIMEOUT;
-    let deadline_max = Instant::now() + CHANGE_TIMEOUT;
-    let mut reason = "no leader is known".to_string();
-    let mut has_lost_leader = false;
-    while Instant::now() < deadline {
-        let leader: Option<Member> = parts.context.consensus.leader();
-        let peer = leader.map(|leader| parts.membership_changes.peer_of(&leader, Purpose::Control));
-        let sent_at = Instant::now();
-        match peer {
-            None => {}
-            Some(Err(error)) => reason = error,
-            Some(Ok(peer)) => {
-                match tokio::time::timeout(CHANGE_TIMEOUT, ask(peer)).await {
-                    Ok(Ok(Some(response))) => return Ok(response),
-                    Ok(Ok(None)) => {
-                        reason = "leadership is changing".to_string();
-                        // Time that a node spent processing the request does not count towards the timeout for finding a leader.
-                        deadline = deadline_max.min(deadline + sent_at.elapsed());
-                    }
-                    Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
-                        return Err(ApiError::conflict("membership_refused", status.message()));
-                    }
-                    Ok(Err(status)) if status.code() == Code::NotFound => {
-                        return Err(ApiError::new(
-                        StatusCode::UNPROCESSABLE_ENTITY,
-                        "no_node_there",
-                        status.message(),
-                    )
-                    .hint("start the new node with --join and the address of a member, then specify the new node's gRPC address here"));
-                    }
-                    Ok(Err(status)) => {
-                        reason = status.message().to_string();
-                        // Only a failed connection has a source. The leader may have died long after the request began.
-                        if std::error::Error::source(&status).is_some() && !has_lost_leader {
-                            has_lost_leader = true;
-                            deadline = deadline_max.min(deadline + sent_at.elapsed());
-                        }
-                    }
-                    Err(_) => return Err(ApiError::unavailable("the leader did not respond in time")),
-                }
-            }
-        }
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    }
-    Err(ApiError::unavailable(reason))
 }
 
 /// Transfers leadership to another voter.
@@ -350,20 +278,20 @@ where
 )]
 pub(super) async fn transfer(
     State(node): State<Arc<Node>>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<Json<TransferView>, ApiError> {
     let TransferRequest { slot } = json_body_or_none(body, r#"{"slot": 2}"#)?;
     let ask = |mut leader: Peer| async move {
         let slot = slot.map(u32::from);
-        match leader.move_leadership(wire::MoveLeadershipRequest { slot }).await {
-            Ok(response) => Ok(Some(response.into_inner()).filter(|response| !response.not_leader)),
-            Err(status) if status.code() == Code::Unimplemented => Err(Status::failed_precondition(
+        let response = leader.move_leadership(wire::MoveLeadershipRequest { slot }).await;
+        response.map_err(|status| {
+            if_older(
+                status,
                 "the leader runs an older release that cannot transfer leadership on request; upgrade it",
-            )),
-            Err(status) => Err(status),
-        }
+            )
+        })
     };
-    let response = call_leader(&node, ask).await?;
+    let response = call_leader(&node, ask, |reply| reply.not_leader).await?;
     if !response.failure.is_empty() {
         return Err(ApiError::unavailable(response.failure));
     }

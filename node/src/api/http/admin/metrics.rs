@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Query, State};
+use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CONTENT_TYPE, VARY};
-use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use quorumfs_api::errors;
 use quorumfs_api::metrics::{FormatQuery, MetricsReport};
@@ -13,7 +13,7 @@ use quorumfs_api::tradeoffs::Tradeoffs;
 use quorumfs_proto::limits::INLINE_BYTES_MAX;
 use quorumfs_proto::measure::HistogramSnapshot;
 
-use super::layout_view::hardware_report;
+use super::layout::hardware_report;
 use super::parts;
 use crate::node::{Components, Node};
 use quorumfs_node_gateway::files::error::ApiError;
@@ -22,38 +22,26 @@ use quorumfs_node_status::metrics::exposition;
 use quorumfs_node_status::metrics::report::is_of;
 use quorumfs_node_status::metrics::tradeoffs::{self, Inputs};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Format {
-    Json,
-    Prometheus,
-}
-
-impl Format {
-    /// Returns the requested format, JSON by default.
-    fn select(query: &FormatQuery, headers: &HeaderMap) -> Result<Format, ApiError> {
-        match query.format.as_deref() {
-            Some("json") => return Ok(Format::Json),
-            Some("prometheus") => return Ok(Format::Prometheus),
-            Some(other) => {
-                let message = format!("format '{other}' is unknown");
-                return Err(ApiError::bad_request("invalid_parameter", message)
-                    .hint("use format=json or format=prometheus"));
-            }
-            None => {}
+/// Whether the client asks for the Prometheus format instead of JSON.
+fn wants_prometheus(query: &FormatQuery, headers: &HeaderMap) -> Result<bool, ApiError> {
+    let accepted = headers
+        .get_all(ACCEPT)
+        .into_iter()
+        .filter_map(|value| value.to_str().ok());
+    let ranges = accepted.flat_map(|value| value.split(','));
+    let types = ranges.map(|range| range.split(';').next().unwrap_or_default().trim());
+    match query.format.as_deref() {
+        Some("json") => Ok(false),
+        Some("prometheus") => Ok(true),
+        Some(other) => {
+            let message = format!("format '{other}' is unknown");
+            Err(ApiError::bad_request("invalid_parameter", message)
+                .hint("use format=json or format=prometheus"))
         }
-        let accepted = headers.get_all(ACCEPT).into_iter();
-        let ranges = accepted
-            .filter_map(|value| value.to_str().ok())
-            .flat_map(|value| value.split(','));
         // The first known type wins: clients that accept several list the preferred one first, as scrapers do.
-        for range in ranges {
-            match range.split(';').next().unwrap_or_default().trim() {
-                "application/json" => return Ok(Format::Json),
-                "text/plain" | "application/openmetrics-text" => return Ok(Format::Prometheus),
-                _ => {}
-            }
-        }
-        Ok(Format::Json)
+        None => Ok(types
+            .take_while(|name| *name != "application/json")
+            .any(|name| matches!(name, "text/plain" | "application/openmetrics-text"))),
     }
 }
 
@@ -83,22 +71,18 @@ pub(super) async fn metrics(
 ) -> Result<Response, ApiError> {
     let Query(query) =
         query.map_err(|error| ApiError::bad_request("invalid_parameter", error.body_text()))?;
-    let format = Format::select(&query, &headers)?;
+    let is_prometheus = wants_prometheus(&query, &headers)?;
     let report = MetricsReport {
         hardware: Some(hardware_report(&node, parts(&node)?)),
         ..reading(&node)?
     };
-    let mut response = match format {
-        Format::Json => Json(report).into_response(),
-        Format::Prometheus => {
-            let text = exposition::text(&report).map_err(|error| ApiError::internal(error.to_string()))?;
-            ([(CONTENT_TYPE, exposition::CONTENT_TYPE)], text).into_response()
-        }
-    };
-    response
-        .headers_mut()
-        .insert(VARY, HeaderValue::from_static("accept"));
-    Ok(response)
+    let vary = (VARY, "accept");
+    if is_prometheus {
+        let text = exposition::text(&report).map_err(|error| ApiError::internal(error.to_string()))?;
+        Ok(([(CONTENT_TYPE, exposition::CONTENT_TYPE), vary], text).into_response())
+    } else {
+        Ok(([vary], Json(report)).into_response())
+    }
 }
 
 /// Compares the benefits and costs of the current replica count with the alternatives, and makes recommendations.
@@ -156,8 +140,9 @@ fn inputs(report: MetricsReport, parts: &Components) -> Inputs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use axum::http::HeaderValue;
 
-    fn wanted(format: Option<&str>, accept: &[&'static str]) -> Option<Format> {
+    fn wanted(format: Option<&str>, accept: &[&'static str]) -> Option<bool> {
         let mut headers = HeaderMap::new();
         for value in accept {
             headers.append(ACCEPT, HeaderValue::from_static(value));
@@ -165,27 +150,24 @@ mod tests {
         let query = FormatQuery {
             format: format.map(str::to_string),
         };
-        Format::select(&query, &headers).ok()
+        wants_prometheus(&query, &headers).ok()
     }
 
     #[test]
     fn scrapers_get_text_and_people_json() {
-        assert_eq!(wanted(None, &[]), Some(Format::Json));
-        assert_eq!(wanted(None, &["*/*"]), Some(Format::Json));
+        assert_eq!(wanted(None, &[]), Some(false));
+        assert_eq!(wanted(None, &["*/*"]), Some(false));
         assert_eq!(
             wanted(None, &["text/html,application/json;q=0.9,*/*"]),
-            Some(Format::Json)
+            Some(false)
         );
-        assert_eq!(wanted(None, &["text/plain"]), Some(Format::Prometheus));
+        assert_eq!(wanted(None, &["text/plain"]), Some(true));
         // The header that Prometheus sends.
         let scraper =
             "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.4,*/*;q=0.1";
-        assert_eq!(wanted(None, &[scraper]), Some(Format::Prometheus));
-        assert_eq!(
-            wanted(Some("prometheus"), &["application/json"]),
-            Some(Format::Prometheus)
-        );
-        assert_eq!(wanted(Some("json"), &["text/plain"]), Some(Format::Json));
+        assert_eq!(wanted(None, &[scraper]), Some(true));
+        assert_eq!(wanted(Some("prometheus"), &["application/json"]), Some(true));
+        assert_eq!(wanted(Some("json"), &["text/plain"]), Some(false));
         assert_eq!(wanted(Some("xml"), &[]), None);
     }
 }

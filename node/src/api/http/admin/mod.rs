@@ -3,16 +3,14 @@
 //! Each submodule has the handlers for one topic. They decode requests, call the node's components and encode the results.
 //! Errors have the same format as in the file API.
 
-mod cluster_key;
 mod disks;
 mod healing;
 mod health;
 mod internal;
 mod layout;
-mod layout_view;
+mod leader;
 mod membership;
 mod metrics;
-mod mount_requests;
 mod mount_tokens;
 mod mounts;
 mod openapi;
@@ -28,6 +26,7 @@ use axum::extract::DefaultBodyLimit;
 use axum::{Extension, Router};
 use tower_http::timeout::RequestBodyTimeoutLayer;
 
+use super::parts;
 use crate::node::{Components, Node};
 use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_metadata::{Failure, View};
@@ -43,6 +42,9 @@ pub use self::shares::share_downloads;
 
 /// The default size limit of a request body, which easily fits a fully escaped path of 4,096 bytes. Routes may override it.
 const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// A body, or the reason why it could not be read. A handler reports both kinds of failure in the format of the API.
+type RequestBody = Result<axum::body::Bytes, axum::extract::rejection::BytesRejection>;
 
 /// The URLs at which clients reach this node. The handlers expect them as a request extension.
 #[derive(Clone, Debug)]
@@ -107,12 +109,6 @@ fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
         .merge(internal::routes(secret))
 }
 
-/// Returns the node's components, or 503 if it is still starting.
-fn parts(node: &Node) -> Result<&Components, ApiError> {
-    node.parts()
-        .ok_or_else(|| ApiError::unavailable(node.not_ready()))
-}
-
 /// Returns a metadata view that includes all acknowledged changes.
 async fn current_view(parts: &Components) -> Result<View, ApiError> {
     parts.context.catch_up().await.map_err(ApiError::unavailable)?;
@@ -138,4 +134,11 @@ fn refusal(failure: Failure) -> ApiError {
         Failure::Rejected(verdict) => verdict.into(),
         Failure::Fault(fault) => ApiError::unavailable(fault.to_string()),
     }
+}
+
+/// Runs blocking work. Fails with 500 if it panics.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
+    quorumfs_runtime::blocking(work)
+        .await
+        .map_err(|failed| ApiError::internal(failed.to_string()))
 }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use super::leader::{administer_mounts, confirmed_view, require_support};
 use crate::node::{Components, Node};
 use bytes::Bytes;
 use quorumfs_metadata::{MountToken, Token, TokenId, TokenScope};
@@ -15,7 +16,6 @@ use quorumfs_runtime::mount_string::MountString;
 use quorumfs_wire::SetTokenRequest;
 use quorumfs_wire::administer_mounts_request::Action;
 
-use super::mount_requests::{confirmed_view, forward, require_support};
 use super::parts;
 
 /// How long a request waits for the files of a new token to be counted. It is well below the timeouts of common HTTP clients.
@@ -52,7 +52,7 @@ pub(super) async fn create(node: &Node, id: TokenId, token: &MountToken) -> Resu
         id: id.0,
         token: codec::encode(token),
     };
-    forward(node, Action::SetToken(request)).await?.map_err(|error| match error {
+    administer_mounts(node, Action::SetToken(request)).await?.map_err(|error| match error {
         FsError::NotFound | FsError::NotDirectory | FsError::Stale => no_directory(&token.directory)
             .hint("create it first; paths begin at the root of the filesystem, and do not include a mount point"),
         FsError::NoSpace => ApiError::conflict("too_many_tokens", "the cluster has the maximum number of mount tokens")
@@ -74,7 +74,7 @@ pub(super) async fn revoke(node: &Node, id: TokenId) -> Result<(), ApiError> {
         id: id.0,
         token: Bytes::new(),
     };
-    forward(node, Action::SetToken(request)).await??;
+    administer_mounts(node, Action::SetToken(request)).await??;
     // The token is revoked even if this fails; this node then only lists it a little longer.
     let _ = parts(node)?.context.catch_up().await;
     Ok(())

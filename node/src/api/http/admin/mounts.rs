@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::leader::{administer_mounts, confirmed_view, require_support};
 use crate::node::Node;
 use axum::Json;
 use axum::extract::{Path, State};
@@ -20,7 +21,6 @@ use quorumfs_proto::SessionId;
 use quorumfs_wire::MountContact;
 use quorumfs_wire::administer_mounts_request::Action;
 
-use super::mount_requests::{confirmed_view, forward, require_support};
 use super::tokens::mount_token_view;
 use super::{parts, refusal};
 
@@ -41,7 +41,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Mount
     let view = confirmed_view(parts(&node)?).await?;
     let mut contacts = HashMap::new();
     if view.feature_level() >= level::MOUNT_TOKENS {
-        let heard = forward(&node, Action::List(true)).await??;
+        let heard = administer_mounts(&node, Action::List(true)).await??;
         contacts.extend(heard.into_iter().map(|contact| (contact.session, contact)));
     }
     let describing = quorumfs_runtime::blocking(move || {
@@ -145,7 +145,7 @@ pub(super) async fn evict(
             .ok_or_else(unknown)?;
         require_support(&view, "evicting a mount")?;
     }
-    forward(&node, Action::EvictSession(session)).await??;
+    administer_mounts(&node, Action::EvictSession(session)).await??;
     Ok(StatusCode::NO_CONTENT)
 }
 

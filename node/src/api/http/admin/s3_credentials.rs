@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::leader::key_and_view;
 use crate::node::Node;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
@@ -13,7 +14,6 @@ use quorumfs_api::errors;
 use quorumfs_metadata::{ClusterKey, Token, TokenId};
 use quorumfs_node_gateway::files::error::ApiError;
 
-use super::cluster_key::key_and_view;
 use super::{Urls, parts, refusal};
 use crate::api::http::authorization::Authorizer;
 use crate::api::http::authorization::derived::{NO_SECRET, parse_token_id, s3_secret};

@@ -6,14 +6,13 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use super::leader::key_and_view;
 use crate::node::Node;
-use axum::extract::rejection::BytesRejection;
 use axum::extract::{Request, State};
 use axum::http::header::ACCEPT;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json, Router};
-use bytes::Bytes;
 use quorumfs_api::access::{NewShare, ShareRequest};
 use quorumfs_api::errors;
 use quorumfs_api::time::rfc3339;
@@ -27,8 +26,7 @@ use quorumfs_proto::Timestamp;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::cluster_key::key_and_view;
-use super::{Urls, parts, refusal, tokens};
+use super::{RequestBody, Urls, parts, refusal, tokens};
 use crate::api::http::authorization::derived::{NO_SECRET, NOBODY, share_signature};
 use crate::api::http::authorization::{Authorizer, Caller};
 use crate::api::token_text::TokenText;
@@ -68,7 +66,7 @@ pub(super) async fn create(
     caller: Option<Extension<Caller>>,
     home: Option<Extension<PermittedDirectory>>,
     uri: Uri,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<(StatusCode, Json<NewShare>), ApiError> {
     let request: ShareRequest = json_body_or_none(body, r#"{"seconds": 3600}"#)?;
     let seconds = request.seconds.unwrap_or(SECONDS_DEFAULT);

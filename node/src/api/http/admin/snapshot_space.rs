@@ -11,7 +11,7 @@ use quorumfs_api::errors;
 use quorumfs_api::snapshots::{RetainedInDirectory, SnapshotSpaceReport};
 use tokio::sync::Mutex;
 
-use super::{current_view, parts, refusal};
+use super::{blocking, current_view, parts, refusal};
 use crate::node::Node;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::display;
@@ -49,15 +49,12 @@ pub(super) async fn space(
         .find(|snapshot| snapshot.name == name)
         .ok_or_else(|| no_snapshot(&name))?
         .id;
-    let scan = quorumfs_runtime::blocking(move || {
+    let scan = blocking(move || {
         // The scan continues if the client disconnects, and so must the lock.
         let _scanning = scanning;
         view.retaining_directories(id, DIRECTORIES_MAX)
     });
-    let found = scan
-        .await
-        .map_err(|failed| ApiError::internal(failed.to_string()))?
-        .map_err(refusal)?;
+    let found = scan.await?.map_err(refusal)?;
     let directories = Vec::from_iter(found.into_iter().map(|directory| {
         RetainedInDirectory {
             path: directory

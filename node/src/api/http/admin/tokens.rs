@@ -3,22 +3,18 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use axum::extract::rejection::BytesRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use bytes::Bytes;
 use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
 use quorumfs_api::errors;
 use quorumfs_metadata::{MountToken, Token, TokenId, TokenScope};
 use quorumfs_proto::{Name, Timestamp, codec};
 use quorumfs_wire as wire;
 
-use super::cluster_key::key_and_view;
-use super::membership::call_leader;
-use super::mount_requests::confirmed_view;
+use super::leader::{call_leader, confirmed_view, key_and_view};
 use super::s3_credentials::credentials_of;
-use super::{Urls, existing_directory, mount_tokens, parts};
+use super::{RequestBody, Urls, existing_directory, mount_tokens, parts};
 use crate::api::http::authorization::scope_name;
 use crate::api::token_text::TokenText;
 use crate::node::{Components, Node};
@@ -108,7 +104,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Token
 pub(super) async fn create(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
-    body: Result<Bytes, BytesRejection>,
+    body: RequestBody,
 ) -> Result<(StatusCode, Json<NewToken>), ApiError> {
     let request: TokenRequest = json_body(body, r#"{"name": "backup", "scope": "read"}"#)?;
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX {
@@ -219,21 +215,19 @@ pub(super) async fn revoke(
     State(node): State<Arc<Node>>,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let parsed = u64::from_str_radix(&id, 16).ok().map(TokenId);
-    if let Some(id) = parsed
-        && is_mount_token(parts(&node)?, id).await?
-    {
-        mount_tokens::revoke(&node, id).await?;
-        return Ok(StatusCode::NO_CONTENT);
-    }
-    let known = parsed.map(|id| is_known(parts(&node)?, id)).transpose()?;
-    let (Some(parsed), Some(true)) = (parsed, known) else {
-        let message = format!("there is no token '{id}'");
-        return Err(
-            ApiError::not_found("no_such_token", message).hint("`quorumfs token list` shows the token IDs")
-        );
+    let unknown = || {
+        ApiError::not_found("no_such_token", format!("there is no token '{id}'"))
+            .hint("`quorumfs token list` shows the token IDs")
     };
-    set(&node, parsed, None).await?;
+    let id = TokenId(u64::from_str_radix(&id, 16).map_err(|_| unknown())?);
+    let parts = parts(&node)?;
+    if is_mount_token(parts, id).await? {
+        mount_tokens::revoke(&node, id).await?;
+    } else if is_known(parts, id)? {
+        set(&node, id, None).await?;
+    } else {
+        return Err(unknown());
+    }
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -254,18 +248,12 @@ fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
 /// Stores or removes a token through the leader, and waits up to `APPLY_TIMEOUT` for this node to apply the change. Succeeds even
 /// if that wait times out.
 pub(super) async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
-    let token_bytes: Bytes = token.map(codec::encode).unwrap_or_default();
-    let ask = |mut leader: Peer| {
-        let request = wire::SetTokenRequest {
-            id: id.0,
-            token: token_bytes.clone(),
-        };
-        async move {
-            let response = leader.set_token(request).await?.into_inner();
-            Ok((!response.not_leader).then_some(()))
-        }
+    let request = &wire::SetTokenRequest {
+        id: id.0,
+        token: token.map(codec::encode).unwrap_or_default(),
     };
-    call_leader(node, ask).await?;
+    let ask = |mut leader: Peer| async move { leader.set_token(request.clone()).await };
+    call_leader(node, ask, |reply| reply.not_leader).await?;
     let parts = parts(node)?;
     let is_pending = || is_known(parts, id).is_ok_and(|known| known != token.is_some());
     parts

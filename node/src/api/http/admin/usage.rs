@@ -14,7 +14,7 @@ use quorumfs_metadata::{CountedTrees, Failure, Usage, View};
 use quorumfs_proto::{InodeNumber, Name};
 use tokio::sync::Mutex;
 
-use super::{existing_directory, parts, refusal};
+use super::{blocking, existing_directory, parts, refusal};
 use crate::node::Node;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::names_of;
@@ -81,9 +81,8 @@ pub(super) async fn usage(
     if counted.since.is_some_and(|since| since.elapsed() >= age_max) {
         *counted = UsageCache::default();
     }
-    let count = quorumfs_runtime::blocking(move || counted.report(&view, directory, path.last())).await;
-    count
-        .map_err(|failed| ApiError::internal(failed.to_string()))?
+    blocking(move || counted.report(&view, directory, path.last()))
+        .await?
         .map(Json)
         .map_err(refusal)
 }

@@ -6,9 +6,11 @@
 
 use std::time::{Duration, Instant};
 
+use crate::api::http::parts;
 use crate::node::{Components, Node};
 use parking_lot::Mutex;
 use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_runtime::Retry;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -36,9 +38,7 @@ impl Freshness {
         if is_fresh() {
             return Ok(());
         }
-        let parts = node
-            .parts()
-            .ok_or_else(|| ApiError::unavailable(node.not_ready()))?;
+        let parts = parts(node)?;
         let confirm = Box::pin(async {
             let _turn = self.asking.lock().await;
             while !is_fresh() {
@@ -46,7 +46,7 @@ impl Freshness {
                 if catch_up(parts).await {
                     *self.confirmed.lock() = Some(asked);
                 } else {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
+                    Retry::every(RETRY_INTERVAL).again().await;
                 }
             }
         });

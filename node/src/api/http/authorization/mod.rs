@@ -33,6 +33,7 @@ use tracing::{error, warn};
 use self::freshness::Freshness;
 use self::own_token::OwnToken;
 use self::requirement::{Requirement, endpoint_of, is_public, requirement_of};
+use super::parts;
 use crate::api::token_text::TokenText;
 use crate::node::{Node, OPEN_WARNING};
 use quorumfs_node_cluster::logging::RecentMessages;
@@ -177,10 +178,11 @@ impl Authorizer {
     }
 
     fn view(&self) -> Result<View, ApiError> {
-        let Some(parts) = self.node.parts() else {
-            return Err(ApiError::unavailable(self.node.not_ready()));
-        };
-        parts.context.metadata.view().map_err(|fault| unreadable(&fault))
+        parts(&self.node)?
+            .context
+            .metadata
+            .view()
+            .map_err(|fault| unreadable(&fault))
     }
 }
 
