@@ -42,7 +42,7 @@ use quorumfs_node_leader::space_advice::space_advice;
 use quorumfs_node_leader::write::WritePath;
 use quorumfs_node_status::cluster_health::{Facts, Hardware, Obstacle, assess};
 use quorumfs_node_status::history::History;
-use quorumfs_node_status::metrics::report::{self, Sources};
+use quorumfs_node_status::metrics::report;
 use quorumfs_node_status::notifier::{Notifier, Observation};
 use quorumfs_node_storage::DiskManager;
 use quorumfs_runtime::Tasks;
@@ -408,15 +408,14 @@ impl Node {
             leases,
             recalls,
         };
-        let sources = Sources {
-            consensus: &parts.context.consensus,
-            content: &parts.context.content,
-            space: &parts.space,
-            placement: &parts.context.placement,
-            peers: &parts.context.peers,
-            tasks: &self.task_reports(),
-        };
-        Some(report::gather(&self.metrics, sources, indicators))
+
+        Some(report::gather(
+            &self.metrics,
+            &parts.context,
+            &parts.space,
+            self.task_reports(),
+            indicators,
+        ))
     }
 
     /// Returns the node's history of the last hour.

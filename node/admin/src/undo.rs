@@ -76,21 +76,16 @@ fn show_history(node: &Node, path: &str, past: &VersionsView) {
     if past.versions.is_empty() {
         say!("No snapshot contains this path yet.")
     } else {
-        let rows = past.versions.iter().rev().map(
-            |VersionView {
-                 snapshot,
-                 entry,
-                 is_present,
-             }| {
-                let now = if *is_present { "  (current)" } else { "" };
-                [
-                    shown(&snapshot.time),
-                    shown(&entry.mtime),
-                    size_of_entry(entry),
-                    snapshot.name.clone() + now,
-                ]
-            },
-        );
+        let rows = past.versions.iter().rev().map(|version| {
+            let VersionView { snapshot, entry, .. } = version;
+            let now = if version.is_present { "  (current)" } else { "" };
+            [
+                shown(&snapshot.time),
+                shown(&entry.mtime),
+                size_of_entry(entry),
+                snapshot.name.clone() + now,
+            ]
+        });
         let columns = [
             Left("AS OF", 19),
             Left("MODIFIED", 19),

@@ -11,13 +11,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_api::health::ClockReport;
+use quorumfs_api::health::{ClockReport, ClockState};
 use tracing::{info, warn};
 
 use self::filter::ClockFilter;
 use self::ntp::NtpServers;
 
-pub use self::filter::ClockState;
 pub use crate::command_clock::uptime;
 
 use quorumfs_runtime::Tasks;

@@ -6,7 +6,7 @@
 //!   elsewhere. A probe queues like a heartbeat, so it measures heartbeat latency. It also fails if the peer is still starting or a
 //!   different incarnation responds. [`peer_health`] turns the results into a state. Probes carry each node's view of its peers in
 //!   both directions ([`merged`]), and the responses carry the peer's time for [`crate::command_clock`].
-//! - A *status request* fetches a member's report on its space, load and recovery ([`NodeSummary`]). It uses the control connection,
+//! - A *status request* fetches a member's report on its space, load and recovery (`NodeSummary`). It uses the control connection,
 //!   so it does not delay heartbeats or wait behind log entries.
 //! - A *large probe* tests whether file data can pass between a voter and the leader ([`bulk`]).
 //!
@@ -29,6 +29,8 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use quorumfs_api::health::HealthState;
+use quorumfs_api::nodes::NodeSummary;
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_runtime::{Leader as _, Step, StepResult};
 use quorumfs_wire as wire;
@@ -37,16 +39,14 @@ use tracing::{info, warn};
 use self::encoding::{VIEWS_MAX, node_from_wire, view_from_wire, view_to_wire};
 use self::members::{Committed, Confirmation};
 use self::merged::{Belief, Merged, View};
-use self::peer_health::{Change, HealthState, PeerHealth};
+use self::peer_health::{Change, PeerHealth};
 use crate::clock::ClockMonitor;
 use crate::replication::Context;
 use crate::replication::rpc;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::transport::Purpose;
 
-pub use self::disks::{DiskSummary, decode_disk, encode_disk};
-pub use self::members::{NodeSummary, NodeView};
-pub use self::report::HealthReport;
+pub use self::disks::{decode_disk, encode_disk};
 
 /// Timeout of probes and status requests. It is longer than an election timeout and shorter than the timeout of client calls.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorumfs_api::nodes::{NodeSummary, NodeView};
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
@@ -26,7 +27,7 @@ use self::distance::Distances;
 use self::policy::{Candidate, Fitness, Policy};
 use quorumfs_consensus::transport::Purpose;
 use quorumfs_node_cluster::config::LEADER_PRIORITY_DEFAULT;
-use quorumfs_node_cluster::health::{HealthMonitor, NodeSummary, NodeView};
+use quorumfs_node_cluster::health::HealthMonitor;
 use quorumfs_node_cluster::membership::changes::{ChangeError, MembershipChanges};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_runtime::ToEnd;

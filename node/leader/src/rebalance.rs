@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
+use quorumfs_api::nodes::NodeSummary;
 use quorumfs_planner::absence::{Absences, Presence};
 use quorumfs_planner::balance::{self, Conditions, Goal};
 use quorumfs_planner::departure::headroom_percent;
@@ -28,11 +29,10 @@ use tracing::debug;
 
 use self::progress::Meter;
 use self::steps::Steps;
-use quorumfs_node_cluster::health::{HealthMonitor, NodeSummary};
+use quorumfs_node_cluster::health::HealthMonitor;
 use quorumfs_node_cluster::membership::changes::{ChangeError, MembershipChanges};
 use quorumfs_node_cluster::replication::Context;
 
-pub use self::progress::RebalanceProgress;
 pub use self::records::MemberChange;
 
 /// Interval at which the members' reports are examined. Steps follow each other without this pause.

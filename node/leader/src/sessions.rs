@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
+use quorumfs_api::metrics::Origin;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, SESSION_TIMEOUT_MS};
 use quorumfs_proto::{InodeNumber, Refusal, SessionId};
 use quorumfs_runtime::{Step, StepResult};
@@ -25,7 +26,6 @@ use tracing::info;
 
 use crate::call_stream::CallStream;
 use crate::connection_info::Connection;
-use crate::metrics::kinds::Origin;
 use quorumfs_consensus::ProposeError;
 use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
 use quorumfs_node_cluster::replication::Context;

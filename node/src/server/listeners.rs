@@ -13,6 +13,7 @@ use axum::http::Extensions;
 use axum::{Extension, Router};
 use futures::StreamExt as _;
 use nix::sys::socket::{setsockopt, sockopt};
+use quorumfs_api::aliases::with_aliases;
 use quorumfs_flow::Watched;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_wire::file_system_server::FileSystemServer;
@@ -191,7 +192,7 @@ pub async fn serve_http(
         client: client.clone(),
         // Cannot fail: the status has only numbers, names and lists.
         status: Arc::new(move || {
-            aliases::with_aliases(serde_json::json!(status::status(&for_status, s3_url.clone())))
+            with_aliases(serde_json::json!(status::status(&for_status, s3_url.clone())))
         }),
         admin: Router::new(),
         feature_level: Arc::new(move || {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorumfs_api::metrics::REST_DESCRIPTION;
 use quorumfs_client::{Client, ClientOptions};
 use quorumfs_fs::Filesystem;
 use tokio::sync::watch;
@@ -14,7 +15,6 @@ use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::membership::credential;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::{ClientHandle, filesystem_options};
-use quorumfs_node_leader::metrics::kinds::REST_DESCRIPTION;
 use quorumfs_runtime::{Step, StepResult};
 
 /// Pause after a failed attempt to open the session.

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-pub use quorumfs_api::health::ClockState;
+use quorumfs_api::health::ClockState;
 
 /// Above this offset a clock is skewed.
 const SKEWED_US_MIN: u64 = 1_000_000;

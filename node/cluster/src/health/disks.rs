@@ -1,9 +1,8 @@
 //! The disks in a member's status report, and their encoding.
 
+use quorumfs_api::nodes::DiskSummary;
 use quorumfs_node_storage::DiskStatus;
 use quorumfs_wire as wire;
-
-pub use quorumfs_api::nodes::DiskSummary;
 
 /// Decodes the description of a disk.
 pub fn decode_disk(disk: wire::MemberDisk) -> DiskSummary {

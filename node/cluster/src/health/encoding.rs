@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use quorumfs_api::health::{ClockState, HealthState};
 use quorumfs_proto::NodeId;
 use quorumfs_wire as wire;
 
 use super::merged::{Belief, View};
-use super::peer_health::HealthState;
-use crate::clock::{ClockBelief, ClockState, whole_ms};
+use crate::clock::{ClockBelief, whole_ms};
 use crate::replication::rpc::without_errno;
 
 /// Maximum number of views in one message. It keeps a probe far below the message size limit, even in the largest cluster.

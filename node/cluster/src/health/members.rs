@@ -9,19 +9,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorumfs_api::nodes::NOT_ASKED;
+use quorumfs_api::nodes::{DiskSummary, NOT_ASKED, NodeSummary, NodeView};
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_runtime::Step;
 use quorumfs_wire as wire;
 
-use super::disks::{DiskSummary, decode_disk};
+use super::disks::decode_disk;
 use super::{HealthMonitor, REQUEST_TIMEOUT};
 use crate::config::Profile;
 use crate::replication::lost::LostChunks;
 use crate::replication::rpc;
 use quorumfs_consensus::transport::Purpose;
-
-pub use quorumfs_api::nodes::{NodeSummary, NodeView};
 
 /// Pause between rounds of status requests while there is a leader, every member participates, and none has just begun to catch up.
 pub(super) const CALM_INTERVAL: Duration = Duration::from_secs(2);

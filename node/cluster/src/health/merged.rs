@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use quorumfs_api::health::HealthState;
 use quorumfs_proto::NodeId;
 
-use super::peer_health::HealthState;
 use crate::clock::ClockBelief;
 
 /// One node's probe result for one peer.

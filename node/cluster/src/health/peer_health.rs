@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use itertools::Itertools as _;
-pub use quorumfs_api::health::HealthState;
+use quorumfs_api::health::HealthState;
 
 /// Number of consecutive failures that makes a peer unhealthy.
 pub const FAILURES_MAX: u32 = 3;

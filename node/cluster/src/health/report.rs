@@ -4,16 +4,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use itertools::Itertools as _;
 use quorumfs_api::health::{
-    BeliefReport, ClockSummary, HealthState, MergedState, NodeReport, PeerReport, ResponseReport, ViewReport,
+    BeliefReport, ClockState, ClockSummary, HealthReport, HealthState, MergedState, NodeReport, PeerReport,
+    ResponseReport, ViewReport,
 };
 use quorumfs_proto::NodeId;
 
 use super::HealthMonitor;
 use super::merged::{Belief, Merged, View};
-use crate::clock::{ClockBelief, ClockState, whole_ms};
+use crate::clock::{ClockBelief, whole_ms};
 use quorumfs_runtime::wall_clock::unix_ms_ago;
-
-pub use quorumfs_api::health::HealthReport;
 
 /// A clock that differs from the median of all members' clocks by more than this is reported, regardless of its NTP state.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);

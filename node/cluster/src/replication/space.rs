@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorumfs_api::status::ClusterSpace;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, QUEUE_BYTES_MAX};
 use quorumfs_proto::{Command, InodeNumber, Member, NodeId, Operation, SessionId};
 use quorumfs_runtime::{Step, StepResult};
@@ -40,7 +41,6 @@ use quorumfs_planner::spread::Spread;
 use quorumfs_planner::thresholds::{AMPLE_BYTES, FULL_BYTES, RESUME_BYTES};
 
 pub use self::demand::{Demand, Outlook, Waiter};
-pub use quorumfs_api::status::ClusterSpace;
 
 /// Interval at which the local disk is checked and peers are polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use quorumfs_api::errors;
+use quorumfs_api::snapshots::SnapshotView;
 use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, InodeNumber, Timestamp};
 use serde_json::json;
@@ -42,7 +43,7 @@ use crate::files::omitted::Omitted;
 use crate::files::pairs::{Compared, Comparison, Pair, Pairs, is_unchanged};
 use crate::files::path::{child_path, display, query_value};
 use crate::files::tar_head::{ZEROS, header_of, padding, push_head, push_sparse_head};
-use crate::snapshots::catalog::{SnapshotView, named_in, snapshot_name};
+use crate::snapshots::catalog::{named_in, snapshot_name};
 
 /// A list of removed paths is sent once it reaches this size.
 const REMOVED_BYTES_MAX: usize = 1 << 20;

@@ -9,6 +9,7 @@ use std::collections::{BTreeSet, HashSet};
 use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
+use quorumfs_api::time::rfc3339;
 use quorumfs_proto::command::{AttributeChanges, SetTime, Target, XattrMode};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{Attributes, FileKind, FsError, Name, Operation, XattrName};
@@ -155,7 +156,7 @@ impl Propfind {
             "getetag" => Some(escaped(&etag(found))),
             "getlastmodified" => times::http_date(found.mtime),
             "creationdate" => times::http_date(found.birth_time).map(|_| {
-                let text = times::rfc3339(found.birth_time);
+                let text = rfc3339(found.birth_time);
                 // Whole seconds, which all clients understand.
                 format!("{}Z", text.split('.').next().unwrap_or_default())
             }),

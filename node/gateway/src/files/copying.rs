@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use quorumfs_api::status::StatusCopy;
 use quorumfs_proto::command::{FileRange, NewInode, NewKind, Privileges, Target, XattrMode};
 use quorumfs_proto::{
     Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, XattrName,
@@ -14,8 +15,6 @@ use quorumfs_proto::{
 use super::access::{Access, Xattrs};
 use super::error::{ApiError, CallError};
 use super::locate::display_names;
-
-pub use quorumfs_api::status::StatusCopy;
 
 /// The maximum number of concurrent copies. Each issues a long series of commands, which must not starve other clients.
 const COPIES_MAX: usize = 16;

@@ -46,7 +46,6 @@ use store::Stored;
 use upload_turns::UploadTurns;
 
 pub use access::PermittedDirectory;
-pub use copying::StatusCopy;
 
 /// Default time for which a request waits for a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,8 +2,6 @@
 
 use quorumfs_proto::Timestamp;
 
-pub use quorumfs_api::time::rfc3339;
-
 /// The first second that an HTTP date cannot express: the year 10000.
 const HTTP_DATE_END_S: i64 = 253_402_300_800;
 

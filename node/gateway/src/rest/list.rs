@@ -13,6 +13,7 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use quorumfs_api::errors;
 use quorumfs_api::files::FileEntry;
+use quorumfs_api::time::rfc3339;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 use serde_json::json;
 
@@ -23,7 +24,6 @@ use crate::files::conditional::{ascii, etag};
 use crate::files::error::ApiError;
 use crate::files::locate::{display_names, kind_name};
 use crate::files::path::{display, encode_path, joined};
-use crate::files::times::rfc3339;
 use crate::files::walk::{Step, Walk, WalkEntry};
 
 /// The cursor of the next page: the last path seen (percent-encoded), or an offset if the listing is sorted.

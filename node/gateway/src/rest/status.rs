@@ -2,12 +2,12 @@
 
 use axum::Json;
 use axum::http::Uri;
-use quorumfs_api::status::{StatusClient, StatusReport};
+use quorumfs_api::status::{StatusClient, StatusCopy, StatusReport};
 use serde_json::{Value, json};
 
 use crate::files::access::Caller;
 use crate::files::error::ApiError;
-use crate::files::{ClientHandle, StatusCopy, names_of};
+use crate::files::{ClientHandle, names_of};
 
 /// Returns the status of this node.
 ///

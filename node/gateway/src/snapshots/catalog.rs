@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::http::Uri;
 use jiff::tz::TimeZone;
+use quorumfs_api::snapshots::DetailedSnapshot;
 use quorumfs_client::{Client, without_time_limit};
 use quorumfs_fs::Filesystem;
 use quorumfs_proto::durability::WriteBackSettings;
@@ -17,8 +18,6 @@ use quorumfs_proto::{FsError, InodeNumber, Name, Query};
 use crate::files::access::{Access, Caller, fs_result, needs_newer_nodes};
 use crate::files::error::{ApiError, CallError};
 use crate::files::names_of;
-
-pub use quorumfs_api::snapshots::{DetailedSnapshot, SnapshotView};
 
 impl Caller {
     /// Like [`Caller::access_to_snapshots`], for a `feature` that came with [`quorumfs_proto::level::SPACE`].

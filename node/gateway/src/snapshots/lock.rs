@@ -5,11 +5,11 @@ use axum::extract::rejection::BytesRejection;
 use axum::http::Uri;
 use bytes::Bytes;
 use quorumfs_api::errors;
-use quorumfs_api::snapshots::NewSnapshotLock;
+use quorumfs_api::snapshots::{DetailedSnapshot, NewSnapshotLock};
 use quorumfs_proto::snapshot::{LOCK_DAYS_MAX, SnapshotAction};
 use quorumfs_proto::{FsError, Query, Timestamp};
 
-use super::catalog::{DetailedSnapshot, named_in, no_snapshot};
+use super::catalog::{named_in, no_snapshot};
 use crate::files::access::Caller;
 use crate::files::error::ApiError;
 use crate::files::json_body::json_body;

@@ -6,11 +6,11 @@ use axum::http::{StatusCode, Uri};
 use bytes::Bytes;
 use jiff::tz::TimeZone;
 use quorumfs_api::errors;
-use quorumfs_api::snapshots::{NewSnapshot, ScheduleView, SnapshotsView};
+use quorumfs_api::snapshots::{DetailedSnapshot, NewSnapshot, ScheduleView, SnapshotView, SnapshotsView};
 use quorumfs_proto::snapshot::{Schedule, SnapshotAction, SnapshotKind};
 use quorumfs_proto::{FsError, Query};
 
-use super::catalog::{DetailedSnapshot, SnapshotView, named_in, no_snapshot, snapshot_name};
+use super::catalog::{named_in, no_snapshot, snapshot_name};
 use crate::files::access::Caller;
 use crate::files::error::ApiError;
 use crate::files::json_body::{json_body, json_body_or_none};

@@ -6,6 +6,7 @@ use axum::http::{StatusCode, Uri};
 use bytes::Bytes;
 use quorumfs_api::errors;
 use quorumfs_api::snapshots::{ExclusionView, ExclusionsView, PurgeProgress, PurgeRequest, Purged};
+use quorumfs_api::time::rfc3339;
 use quorumfs_proto::omission::{OMISSIONS_MAX, OmitAction};
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
@@ -16,7 +17,6 @@ use crate::files::json_body::json_body_or_none;
 use crate::files::locate::{display_names, find_entry};
 use crate::files::names_of;
 use crate::files::path::{FilePath, display};
-use crate::files::times::rfc3339;
 
 const FEATURE: &str = "excluding and purging paths";
 

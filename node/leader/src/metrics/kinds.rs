@@ -4,8 +4,6 @@
 
 use quorumfs_proto::{ClientResponse, Operation, Query, Refusal};
 
-pub use quorumfs_api::metrics::{Origin, REST_DESCRIPTION};
-
 /// Defines an enum with a label and a description for each variant, and a list of all variants in index order.
 macro_rules! kinds {
     ($(#[$about:meta])* $kind:ident { $($variant:ident $name:literal $meaning:literal,)* }) => {
@@ -216,6 +214,7 @@ impl Endpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorumfs_api::metrics::Origin;
     use std::collections::BTreeSet;
 
     #[test]

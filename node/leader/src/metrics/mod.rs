@@ -18,13 +18,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
-use quorumfs_api::metrics::CompactionReport;
+use quorumfs_api::metrics::{CompactionReport, Origin};
 use quorumfs_proto::measure::{CallCounter, CallCounterSnapshot, Ending, HistogramSnapshot};
 use quorumfs_proto::{ClientResponse, Command, SessionId};
 use quorumfs_runtime::Step;
 use quorumfs_runtime::Tasks;
 
-use kinds::{Endpoint, OperationKind, Origin, RefusalKind};
+use kinds::{Endpoint, OperationKind, RefusalKind};
 use mounts::Mounts;
 use replication::Replication;
 pub use window::Rate;

@@ -5,14 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use quorumfs_api::membership::RebalanceProgress;
+use quorumfs_api::nodes::NodeView;
 use quorumfs_planner::balance::{Conditions, lost_replicas, transfers};
 use quorumfs_planner::departure::has_groups;
 use quorumfs_proto::layout::{Group, GroupId, MemberRecord, Participation, Slot};
 
 use super::{Outlook, Rebalancer, Reports};
-use quorumfs_node_cluster::health::NodeView;
-
-pub use quorumfs_api::membership::RebalanceProgress;
 
 /// A shorter silence is probably a restart, and gets no notice.
 const NOTICE_AFTER: Duration = Duration::from_secs(5);

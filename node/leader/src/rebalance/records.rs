@@ -14,7 +14,6 @@ use tracing::{info, warn};
 
 use super::{Outlook, Rebalancer};
 use quorumfs_node_cluster::config::check_zone;
-use quorumfs_node_cluster::health::NodeSummary;
 use quorumfs_node_cluster::membership::changes::ChangeError;
 
 /// An administrator's change of a member. Fields that are `None` stay as they are.
@@ -88,7 +87,7 @@ impl Rebalancer {
     fn configured_records(&self, paused: &LayoutTable) -> Result<BTreeMap<Slot, MemberRecord>, ChangeError> {
         let reports = self.reports().into_iter();
         let mut members =
-            BTreeMap::from_iter(reports.filter_map(|(slot, report)| Some((slot, first_record(&report?)?))));
+            BTreeMap::from_iter(reports.filter_map(|(slot, report)| Some((slot, report?.first_record?))));
         let voters = self.context.consensus.voters();
         for (slot, old) in &paused.members {
             if old.participation != Participation::In {
@@ -172,7 +171,7 @@ impl Rebalancer {
             .iter()
             .filter(|(slot, _)| !table.members.contains_key(slot));
         if let Some((slot, mut record)) =
-            joined.find_map(|(slot, report)| Some((*slot, first_record(report.as_ref()?)?)))
+            joined.find_map(|(slot, report)| Some((*slot, report.as_ref()?.first_record.clone()?)))
         {
             if table.is_paused() {
                 (record.zone, record.fixed_weight_bytes) = (None, None);
@@ -276,8 +275,4 @@ fn check_witness(members: &BTreeMap<Slot, MemberRecord>, slot: Slot) -> Result<(
         ));
     }
     Ok(())
-}
-
-fn first_record(report: &NodeSummary) -> Option<MemberRecord> {
-    report.first_record.clone()
 }

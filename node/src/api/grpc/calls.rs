@@ -6,6 +6,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorumfs_api::metrics::Origin;
 use quorumfs_metadata::{Failure, SessionKey, TokenId, UnlinkedReply, View, level};
 use quorumfs_proto::call::SessionState;
 use quorumfs_proto::command::Signature;
@@ -22,7 +23,7 @@ use quorumfs_node_leader::call_stream::CallStream;
 use quorumfs_node_leader::connection_info::Role;
 use quorumfs_node_leader::leases::LeaseCall;
 use quorumfs_node_leader::metrics::CountedCommand;
-use quorumfs_node_leader::metrics::kinds::{OperationKind, Origin};
+use quorumfs_node_leader::metrics::kinds::OperationKind;
 
 /// Maximum number of unlinked inodes that a session is queried about in one response.
 const UNLINKED_ASKED_MAX: usize = 2048;

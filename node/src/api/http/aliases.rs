@@ -4,7 +4,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::response::Response;
-pub use quorumfs_api::aliases::with_aliases;
+use quorumfs_api::aliases::with_aliases;
 
 /// Middleware that adds the released names to a JSON response.
 pub async fn add_to_response(response: Response) -> Result<Response, StatusCode> {

@@ -416,8 +416,9 @@ fn node(families: &mut Families, report: &MetricsReport) {
 mod tests {
     use super::super::report::calls;
     use super::*;
+    use quorumfs_api::metrics::Origin;
     use quorumfs_node_leader::metrics::Metrics;
-    use quorumfs_node_leader::metrics::kinds::{OperationKind, Origin};
+    use quorumfs_node_leader::metrics::kinds::OperationKind;
     use quorumfs_proto::measure::{Distribution, Ending};
     use std::time::Duration;
 

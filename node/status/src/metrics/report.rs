@@ -12,42 +12,31 @@ use quorumfs_api::metrics::{
 use quorumfs_api::statistics::Latency;
 use quorumfs_api::status::{StatusRole, TaskReport};
 use quorumfs_consensus::{Consensus, Role};
-use quorumfs_node_cluster::replication::PeerChunks;
-use quorumfs_node_cluster::replication::placement::Placement;
+use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_cluster::replication::space::SpaceMonitor;
 use quorumfs_node_leader::metrics::Rate;
 use quorumfs_node_leader::metrics::kinds::{Endpoint, OperationKind, RefusalKind};
 use quorumfs_node_leader::metrics::{Metrics, STATUS_CLASSES};
 use quorumfs_node_storage::Disks;
 
-/// The components of a node that have counters of their own.
-#[derive(Clone, Copy)]
-pub struct Sources<'a> {
-    /// The node's Raft component.
-    pub consensus: &'a Consensus,
-    /// The chunk store.
-    pub content: &'a Disks,
-    /// Tracks the free space of the nodes.
-    pub space: &'a SpaceMonitor,
-    /// Tracks the placement of chunks.
-    pub placement: &'a Placement,
-    /// The links to the other nodes.
-    pub peers: &'a PeerChunks,
-    /// The background tasks.
-    pub tasks: &'a [TaskReport],
-}
-
 /// Returns all counters at this moment.
-pub fn gather(metrics: &Metrics, sources: Sources<'_>, indicators: ClusterIndicators) -> MetricsReport {
+pub fn gather(
+    metrics: &Metrics,
+    context: &Context,
+    space: &SpaceMonitor,
+    tasks: Vec<TaskReport>,
+    indicators: ClusterIndicators,
+) -> MetricsReport {
+    let consensus = &context.consensus;
     let (operations, http) = calls(metrics);
     let mounts = metrics.mounts.rows();
-    let own = sources.space.own();
-    let memory = memory::gather(sources.consensus, sources.content);
+    let own = space.own();
+    let memory = memory::gather(consensus, &context.content);
     MetricsReport {
-        slot: sources.consensus.id().slot,
+        slot: consensus.id().slot,
         uptime_s: metrics.uptime().as_secs(),
-        is_leader: sources.consensus.is_leader(),
-        leader_slot: sources.consensus.leader().map(|leader| leader.id.slot),
+        is_leader: consensus.is_leader(),
+        leader_slot: consensus.leader().map(|leader| leader.id.slot),
         throughput: throughput(metrics),
         operations,
         refusals: RefusalKind::ALL
@@ -59,11 +48,11 @@ pub fn gather(metrics: &Metrics, sources: Sources<'_>, indicators: ClusterIndica
             .collect(),
         http,
         s3: s3_rows(metrics),
-        links: links::rows(sources.peers),
+        links: links::rows(&context.peers),
         compaction: *metrics.compaction.lock(),
-        replication: replication(metrics, sources.consensus, sources.placement.copies()),
-        raft: raft(metrics, sources.consensus),
-        content: content(sources.content),
+        replication: replication(metrics, consensus, context.placement.copies()),
+        raft: raft(metrics, consensus),
+        content: content(&context.content),
         memory,
         caches: CachesReport {
             overlay_bytes: memory.metadata_overlay_bytes,
@@ -75,12 +64,12 @@ pub fn gather(metrics: &Metrics, sources: Sources<'_>, indicators: ClusterIndica
             capacity_bytes: own.capacity_bytes,
             available_bytes: own.available_bytes,
             has_space: own.has_space(),
-            cluster_available_bytes: sources.space.cluster_bytes().1,
+            cluster_available_bytes: space.cluster_bytes().1,
         },
         hardware: None,
         mounts,
         indicators,
-        tasks: sources.tasks.to_vec(),
+        tasks,
     }
 }
 

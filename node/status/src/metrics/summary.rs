@@ -79,8 +79,8 @@ fn totals(operations: &[OperationRow], http: &[HttpRow], chunks: u64) -> [u64; 7
 mod tests {
     use super::super::report::calls;
     use super::*;
+    use quorumfs_api::metrics::Origin;
     use quorumfs_node_leader::metrics::Metrics;
-    use quorumfs_node_leader::metrics::kinds::Origin;
     use quorumfs_proto::measure::Ending;
 
     #[test]

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use quorumfs_api::healing::LastError;
+use quorumfs_api::healing::{LastError, MetadataCheck, RepairStatus, WalkReason};
 use quorumfs_node_storage::pacer::{Pace, RateLimit};
 use quorumfs_proto::ChunkId;
 use quorumfs_runtime::atomic_file::Flush;
@@ -35,13 +35,11 @@ use crate::config::ScrubPolicy;
 use crate::replication::lost::LostChunks;
 use crate::replication::names::FileNameCache;
 use crate::replication::recovery::Recovery;
-use crate::replication::recovery::ledger::{Totals, WalkReason};
+use crate::replication::recovery::ledger::Totals;
 use crate::replication::{Context, ReplicaCheck};
 use quorumfs_content::{ContentError, Quarantined};
 use quorumfs_metadata::ChunkRecord;
 use quorumfs_runtime::wall_clock::unix_ms;
-
-pub use quorumfs_api::healing::{MetadataCheck, RepairStatus};
 
 /// Maximum number of corrupt replicas tracked until their replacement. Replicas beyond this limit are still repaired, by a full
 /// recovery pass.

@@ -9,12 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
+use quorumfs_api::healing::WalkReason;
 use quorumfs_planner::gate::Whereabouts;
 use quorumfs_proto::ChunkId;
 
 use quorumfs_metadata::NamedChange;
-
-pub use quorumfs_api::healing::WalkReason;
 
 /// Maximum number of missing chunks that are tracked, 40 bytes each, not counting those that no node has. A walk finds the others
 /// later.

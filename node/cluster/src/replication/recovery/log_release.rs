@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorumfs_api::healing::WalkReason;
 use quorumfs_planner::voters;
 use quorumfs_proto::{ChunkId, NodeId};
 use quorumfs_runtime::{Step, StepResult};
 use tracing::{debug, info};
 
 use super::Recovery;
-use super::ledger::WalkReason;
 use crate::replication::peers::{HELD_IDS_MAX, confirmed};
 
 /// Interval at which peers are polled while this node has inline data only in its log.

@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
+use quorumfs_api::healing::{PassKind, PassReport, SyncReport, WalkReason};
 use quorumfs_proto::{Chunk, ChunkId, NodeId};
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::{Notify, watch};
@@ -34,7 +35,7 @@ use tracing::{info, warn};
 
 use self::arrivals::Arrivals;
 use self::excess::ExcessReplicas;
-use self::ledger::{FetchTime, Ledger, Totals, WalkReason};
+use self::ledger::{FetchTime, Ledger, Totals};
 use super::context::Context;
 use super::names::FileNameCache;
 use crate::rate::RateMeter;
@@ -45,7 +46,6 @@ use quorumfs_runtime::wall_clock::unix_ms;
 
 pub use self::arrivals::{OfferError, OfferOutcome};
 pub use self::lacking::Lack;
-pub use self::status::{PassKind, PassReport, RecoveryStatus, SyncReport};
 
 /// Time before a newly referenced chunk is fetched, because it is usually in transit from the leader.
 const ARRIVAL_GRACE_MS: u64 = 1_500;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use quorumfs_api::healing::RecoveryStatus;
+
 use super::Recovery;
 use crate::replication::names::CHUNKS_MAX;
-
-pub use quorumfs_api::healing::{PassKind, PassReport, RecoveryStatus, SyncReport};
 
 /// Maximum number of file names in a status.
 const FILES_NAMED_MAX: usize = 10;
