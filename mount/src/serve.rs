@@ -21,6 +21,7 @@ use quorumfs_proto::FsError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::contact::Contact;
 use crate::daemon::Readiness;
@@ -38,7 +39,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of the final lazy unmount. It waits only for write-back, which ends with this process anyway.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout for closing the session. A session that is not closed expires.
+/// Timeout for closing the session after a signal or a failure. A session that is not closed expires.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of inodes that a log message about lost data lists.
@@ -75,7 +76,8 @@ pub fn serve(
     };
     let runtime = runtime.context("cannot start the runtime")?;
     let serving = async {
-        let mut stop = stop_requests()?;
+        let is_stopping = CancellationToken::new();
+        let mut stop = stop_requests(&is_stopping)?;
         let started = match startup::start(request, mount_point, contact, &guard, readiness, &mut stop).await
         {
             Ok(Some(started)) => started,
@@ -93,7 +95,10 @@ pub fn serve(
             failure: None,
         };
         let flushed = service.run(&mut stop, STOP_TIMEOUT).await;
-        if tokio::time::timeout(CLOSE_TIMEOUT, client.close()).await.is_err() {
+        let mut closing = std::pin::pin!(client.close());
+        let is_closed =
+            service.failure.is_none() && is_stopping.run_until_cancelled(&mut closing).await.is_some();
+        if !is_closed && tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
             tracing::info!("the session was not closed in time; it will expire");
         }
         let directory = mount_point.path().display();
@@ -139,8 +144,8 @@ fn run_beside_tasks<T>(
     })
 }
 
-/// Returns a receiver with one item for each SIGTERM, SIGINT or SIGHUP.
-fn stop_requests() -> anyhow::Result<mpsc::Receiver<()>> {
+/// Returns a receiver with one item for each SIGTERM, SIGINT or SIGHUP. The first also cancels `is_stopping`.
+fn stop_requests(is_stopping: &CancellationToken) -> anyhow::Result<mpsc::Receiver<()>> {
     // The first signal stops the mount, and the second ends the grace period. Further signals have no effect.
     let (sender, requests) = mpsc::channel(2);
     for kind in [
@@ -149,9 +154,11 @@ fn stop_requests() -> anyhow::Result<mpsc::Receiver<()>> {
         SignalKind::hangup(),
     ] {
         let mut signals = signal(kind).context("cannot listen for signals")?;
-        let sender = sender.clone();
+        let (sender, is_stopping) = (sender.clone(), is_stopping.clone());
         quorumfs_runtime::spawn(async move {
-            while signals.recv().await.is_some() && sender.send(()).await.is_ok() {}
+            while signals.recv().await.is_some() && sender.send(()).await.is_ok() {
+                is_stopping.cancel();
+            }
         });
     }
     Ok(requests)

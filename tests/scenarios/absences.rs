@@ -170,6 +170,22 @@ fn orderly_shutdown_commits_closed_files() {
 }
 
 #[test]
+fn unmount_during_outage_returns_leases() {
+    let sandbox = stage("unmount-outage");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = Mount::deferring(&cluster);
+    prepare_notes(&mount);
+    cluster.kill(1);
+    let mut unmounting = Box::pin(mount.files.unmount());
+    let early = mount.run(async { tokio::time::timeout(Duration::from_secs(6), &mut unmounting).await });
+    assert!(early.is_err(), "the mount left with its leases");
+    cluster.start_all();
+    mount.run(unmounting).unwrap();
+    assert_eq!(Mount::new(&cluster).read("d/notes").unwrap(), b"old");
+    assert!(!cluster.log(1).contains("evicted a mount"));
+}
+
+#[test]
 fn handle_of_removed_file_is_stale() {
     let sandbox = stage("handle");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();

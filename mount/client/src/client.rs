@@ -42,7 +42,9 @@ const NOTICE_AFTER_MS: u64 = 2_000;
 /// Delay before probing whether the nodes require TLS. A working cluster responds sooner.
 const ASK_FOR_TLS_AFTER_MS: u64 = 250;
 /// Time for which [`Client::close`] waits for the cluster. If it does not respond, the session expires by itself.
-const CLOSE_TIMEOUT_MS: u64 = 3_000;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same while the session has write leases, for which other mounts would wait until its eviction. It covers a reboot of the nodes.
+const LEASED_CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client of a cluster: one session, its calls and its chunks. Clones share it. It ends with [`Client::close`], or
 /// when the last clone is dropped; the session then expires in the cluster. Once its mount token is revoked or has expired, all calls
@@ -286,10 +288,16 @@ impl Client {
         let session = self.session();
         self.inner.mutator.sessions.begin_close();
         // The leader does not wait for the leases of a closed session, so stop using them first.
-        self.inner.mutator.calls.cluster().lease().give_up();
+        let lease = self.inner.mutator.calls.cluster().lease();
+        lease.give_up();
+        let limit = if lease.owes_writes() {
+            LEASED_CLOSE_TIMEOUT
+        } else {
+            CLOSE_TIMEOUT
+        };
         let call = ClientRequest::CloseSession { session };
         let ask = self.inner.mutator.calls.execute(&call);
-        match timeout(Duration::from_millis(CLOSE_TIMEOUT_MS), ask).await {
+        match timeout(limit, ask).await {
             Ok(_) => tracing::info!(%session, "closed the session"),
             Err(_) => tracing::warn!(%session, "cannot reach a leader to close the session; it will expire"),
         }

@@ -46,6 +46,8 @@ struct State {
     session: u64,
     lease: SessionLease,
     writes: WriteLeases,
+    /// Whether the leader has granted write leases that it has not recalled. They outlast the connection, unlike `writes`.
+    owes_writes: bool,
     /// The numbers of the recalls that this client has yet to acknowledge.
     answering: HashSet<u64>,
 }
@@ -56,6 +58,7 @@ impl Lease {
         let mut state = self.state.lock();
         state.session = session.0;
         state.writes.clear();
+        state.owes_writes = false;
         state.lease.begin(boot_time());
     }
 
@@ -108,19 +111,27 @@ impl Lease {
         self.state.lock().answering.remove(&number);
     }
 
+    pub(crate) fn owes_writes(&self) -> bool {
+        self.state.lock().owes_writes
+    }
+
     pub(crate) fn write_terms(&self) -> Option<WriteTerms> {
         self.state.lock().writes.terms()
     }
 
     /// Gives up the write leases on `inodes` in response to recall `number`.
     pub(crate) fn give_up_writes(&self, number: u64, inodes: &[InodeNumber]) {
-        self.state.lock().writes.recalled(number, inodes);
+        let mut state = self.state.lock();
+        state.writes.recalled(number, inodes);
+        state.owes_writes = !state.writes.is_empty();
     }
 
     /// Gives up those write leases on `inodes` that are not in use, in response to recall `number`, and returns them.
     pub(crate) fn give_up_idle_writes(&self, number: u64, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let mut state = self.state.lock();
-        state.writes.give_up_idle(number, inodes, boot_time())
+        let idle = state.writes.give_up_idle(number, inodes, boot_time());
+        state.owes_writes = !state.writes.is_empty();
+        idle
     }
 
     /// Records the grant in the response to a request sent at `sent_at`. Returns the number of the lease under which the response
@@ -131,6 +142,7 @@ impl Lease {
         let mut state = self.state.lock();
         let now = boot_time();
         let number = state.lease.granted(sent_at, length, grant.term, now);
+        state.owes_writes |= !grant.writes.is_empty();
         if let Some(number) = number {
             let leases = grant.writes.iter().zip(&grant.write_quotas);
             let leases = Vec::from_iter(leases.map(|(inode, quota)| WriteLease {

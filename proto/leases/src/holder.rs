@@ -161,6 +161,11 @@ impl WriteLeases {
         idle
     }
 
+    /// Whether no write lease is left.
+    pub fn is_empty(&self) -> bool {
+        self.inodes.is_empty()
+    }
+
     /// Gives up all write leases.
     pub fn clear(&mut self) {
         self.inodes.clear();
