@@ -144,6 +144,9 @@ pub struct NodeSummary {
     /// Start of the current run of reports with missing chunks.
     #[serde(skip)]
     pub lacks_since: Option<Instant>,
+    /// Whether it is behind the log and has applied nothing since the previous report. It then does not know which chunks it lacks.
+    #[serde(skip)]
+    pub is_stalled: bool,
     /// When the node returned from an outage or restart, or lost a disk. Cleared once it has caught up.
     #[serde(skip)]
     pub catches_up_since: Option<Instant>,

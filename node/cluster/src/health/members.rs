@@ -278,6 +278,8 @@ impl HealthMonitor {
             first_record: profile.map(|profile| profile.first_record(usable_bytes.max(1))),
             catches_up_since,
             is_bulk_blocked,
+            is_stalled: Some(status.applied_index) < index_due
+                && previous.is_some_and(|previous| previous.applied_index == status.applied_index),
             uptime_ms: status.uptime_ms,
             lacks_since: (status.chunks_missing > 0 && !status.misses_only_new)
                 .then(|| lacked.unwrap_or_else(Instant::now)),

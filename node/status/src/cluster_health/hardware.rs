@@ -39,10 +39,9 @@ impl Hardware {
     pub(super) fn survival(&self, members: &[NodeView]) -> Survival {
         let participating = || members.iter().filter(|member| member.participates());
         let is_complete = |member: &&NodeView| {
-            member
-                .report
-                .as_ref()
-                .is_some_and(|report| !report.is_healing() && !report.disks.iter().any(|disk| disk.is_silent))
+            member.report.as_ref().is_some_and(|report| {
+                !report.is_healing() && !report.is_stalled && !report.disks.iter().any(|disk| disk.is_silent)
+            })
         };
         let working = Working {
             participating: participating().map(|member| member.id).collect(),

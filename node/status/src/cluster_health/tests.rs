@@ -155,6 +155,14 @@ fn what_is_on_its_way_to_a_node_is_no_reason() {
 }
 
 #[test]
+fn stalled_member_holds_no_replicas() {
+    let mut facts = facts("ppspp");
+    assert_eq!(assess(facts.clone()).may_fail, 1);
+    facts.members[4].report.as_mut().unwrap().is_stalled = true;
+    assert_eq!(assess(facts).may_fail, 0);
+}
+
+#[test]
 fn recovered_files_are_reported_and_leave_the_cluster_well() {
     assert!(assess(facts("ppp")).notices.is_empty());
     let health = assess(Facts {
