@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::ServerState;
-
 use openraft::raft::{AppendEntriesRequest, StreamAppendError};
 use parking_lot::Mutex;
 use quorumfs_proto::Addresses;
@@ -272,7 +271,6 @@ impl Consensus {
     /// leaders acknowledged. Fails at `deadline`, or immediately if this node is not the leader.
     async fn role_as_leader(&self, deadline: Instant) -> Result<RoundRole, BarrierError> {
         loop {
-            let applied = self.next_applied();
             let role = self.0.raft.with_raft_state(|state| {
                 let committed = state.local_committed();
                 let membership = state.membership_state.effective().membership();
@@ -294,7 +292,9 @@ impl Consensus {
             if role.committed_term == Some(role.vote.leader_id().term) {
                 return Ok(role);
             }
-            if timeout_at(deadline, applied).await.is_err() {
+            let mut commits = self.0.raft.watch_commit_progress();
+            let next_commit = commits.wait_until(|last| last.map(|id| id.index) > role.committed);
+            if timeout_at(deadline, next_commit).await.is_err() {
                 return Err(unavailable(
                     "the new leader has not committed its first entry yet",
                 ));

@@ -114,7 +114,6 @@ pub struct Consensus(Arc<Inner>);
 
 struct Inner {
     id: VoterId,
-
     raft: Raft<TypeConfig, StateMachine>,
     /// openraft's metrics. Holding a borrow blocks openraft.
     watched: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
@@ -236,7 +235,6 @@ impl Consensus {
             .clamp(1, Semaphore::MAX_PERMITS as u32);
         let consensus = Consensus(Arc::new(Inner {
             id,
-
             watched: raft.metrics(),
             raft,
             intake: Intake::new(log.clone(), options.wal.file_bytes),

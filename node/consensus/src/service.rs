@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt as _};
-
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;

@@ -16,7 +16,6 @@ use std::time::Instant;
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-
 use quorumfs_proto::{Chunk, ChunkId, Command, InodeNumber, SessionId, codec};
 use tokio::sync::mpsc;
 
@@ -283,7 +282,7 @@ impl StateMachine {
                 error => self.fatal.raise("save the chunks in the log", error),
             });
             if let chunks @ 1.. = rescued? {
-                    tracing::warn!(chunks, "dropping chunks that were only in the log, because the disk is full; other nodes have replicas");
+                tracing::warn!(chunks, "dropping chunks that were only in the log, because the disk is full; other nodes have replicas");
             }
             let installed = self.metadata.install(received);
             installed.map_err(self.fatal.raising("install a snapshot"))

@@ -13,7 +13,6 @@
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
-
 use std::sync::Arc;
 #[cfg(test)]
 use std::sync::atomic::AtomicU64;
@@ -23,7 +22,6 @@ use std::time::Duration;
 use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex};
 use quorumfs_blocks::disk::within_quota;
-
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{Notify, oneshot};
 
