@@ -81,7 +81,6 @@ pub type NodeHandle = Arc<dyn Deref<Target = Node> + Send + Sync>;
 pub struct Components {
     /// The log, the stores and the other members.
     pub context: Arc<Context>,
-
     /// Adds and removes disks.
     pub disk_manager: Arc<DiskManager>,
     /// The write path.

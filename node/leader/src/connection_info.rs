@@ -94,7 +94,6 @@ pub fn require_role_of_node(tls: &IdentityFiles, data: &Path) -> anyhow::Result<
 pub struct Connection {
     peer: Option<SocketAddr>,
     ended: Arc<AtomicBool>,
-
     arrivals: Activity,
     slot: Arc<Slot>,
 }

@@ -32,7 +32,6 @@ const CHUNKS_MAX: usize = 2 << 10;
 /// Completes exclusions and purges.
 pub struct OmissionWorker {
     context: Arc<Context>,
-
     /// Removes purged bytes from chunks that other files still use.
     compactor: Arc<Compactor>,
     /// Prunes the history.
@@ -82,7 +81,6 @@ impl OmissionWorker {
     ) -> Arc<OmissionWorker> {
         let omissions = Arc::new(OmissionWorker {
             context: context.clone(),
-
             compactor,
             snapshots: snapshots.clone(),
             obstacle: Mutex::default(),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::StreamExt as _;
 use parking_lot::Mutex;
 use quorumfs_api::metrics::Origin;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, SESSION_TIMEOUT_MS};
@@ -150,9 +150,10 @@ impl SessionTracker {
         context
             .tasks
             .worker("sessions-reclaiming", &tracker)
+            .now_and_every(IDLE_INTERVAL)
             .on_notify(|tracker| &tracker.freeable)
             .while_leading(&context.consensus)
-            .logging(|line| tracing::debug!("{line}"))
+            .logging(|line| tracing::warn!("{line}"))
             .start(Self::reclaim);
         tracker
     }
@@ -440,7 +441,9 @@ impl SessionTracker {
                     .then_some(LogBody::CountForQuotas { entries_max })
             };
             if let Some(step) = step {
-                self.context.propose(step).await?;
+                if !self.propose_some(step).await {
+                    return Ok(Step::Idle);
+                }
                 return Ok(Step::Rest(began.elapsed()));
             }
             if !view.has_orphans()? {
@@ -448,15 +451,15 @@ impl SessionTracker {
             }
         }
         let commands = view.reclaimable(RECLAIM_INODES_MAX)?.into_iter().map(|inode| {
-            self.propose(LogBody::ReclaimUnlinked {
+            self.propose_some(LogBody::ReclaimUnlinked {
                 inode,
                 extents_max: RECLAIM_EXTENTS_MAX,
             })
         });
         futures::stream::iter(commands)
             .buffer_unordered(RECLAIM_CONCURRENCY)
-            .try_collect::<()>()
-            .await?;
+            .for_each(|_| std::future::ready(()))
+            .await;
         Ok(Step::Idle)
     }
 

@@ -205,10 +205,10 @@ impl SnapshotKeeper {
     pub fn why_over_cap(&self) -> Option<String> {
         let excess = ByteSize(self.over_cap(&self.figures())?.wanted_bytes);
         (excess.0 >= WORTH_FREEING_BYTES).then(|| {
- format!(
+            format!(
                 "automatic snapshots exceed their cap by {excess}; protected ones are kept regardless, and `quorumfs snapshot list` shows them"
             )
- })
+        })
     }
 
     /// Returns the permit to delete automatic snapshots, if they exceed their cap.
