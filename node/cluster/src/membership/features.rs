@@ -45,18 +45,20 @@ async fn step((context, space): (Arc<Context>, Arc<SpaceMonitor>)) -> StepResult
     if now >= level::OBJECTS && !has_key {
         // S3 secrets and share links are derived from this key.
         let body = LogBody::SetClusterKey(ClusterKey(rand::random()));
-        context
-            .propose(body)
-            .await
-            .context("cannot create the cluster key")?;
+        if let Err(error) = context.propose(body).await {
+            warn!(%error, "cannot create the cluster key; will retry");
+        }
     }
     if now < level::NEWEST
         && let Some(level) = space.common_feature_level().await.filter(|level| *level > now)
     {
-        let raised = context.propose(LogBody::RaiseFeatureLevel { level }).await;
-        raised.with_context(|| format!("cannot raise the feature level to {level}"))?;
-        info!(level, "the feature level was raised: all members support it");
-        return Ok(Step::Busy);
+        match context.propose(LogBody::RaiseFeatureLevel { level }).await {
+            Ok(_) => {
+                info!(level, "the feature level was raised: all members support it");
+                return Ok(Step::Busy);
+            }
+            Err(error) => warn!(%error, level, "cannot raise the feature level; will retry"),
+        }
     }
     Ok(if now > level::FIRST {
         Step::Idle
