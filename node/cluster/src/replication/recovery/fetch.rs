@@ -159,6 +159,10 @@ impl Recovery {
             FetchOutcome::NotFound(whereabouts) => ledger.postpone(id, Instant::now(), *whereabouts),
             FetchOutcome::Failed => ledger.postpone(id, Instant::now(), Whereabouts::Unknown),
         }
+        // An idle fetcher has no timer for the retry.
+        if ledger.contains(id) {
+            self.fetch_wakeup.notify_one();
+        }
         if ledger.walk_requested().is_some() {
             self.pass_wakeup.notify_one();
         }
