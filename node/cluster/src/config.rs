@@ -587,9 +587,6 @@ fn check_address(field: &'static str, address: &str) -> Result<(), ConfigError> 
     Err(invalid(field, reason))
 }
 
-#[cfg(test)]
-mod tests;
-
 /// Returns the servers as `HOST:PORT`, or an empty list if the setting is `none`.
 fn ntp_servers(given: Vec<String>) -> Result<Vec<String>, String> {
     let given: Vec<&str> = given.iter().map(|server| server.trim()).collect();
@@ -653,3 +650,6 @@ fn disk_paths(given: Option<Vec<String>>, data: &Path) -> Result<Vec<PathBuf>, S
     }
     Ok(Vec::from_iter(paths))
 }
+
+#[cfg(test)]
+mod tests;

@@ -5,7 +5,7 @@
 //! node's own retry loops use [`RecentMessages`] directly.
 
 use std::collections::HashMap;
-use std::fmt::{self};
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
