@@ -82,7 +82,6 @@ impl Command {
 
         for operation in &self.operations {
             operation.validate()?;
-
             if operation.locks().iter().any(|lock| lock.session != session) {
                 return Err(FsError::InvalidArgument);
             }

@@ -168,7 +168,6 @@ impl Locks {
     pub fn take(&mut self, lock: Lock) {
         self.release(lock.session, lock.owner, lock.range);
         let mut taken = lock;
-
         self.0.retain(|held| {
             let joins = held.has_owner_of(&lock)
                 && held.mode == lock.mode

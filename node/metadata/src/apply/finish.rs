@@ -87,7 +87,6 @@ impl Transaction<'_> {
     pub(crate) fn finish_step(
         mut self,
         done: Result<(), Failure>,
-
         name: impl Display,
     ) -> Result<(), StorageFault> {
         // These changes need no recall: sessions cannot see a directory's quota assignment, and cannot query a freed inode.

@@ -9,7 +9,6 @@
 //! replaces the last effective time by its own timestamp.
 
 mod finish;
-
 mod operations;
 mod rows;
 pub(crate) mod transaction;
@@ -245,7 +244,6 @@ impl RowWriter {
         let Some(&low_water) = self.summary.living.get(&request.session) else {
             // The lanes of an ended session stay complete until it is forgotten, and it can never be reopened. This proves that the
             // next mutation of a lane was never applied, however often it was sent.
-
             let is_remembered = is_next && self.get::<Sessions>(&request.session)?.is_some();
             return Ok(match is_remembered {
                 true => ApplyResult::NeverDecided,

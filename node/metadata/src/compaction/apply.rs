@@ -55,7 +55,6 @@ pub(crate) fn rewrite(
     chunk: &NewChunk,
 ) -> Result<(), Failure> {
     chunk.validate()?;
-
     let record = transaction.inode(inode)?;
     if record.attributes.kind != FileKind::File || !(2..=COMMAND_FREED_EXTENTS_MAX).contains(&extents) {
         return Err(FsError::InvalidArgument.into());

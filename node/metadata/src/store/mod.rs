@@ -300,7 +300,6 @@ impl MetadataStore {
             .forward_to(&self.corruption);
         let replaced = {
             let mut state = self.state.lock();
-
             next.freezes = state.freezes + 1;
             next.view.summary.named_change.generation = state.view.summary.named_change.generation + 1;
             std::mem::replace(&mut *state, next)

@@ -441,12 +441,10 @@ fn trim(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure
         return Ok(());
     }
     let max = transaction.extents_left as usize;
-
     let rest = KeyRange::prefix(&inode).starting_at(&(inode, record.trim_cursor));
     let rows = transaction.writer.collect::<Extents>(rest, max)?;
     transaction.extents_left -= rows.len() as u32;
     let seen_all = rows.len() < max;
-
     let mut cursor = record.trim_cursor;
     for ((inode, offset), extent) in rows {
         cursor = offset + 1;
@@ -455,7 +453,6 @@ fn trim(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure
         }
     }
     let record = transaction.inode_mut(inode)?;
-
     record.trim_cursor = cursor;
     if seen_all {
         record.cuts.clear();

@@ -11,8 +11,7 @@ use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 use super::ranges::Ranges;
 use crate::fault::StorageFault;
 use crate::snapshots::past::RowHistory;
-use crate::tables::owner;
-use crate::tables::{DirentRecord, InodeRecord, Inodes, Rows as _, Table, decode};
+use crate::tables::{DirentRecord, InodeRecord, Inodes, Rows as _, Table, decode, owner};
 use crate::view::View;
 
 pub(super) struct HolderSearch<'a> {
