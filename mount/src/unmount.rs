@@ -110,7 +110,8 @@ impl UnmountRequest {
                 bail!("cannot unmount {path}: {error}")
             }
             Err(_) if self.read_only => {
-                remount(&self.directory, MsFlags::MS_RDONLY, !MsFlags::MS_RDONLY)?;
+                // `MsFlags::all` would lack `nosymfollow`, which nix does not define.
+                remount(&self.directory, MsFlags::MS_RDONLY, MsFlags::from_bits_retain(!0))?;
                 eprintln!("{path} is in use, and was remounted read-only");
             }
             Err(_) => bail!("{path} is in use; `fuser -vm {path}` lists the processes"),
