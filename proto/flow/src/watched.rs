@@ -23,8 +23,8 @@ use crate::receive_window::ReceiveWindow;
 use crate::resolver::RESOLVER;
 use crate::socket::RemoteSocket;
 
-/// The silence is counted in this many periods. A check that a pause of this process has delayed counts as one period, however long
-/// the pause was.
+/// The silence is counted in this many periods. A check that is late by a period or more counts as one period, because this process
+/// was paused. A shorter pause goes unnoticed, but the peer still has one period after the first check.
 const PERIODS: u32 = 4;
 /// The periods that pass before the first check. Pings are more frequent, so the timer of a healthy connection never fires.
 const UNCHECKED_PERIODS: u32 = PERIODS - 1;
