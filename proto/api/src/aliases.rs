@@ -65,7 +65,7 @@ fn add(json: &mut Value, parent: &str) {
             for names @ (standard, released) in FIELDS.iter().chain(HEALTH) {
                 if let Some(mut alias) = object.get(*standard).cloned() {
                     if HEALTH.contains(names) {
-                        use_released_states(&mut alias);
+                        use_released_states(&mut alias, "");
                     }
                     if parent == "properties" {
                         alias["deprecated"] = true.into();
@@ -86,12 +86,16 @@ fn add(json: &mut Value, parent: &str) {
     }
 }
 
-/// Replaces state names and schema references with their released forms.
-fn use_released_states(json: &mut Value) {
+/// Replaces state names and schema references with their released forms. Other text, such as the name of a zone, stays.
+fn use_released_states(json: &mut Value, parent: &str) {
     match json {
-        Value::Object(object) => object.values_mut().for_each(use_released_states),
-        Value::Array(items) => items.iter_mut().for_each(use_released_states),
-        Value::String(text) => {
+        Value::Object(object) => object
+            .iter_mut()
+            .for_each(|(key, value)| use_released_states(value, key)),
+        Value::Array(items) => items
+            .iter_mut()
+            .for_each(|item| use_released_states(item, parent)),
+        Value::String(text) if matches!(parent, "state" | "enum" | "$ref") => {
             let name = text.trim_start_matches("#/components/schemas/");
             if let Some((standard, released)) = STATES.iter().chain(HEALTH).find(|names| names.0 == name) {
                 *text = text.replace(standard, released);
@@ -129,9 +133,10 @@ mod tests {
             ("degraded", "attention"),
             ("unavailable", "stopped"),
         ] {
-            let same = json!({"state": state});
+            let same = json!({"state": state, "survives": {"critical_zones": [state]}});
             let report = with_aliases(json!({"health": same, "replica_results": [same]}));
             assert_eq!(report["judgement"]["state"], released);
+            assert_eq!(report["judgement"]["survives"], same["survives"]);
             assert_eq!((&report["health"], &report["copies"][0]), (&same, &same));
         }
     }
