@@ -45,9 +45,10 @@ fn umount_needs_no_cluster_if_nothing_is_pending() {
     let script = r#"
         scripts/cluster.sh up --nodes 1
         mount -t quorumfs -o restart=never $nodes $m
+        mount -i -o remount,bind,nosymfollow $m
         exec 3<$m
         umount -r $m
-        grep " $m fuse.quorumfs ro," /proc/mounts
+        grep " $m fuse.quorumfs ro,.*nosymfollow" /proc/mounts
         exec 3<&-
         kill -9 $(process)
         await_failure 'not connected' ls $m
