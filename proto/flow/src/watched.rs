@@ -24,10 +24,10 @@ use crate::resolver::RESOLVER;
 use crate::socket::RemoteSocket;
 
 /// The silence is counted in this many periods. A check that is late by a period or more counts as one period, because this process
-/// was paused. A shorter pause goes unnoticed, but the peer still has one period after the first check.
+/// was paused. A shorter pause goes unnoticed, but the peer still has two periods after the first check.
 const PERIODS: u32 = 4;
-/// The periods that pass before the first check. Pings are more frequent, so the timer of a healthy connection never fires.
-const UNCHECKED_PERIODS: u32 = PERIODS - 1;
+/// The periods that pass before the first check. A connection with more frequent traffic needs no check.
+const UNCHECKED_PERIODS: u32 = PERIODS - 2;
 /// The silence that is allowed to a peer that may be short of CPU time or memory, because another handshake would only add to its work.
 /// A peer counts as such for this long after its machine has accepted the connection, and after each long silence that it has ended.
 /// It does not while packets go unacknowledged: over a link that was cut, a new connection works sooner than TCP's next retransmission.
@@ -254,12 +254,12 @@ mod tests {
     }
 
     #[tokio::test(crate = "quorumfs_machines")]
-    async fn healthy_connection_wakes_only_for_bytes() {
+    async fn active_connection_wakes_only_for_bytes() {
         let (near, mut far) = tokio::io::duplex(1);
         let mut near = Watched::any(near, None, SILENCE, Activity::default());
         tokio::spawn(async move {
             for _ in 0..10 {
-                tokio::time::sleep(SILENCE * 2 / 3).await;
+                tokio::time::sleep(SILENCE / 3).await;
                 far.write_u8(7).await.unwrap();
             }
         });
