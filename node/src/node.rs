@@ -138,19 +138,14 @@ impl Components {
         )
     }
 
-    /// Returns the number of live sessions: mounts, and nodes that serve REST.
-    pub fn living_sessions(&self) -> Result<usize, Failure> {
-        Ok(self.context.metadata.view()?.living_count())
-    }
-
     /// Returns the number of entries in the recovery directory, according to this node's own metadata. A query through a session
     /// would need a quorum, and could wait for the write leases of a silent mount.
     fn recovered_incidents(&self) -> u64 {
         // Unreadable metadata is reported elsewhere, by `Node::trouble`.
-        let (Ok(view), Ok(name)) = (self.context.metadata.view(), Name::new(RECOVERY_DIRECTORY)) else {
+        let Ok(name) = Name::new(RECOVERY_DIRECTORY) else {
             return 0;
         };
-        match view.lookup(InodeNumber::ROOT, &name) {
+        match self.context.metadata.view().lookup(InodeNumber::ROOT, &name) {
             Ok(found) if found.kind == FileKind::Directory => found.size,
             _ => 0,
         }
@@ -266,7 +261,7 @@ impl Node {
 
     /// Recommends protecting snapshots from mounts, once all nodes support that.
     fn snapshot_recommendation(&self) -> Option<String> {
-        let view = self.parts()?.context.metadata.view().ok()?;
+        let view = self.parts()?.context.metadata.view();
         let is_due = view.feature_level() >= quorumfs_proto::level::SPACE
             && view.snapshot_settings().mounts_may_delete;
         is_due.then(|| {
@@ -279,7 +274,7 @@ impl Node {
     /// Returns how much space snapshots hold and how to free it, if space is low.
     pub fn space_advice(&self) -> Option<String> {
         let parts = self.parts().filter(|parts| parts.snapshots.is_short_of_space())?;
-        space_advice(&parts.snapshots, &parts.context.metadata)
+        Some(space_advice(&parts.snapshots, &parts.context.metadata))
     }
 
     fn obstacle(&self) -> Option<Obstacle> {
@@ -328,7 +323,7 @@ impl Node {
     /// Whether the cluster predates tokens and no token has been created since.
     pub fn is_open_until_token(&self) -> bool {
         let view = self.parts().map(|parts| parts.context.metadata.view());
-        matches!(view, Some(Ok(view)) if matches!(view.is_open_until_token(), Ok(true)))
+        matches!(view, Some(view) if matches!(view.is_open_until_token(), Ok(true)))
     }
 
     /// Returns a warning for the administrator of a node that is running.
@@ -382,7 +377,7 @@ impl Node {
         let recovery = parts.recovery.status();
         let (corrupt_replicas, repaired_replicas) = parts.repair.bad_and_repaired();
         let offset_us = parts.health.clock().report().offset_us;
-        let locked_files = parts.context.metadata.view().ok().map(|view| view.locked_files());
+        let locked_files = parts.context.metadata.view().locked_files();
         let (leases, recalls) = parts.leases.counts();
         let ClusterHealth { state, may_fail, .. } = self.health();
         let indicators = ClusterIndicators {
@@ -402,8 +397,8 @@ impl Node {
             corrupt_replicas,
             repaired_replicas,
             clock_offset_s: offset_us.map(|offset_us| offset_us as f64 / 1e6),
-            sessions: parts.living_sessions().unwrap_or_default(),
-            locked_files: locked_files.and_then(Result::ok).unwrap_or_default(),
+            sessions: parts.context.metadata.view().living_count(),
+            locked_files: locked_files.unwrap_or_default(),
             leases,
             recalls,
         };

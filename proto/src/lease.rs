@@ -21,7 +21,7 @@ pub struct Recall {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RecallScope {
     /// These inodes.
-    Inodes(Vec<RecalledInode>),
+    Inodes(Vec<ChangedInode>),
     /// All leases granted so far, because the session has nearly used up its share of the leader's lease table. The session also
     /// commits its write-back queue.
     All,
@@ -94,19 +94,6 @@ pub struct WriteLease {
     pub quota: Option<InodeNumber>,
 }
 
-/// An inode whose attributes a session must forget.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct RecalledInode {
-    /// The inode number.
-    pub inode: InodeNumber,
-    /// Names that changed, if the inode is a directory.
-    pub names: Vec<Name>,
-    /// Whether the session may keep the names that did not change.
-    pub other_names: OtherNames,
-    /// Whether the data of the file changed.
-    pub content: ContentChange,
-}
-
 /// Whether a session may keep caching the unchanged names of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum OtherNames {
@@ -126,7 +113,7 @@ pub enum ContentChange {
 }
 
 /// A change of one inode, as far as sessions can see it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ChangedInode {
     /// The inode number.
     pub inode: InodeNumber,

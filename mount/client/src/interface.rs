@@ -9,7 +9,7 @@ use quorumfs_flow::Activity;
 
 use crate::chunk::FreshChunk;
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::lease::{RecalledInode, WriteLease, WriteTerms};
+use quorumfs_proto::lease::{ChangedInode, WriteLease, WriteTerms};
 use quorumfs_proto::query::{Reply, TakeReply, TypedQuery};
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{
@@ -34,7 +34,7 @@ pub type UnlinkedHandler = Box<dyn Fn(&[InodeNumber]) -> Vec<InodeNumber> + Send
 pub trait LeaseHolder: Send + Sync + 'static {
     /// Immediately invalidates the state that the change at `index` has made stale. The future resolves once the kernel has
     /// dropped that state too, and returns the inodes for which no other name is cached.
-    fn recall(&self, index: u64, inodes: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>>;
+    fn recall(&self, index: u64, inodes: &[ChangedInode]) -> BoxFuture<'static, Vec<InodeNumber>>;
 
     /// Immediately invalidates everything. The future resolves to true once the kernel has done so too, or to false if that is
     /// not possible before the leases expire.

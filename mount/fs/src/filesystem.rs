@@ -17,7 +17,7 @@ use futures::future::{BoxFuture, OptionFuture, join};
 use futures::stream::{self, StreamExt as _};
 use quorumfs_api::statistics::CacheStatistics;
 use quorumfs_client::{LeaseHolder, LockHolder};
-use quorumfs_proto::lease::RecalledInode;
+use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::{FsError, InodeNumber, SessionId};
 use quorumfs_runtime::Step;
 use quorumfs_runtime::Tasks;
@@ -300,7 +300,7 @@ pub(crate) fn tick_period(options: &FsOptions) -> Duration {
 pub(crate) struct Recalls<C: Cluster>(pub(crate) Weak<Filesystem<C>>);
 
 impl<C: Cluster> LeaseHolder for Recalls<C> {
-    fn recall(&self, index: u64, recalled: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
+    fn recall(&self, index: u64, recalled: &[ChangedInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
         let Some(filesystem) = self.0.upgrade() else {
             return std::future::ready(Vec::new()).boxed();
         };

@@ -14,7 +14,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use quorumfs_proto::lease::{ContentChange, RecalledInode};
+use quorumfs_proto::lease::{ChangedInode, ContentChange};
 use quorumfs_proto::{Attributes, InodeNumber};
 use quorumfs_runtime::Blocking;
 use tokio::sync::{OwnedMutexGuard, oneshot};
@@ -220,7 +220,7 @@ impl<C: Cluster> KernelPages<C> {
     /// only briefly, because a read of such a page may itself be waiting for this recall.
     pub fn recall_content(
         self: &Arc<Self>,
-        recalled: &[RecalledInode],
+        recalled: &[ChangedInode],
     ) -> impl Future<Output = ()> + Send + use<C> {
         let changed = recalled
             .iter()

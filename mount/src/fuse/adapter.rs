@@ -13,7 +13,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorumfs_client::LeaseHolder;
-use quorumfs_proto::lease::RecalledInode;
+use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, scope};
 use quorumfs_runtime::Tasks;
@@ -117,7 +117,7 @@ struct KernelHolder<C: Cluster> {
 }
 
 impl<C: Cluster> LeaseHolder for KernelHolder<C> {
-    fn recall(&self, _index: u64, recalled: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
+    fn recall(&self, _index: u64, recalled: &[ChangedInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
         let filesystem = self.filesystem.upgrade();
         let content = filesystem.map(|filesystem| filesystem.pages().recall_content(recalled));
         let forgotten = Arc::clone(&self.caches).forget(recalled.to_vec(), Arc::clone(&self.kernel));

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fuser::INodeNo;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use quorumfs_proto::lease::RecalledInode;
+use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
@@ -95,7 +95,7 @@ impl KernelCaches {
     /// caches no other names, so that their leases can be released.
     pub async fn forget(
         self: Arc<Self>,
-        recalled: Vec<RecalledInode>,
+        recalled: Vec<ChangedInode>,
         kernel: Arc<Notifications>,
     ) -> Vec<InodeNumber> {
         let caches = Arc::clone(&self);

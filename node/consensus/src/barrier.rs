@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::network::{AppendChannel, NetworkFactory, PeerNetwork};
 use super::types::{TypeConfig, Vote, VoterId};
 use super::voters::VoterSets;
-use super::{BarrierError, Consensus};
+use super::{Consensus, ProposeError};
 
 /// Timeout for the state machine to reach the commit index of a round.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Idle time after which the stream to a voter is closed.
 const CHANNEL_IDLE_MAX: Duration = Duration::from_secs(2);
 
-type Waiter = oneshot::Sender<Result<(), BarrierError>>;
+type Waiter = oneshot::Sender<Result<(), ProposeError>>;
 
 /// The callers that are waiting for the next round. The API layers bound their number.
 pub struct Barrier {
@@ -57,8 +57,8 @@ impl Barrier {
     /// Waits for a round that begins after this call.
     ///
     /// # Errors
-    /// [`BarrierError`] if the round fails or the node shuts down.
-    pub async fn wait(&self) -> Result<(), BarrierError> {
+    /// [`ProposeError`] if the round fails or the node shuts down.
+    pub async fn wait(&self) -> Result<(), ProposeError> {
         let (sender, answer) = oneshot::channel();
         match self.waiting.lock().as_mut() {
             Some(waiting) => waiting.push(sender),
@@ -225,9 +225,9 @@ impl Consensus {
 
     /// When they responded, the voters of the confirming quorum had not voted in a newer term. So no newer leader had been
     /// elected when the round began, and this node's commit index covered everything acknowledged until then.
-    async fn barrier_round(&self, confirmers: &mut Confirmers) -> Result<(), BarrierError> {
+    async fn barrier_round(&self, confirmers: &mut Confirmers) -> Result<(), ProposeError> {
         self.recovered()
-            .map_err(|reason| BarrierError::Unavailable { reason })?;
+            .map_err(|reason| ProposeError::Unavailable { reason })?;
         let usual = Duration::from_millis(self.0.options.timings.election_ms_max);
         let timeout = self.0.network.slow_links.timeout(usual);
         let deadline = Instant::now() + timeout;
@@ -269,7 +269,7 @@ impl Consensus {
 
     /// Waits until this leader has committed an entry of its term, and returns its role. Before that it does not know what earlier
     /// leaders acknowledged. Fails at `deadline`, or immediately if this node is not the leader.
-    async fn role_as_leader(&self, deadline: Instant) -> Result<RoundRole, BarrierError> {
+    async fn role_as_leader(&self, deadline: Instant) -> Result<RoundRole, ProposeError> {
         loop {
             let role = self.0.raft.with_raft_state(|state| {
                 let committed = state.local_committed();
@@ -285,7 +285,7 @@ impl Consensus {
             });
             let role = role.await.map_err(unavailable)?;
             if role.state != ServerState::Leader || !role.vote.is_committed() {
-                return Err(BarrierError::NotLeader {
+                return Err(ProposeError::NotLeader {
                     leader: self.leader(),
                 });
             }
@@ -303,8 +303,8 @@ impl Consensus {
     }
 }
 
-fn unavailable(reason: impl ToString) -> BarrierError {
-    BarrierError::Unavailable {
+fn unavailable(reason: impl ToString) -> ProposeError {
+    ProposeError::Unavailable {
         reason: reason.to_string(),
     }
 }

@@ -118,7 +118,7 @@ impl FatalError {
     }
 }
 
-/// Why a proposed command has no result on this node.
+/// Why a proposed command, a membership change or a barrier has no result on this node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Another node leads.
@@ -127,7 +127,7 @@ pub enum ProposeError {
         /// The leader, if known.
         leader: Option<Member>,
     },
-    /// The command cannot be committed now, or this node does not know its result: it may still take effect.
+    /// The request cannot be served now, or this node does not know its result: it may still take effect.
     #[error("{reason}")]
     Unavailable {
         /// A human-readable reason.
@@ -144,23 +144,6 @@ pub enum ProposeError {
     Overtaken,
 }
 
-/// Why this node cannot confirm that it has seen everything acknowledged so far.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BarrierError {
-    /// Another node leads.
-    #[error("this node is not the leader")]
-    NotLeader {
-        /// The leader, if known.
-        leader: Option<Member>,
-    },
-    /// No quorum confirmed the leadership, the state is not up to date yet, or the node has stopped serving.
-    #[error("{reason}")]
-    Unavailable {
-        /// A human-readable reason.
-        reason: String,
-    },
-}
-
 impl From<ProposeError> for Refusal {
     fn from(error: ProposeError) -> Refusal {
         match error {
@@ -168,30 +151,4 @@ impl From<ProposeError> for Refusal {
             error => Refusal::unavailable(error),
         }
     }
-}
-
-impl From<BarrierError> for Refusal {
-    fn from(error: BarrierError) -> Refusal {
-        match error {
-            BarrierError::NotLeader { leader } => Refusal::not_leader(leader),
-            error => Refusal::unavailable(error),
-        }
-    }
-}
-
-/// Why the members were not changed.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum MembershipError {
-    /// Another node leads.
-    #[error("this node is not the leader")]
-    NotLeader {
-        /// The leader, if known.
-        leader: Option<Member>,
-    },
-    /// The change was refused, or its result is unknown.
-    #[error("{reason}")]
-    Refused {
-        /// A human-readable reason.
-        reason: String,
-    },
 }

@@ -430,7 +430,7 @@ fn unstored_in_log(
     content: &ContentStore,
     log: &LogStore,
 ) -> Result<Unstored, Box<dyn std::error::Error + Send + Sync>> {
-    let view = metadata.view()?;
+    let view = metadata.view();
     let mut unstored = Unstored::default();
     for index in log.range() {
         // Entries after redb's position are replayed, so they need no check here.

@@ -89,7 +89,7 @@ use quorumfs_content::ContentStore;
 use quorumfs_metadata::{ApplyResult, LogCommand, MetadataStore, StorageFault, View};
 use quorumfs_runtime::ToEnd;
 
-pub use self::error::{BarrierError, ConsensusError, MembershipError, ProposeError};
+pub use self::error::{ConsensusError, ProposeError};
 pub use self::fatal::FatalError;
 pub use self::log::LogStatus;
 pub use self::members::FormerVoters;
@@ -394,10 +394,10 @@ impl Consensus {
     /// leader can do this.
     ///
     /// # Errors
-    /// [`BarrierError`].
-    pub async fn barrier(&self) -> Result<(), BarrierError> {
+    /// [`ProposeError`].
+    pub async fn barrier(&self) -> Result<(), ProposeError> {
         if !self.is_leader() {
-            return Err(BarrierError::NotLeader {
+            return Err(ProposeError::NotLeader {
                 leader: self.leader(),
             });
         }

@@ -120,12 +120,7 @@ impl Consensus {
 
     /// Whether `command` is admitted although only the metadata reserve is free.
     pub(super) fn may_use_metadata_reserve(&self, command: &LogCommand, is_granted: bool) -> bool {
-        let has_snapshots = || {
-            self.0
-                .metadata
-                .view()
-                .is_ok_and(|view| view.snapshots().next().is_some())
-        };
+        let has_snapshots = || self.0.metadata.view().snapshots().next().is_some();
         match &command.body {
             _ if is_granted && self.has_metadata_reserve() => true,
             LogBody::Call(call) if call.command.restore_source().is_some() => {

@@ -6,7 +6,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, EntryPayload, Membership, Precondition};
 use quorumfs_proto::{Addresses, Member, NodeId};
 
-use super::error::MembershipError;
+use super::error::ProposeError;
 use super::types::{LogId, TypeConfig, VoterId, nodes_of};
 use super::{Consensus, named_leader};
 
@@ -21,7 +21,7 @@ pub enum FormerVoters {
 
 impl Consensus {
     /// Adds a node that gets the log but does not vote. Returns when the node is a learner, not when it has caught up.
-    pub async fn add_learner(&self, member: Member) -> Result<(), MembershipError> {
+    pub async fn add_learner(&self, member: Member) -> Result<(), ProposeError> {
         let added = self
             .0
             .raft
@@ -34,7 +34,7 @@ impl Consensus {
         &self,
         voters: BTreeSet<NodeId>,
         former: FormerVoters,
-    ) -> Result<(), MembershipError> {
+    ) -> Result<(), ProposeError> {
         let voters: BTreeSet<VoterId> = voters.into_iter().map(VoterId).collect();
         // openraft would skip the joint configuration if the old and new majorities always overlap. That protects the log, but
         // chunk quorums and placement also follow the voter sets, and must cover the old voters until the change is committed.
@@ -68,8 +68,8 @@ impl Consensus {
         voters: Vec<BTreeSet<VoterId>>,
         nodes: BTreeMap<VoterId, Addresses>,
         last: Option<LogId>,
-    ) -> Result<LogId, MembershipError> {
-        let membership = Membership::new(voters, nodes).map_err(|error| MembershipError::Refused {
+    ) -> Result<LogId, ProposeError> {
+        let membership = Membership::new(voters, nodes).map_err(|error| ProposeError::Unavailable {
             reason: error.to_string(),
         })?;
         let unchanged = Precondition::LastMembershipLogId {
@@ -84,7 +84,7 @@ impl Consensus {
 
     /// Completes an interrupted change of the voters, if there is one. A change takes two log entries, and a leader that fails
     /// between them leaves the cluster in the joint configuration.
-    pub async fn finish_change(&self, former: FormerVoters) -> Result<(), MembershipError> {
+    pub async fn finish_change(&self, former: FormerVoters) -> Result<(), ProposeError> {
         let sets = self.voter_sets();
         if sets.are_changing() {
             self.change_voters(sets.newest(), former).await
@@ -99,7 +99,7 @@ impl Consensus {
     }
 
     /// Records new addresses for these members.
-    pub async fn set_addresses(&self, members: Vec<Member>) -> Result<(), MembershipError> {
+    pub async fn set_addresses(&self, members: Vec<Member>) -> Result<(), ProposeError> {
         // openraft warns against `SetNodes` because a different node may be at the new address. It is safe here: each message
         // names its receiver, and other nodes reject it.
         self.change_members(ChangeMembers::SetNodes(nodes_of(members)), true)
@@ -107,7 +107,7 @@ impl Consensus {
     }
 
     /// Removes these learners.
-    pub async fn remove_learners(&self, learners: BTreeSet<NodeId>) -> Result<(), MembershipError> {
+    pub async fn remove_learners(&self, learners: BTreeSet<NodeId>) -> Result<(), ProposeError> {
         let learners = learners.into_iter().map(VoterId).collect();
         self.change_members(ChangeMembers::RemoveNodes(learners), true)
             .await
@@ -117,7 +117,7 @@ impl Consensus {
         &self,
         change: ChangeMembers<VoterId, Addresses>,
         retains: bool,
-    ) -> Result<(), MembershipError> {
+    ) -> Result<(), ProposeError> {
         self.0
             .raft
             .change_membership(change, retains)
@@ -127,12 +127,12 @@ impl Consensus {
     }
 }
 
-fn membership_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> MembershipError {
+fn membership_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ProposeError {
     match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => MembershipError::NotLeader {
+        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => ProposeError::NotLeader {
             leader: named_leader(&forward),
         },
-        error => MembershipError::Refused {
+        error => ProposeError::Unavailable {
             reason: error.to_string(),
         },
     }

@@ -184,10 +184,7 @@ impl StateMachine {
                 membership: Some(codec::encode(&self.membership)),
             });
             if is_audit && entries.is_empty() {
-                let view = self
-                    .metadata
-                    .view()
-                    .map_err(self.fatal.raising("read the state"))?;
+                let view = self.metadata.view();
                 *self.outlets.applied.audited.lock() = Some(view);
             }
             self.follow_up(last.index, consequences);

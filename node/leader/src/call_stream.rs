@@ -171,7 +171,7 @@ impl CallStream {
         if session.0 != 0 && self.proven.load(Ordering::Relaxed) == session.0 {
             return Ok(Ok(()));
         }
-        let view = metadata.view()?;
+        let view = metadata.view();
         if view.session(session)?.is_none() {
             return Ok(Err(Refusal::UnknownSession));
         }

@@ -85,7 +85,7 @@ impl LeaderCalls {
         // The barrier ensures that the view includes sessions opened just before the previous leader failed.
         self.read_path.barrier().await?;
         self.leases
-            .enter(term, &self.view()?)
+            .enter(term, &self.view())
             .map_err(Refusal::unavailable)
     }
 
@@ -116,8 +116,8 @@ impl LeaderCalls {
         }
     }
 
-    fn view(&self) -> Result<View, Refusal> {
-        self.context.metadata.view().map_err(Refusal::unavailable)
+    fn view(&self) -> View {
+        self.context.metadata.view()
     }
 
     /// Commits a mutation. Returns once no other session can observe the previous state.
@@ -135,7 +135,7 @@ impl LeaderCalls {
         let (leases, session) = (&self.leases, mutation.request.session);
         debug!(target: "requests", "arrived: {}", mutation.command);
         if let Some(token) = token {
-            let checked = Failure::split(self.view()?.check_command(token, &mutation.command));
+            let checked = Failure::split(self.view().check_command(token, &mutation.command));
             if let Err(error) = checked.map_err(Refusal::unavailable)? {
                 let reply = self.write_path.reject(mutation.request, error).await;
                 // A retry gets the outcome of its first execution, whose recalls may still be open.
@@ -147,7 +147,7 @@ impl LeaderCalls {
                 return Ok((reply, None));
             }
         }
-        let _piggyback = self.admit_piggyback(session, &mut mutation.command)?;
+        let _piggyback = self.admit_piggyback(session, &mut mutation.command);
         let command = &mutation.command;
         if let [Operation::Snapshot(action) | Operation::AdministerSnapshots(action)] =
             &command.operations[..]
@@ -178,25 +178,25 @@ impl LeaderCalls {
             .admit(session, admission, || self.concerned_by(command))
             .await;
         let reserved_bytes = footprint::reserved_bytes(command);
-        let outdates_allowances = footprint::changes_quotas(&self.view()?, command)
+        let outdates_allowances = footprint::changes_quotas(&self.view(), command)
             || (reserved_bytes > 0 && !self.read_path.space.has_space_for_write_back(reserved_bytes));
         let all_needed = if outdates_allowances {
             Some(leases.admit(SessionId(0), admission, || ShownInodes::Any).await)
         } else {
             None
         };
-        let (quotas, growth) = footprint::growth_below_quotas(&self.view()?, command);
+        let (quotas, growth) = footprint::growth_below_quotas(&self.view(), command);
         let claim = (!quotas.is_empty()).then(|| leases.claim(quotas.clone(), growth));
         if growth != Allowance::default() {
-            self.regain_quota(&quotas, growth).await?;
-            let spaces = footprint::spaces(&self.view()?, &quotas);
+            self.regain_quota(&quotas, growth).await;
+            let spaces = footprint::spaces(&self.view(), &quotas);
             leases.wait_until_covered(&spaces).await;
         }
 
-        let late = leases.begin_late_removal(&self.view()?, session, command);
+        let late = leases.begin_late_removal(&self.view(), session, command);
         let mut late = late.map_err(Refusal::unavailable)?;
         let named = ShownInodes::by_refusal(command);
-        let holding = self.holding(&self.view()?, request);
+        let holding = self.holding(&self.view(), request);
         let wanted = self.record_wanted_writes(session, &mut mutation.command, holding);
         debug!(target: "requests", "proposed: no other session has conflicting deferred changes");
         let mut work = leases.begin_work(session);
@@ -210,7 +210,7 @@ impl LeaderCalls {
         work.has_succeeded = matches!(reply, ClientResponse::Outcome(Ok(_)));
         drop((claim, all_needed, late));
         if !quotas.is_empty() {
-            leases.recall_uncovered(&footprint::spaces(&self.view()?, &quotas));
+            leases.recall_uncovered(&footprint::spaces(&self.view(), &quotas));
         }
 
         let (shown, as_of) = match &reply {
@@ -245,11 +245,11 @@ impl LeaderCalls {
         &self,
         session: SessionId,
         command: &mut Command,
-    ) -> Result<Option<impl Sized + Send + use<'_>>, Refusal> {
+    ) -> Option<impl Sized + Send + use<'_>> {
         if !command.has_piggyback() {
-            return Ok(None);
+            return None;
         }
-        let view = self.view()?;
+        let view = self.view();
         let is_free =
             footprint::quotas_of(&view, command).is_empty() && !footprint::changes_quotas(&view, command);
         let taking = async {
@@ -265,20 +265,18 @@ impl LeaderCalls {
         if admitted.is_none() {
             command.operations.remove(0);
         }
-        Ok(admitted)
+        admitted
     }
 
     /// Returns the inodes that `command` reads or writes in the current state.
     fn concerned_by(&self, command: &Command) -> ShownInodes {
         // The fallback is harmless: a node with corrupt metadata stops and applies nothing more.
-        self.view().map_or(ShownInodes::Any, |view| {
-            footprint::concerned_inodes(&view, command)
-        })
+        footprint::concerned_inodes(&self.view(), command)
     }
 
     /// Frees removed trees while `growth` does not fit `quotas`. Their files count until then, so a multipart upload that has just
     /// been completed counts twice.
-    async fn regain_quota(&self, quotas: &[InodeNumber], growth: Allowance) -> Result<(), Refusal> {
+    async fn regain_quota(&self, quotas: &[InodeNumber], growth: Allowance) {
         let may_help = |view: View| {
             view.feature_level() >= level::OBJECTS
                 && footprint::spaces(&view, quotas)
@@ -287,7 +285,7 @@ impl LeaderCalls {
                 && matches!(view.is_removing_tree(), Ok(true))
         };
         for _ in 0..REGAINING_STEPS_MAX {
-            if !may_help(self.view()?) {
+            if !may_help(self.view()) {
                 break;
             }
             let step = LogBody::Reclaim {
@@ -297,7 +295,6 @@ impl LeaderCalls {
                 break;
             }
         }
-        Ok(())
     }
 
     /// Returns the write leases that `session` should get with `command`, if any, and makes the command record the new ones.
@@ -331,7 +328,7 @@ impl LeaderCalls {
         recorded_at: Option<u64>,
         holding: Holding,
     ) -> Option<WriteOffer> {
-        let view = self.view().ok().filter(|view| !view.counts_for_quotas())?;
+        let view = Some(self.view()).filter(|view| !view.counts_for_quotas())?;
         // Read from the state, because a repeated command gets the outcome of its first execution and records nothing.
         let recorded = match recorded_at {
             Some(index) => view.write_leases_at(session, index).ok()?,
@@ -364,17 +361,14 @@ impl LeaderCalls {
     ) -> Result<Granted, Refusal> {
         if matches!(query, Query::SpaceAdvice) && token.is_none() {
             let advice = space_advice(&self.snapshots, &self.context.metadata);
-            return Ok((
-                ClientResponse::Reply(advice.map(Reply::SpaceAdvice).ok_or(FsError::Io)),
-                None,
-            ));
+            return Ok((ClientResponse::Reply(Ok(Reply::SpaceAdvice(advice))), None));
         }
         if token.is_none() {
             self.snapshots.note_read(query);
         }
         match query {
             Query::Attributes { inode } => self.leases.wait_for_late_removal(*inode).await,
-            Query::Identify { .. } => Box::pin(self.recall_reachable(session, token)).await?,
+            Query::Identify { .. } => Box::pin(self.recall_reachable(session, token)).await,
             _ => {}
         }
         let mut _needed = None;
@@ -446,11 +440,11 @@ impl LeaderCalls {
     }
 
     /// Waits until other sessions have committed their deferred changes to everything that `token` gives access to.
-    async fn recall_reachable(&self, session: SessionId, token: Option<TokenId>) -> Result<(), Refusal> {
+    async fn recall_reachable(&self, session: SessionId, token: Option<TokenId>) {
         let reachable = match token {
             None => ShownInodes::Any,
             Some(token) => {
-                let (view, mut inodes) = (self.view()?, self.leases.written_inodes());
+                let (view, mut inodes) = (self.view(), self.leases.written_inodes());
                 inodes.retain(|inode| view.is_in_scope(token, *inode).unwrap_or(false));
                 ShownInodes::These(inodes)
             }
@@ -459,7 +453,6 @@ impl LeaderCalls {
             .leases
             .admit(session, Admission::InTurn, || reachable.clone());
         drop(recalling.await);
-        Ok(())
     }
 
     /// Returns the directories that `session` will probably empty after listing `directory`. `removed` is the number of directories
@@ -475,7 +468,7 @@ impl LeaderCalls {
         let is_held = |inode| self.leases.writer(inode) == Some(session);
         if removed > 1
             && !directories.iter().copied().all(is_held)
-            && let Ok(view) = self.view()
+            && let view = self.view()
             && let Ok(Attributes { parent, .. }) = view.attributes(directory)
             && is_held(parent)
         {
@@ -497,8 +490,7 @@ impl LeaderCalls {
         directories: Vec<InodeNumber>,
         request: &CallRequest,
     ) -> Option<WriteOffer> {
-        let holding =
-            Some(self.holding(&self.view().ok()?, request)).filter(|it| *it >= Holding::AllChanges)?;
+        let holding = Some(self.holding(&self.view(), request)).filter(|it| *it >= Holding::AllChanges)?;
         let mut wanted = WantedWrites {
             directories,
             ..WantedWrites::default()

@@ -179,12 +179,15 @@ impl Compactor {
     }
 
     async fn round(&self, schedule: &mut Schedule) -> anyhow::Result<()> {
-        let now = self.context().metadata.view().map(|view| Baseline {
-            at: Instant::now(),
-            index: view.index(),
-            partial_releases: view.partial_releases(),
-            has_spare_space: self.spare_bytes() > 0,
-        })?;
+        let now = {
+            let view = self.context().metadata.view();
+            Baseline {
+                at: Instant::now(),
+                index: view.index(),
+                partial_releases: view.partial_releases(),
+                has_spare_space: self.spare_bytes() > 0,
+            }
+        };
         schedule.is_settled &= schedule.baseline.is_some_and(|then| !then.is_outdated_by(&now));
         schedule.is_settled &= !schedule.left.expire();
         let after = schedule.last_file;
@@ -232,7 +235,7 @@ impl Compactor {
         let survey = self
             .context()
             .metadata
-            .view()?
+            .view()
             .survey(file, progress.cursor, spare_bytes);
         let survey = survey.ignoring(left.unreadable.keys().copied());
         let (plan, surveying) = self.complete(survey).await?;

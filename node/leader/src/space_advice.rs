@@ -25,8 +25,8 @@ struct HeldSpace {
 }
 
 /// Returns the advice, based on the keeper's last count.
-pub fn space_advice(keeper: &SnapshotKeeper, metadata: &MetadataStore) -> Option<String> {
-    let (view, figures, protections) = (metadata.view().ok()?, keeper.figures(), keeper.protections());
+pub fn space_advice(keeper: &SnapshotKeeper, metadata: &MetadataStore) -> String {
+    let (view, figures, protections) = (metadata.view(), keeper.figures(), keeper.protections());
     let is_unlocked = |id| view.locked_until(id).is_none();
     let mut replaced = Vec::from_iter(view.snapshots());
     replaced.retain(|snapshot| snapshot.kind == SnapshotKind::BeforeRestore && is_unlocked(snapshot.id));
@@ -49,7 +49,7 @@ pub fn space_advice(keeper: &SnapshotKeeper, metadata: &MetadataStore) -> Option
                 .saturating_sub(figures.freed_by(is_unprotected).data_bytes()),
         ),
     };
-    Some(held.advice())
+    held.advice()
 }
 
 impl HeldSpace {

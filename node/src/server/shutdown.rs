@@ -23,9 +23,10 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Asks the leader to have the mounts commit, because this node's stop may end the quorum. Waits for at most 8 s.
 pub(super) async fn let_mounts_commit(node: &Node) {
     let Some(parts) = node.parts() else { return };
-    let is_needed = parts.context.metadata.view().is_ok_and(|view| {
+    let is_needed = {
+        let view = parts.context.metadata.view();
         view.feature_level() >= level::ABSENCES && living_mounts(&view).is_ok_and(|mounts| !mounts.is_empty())
-    });
+    };
     if !is_needed {
         return;
     }

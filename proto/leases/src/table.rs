@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorumfs_proto::lease::{ChangedInode, OtherNames, Recall, RecallScope, RecalledInode};
+use quorumfs_proto::lease::{ChangedInode, OtherNames, Recall, RecallScope};
 use quorumfs_proto::{InodeNumber, SessionId};
 use smallvec::SmallVec;
 
@@ -327,7 +327,7 @@ impl LeaseTable {
         if self.term == 0 {
             return Vec::new();
         }
-        let mut recalled: BTreeMap<SessionId, Vec<RecalledInode>> = BTreeMap::new();
+        let mut recalled: BTreeMap<SessionId, Vec<ChangedInode>> = BTreeMap::new();
         for change in changes {
             self.recall_inode(by, change, now, &mut recalled);
             self.contention.note_change(&self.options, change.inode, by, now);
@@ -344,7 +344,7 @@ impl LeaseTable {
         by: SessionId,
         change: &ChangedInode,
         now: Time,
-        recalled: &mut BTreeMap<SessionId, Vec<RecalledInode>>,
+        recalled: &mut BTreeMap<SessionId, Vec<ChangedInode>>,
     ) {
         let Some(grants) = self.grants.get_mut(&change.inode) else {
             return;
@@ -354,12 +354,7 @@ impl LeaseTable {
         if grants.iter().any(|grant| grant.session != by) {
             self.contention.count_recall(&self.options, change.inode, by, now);
             for grant in grants.iter().filter(|grant| grant.session != by) {
-                recalled.entry(grant.session).or_default().push(RecalledInode {
-                    inode: change.inode,
-                    names: change.names.clone(),
-                    other_names: change.other_names,
-                    content: change.content,
-                });
+                recalled.entry(grant.session).or_default().push(change.clone());
             }
             // The holders of a directory keep their lease for its other names, and release it if they do not use those.
             if change.other_names == OtherNames::Gone {
@@ -376,7 +371,7 @@ impl LeaseTable {
         &mut self,
         session: SessionId,
         index: u64,
-        inodes: Vec<RecalledInode>,
+        inodes: Vec<ChangedInode>,
         now: Time,
     ) -> Option<Recall> {
         let holder = self.sessions.get_mut(&session)?;

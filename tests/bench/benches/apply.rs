@@ -145,7 +145,7 @@ fn apply(criterion: &mut Criterion) {
 fn extents(criterion: &mut Criterion) {
     let mut first = Fixture::new();
     first.apply(&[creation(1)]);
-    let view = first.store.view().expect("a view");
+    let view = first.store.view();
     let file = view
         .lookup(InodeNumber::ROOT, &name(1))
         .expect("it is there")
@@ -163,7 +163,7 @@ fn extents(criterion: &mut Criterion) {
     };
     let mut written = filled();
     written.apply(&cutting);
-    let view = written.store.view().expect("a view");
+    let view = written.store.view();
     let end = EXTENTS * bytes + bytes / 2;
     assert_eq!(
         view.attributes(file).expect("it is there").size,
@@ -182,7 +182,7 @@ fn view(criterion: &mut Criterion) {
     let entries: Vec<LogCommand> = (1..=CREATES).map(creation).collect();
     let mut fixture = Fixture::new();
     fixture.apply(&entries);
-    let view = fixture.store.view().expect("a view");
+    let view = fixture.store.view();
     let mut number = 0;
     criterion.bench_function("lookup/overlay", |bencher| {
         bencher.iter(|| {
@@ -195,7 +195,7 @@ fn view(criterion: &mut Criterion) {
     });
     fixture.store.freeze();
     fixture.store.flush().expect("flush");
-    let view = fixture.store.view().expect("a view");
+    let view = fixture.store.view();
     criterion.bench_function("lookup/database", |bencher| {
         bencher.iter(|| {
             number = number % CREATES + 1;

@@ -151,7 +151,7 @@ impl State {
     }
 
     fn view(&self) -> View {
-        self.store.view().expect("the database is in order")
+        self.store.view()
     }
 }
 

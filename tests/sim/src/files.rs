@@ -12,7 +12,7 @@ use futures::future::{BoxFuture, LocalBoxFuture, ready};
 use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder, MountToken};
 use quorumfs_fs::{Durability, Filesystem, FsOptions, Handle, NewFile};
 use quorumfs_proto::command::{AttributeChanges, FileRange, NewInode, NewKind, Privileges, RenameMode};
-use quorumfs_proto::lease::RecalledInode;
+use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Query, Reply};
@@ -47,7 +47,7 @@ pub struct Mount {
 struct NoKernel(Weak<Mounted>);
 
 impl LeaseHolder for NoKernel {
-    fn recall(&self, _index: u64, recalled: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
+    fn recall(&self, _index: u64, recalled: &[ChangedInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
         let released = recalled.iter().map(|recalled| recalled.inode).collect();
         match self.0.upgrade() {
             Some(fs) => fs.pages().recall_content(recalled).map(|()| released).boxed(),

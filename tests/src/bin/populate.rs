@@ -32,7 +32,7 @@ fn main() -> anyhow::Result<()> {
     );
     let metadata = MetadataStore::open(&Path::new(data).join("metadata.redb"), MetadataOptions::default())?;
     ensure!(
-        metadata.layout().is_some() && metadata.view()?.inode_count() == 1,
+        metadata.layout().is_some() && metadata.view().inode_count() == 1,
         "{data} must belong to an empty cluster with a layout table"
     );
     let (content, _) = ContentStore::open(&Path::new(data).join("content"), ContentOptions::default())?;

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 
 use quick_cache::unsync::Cache;
 use quorumfs_leases::changes::RecentChanges;
-use quorumfs_proto::lease::{OtherNames, RecalledInode};
+use quorumfs_proto::lease::{ChangedInode, OtherNames};
 use quorumfs_proto::query::ExtentsPage;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Query, Reply};
 
@@ -335,7 +335,7 @@ impl LeaseView {
 
     /// Invalidates the inodes that another session changed at `index`. Returns the directories that were evicted entirely, because
     /// they were unused since the previous change. The leader need not recall those again.
-    pub fn recall(&mut self, index: u64, inodes: &[RecalledInode]) -> Vec<InodeNumber> {
+    pub fn recall(&mut self, index: u64, inodes: &[ChangedInode]) -> Vec<InodeNumber> {
         let mut released = Vec::new();
         for recalled in inodes {
             let inode = recalled.inode;

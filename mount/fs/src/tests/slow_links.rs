@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, pending};
 use quorumfs_client::LeaseHolder;
 use quorumfs_memory::{Connection, MemoryCluster};
-use quorumfs_proto::lease::RecalledInode;
+use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::{FsError, InodeNumber};
 use tokio::time::{sleep, timeout};
 
@@ -22,7 +22,7 @@ const LIMIT: Duration = Duration::from_millis(500);
 struct Stopped;
 
 impl LeaseHolder for Stopped {
-    fn recall(&self, _: u64, _: &[RecalledInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
+    fn recall(&self, _: u64, _: &[ChangedInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
         Box::pin(pending())
     }
 

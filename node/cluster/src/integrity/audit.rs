@@ -115,16 +115,12 @@ impl Auditor {
     /// # Errors
     /// [`ProposeError`] if the entry cannot be committed, or the feature level does not allow audits yet.
     pub async fn begin(&self) -> Result<(), ProposeError> {
-        let unavailable = |reason: String| ProposeError::Unavailable { reason };
-        let view = self.context.metadata.view();
-        let level = view
-            .map_err(|fault| unavailable(fault.to_string()))?
-            .feature_level();
-        if level < level::AUDITS {
-            return Err(unavailable(
-                "not all nodes have confirmed that they support audits; retry shortly, or upgrade them"
-                    .to_string(),
-            ));
+        if self.context.metadata.view().feature_level() < level::AUDITS {
+            return Err(ProposeError::Unavailable {
+                reason:
+                    "not all nodes have confirmed that they support audits; retry shortly, or upgrade them"
+                        .to_string(),
+            });
         }
         self.context.propose(LogBody::Audit).await.map(drop)
     }

@@ -36,7 +36,7 @@ use crate::replication::Context;
 use crate::replication::rpc;
 use crate::replication::survey::Surveyor;
 use quorumfs_consensus::transport::{Peer, Purpose};
-use quorumfs_consensus::{FormerVoters, MembershipError, ProposeError};
+use quorumfs_consensus::{FormerVoters, ProposeError};
 use quorumfs_metadata::{ApplyResult, LogBody};
 
 pub use self::removal::{Gone, TheirData};
@@ -81,11 +81,11 @@ pub enum ChangeError {
     NobodyThere(String),
 }
 
-impl From<MembershipError> for ChangeError {
-    fn from(error: MembershipError) -> ChangeError {
+impl From<ProposeError> for ChangeError {
+    fn from(error: ProposeError) -> ChangeError {
         match error {
-            MembershipError::NotLeader { leader } => ChangeError::NotLeader(leader),
-            MembershipError::Refused { reason } => ChangeError::Unavailable(reason),
+            ProposeError::NotLeader { leader } => ChangeError::NotLeader(leader),
+            error => unavailable(error),
         }
     }
 }
@@ -140,8 +140,7 @@ impl MembershipChanges {
         if_silent: IfSilent,
     ) -> Result<Vec<Member>, ChangeError> {
         self.must_lead()?;
-        let view = self.context.metadata.view();
-        let level = view.map_err(unavailable)?.feature_level();
+        let level = self.context.metadata.view().feature_level();
         if knows < level {
             return Err(ChangeError::Refused(format!(
                 "node {} supports feature level {knows}, but the cluster is at {level}: upgrade the node",
@@ -296,8 +295,7 @@ impl MembershipChanges {
 
                 Ok(true)
             }
-            Err(ProposeError::NotLeader { leader }) => Err(ChangeError::NotLeader(leader)),
-            Err(error) => Err(unavailable(error)),
+            Err(error) => Err(error.into()),
         }
     }
 

@@ -37,11 +37,10 @@ async fn step((context, space): (Arc<Context>, Arc<SpaceMonitor>)) -> StepResult
     if context.consensus.why_not_participating().is_some() {
         return Ok(Step::Rest(FIRST_POLL_INTERVAL));
     }
-    let read = context
-        .metadata
-        .view()
-        .map(|view| (view.feature_level(), view.cluster_key().is_some()));
-    let (now, has_key) = read.context("cannot read the feature level")?;
+    let (now, has_key) = {
+        let view = context.metadata.view();
+        (view.feature_level(), view.cluster_key().is_some())
+    };
     if now >= level::OBJECTS && !has_key {
         // S3 secrets and share links are derived from this key.
         let body = LogBody::SetClusterKey(ClusterKey(rand::random()));

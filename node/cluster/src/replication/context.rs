@@ -82,7 +82,7 @@ impl Context {
         read: impl FnOnce(&View) -> Result<T, Failure> + Send + 'static,
     ) -> anyhow::Result<T> {
         let metadata = self.metadata.clone();
-        Ok(quorumfs_runtime::blocking(move || read(&metadata.view()?)).await??)
+        Ok(quorumfs_runtime::blocking(move || read(&metadata.view())).await??)
     }
 
     /// Timestamps and commits a command that references no chunks. Only the leader can do this.

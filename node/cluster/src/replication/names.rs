@@ -75,10 +75,7 @@ impl FileNameCache {
     }
 
     fn find(metadata: &MetadataStore, chunks: &BTreeSet<ChunkId>) -> FileNames {
-        let found = metadata
-            .view()
-            .and_then(|view| view.files_of_chunks(chunks, FILES_MAX, ROWS_MAX));
-        match found {
+        match metadata.view().files_of_chunks(chunks, FILES_MAX, ROWS_MAX) {
             Ok(found) => FileNames {
                 paths: found
                     .files

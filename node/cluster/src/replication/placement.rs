@@ -249,7 +249,7 @@ impl Placement {
 
     /// Returns the feature level of the cluster; 0 if it cannot be read.
     pub fn feature_level(&self) -> u32 {
-        self.metadata.view().map_or(0, |view| view.feature_level())
+        self.metadata.view().feature_level()
     }
 
     /// Returns the number of replicas of each chunk with the current voters.

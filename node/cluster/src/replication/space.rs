@@ -252,17 +252,11 @@ impl SpaceMonitor {
     /// Returns the bytes of file data that `fallocate` has reserved.
     fn reserved_bytes(&self) -> u64 {
         // The error can be ignored, because corrupt metadata stops the node.
-        self.context
-            .metadata
-            .view()
-            .map_or(0, |view| view.reserved_bytes())
+        self.context.metadata.view().reserved_bytes()
     }
 
     fn sessions(&self) -> u64 {
-        self.context
-            .metadata
-            .view()
-            .map_or(0, |view| view.living_count() as u64)
+        self.context.metadata.view().living_count() as u64
     }
 
     fn accepted_bytes(&self) -> u64 {
@@ -506,20 +500,16 @@ impl SpaceMonitor {
 
     /// Whether `session` belongs to the leader's background work.
     pub fn is_background(&self, session: SessionId) -> bool {
-        self.context
-            .metadata
-            .view()
-            .is_ok_and(|view| view.only_makes_content(session))
+        self.context.metadata.view().only_makes_content(session)
     }
 
     /// Returns the first deleted files that are kept for `session`, in ascending order.
     pub fn held_by(&self, session: SessionId) -> Vec<InodeNumber> {
-        let view = self.context.metadata.view().ok();
-        view.and_then(|view| {
-            view.unlinked_held_by(session, InodeNumber(0), HELD_ASKED_MAX)
-                .ok()
-        })
-        .unwrap_or_default()
+        self.context
+            .metadata
+            .view()
+            .unlinked_held_by(session, InodeNumber(0), HELD_ASKED_MAX)
+            .unwrap_or_default()
     }
 
     /// Returns the bytes that `command` reserves at least, assuming that all space of its files lies within the reserved ranges.
@@ -529,7 +519,6 @@ impl SpaceMonitor {
                 self.context
                     .metadata
                     .view()
-                    .ok()?
                     .attributes(inode)
                     .ok()?
                     .allocated_bytes,
@@ -556,7 +545,7 @@ impl SpaceMonitor {
         };
         let quotas = inode
             .number()
-            .and_then(|inode| self.context.metadata.view().ok()?.quotas(inode).ok());
+            .and_then(|inode| self.context.metadata.view().quotas(inode).ok());
         quotas.iter().flatten().any(|quota| {
             quota
                 .limits
@@ -567,9 +556,7 @@ impl SpaceMonitor {
 
     /// Whether all `written` file ranges were reserved with `fallocate`, and the disks are not physically full.
     pub fn has_reserved(&self, written: &[(InodeNumber, Range<u64>)]) -> bool {
-        let Ok(view) = self.context.metadata.view() else {
-            return false;
-        };
+        let view = self.context.metadata.view();
         let is_set_aside = |(inode, range): &(InodeNumber, Range<u64>)| {
             let found = view.is_reserved(*inode, range.clone());
             matches!(found, Ok(true))

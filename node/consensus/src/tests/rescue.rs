@@ -51,7 +51,7 @@ async fn only_what_the_state_names_is_saved_and_only_with_its_digest() {
         .map(|(index, command)| entry_of(index, command));
     append(&log, entries.collect()).await;
     let (content, _) = ContentStore::open(&folder.path().join("content"), ContentOptions::default()).unwrap();
-    let state = metadata.view().unwrap();
+    let state = metadata.view();
     let none = rescue_content(&content, &log, &state, 3).unwrap();
     assert_eq!(
         (none, content.counts().0),

@@ -123,7 +123,7 @@ impl TestCluster {
 impl State {
     /// Returns the number of inodes, including the root.
     pub(super) fn inodes(&self) -> u64 {
-        self.metadata.view().unwrap().inode_count()
+        self.metadata.view().inode_count()
     }
 
     pub(super) fn chunk_count(&self) -> usize {
@@ -150,7 +150,7 @@ impl State {
         let result = self.apply_one(&mut index, body);
         // Reclaims like a leader, until nothing is left.
         loop {
-            if !self.metadata.view().unwrap().has_reclaimable().unwrap() {
+            if !self.metadata.view().has_reclaimable().unwrap() {
                 return result;
             }
             self.apply_one(&mut index, LogBody::Reclaim { work_max: 1000 });
@@ -213,7 +213,7 @@ impl State {
                 ClientResponse::Session(SessionState::default())
             }
             ClientRequest::KeepAlive { session } | ClientRequest::UnlinkedReplies { session, .. } => {
-                let view = self.metadata.view().unwrap();
+                let view = self.metadata.view();
                 let unlinked = view.unlinked_held_by(session, InodeNumber(0), 1000).unwrap();
                 ClientResponse::Session(SessionState { unlinked })
             }
@@ -235,7 +235,7 @@ impl State {
                 inodes: self.inodes(),
             }));
         }
-        Failure::split(self.metadata.view().unwrap().answer(query)).unwrap()
+        Failure::split(self.metadata.view().answer(query)).unwrap()
     }
 
     async fn put(&self, request: PutChunkRequest) -> PutChunkResponse {

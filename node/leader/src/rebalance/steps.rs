@@ -111,7 +111,8 @@ impl Rebalancer {
             .context
             .metadata
             .view()
-            .is_ok_and(|view| view.chunks_after(None, 1).is_ok_and(|chunks| chunks.is_empty()));
+            .chunks_after(None, 1)
+            .is_ok_and(|chunks| chunks.is_empty());
         if !is_empty && self.group_bytes() == 0.0 {
             // This node has just started and is still counting the data, so it cannot tell what fits.
             return Ok(Step::Idle);

@@ -129,11 +129,8 @@ impl MetadataStore {
     }
 
     /// Returns an immutable view of the current state, without waiting for an apply or a flush.
-    ///
-    /// # Errors
-    /// Currently none. Corruption is reported by the reads on the view.
-    pub fn view(&self) -> Result<View, StorageFault> {
-        Ok(self.state.lock().view.clone())
+    pub fn view(&self) -> View {
+        self.state.lock().view.clone()
     }
 
     /// Returns the log position that views see.

@@ -58,7 +58,7 @@ fn run(events: Vec<Event>, level: u32) {
             }
         };
         batch.publish(at(history.log.len() as u64));
-        let view = node.store.view().unwrap();
+        let view = node.store.view();
         history.compare(&view);
         match boundary {
             Some(Event::Reopen) => {
@@ -70,7 +70,7 @@ fn run(events: Vec<Event>, level: u32) {
                 node.store = MetadataStore::open(&path, SMALL).unwrap();
                 assert_eq!(node.store.position(), durable);
                 reapply(&node.store, &history.log);
-                assert_eq!(dump(&node.store.view().unwrap()), before);
+                assert_eq!(dump(&node.store.view()), before);
             }
             Some(Event::Install) => install(&mut node, &history, &view),
             _ => {}
@@ -94,7 +94,7 @@ fn install(node: &mut Node, history: &History, view: &View) {
     assert_eq!(&other.store.durable_position(), snapshot.position());
     assert_eq!(dump(&old_view), old_rows, "a view from before changed");
     reapply(&other.store, &history.log);
-    assert_eq!(dump(&other.store.view().unwrap()), before);
+    assert_eq!(dump(&other.store.view()), before);
     *node = other;
 }
 
@@ -205,7 +205,7 @@ fn step(history: &mut History, batch: &mut Batch<'_>, store: &MetadataStore, eve
         Event::Reply(session, max, mask) => answer(history, batch, store, session, (max, mask)),
         Event::Reclaim(extents_max) => {
             // The leader sees published state; by now it may be outdated.
-            for inode in store.view().unwrap().reclaimable(2).unwrap() {
+            for inode in store.view().reclaimable(2).unwrap() {
                 history.apply(batch, LogBody::ReclaimUnlinked { inode, extents_max });
             }
         }
@@ -226,7 +226,7 @@ fn answer(
     (max, mask): (usize, u32),
 ) {
     let session = history.session(at);
-    let view = store.view().unwrap();
+    let view = store.view();
     if !history.model.asks || !view.living_sessions().any(|living| living == session) {
         return;
     }

@@ -82,7 +82,7 @@ fn damage_is_told_whoever_meets_it_and_never_answered() {
         let told = Arc::new(Mutex::new(Vec::new()));
         let hears = told.clone();
         store.on_corruption(move |fault| hears.lock().push(fault));
-        let view = store.view().unwrap();
+        let view = store.view();
         let looked_up = |file: u64| match view.lookup(InodeNumber::ROOT, &name_of(file)) {
             Ok(_) => None,
             Err(Failure::Rejected(verdict)) => panic!("byte {at}: file {file}: {verdict}"),
@@ -108,7 +108,7 @@ fn a_database_of_an_earlier_version_is_taken_over_if_it_is_in_order() {
     let (sound, plain) = (folder.path().join("sound"), folder.path().join("plain"));
     make(&sound);
     let store = open(&sound).unwrap();
-    let digest = store.view().unwrap().digest(|| ()).unwrap();
+    let digest = store.view().digest(|| ()).unwrap();
     let database = redb::Database::create(&plain).unwrap();
     let transaction = database.begin_write().unwrap();
     for row in store.snapshot().unwrap().rows() {
@@ -125,7 +125,7 @@ fn a_database_of_an_earlier_version_is_taken_over_if_it_is_in_order() {
     for _ in 0..2 {
         let taken_over = open(&plain).unwrap();
         assert_eq!(taken_over.position().index, FILES + 1);
-        assert_eq!(taken_over.view().unwrap().digest(|| ()).unwrap(), digest);
+        assert_eq!(taken_over.view().digest(|| ()).unwrap(), digest);
         drop(taken_over);
         assert!(!std::fs::read(&plain).unwrap().starts_with(b"redb"));
     }
@@ -225,7 +225,7 @@ fn damage_of_a_snapshot_that_is_being_received_does_not_cost_the_state() {
     let (received, _) = receive();
     store.install(received).unwrap();
     spoil(&path);
-    assert!(finds(&store.view().unwrap()), "the damage is found");
+    assert!(finds(&store.view()), "the damage is found");
     assert_eq!(told.lock().len(), 1, "now it is this node's state");
 }
 

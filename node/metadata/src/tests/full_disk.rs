@@ -78,5 +78,5 @@ fn a_snapshot_without_room_is_refused_and_the_next_is_taken() {
     let mut file = std::fs::File::create(&filler).unwrap();
     while file.write_all(&[1; 4096]).is_ok() {}
     assert_eq!(&store.install(received).unwrap(), snapshot.position());
-    assert_eq!(dump(&store.view().unwrap()), dump(&source.view()));
+    assert_eq!(dump(&store.view()), dump(&source.view()));
 }

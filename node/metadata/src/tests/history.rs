@@ -316,7 +316,7 @@ impl History {
 
     /// Combines runs of the file as the leader does, from a view that may be outdated.
     pub fn rewrite(&mut self, batch: &mut Batch<'_>, store: &MetadataStore, file: InodeNumber) {
-        let view = store.view().unwrap();
+        let view = store.view();
         let Ok(found) = view.runs(file, 0, u64::MAX) else {
             return;
         };

@@ -173,7 +173,7 @@ impl Node {
     }
 
     pub fn view(&self) -> View {
-        self.store.view().unwrap()
+        self.store.view()
     }
 
     pub fn attributes(&self, inode: InodeNumber) -> Attributes {

@@ -87,14 +87,6 @@ pub(super) fn admit<T>(
     }
 }
 
-fn view_of(parts: &Components) -> Result<View, Status> {
-    parts
-        .context
-        .metadata
-        .view()
-        .map_err(|_| Status::unavailable("this node cannot read its metadata"))
-}
-
 /// Derives a public ID from the cluster key, which never changes and survives a recovery.
 pub(super) fn filesystem_id(view: &View) -> Option<String> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, &view.cluster_key()?.0);
@@ -108,13 +100,13 @@ pub(super) fn filesystem_id(view: &View) -> Option<String> {
 impl Confinement {
     async fn of(parts: &Components, text: &TokenText) -> Result<Confinement, Status> {
         let id = text.id;
-        let is_known = view_of(parts)?.mount_token(id).is_some();
+        let is_known = parts.context.metadata.view().mount_token(id).is_some();
         if !is_known && parts.read_path.barrier().await.is_err() {
             return Err(Status::unavailable(
                 "this node does not know the mount token: either the token was revoked, or the node is behind",
             ));
         }
-        let view = view_of(parts)?;
+        let view = parts.context.metadata.view();
         let Some(token) = view
             .mount_token(id)
             .filter(|token| text.has_digest(&token.secret))
@@ -145,7 +137,7 @@ impl Confinement {
 
     /// Returns the current state, unless the token has been revoked or has expired.
     pub(super) fn check(&self, parts: &Components) -> Result<View, Status> {
-        let view = view_of(parts)?;
+        let view = parts.context.metadata.view();
         let ended = |how: &str| format!("the mount token \"{}\" {how}; {REMEDY}", self.token.name);
         // This node has known the token, so it cannot be behind.
         if view.mount_token(self.id).is_none() {
@@ -201,7 +193,7 @@ impl Confinement {
         };
         let view = parts.context.metadata.view();
         for recalled in inodes.iter_mut().filter(|recalled| !recalled.names.is_empty()) {
-            if !view.as_ref().is_ok_and(|view| self.covers(view, recalled.inode)) {
+            if !self.covers(&view, recalled.inode) {
                 recalled.names.clear();
                 recalled.other_names = OtherNames::Gone;
             }

@@ -66,15 +66,11 @@ pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
         }),
         cluster_space: Some(parts.space.figures()),
         snapshots: Some(parts.snapshots.in_use()),
-        sessions: parts.living_sessions().ok(),
+        sessions: Some(parts.context.metadata.view().living_count()),
         clock: Some(parts.health.clock().report()),
-        frees_directories: frees_directories(parts).ok(),
+        frees_directories: parts.context.metadata.view().is_removing_tree().ok(),
         ..nothing
     }
-}
-
-fn frees_directories(parts: &Components) -> Result<bool, Failure> {
-    parts.context.metadata.view()?.is_removing_tree()
 }
 
 fn about(member: &Member) -> StatusNode {

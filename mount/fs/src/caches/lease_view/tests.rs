@@ -51,8 +51,8 @@ fn found(ctime: i64) -> Result<Reply, FsError> {
     Ok(Reply::Attributes(attributes(FILE, ctime)))
 }
 
-fn changed(inode: InodeNumber, names: &[&'static str]) -> [RecalledInode; 1] {
-    [RecalledInode {
+fn changed(inode: InodeNumber, names: &[&'static str]) -> [ChangedInode; 1] {
+    [ChangedInode {
         inode,
         names: names.iter().map(|text| name(text)).collect(),
         other_names: match names {

@@ -336,7 +336,7 @@ impl Repair {
     }
 
     fn named(&self, id: ChunkId) -> Option<ChunkRecord> {
-        let view = self.context.metadata.view().ok()?;
+        let view = self.context.metadata.view();
         view.chunk(id).ok()?
     }
 
@@ -385,8 +385,8 @@ impl Repair {
         for id in waiting {
             if self.context.content.holds(id) {
                 repaired.push(id);
-            } else if let Ok(view) = self.context.metadata.view()
-                && (matches!(view.chunk(id), Ok(None)) || !self.context.placement.should_hold(id))
+            } else if matches!(self.context.metadata.view().chunk(id), Ok(None))
+                || !self.context.placement.should_hold(id)
             {
                 obsolete.push(id);
             }

@@ -84,7 +84,7 @@ impl Recovery {
         let is_awaited = |id| !(is_long && table.is_some_and(|table| table.plan.contains_key(&group_of(id))));
         let mut awaited = Vec::from_iter(missing.extract_if(.., |(id, _)| is_awaited(*id)));
         awaited.retain(|(id, _)| snapshot.should_hold(*id, own));
-        missing.extend(self.wait_for_arrival(awaited).await?);
+        missing.extend(self.wait_for_arrival(awaited).await);
         let content = self.context.content.clone();
         if !matches!(
             quorumfs_runtime::blocking(move || content.sync()).await,
@@ -101,14 +101,11 @@ impl Recovery {
     }
 
     /// Waits briefly for `missing`, because under load some chunk is always in transit. Returns those that are still needed.
-    async fn wait_for_arrival(
-        &self,
-        mut missing: Vec<(ChunkId, u32)>,
-    ) -> Result<Vec<(ChunkId, u32)>, String> {
+    async fn wait_for_arrival(&self, mut missing: Vec<(ChunkId, u32)>) -> Vec<(ChunkId, u32)> {
         let deadline = Instant::now() + PATIENCE;
         while (1..=AWAITED_CHUNKS_MAX).contains(&missing.len()) && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let view = self.context.metadata.view().map_err(|fault| fault.to_string())?;
+            let view = self.context.metadata.view();
             // A chunk also leaves the ledger when the placement changes, which does not excuse it.
             let is_tracked = |id| self.ledger.lock().contains(id);
             missing.retain(|(id, _)| {
@@ -116,7 +113,7 @@ impl Recovery {
                     && (is_tracked(*id) || !matches!(view.chunk(*id), Ok(None)))
             });
         }
-        Ok(missing)
+        missing
     }
 
     /// Returns the ledger if it has every chunk that is missing under `snapshot` and was referenced up to `through_index`.

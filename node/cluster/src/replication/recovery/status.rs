@@ -36,24 +36,24 @@ impl Recovery {
 
     /// Returns the bytes of the chunks that files and snapshots refer to; 0 until they have been counted.
     pub fn referenced_bytes(&self) -> u64 {
-        let now = self.context.metadata.view().ok().map(|view| view.named_change());
-        now.and_then(|now| self.ledger.lock().named(now))
-            .map_or(0, |named| named.bytes)
+        let now = self.context.metadata.view().named_change();
+        self.ledger.lock().named(now).map_or(0, |named| named.bytes)
     }
 
     /// Returns the status. The cost does not depend on the amount of data.
     pub fn status(&self) -> RecoveryStatus {
         let (held_chunks, held_bytes) = self.context.content.counts();
-        let view = self.context.metadata.view().ok();
-        let now = view.as_ref().map(|view| view.named_change());
-        let total_files = view.map_or(0, |view| view.inode_count().saturating_sub(1));
+        let view = self.context.metadata.view();
+        let now = view.named_change();
+        let total_files = view.inode_count().saturating_sub(1);
+        drop(view);
         let (replica_count, excess_chunks, trouble) = (
             self.context.placement.copies(),
             self.excess.count(),
             self.context.consensus.trouble(),
         );
         let (ledger, mut statistics) = (self.ledger.lock(), self.statistics.lock());
-        let (named, missing) = (now.and_then(|now| ledger.named(now)), ledger.missing());
+        let (named, missing) = (ledger.named(now), ledger.missing());
         let bytes_per_s = statistics.rate.bytes_per_s(Instant::now());
         RecoveryStatus {
             // Recovery is also running between two fetches that the rate limit delays.

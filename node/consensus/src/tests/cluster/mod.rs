@@ -22,11 +22,11 @@ use self::node::{Cluster, TestNode, eventually, steady};
 use super::open_session;
 use crate::network::{Addressed, to_wire};
 use crate::types::{TypeConfig, VoterId};
-use crate::{AppliedEffects, BarrierError, ConsensusError, ProposeError};
+use crate::{AppliedEffects, ConsensusError, ProposeError};
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand};
 
 fn sessions(node: &TestNode) -> BTreeMap<u64, String> {
-    let view = node.metadata().view().unwrap();
+    let view = node.metadata().view();
     let sessions = view.sessions().unwrap().into_iter();
     sessions.map(|(id, record)| (id.0, record.description)).collect()
 }
@@ -70,7 +70,7 @@ async fn followers_name_the_leader() {
     );
     assert_eq!(
         elsewhere.barrier().await,
-        Err(BarrierError::NotLeader { leader: named })
+        Err(ProposeError::NotLeader { leader: named })
     );
     drop((consensus, elsewhere));
     cluster.shutdown().await;

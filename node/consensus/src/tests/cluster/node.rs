@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::super::open_session;
 use crate::transport::Transport;
-use crate::{AppliedEffects, BarrierError, Consensus, ConsensusError, ConsensusOptions, ProposeError};
+use crate::{AppliedEffects, Consensus, ConsensusError, ConsensusOptions, ProposeError};
 use quorumfs_content::{ContentOptions, ContentStore};
 use quorumfs_metadata::{ApplyResult, LogCommand, MetadataOptions, MetadataStore};
 
@@ -527,7 +527,7 @@ impl Cluster {
 
     /// Waits for a barrier at the leader, and returns its id.
     pub async fn barrier(&self) -> NodeId {
-        self.insist::<_, BarrierError, _>(|consensus| async move {
+        self.insist::<_, ProposeError, _>(|consensus| async move {
             consensus.barrier().await.map(|_| consensus.id())
         })
         .await

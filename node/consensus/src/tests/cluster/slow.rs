@@ -96,7 +96,7 @@ async fn p8_a_slow_follower_does_not_keep_the_log_and_catches_up_under_load() {
     };
     futures::future::join(load, caught_up).await;
     eventually("the slow follower has everything", || {
-        let known = cluster.node(slow).metadata().view().unwrap().sessions().unwrap();
+        let known = cluster.node(slow).metadata().view().sessions().unwrap();
         known.len() as u64 == next - 1
     })
     .await;

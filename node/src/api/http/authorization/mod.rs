@@ -178,11 +178,7 @@ impl Authorizer {
     }
 
     fn view(&self) -> Result<View, ApiError> {
-        parts(&self.node)?
-            .context
-            .metadata
-            .view()
-            .map_err(|fault| unreadable(&fault))
+        Ok(parts(&self.node)?.context.metadata.view())
     }
 }
 
