@@ -14,7 +14,6 @@ use quorumfs_proto::{FileKind, InodeNumber, Member, Name};
 use tokio::sync::Notify;
 
 use quorumfs_consensus::Consensus;
-use quorumfs_metadata::Failure;
 use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::health::HealthMonitor;
 use quorumfs_node_cluster::integrity::audit::Auditor;
@@ -145,7 +144,7 @@ impl Components {
         let Ok(name) = Name::new(RECOVERY_DIRECTORY) else {
             return 0;
         };
-        match self.context.metadata.view().lookup(InodeNumber::ROOT, &name) {
+        match self.context.view().lookup(InodeNumber::ROOT, &name) {
             Ok(found) if found.kind == FileKind::Directory => found.size,
             _ => 0,
         }
@@ -221,7 +220,7 @@ impl Node {
                 quorum: parts.context.placement.quorum(),
                 spread: parts.space.spread(),
                 space: parts.space.figures(),
-                supports_table: parts.context.placement.feature_level() >= quorumfs_proto::level::LAYOUT,
+                supports_table: parts.context.feature_level() >= quorumfs_proto::level::LAYOUT,
             }),
             lost_chunks: parts.lost_chunks().ids.len() as u64,
             recovered_incidents: parts.recovered_incidents(),
@@ -261,7 +260,7 @@ impl Node {
 
     /// Recommends protecting snapshots from mounts, once all nodes support that.
     fn snapshot_recommendation(&self) -> Option<String> {
-        let view = self.parts()?.context.metadata.view();
+        let view = self.parts()?.context.view();
         let is_due = view.feature_level() >= quorumfs_proto::level::SPACE
             && view.snapshot_settings().mounts_may_delete;
         is_due.then(|| {
@@ -322,7 +321,7 @@ impl Node {
 
     /// Whether the cluster predates tokens and no token has been created since.
     pub fn is_open_until_token(&self) -> bool {
-        let view = self.parts().map(|parts| parts.context.metadata.view());
+        let view = self.parts().map(|parts| parts.context.view());
         matches!(view, Some(view) if matches!(view.is_open_until_token(), Ok(true)))
     }
 
@@ -377,7 +376,7 @@ impl Node {
         let recovery = parts.recovery.status();
         let (corrupt_replicas, repaired_replicas) = parts.repair.bad_and_repaired();
         let offset_us = parts.health.clock().report().offset_us;
-        let locked_files = parts.context.metadata.view().locked_files();
+        let locked_files = parts.context.view().locked_files();
         let (leases, recalls) = parts.leases.counts();
         let ClusterHealth { state, may_fail, .. } = self.health();
         let indicators = ClusterIndicators {
@@ -397,7 +396,7 @@ impl Node {
             corrupt_replicas,
             repaired_replicas,
             clock_offset_s: offset_us.map(|offset_us| offset_us as f64 / 1e6),
-            sessions: parts.context.metadata.view().living_count(),
+            sessions: parts.context.view().living_count(),
             locked_files: locked_files.unwrap_or_default(),
             leases,
             recalls,

@@ -123,7 +123,7 @@ impl Lock {
     }
 
     /// Whether the two locks cannot be held at the same time.
-    pub fn conflicts_with(&self, other: &Lock) -> bool {
+    fn conflicts_with(&self, other: &Lock) -> bool {
         !self.has_owner_of(other)
             && self.owner.meets(other.owner)
             && self.range.overlaps(&other.range)

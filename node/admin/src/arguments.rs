@@ -60,7 +60,7 @@ pub struct Arguments {
 }
 
 /// The client's credentials, and the CA that it trusts.
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = CONNECTION)]
 pub struct Identity {
     /// File containing an API token, such as admin-token in a node's data directory.
@@ -306,7 +306,7 @@ pub struct SendArgs {
 }
 
 /// The arguments of `ls`.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Args)]
 pub struct Listing {
     /// Directory or path prefix to list; defaults to the root.
     #[arg(default_value = "")]
@@ -393,7 +393,7 @@ pub enum SnapshotAction {
     RestoreS3Metadata(S3MetadataArgs),
 }
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Args)]
 pub struct S3MetadataArgs {
     /// Backup directory.
     #[arg(value_name = "DIR")]
@@ -406,7 +406,7 @@ pub struct S3MetadataArgs {
     pub to: Option<String>,
 }
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Args)]
 pub struct PurgeArgs {
     /// File or directory, from the root of the filesystem. It may have been deleted.
     pub path: String,
@@ -422,7 +422,7 @@ pub struct PurgeArgs {
 }
 
 /// Changes to the snapshot schedule. Omitted settings keep their values.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Args)]
 pub struct ScheduleChanges {
     /// Keep one snapshot per minute for this many minutes.
     #[arg(long, value_name = "COUNT")]

@@ -46,7 +46,7 @@ enum Pause {
 
 impl Elections {
     /// Records that `vote` is about to be saved.
-    pub fn saving(&self, vote: &Vote) {
+    fn saving(&self, vote: &Vote) {
         let mut state = self.0.lock();
         if vote.is_committed() {
             *state = State::default();

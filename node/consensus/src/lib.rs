@@ -257,7 +257,7 @@ impl Consensus {
             suspects: AtomicBool::new(false),
             receiving: tokio::sync::Mutex::default(),
             options,
-            tasks: Mutex::new(Vec::new()),
+            tasks: Mutex::default(),
         }));
         let voter = Arc::downgrade(&consensus.0);
         consensus.0.log.on_vote(move |step| {

@@ -150,7 +150,7 @@ impl ConsensusOptions {
     }
 
     /// Sets all bounds of the log in proportion to `unit_bytes`: a small disk gets a small log, so that it has space for data.
-    pub fn scale_log(&mut self, unit_bytes: u64) {
+    fn scale_log(&mut self, unit_bytes: u64) {
         self.wal.file_bytes = unit_bytes.min(LOG_FILE_BYTES_MAX);
         self.keep_log_bytes = unit_bytes;
         self.snapshot_log_bytes = 4 * unit_bytes;

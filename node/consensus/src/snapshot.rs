@@ -51,7 +51,7 @@ pub type Incoming<'a> = dyn Stream<Item = Result<wire::SnapshotPart, tonic::Stat
 
 /// Returns the snapshot that this node could send now.
 pub fn held_snapshot(metadata: &MetadataStore) -> Result<Snapshot, Box<dyn std::error::Error + Send + Sync>> {
-    let snapshot = metadata.snapshot()?;
+    let snapshot = metadata.snapshot();
     let (last_log_id, last_membership) = decode_position(snapshot.position())?;
     Ok(Snapshot {
         meta: SnapshotMeta {

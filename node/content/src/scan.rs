@@ -64,7 +64,7 @@ pub struct Condition {
 pub fn has_intact_header(file: &File, path: &Path) -> Result<bool, ContentError> {
     let mut header = [0; SEGMENT_HEADER_BYTES as usize];
     match read_exact_at(file, &mut header, 0) {
-        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(false),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
         read => read.map_err(cannot("read", path))?,
     }
     match segment_version(&header) {

@@ -85,7 +85,7 @@ impl LeaderCalls {
         // The barrier ensures that the view includes sessions opened just before the previous leader failed.
         self.read_path.barrier().await?;
         self.leases
-            .enter(term, &self.view())
+            .enter(term, &self.context.view())
             .map_err(Refusal::unavailable)
     }
 
@@ -116,10 +116,6 @@ impl LeaderCalls {
         }
     }
 
-    fn view(&self) -> View {
-        self.context.metadata.view()
-    }
-
     /// Commits a mutation. Returns once no other session can observe the previous state.
     ///
     /// # Errors
@@ -135,7 +131,7 @@ impl LeaderCalls {
         let (leases, session) = (&self.leases, mutation.request.session);
         debug!(target: "requests", "arrived: {}", mutation.command);
         if let Some(token) = token {
-            let checked = Failure::split(self.view().check_command(token, &mutation.command));
+            let checked = Failure::split(self.context.view().check_command(token, &mutation.command));
             if let Err(error) = checked.map_err(Refusal::unavailable)? {
                 let reply = self.write_path.reject(mutation.request, error).await;
                 // A retry gets the outcome of its first execution, whose recalls may still be open.
@@ -178,25 +174,25 @@ impl LeaderCalls {
             .admit(session, admission, || self.concerned_by(command))
             .await;
         let reserved_bytes = footprint::reserved_bytes(command);
-        let outdates_allowances = footprint::changes_quotas(&self.view(), command)
+        let outdates_allowances = footprint::changes_quotas(&self.context.view(), command)
             || (reserved_bytes > 0 && !self.read_path.space.has_space_for_write_back(reserved_bytes));
         let all_needed = if outdates_allowances {
             Some(leases.admit(SessionId(0), admission, || ShownInodes::Any).await)
         } else {
             None
         };
-        let (quotas, growth) = footprint::growth_below_quotas(&self.view(), command);
+        let (quotas, growth) = footprint::growth_below_quotas(&self.context.view(), command);
         let claim = (!quotas.is_empty()).then(|| leases.claim(quotas.clone(), growth));
         if growth != Allowance::default() {
             self.regain_quota(&quotas, growth).await;
-            let spaces = footprint::spaces(&self.view(), &quotas);
+            let spaces = footprint::spaces(&self.context.view(), &quotas);
             leases.wait_until_covered(&spaces).await;
         }
 
-        let late = leases.begin_late_removal(&self.view(), session, command);
+        let late = leases.begin_late_removal(&self.context.view(), session, command);
         let mut late = late.map_err(Refusal::unavailable)?;
         let named = ShownInodes::by_refusal(command);
-        let holding = self.holding(&self.view(), request);
+        let holding = self.holding(&self.context.view(), request);
         let wanted = self.record_wanted_writes(session, &mut mutation.command, holding);
         debug!(target: "requests", "proposed: no other session has conflicting deferred changes");
         let mut work = leases.begin_work(session);
@@ -210,7 +206,7 @@ impl LeaderCalls {
         work.has_succeeded = matches!(reply, ClientResponse::Outcome(Ok(_)));
         drop((claim, all_needed, late));
         if !quotas.is_empty() {
-            leases.recall_uncovered(&footprint::spaces(&self.view(), &quotas));
+            leases.recall_uncovered(&footprint::spaces(&self.context.view(), &quotas));
         }
 
         let (shown, as_of) = match &reply {
@@ -249,7 +245,7 @@ impl LeaderCalls {
         if !command.has_piggyback() {
             return None;
         }
-        let view = self.view();
+        let view = self.context.view();
         let is_free =
             footprint::quotas_of(&view, command).is_empty() && !footprint::changes_quotas(&view, command);
         let taking = async {
@@ -271,7 +267,7 @@ impl LeaderCalls {
     /// Returns the inodes that `command` reads or writes in the current state.
     fn concerned_by(&self, command: &Command) -> ShownInodes {
         // The fallback is harmless: a node with corrupt metadata stops and applies nothing more.
-        footprint::concerned_inodes(&self.view(), command)
+        footprint::concerned_inodes(&self.context.view(), command)
     }
 
     /// Frees removed trees while `growth` does not fit `quotas`. Their files count until then, so a multipart upload that has just
@@ -285,7 +281,7 @@ impl LeaderCalls {
                 && matches!(view.is_removing_tree(), Ok(true))
         };
         for _ in 0..REGAINING_STEPS_MAX {
-            if !may_help(self.view()) {
+            if !may_help(self.context.view()) {
                 break;
             }
             let step = LogBody::Reclaim {
@@ -328,7 +324,7 @@ impl LeaderCalls {
         recorded_at: Option<u64>,
         holding: Holding,
     ) -> Option<WriteOffer> {
-        let view = Some(self.view()).filter(|view| !view.counts_for_quotas())?;
+        let view = Some(self.context.view()).filter(|view| !view.counts_for_quotas())?;
         // Read from the state, because a repeated command gets the outcome of its first execution and records nothing.
         let recorded = match recorded_at {
             Some(index) => view.write_leases_at(session, index).ok()?,
@@ -444,7 +440,7 @@ impl LeaderCalls {
         let reachable = match token {
             None => ShownInodes::Any,
             Some(token) => {
-                let (view, mut inodes) = (self.view(), self.leases.written_inodes());
+                let (view, mut inodes) = (self.context.view(), self.leases.written_inodes());
                 inodes.retain(|inode| view.is_in_scope(token, *inode).unwrap_or(false));
                 ShownInodes::These(inodes)
             }
@@ -468,7 +464,7 @@ impl LeaderCalls {
         let is_held = |inode| self.leases.writer(inode) == Some(session);
         if removed > 1
             && !directories.iter().copied().all(is_held)
-            && let view = self.view()
+            && let view = self.context.view()
             && let Ok(Attributes { parent, .. }) = view.attributes(directory)
             && is_held(parent)
         {
@@ -490,7 +486,8 @@ impl LeaderCalls {
         directories: Vec<InodeNumber>,
         request: &CallRequest,
     ) -> Option<WriteOffer> {
-        let holding = Some(self.holding(&self.view(), request)).filter(|it| *it >= Holding::AllChanges)?;
+        let holding =
+            Some(self.holding(&self.context.view(), request)).filter(|it| *it >= Holding::AllChanges)?;
         let mut wanted = WantedWrites {
             directories,
             ..WantedWrites::default()

@@ -170,7 +170,7 @@ impl Compactor {
             return Ok(Step::Idle);
         }
         let mut result = Ok(());
-        if self.context().placement.feature_level() >= level::SPACE && self.may_write() {
+        if self.context().feature_level() >= level::SPACE && self.may_write() {
             result = self.round(schedule).await;
         }
         self.rewriter.end_session_after(Duration::ZERO).await;
@@ -180,7 +180,7 @@ impl Compactor {
 
     async fn round(&self, schedule: &mut Schedule) -> anyhow::Result<()> {
         let now = {
-            let view = self.context().metadata.view();
+            let view = self.context().view();
             Baseline {
                 at: Instant::now(),
                 index: view.index(),
@@ -232,11 +232,7 @@ impl Compactor {
         left: &mut Immovable,
     ) -> anyhow::Result<bool> {
         let spare_bytes = self.spare_bytes();
-        let survey = self
-            .context()
-            .metadata
-            .view()
-            .survey(file, progress.cursor, spare_bytes);
+        let survey = self.context().view().survey(file, progress.cursor, spare_bytes);
         let survey = survey.ignoring(left.unreadable.keys().copied());
         let (plan, surveying) = self.complete(survey).await?;
         {

@@ -57,7 +57,7 @@ async fn step(leader: Arc<LeaderCalls>, (checks, checked_at): &mut (u64, Option<
             .context("cannot check the write leases")?;
     }
     // A lease is recorded before it is granted, so an applied entry announces the next one.
-    if leader.leases.writers().is_empty() && leader.context.metadata.view().write_leases()?.is_empty() {
+    if leader.leases.writers().is_empty() && leader.context.view().write_leases()?.is_empty() {
         return Ok(Step::Idle);
     }
     *checked_at = Some(Instant::now());
@@ -65,7 +65,7 @@ async fn step(leader: Arc<LeaderCalls>, (checks, checked_at): &mut (u64, Option<
 }
 
 async fn check(leader: &LeaderCalls, step: Duration, trims: bool) -> Result<(), Failure> {
-    let view = leader.context.metadata.view();
+    let view = leader.context.view();
     // A session that is missing from the view does not count as ended, because it may have been opened since.
     let has_ended = |session| matches!(view.session(session), Ok(Some(record)) if record.ended.is_some());
     let holders = leader.leases.pass_time(step, has_ended);
@@ -81,7 +81,7 @@ async fn check(leader: &LeaderCalls, step: Duration, trims: bool) -> Result<(), 
         }
     }
     if trims {
-        let view = leader.context.metadata.view();
+        let view = leader.context.view();
         let through = view.index();
         for (session, inodes) in leader.leases.trim_records(&view.write_leases()?, through) {
             // If this fails, the next check finds the same difference.

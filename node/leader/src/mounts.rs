@@ -41,7 +41,7 @@ pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken
             .admit(SessionId(0), Admission::InTurn, || ShownInodes::Any)
             .await;
         leader.read_path.barrier().await?;
-        let view = leader.context.metadata.view();
+        let view = leader.context.view();
         if view
             .mount_token(id)
             .is_some_and(|known| known.secret == token.secret)

@@ -112,7 +112,7 @@ impl OmissionWorker {
     }
 
     async fn walk(self: Arc<Self>) -> StepResult {
-        if !self.context.metadata.view().has_walks()? {
+        if !self.context.view().has_walks()? {
             return Ok(Step::Idle);
         }
         let work_max = WALK_WORK_MAX;
@@ -132,7 +132,7 @@ impl OmissionWorker {
         {
             anyhow::bail!("cannot free the data of a purged path now: {error}");
         }
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let Some(index) = view.purge_to_finish()? else {
             return Ok(Step::Idle);
         };
@@ -169,8 +169,7 @@ impl OmissionWorker {
     }
 
     fn is_due(&self, index: u64) -> anyhow::Result<bool> {
-        Ok(self.context.consensus.is_leader()
-            && self.context.metadata.view().purge_to_finish()? == Some(index))
+        Ok(self.context.consensus.is_leader() && self.context.view().purge_to_finish()? == Some(index))
     }
 
     /// Prunes, and then makes one pass over the chunks that may hold purged bytes.
@@ -178,7 +177,7 @@ impl OmissionWorker {
         self.snapshots.prune().await?;
         let (mut left, mut after) = (Immovable::default(), None);
         while self.is_due(index)? {
-            let mut chunks = self.context.metadata.view().purged_chunks(after, CHUNKS_MAX)?;
+            let mut chunks = self.context.view().purged_chunks(after, CHUNKS_MAX)?;
             if chunks.is_empty() && after.is_some() {
                 return Ok(left);
             }
@@ -194,7 +193,7 @@ impl OmissionWorker {
                     .await?;
             }
         }
-        if self.context.metadata.view().purge_to_finish()?.is_none() {
+        if self.context.view().purge_to_finish()?.is_none() {
             info!("the data of a purged path has been freed");
         }
         Ok(Immovable::default())

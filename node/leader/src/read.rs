@@ -75,7 +75,7 @@ impl ReadPath {
             self.context.consensus.unreadable(&fault);
             Refusal::unavailable(fault)
         };
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         if let Some(token) = token
             && let Err(error) = Failure::split(view.check_query(token, query)).map_err(unreadable)?
         {
@@ -241,7 +241,7 @@ impl ReadPath {
 
     /// Whether a file refers to the chunk; also true if that cannot be found out.
     fn is_referenced(&self, id: ChunkId) -> bool {
-        !matches!(self.context.metadata.view().chunk(id), Ok(None))
+        !matches!(self.context.view().chunk(id), Ok(None))
     }
 
     /// Whether `member` has been silent for as long as a fetch would wait. Without a table, a quorum always includes a holder, so

@@ -239,7 +239,7 @@ impl SessionTracker {
     /// # Errors
     /// [`Refusal`] if there are too many.
     pub fn admit_new(&self, session: SessionId) -> Result<(), Refusal> {
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let is_known = view.session(session).map_err(Refusal::unavailable)?.is_some();
         if is_known || view.living_count() < SESSIONS_LIVING_MAX {
             Ok(())
@@ -294,7 +294,7 @@ impl SessionTracker {
             return Ok(Step::Idle);
         }
         self.freeable.notify_one();
-        let silences = self.context.metadata.view().silences();
+        let silences = self.context.view().silences();
         let term = term.get_or_insert_with(|| {
             info!(term = number, "this node leads");
             Term {
@@ -326,7 +326,7 @@ impl SessionTracker {
             self.forget_ended_sessions().await?;
         }
         // Request a keep-alive from the sessions that have not yet reported on all unlinked inodes.
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let to_ask = view.sessions_to_ask()?;
         let pause = Duration::from_millis(view.living_count() as u64 * 1_000 / ASKED_PER_S_MAX);
         if view.feature_level() >= level::BOUNDED_WORK && term.asked_at.elapsed() >= pause {
@@ -344,7 +344,7 @@ impl SessionTracker {
     }
 
     async fn end_silent_sessions(&self, term: &Term) -> Result<(), Failure> {
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let mut silences = Vec::new();
         // A clock that has not been compared with the others must not let tokens expire.
         let now = if self.context.stamps.is_compared() {
@@ -394,7 +394,7 @@ impl SessionTracker {
 
     async fn forget_ended_sessions(&self) -> Result<(), Failure> {
         let now = self.context.stamps.now();
-        for (session, record) in self.context.metadata.view().sessions()? {
+        for (session, record) in self.context.view().sessions()? {
             if record
                 .ended
                 .is_some_and(|ended| now.seconds - ended.seconds > RESULTS_KEPT_S)
@@ -431,7 +431,7 @@ impl SessionTracker {
     /// Frees unreachable data and counts usage for new quotas. While there is work, it runs at most half of the time.
     async fn reclaim(self: Arc<Self>) -> StepResult {
         let began = Instant::now();
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         if view.feature_level() >= level::BOUNDED_WORK {
             let (work_max, entries_max) = (RECLAIM_WORK_MAX, COUNTED_ENTRIES_MAX);
             let step = if view.has_reclaimable()? {

@@ -179,7 +179,7 @@ impl SnapshotKeeper {
     pub fn in_use(&self) -> SnapshotUse {
         let total = self.figures().total();
         SnapshotUse {
-            count: self.context.metadata.view().snapshots().count(),
+            count: self.context.view().snapshots().count(),
             kept_bytes: total.data_bytes(),
             kept_rows: total.rows,
         }
@@ -209,7 +209,7 @@ impl SnapshotKeeper {
 
     /// Returns the permit to delete automatic snapshots, if they exceed their cap.
     fn over_cap(&self, figures: &SnapshotSpace) -> Option<SnapshotDeletion> {
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let cap_percent = view.snapshot_settings().cap_percent?.into();
         let automatic = view
             .snapshots()
@@ -222,7 +222,7 @@ impl SnapshotKeeper {
 
     /// Returns the reason if scheduled snapshots are paused.
     pub fn why_paused(&self) -> Option<String> {
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         view.schedule().ok()?.filter(|schedule| schedule.count() > 0)?;
         let reason = match view.snapshots().count() {
             SNAPSHOTS_MAX.. => "the maximum number of snapshots has been reached",
@@ -254,7 +254,7 @@ impl SnapshotKeeper {
     fn now(&self) -> ClockReading {
         let mut stopwatch = self.stopwatch.lock();
         // Take the view under the lock, because an outdated record would restart the count.
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let now = stopwatch.read(
             view.retention().clock,
             self.context.stamps.now(),
@@ -279,7 +279,7 @@ impl SnapshotKeeper {
     }
 
     fn retention(&self) -> anyhow::Result<Retention> {
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let schedule = view.schedule()?.unwrap_or_default();
         let zone = schedule
             .time_zone
@@ -335,7 +335,7 @@ impl SnapshotKeeper {
     /// Returns figures that account for every deleted snapshot, and are at most `pause_per_scan` times as old as their scan was long.
     async fn count(&self, pause_per_scan: u32) -> anyhow::Result<Arc<SnapshotSpace>> {
         let mut last = self.last_scan.lock().await;
-        let (view, began) = (self.context.metadata.view(), Instant::now());
+        let (view, began) = (self.context.view(), Instant::now());
         let snapshots_deleted = view.snapshots_deleted();
         let is_recent = |scan: &Scan| {
             scan.snapshots_deleted == snapshots_deleted && scan.ended.elapsed() < scan.took * pause_per_scan
@@ -360,7 +360,7 @@ impl SnapshotKeeper {
         }: &mut Counting,
     ) -> StepResult {
         let has_history = |view: View| view.snapshots().next().is_some() || view.snapshots_deleted() > 0;
-        if !has_history(self.context.metadata.view()) {
+        if !has_history(self.context.view()) {
             return Ok(Step::Idle);
         }
         let began = Instant::now();

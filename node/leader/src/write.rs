@@ -219,7 +219,7 @@ impl WritePath {
                 reason: format!("the command is out of bounds: {error}"),
             }));
         }
-        match support_of(command, self.context.placement.feature_level()) {
+        match support_of(command, self.context.feature_level()) {
             Support::Full => {}
             Support::Later => {
                 return Ok(Refusal::unavailable("not all members are known to run this version yet").into());
@@ -322,7 +322,7 @@ impl WritePath {
     ) -> ClientResponse {
         // Limit the length: the description is only informational, and must be stored even on a full disk.
         description.truncate(description.floor_char_boundary(SESSION_DESCRIPTION_BYTES_MAX));
-        let has_keys = self.context.placement.feature_level() >= level::BOUNDED_WORK;
+        let has_keys = self.context.feature_level() >= level::BOUNDED_WORK;
         let body = match (key, token) {
             (Some(key), Some(token)) => LogBody::OpenScopedSession {
                 session,
@@ -356,7 +356,7 @@ impl WritePath {
     /// Sets the number of replicas of each chunk. The effective number is limited by the number of nodes that store data.
     pub async fn set_replicas(&self, replicas: u8) -> ClientResponse {
         // Below this level the command has no effect.
-        if self.context.placement.feature_level() < level::AUDITS {
+        if self.context.feature_level() < level::AUDITS {
             return Refusal::unavailable("not all members are known to support chunk placement yet").into();
         }
         self.propose(LogBody::SetReplicas { replicas }).await
@@ -364,7 +364,7 @@ impl WritePath {
 
     /// Creates, replaces or revokes an HTTP API token.
     pub async fn set_token(&self, id: TokenId, token: Option<Token>) -> ClientResponse {
-        if self.context.placement.feature_level() < level::TOKENS {
+        if self.context.feature_level() < level::TOKENS {
             return Refusal::unavailable("not all members are known to support tokens yet").into();
         }
         self.propose(LogBody::SetToken { id, token }).await

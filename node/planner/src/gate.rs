@@ -97,7 +97,7 @@ pub struct ReplicaDrop {
 
 /// Returns the number of intact replicas below which the cluster never takes a chunk, if `replicas` are configured. Dead and joining
 /// members count, because neither a failure nor a half-finished change may lower it.
-pub fn replica_floor(quorum: &ContentQuorum, replicas: u8) -> usize {
+fn replica_floor(quorum: &ContentQuorum, replicas: u8) -> usize {
     let stores_data = |slot: &Slot| {
         quorum
             .record(*slot)

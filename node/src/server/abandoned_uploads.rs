@@ -22,7 +22,7 @@ pub(super) fn start(node: &Arc<Node>, gateway: &Gateway) {
 
 async fn pass((node, gateway): (Arc<Node>, Gateway), abandoned: &mut AbandonedUploads) -> StepResult {
     if let Some(parts) = node.parts().filter(|parts| parts.context.consensus.is_leader()) {
-        let buckets = parts.context.metadata.view().upload_buckets();
+        let buckets = parts.context.view().upload_buckets();
         let buckets = buckets.context("cannot search for abandoned S3 uploads")?;
         abandoned.pass(&gateway, buckets, SystemTime::now().into()).await;
     }

@@ -195,11 +195,7 @@ pub async fn serve_http(
             with_aliases(serde_json::json!(status::status(&for_status, s3_url.clone())))
         }),
         admin: Router::new(),
-        feature_level: Arc::new(move || {
-            for_level
-                .parts()
-                .map_or(0, |parts| parts.context.placement.feature_level())
-        }),
+        feature_level: Arc::new(move || for_level.parts().map_or(0, |parts| parts.context.feature_level())),
         purge_obstacle: Arc::new(move || for_purge.parts()?.omissions.purge_obstacle()),
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         timeouts: limits.timeouts,

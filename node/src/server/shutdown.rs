@@ -24,7 +24,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) async fn let_mounts_commit(node: &Node) {
     let Some(parts) = node.parts() else { return };
     let is_needed = {
-        let view = parts.context.metadata.view();
+        let view = parts.context.view();
         view.feature_level() >= level::ABSENCES && living_mounts(&view).is_ok_and(|mounts| !mounts.is_empty())
     };
     if !is_needed {

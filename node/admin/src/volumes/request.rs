@@ -1,7 +1,6 @@
 //! Decodes and validates the requests of a container engine.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use anyhow::{Context as _, bail};
 use bytesize::ByteSize;
@@ -11,7 +10,9 @@ use serde::{Deserialize, Serialize};
 const NAME_BYTES_MAX: usize = 255;
 
 /// The name of a volume. It is safe without escaping as a file name, in a URL and in a mount option.
-#[derive(Clone, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
+#[derive(
+    Clone, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize, derive_more::Display,
+)]
 #[serde(try_from = "String")]
 pub struct VolumeName(String);
 
@@ -31,12 +32,6 @@ impl TryFrom<String> for VolumeName {
                 "{name:?} is not a volume name; use up to {NAME_BYTES_MAX} letters, digits, `_`, `.` and `-`, and begin with a letter or digit"
             ))
         }
-    }
-}
-
-impl fmt::Display for VolumeName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

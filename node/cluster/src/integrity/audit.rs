@@ -115,7 +115,7 @@ impl Auditor {
     /// # Errors
     /// [`ProposeError`] if the entry cannot be committed, or the feature level does not allow audits yet.
     pub async fn begin(&self) -> Result<(), ProposeError> {
-        if self.context.metadata.view().feature_level() < level::AUDITS {
+        if self.context.feature_level() < level::AUDITS {
             return Err(ProposeError::Unavailable {
                 reason:
                     "not all nodes have confirmed that they support audits; retry shortly, or upgrade them"

@@ -242,7 +242,7 @@ impl Sweeper {
             return Err(DeleteError::NotHeld);
         }
         self.context.catch_up().await.map_err(unavailable)?;
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         if view.chunk(id).map_err(unavailable)?.is_some() {
             return Err(DeleteError::Referenced);
         }

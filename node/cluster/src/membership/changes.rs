@@ -140,7 +140,7 @@ impl MembershipChanges {
         if_silent: IfSilent,
     ) -> Result<Vec<Member>, ChangeError> {
         self.must_lead()?;
-        let level = self.context.metadata.view().feature_level();
+        let level = self.context.feature_level();
         if knows < level {
             return Err(ChangeError::Refused(format!(
                 "node {} supports feature level {knows}, but the cluster is at {level}: upgrade the node",

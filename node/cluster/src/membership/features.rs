@@ -12,7 +12,6 @@ use tracing::{info, warn};
 
 use crate::replication::Context;
 use crate::replication::space::SpaceMonitor;
-use anyhow::Context as _;
 use quorumfs_metadata::{ClusterKey, LogBody, level};
 use quorumfs_runtime::{Step, StepResult};
 
@@ -38,7 +37,7 @@ async fn step((context, space): (Arc<Context>, Arc<SpaceMonitor>)) -> StepResult
         return Ok(Step::Rest(FIRST_POLL_INTERVAL));
     }
     let (now, has_key) = {
-        let view = context.metadata.view();
+        let view = context.view();
         (view.feature_level(), view.cluster_key().is_some())
     };
     if now >= level::OBJECTS && !has_key {

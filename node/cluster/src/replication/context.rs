@@ -76,6 +76,16 @@ impl Context {
         self.consensus.members().iter().map(|member| member.id).collect()
     }
 
+    /// Returns an immutable view of the metadata that this node has applied.
+    pub fn view(&self) -> View {
+        self.metadata.view()
+    }
+
+    /// Returns the feature level that this node has applied.
+    pub fn feature_level(&self) -> u32 {
+        self.view().feature_level()
+    }
+
     /// Runs `read` with the current metadata on a blocking thread.
     pub async fn read_metadata<T: Send + 'static>(
         &self,

@@ -252,11 +252,11 @@ impl SpaceMonitor {
     /// Returns the bytes of file data that `fallocate` has reserved.
     fn reserved_bytes(&self) -> u64 {
         // The error can be ignored, because corrupt metadata stops the node.
-        self.context.metadata.view().reserved_bytes()
+        self.context.view().reserved_bytes()
     }
 
     fn sessions(&self) -> u64 {
-        self.context.metadata.view().living_count() as u64
+        self.context.view().living_count() as u64
     }
 
     fn accepted_bytes(&self) -> u64 {
@@ -333,7 +333,7 @@ impl SpaceMonitor {
 
     /// Returns the available bytes of each reporting node in ascending order, while followers of older releases may need them.
     pub fn available_bytes_of_all(&self) -> Vec<u64> {
-        if self.context.placement.feature_level() >= quorumfs_proto::level::LAYOUT {
+        if self.context.feature_level() >= quorumfs_proto::level::LAYOUT {
             return Vec::new();
         }
         let mut all = Vec::from_iter(
@@ -500,13 +500,12 @@ impl SpaceMonitor {
 
     /// Whether `session` belongs to the leader's background work.
     pub fn is_background(&self, session: SessionId) -> bool {
-        self.context.metadata.view().only_makes_content(session)
+        self.context.view().only_makes_content(session)
     }
 
     /// Returns the first deleted files that are kept for `session`, in ascending order.
     pub fn held_by(&self, session: SessionId) -> Vec<InodeNumber> {
         self.context
-            .metadata
             .view()
             .unlinked_held_by(session, InodeNumber(0), HELD_ASKED_MAX)
             .unwrap_or_default()
@@ -514,16 +513,7 @@ impl SpaceMonitor {
 
     /// Returns the bytes that `command` reserves at least, assuming that all space of its files lies within the reserved ranges.
     pub fn newly_reserved_bytes(&self, command: &Command) -> u64 {
-        let occupied = |inode| {
-            Some(
-                self.context
-                    .metadata
-                    .view()
-                    .attributes(inode)
-                    .ok()?
-                    .allocated_bytes,
-            )
-        };
+        let occupied = |inode| Some(self.context.view().attributes(inode).ok()?.allocated_bytes);
         let reserved = command.operations.iter().map(|operation| match operation {
             Operation::Allocate {
                 inode,
@@ -545,7 +535,7 @@ impl SpaceMonitor {
         };
         let quotas = inode
             .number()
-            .and_then(|inode| self.context.metadata.view().quotas(inode).ok());
+            .and_then(|inode| self.context.view().quotas(inode).ok());
         quotas.iter().flatten().any(|quota| {
             quota
                 .limits
@@ -556,7 +546,7 @@ impl SpaceMonitor {
 
     /// Whether all `written` file ranges were reserved with `fallocate`, and the disks are not physically full.
     pub fn has_reserved(&self, written: &[(InodeNumber, Range<u64>)]) -> bool {
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let is_set_aside = |(inode, range): &(InodeNumber, Range<u64>)| {
             let found = view.is_reserved(*inode, range.clone());
             matches!(found, Ok(true))

@@ -27,7 +27,7 @@ pub(super) struct SourceAndDestination {
     pub(super) from: Resource,
     pub(super) to: Resource,
     /// Whether an existing destination may be replaced.
-    pub(super) may_replace: bool,
+    may_replace: bool,
 }
 
 impl Call {

@@ -142,7 +142,7 @@ pub(crate) struct Service {
     pub(crate) idempotency: Arc<IdempotencyCache<Stored>>,
     pub(crate) uploads: Arc<RequestLimiter>,
     upload_turns: Arc<UploadTurns>,
-    pub(crate) small_uploads: Arc<RequestLimiter>,
+    small_uploads: Arc<RequestLimiter>,
     pub(crate) downloads: Arc<RequestLimiter>,
     pub(crate) small_downloads: Arc<RequestLimiter>,
     pub(crate) lists: Arc<RequestLimiter>,

@@ -13,7 +13,7 @@ use quorumfs_proto::{FsError, Name};
 use super::error::ApiError;
 
 /// The maximum length of a decoded path (Linux's PATH_MAX).
-pub(crate) const PATH_BYTES_MAX: usize = 4096;
+const PATH_BYTES_MAX: usize = 4096;
 
 /// Bytes that are percent-encoded in a component: all but the unreserved characters of RFC 3986, section 2.3.
 pub(crate) const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC

@@ -29,7 +29,7 @@ impl Rebalancer {
     /// Gives the cluster a table of its present placement, once all members support that.
     pub(super) async fn begin_paused(&self) -> Result<(), ChangeError> {
         // Without its own report, this node cannot tell whether it has bootstrapped the cluster with weights and zones.
-        if self.context.placement.feature_level() >= level::PAUSED_LAYOUT
+        if self.context.feature_level() >= level::PAUSED_LAYOUT
             && self.reports().values().any(Option::is_some)
         {
             let _turn = self.settled_turn().await?;
@@ -45,7 +45,7 @@ impl Rebalancer {
     /// Puts the weights and zones of the members' settings into effect.
     pub async fn enable(&self) -> Result<(), ChangeError> {
         self.changes.must_lead()?;
-        if self.context.placement.feature_level() < level::LAYOUT {
+        if self.context.feature_level() < level::LAYOUT {
             return Err(ChangeError::Refused(
                 "not all members are known to support a layout table: upgrade and start all of them, then try again".to_string(),
             ));

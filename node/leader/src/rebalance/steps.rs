@@ -109,7 +109,6 @@ impl Rebalancer {
         }
         let is_empty = self
             .context
-            .metadata
             .view()
             .chunks_after(None, 1)
             .is_ok_and(|chunks| chunks.is_empty());

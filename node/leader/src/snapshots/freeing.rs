@@ -112,7 +112,7 @@ impl SnapshotKeeper {
     }
 
     async fn free(&self, rounds: &mut Rounds, is_pressed: bool) -> anyhow::Result<Outlook> {
-        let partial_releases = self.context.metadata.view().partial_releases();
+        let partial_releases = self.context.view().partial_releases();
         if partial_releases != rounds.partial_releases.0 {
             rounds.partial_releases = (partial_releases, Some(Instant::now()));
         }
@@ -195,7 +195,7 @@ impl SnapshotKeeper {
 
     /// Whether deleted files are waiting for the session of a node or mount that has stopped responding.
     fn is_release_overdue(&self, rounds: &mut Rounds) -> anyhow::Result<bool> {
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let (through, since) = rounds.unreleased.unwrap_or((view.index(), Instant::now()));
         let is_unreleased = view.freeing(through)? == Freeing::InFlight;
         rounds.unreleased = is_unreleased.then_some((through, since));
@@ -204,7 +204,7 @@ impl SnapshotKeeper {
 
     /// Whether deleted data or failed writes may be about to return space.
     fn is_space_returning(&self, rounds: &mut Rounds) -> anyhow::Result<bool> {
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let state = (view.freeing(view.index())?, view.inode_count());
         rounds.releasing.take_if(|(known, _)| *known != state);
         let (_, changed_at) = rounds.releasing.get_or_insert((state, Instant::now()));
@@ -275,7 +275,7 @@ impl SnapshotKeeper {
 
     /// Prunes the history if snapshots were deleted. Returns whether it did.
     async fn prune_if_due(&self, rounds: &mut Rounds, is_pressed: bool) -> anyhow::Result<bool> {
-        let deleted = self.context.metadata.view().snapshots_deleted();
+        let deleted = self.context.view().snapshots_deleted();
         if deleted == rounds.pruned_for || (!is_pressed && Some(Instant::now()) < rounds.rests_until) {
             return Ok(false);
         }
@@ -289,7 +289,7 @@ impl SnapshotKeeper {
     pub(crate) async fn prune(&self) -> anyhow::Result<Duration> {
         let (mut next, mut in_vain) = (Some(Bytes::new()), Duration::ZERO);
         while let Some(from) = next {
-            let (view, began) = (self.context.metadata.view(), Instant::now());
+            let (view, began) = (self.context.view(), Instant::now());
             let garbage = blocking(move || view.garbage(&from)).await??;
             in_vain += began.elapsed().mul_f64(garbage.needed_part);
             if !garbage.rows.is_empty() {

@@ -35,7 +35,7 @@ pub(super) struct Done {
 impl SnapshotKeeper {
     pub(super) async fn follow_schedule(self: Arc<Self>, done: &mut Done) -> StepResult {
         let now = self.now();
-        let level = self.context.metadata.view().feature_level();
+        let level = self.context.feature_level();
         let Some(led_for) = self
             .led_for()
             .filter(|_| level >= level::SNAPSHOTS && self.context.stamps.is_compared())
@@ -43,7 +43,7 @@ impl SnapshotKeeper {
             *done = Done::default();
             return Ok(Step::Idle);
         };
-        if self.begins_schedule && self.context.metadata.view().schedule()?.is_none() {
+        if self.begins_schedule && self.context.view().schedule()?.is_none() {
             self.change(SnapshotAction::BeginSchedule(Schedule::USUAL))
                 .await?;
         }
@@ -57,7 +57,7 @@ impl SnapshotKeeper {
         let minute = self.context.stamps.now().seconds / 60;
         if done.taken_minute != Some(minute) && self.why_paused().is_none() {
             if let Some(name) = self.retention()?.due_name()
-                && self.context.metadata.view().has_changed_since_snapshot()?
+                && self.context.view().has_changed_since_snapshot()?
             {
                 self.change(SnapshotAction::Create(name, SnapshotKind::Automatic))
                     .await?;
@@ -66,14 +66,7 @@ impl SnapshotKeeper {
             self.lock_daily(minute).await?;
         }
         // With the schedule off, the user has asked for the snapshots to go, so they expire by the date once it is confirmed.
-        let is_off = self
-            .context
-            .metadata
-            .view()
-            .schedule()?
-            .unwrap_or_default()
-            .count()
-            == 0;
+        let is_off = self.context.view().schedule()?.unwrap_or_default().count() == 0;
         if led_for < READERS_KNOWN_AFTER {
             return Ok(Step::Idle);
         }
@@ -95,7 +88,7 @@ impl SnapshotKeeper {
 
     /// Logs the time and the state of the schedule, unless the last record is still good.
     async fn record_time(&self) -> anyhow::Result<()> {
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let reading = self.now();
         let state = self.schedule_state(&view, reading)?;
         if let Some(last) = view.retention().clock.recorded {
@@ -153,7 +146,7 @@ impl SnapshotKeeper {
 
     /// Locks the snapshot of the last midnight, if the settings say so. The snapshot of `minute` must have been taken.
     async fn lock_daily(&self, minute: i64) -> anyhow::Result<()> {
-        let days = self.context.metadata.view().snapshot_settings().lock_days;
+        let days = self.context.view().snapshot_settings().lock_days;
         let retention = self.retention()?;
         let Some((snapshot, midnight_s)) = retention.daily().filter(|_| retention.now.date_s / 60 == minute)
         else {
@@ -163,7 +156,7 @@ impl SnapshotKeeper {
             seconds: midnight_s + i64::from(days) * DAY_S,
             nanoseconds: 0,
         };
-        let known = self.context.metadata.view().locked_until(snapshot.id);
+        let known = self.context.view().locked_until(snapshot.id);
         // The end is stored in observed time, so its date moves with small corrections of the clock.
         if until.seconds
             > known

@@ -250,7 +250,7 @@ pub(crate) struct Loaded {
     pub(crate) record: InodeRecord,
     pub(crate) state: LoadedState,
     /// Its ctime before the mutation.
-    pub(crate) ctime_before: Timestamp,
+    ctime_before: Timestamp,
     /// Its content version before the mutation.
     pub(crate) version_before: u64,
     /// Its allocated bytes before the mutation.

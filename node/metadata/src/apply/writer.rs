@@ -15,7 +15,7 @@ use crate::view::View;
 pub(crate) struct Change {
     pub(crate) table: Table,
     pub(crate) key: RowKey,
-    pub(crate) previous: Option<Cell>,
+    previous: Option<Cell>,
 }
 
 /// The snapshots that must not see a change.

@@ -110,7 +110,7 @@ impl View {
     }
 
     /// Returns the newest snapshot after `after` and up to `until` for which [`View::has_inode`] is true.
-    pub(crate) fn newest_with(
+    fn newest_with(
         &self,
         inode: InodeNumber,
         after: SnapshotId,

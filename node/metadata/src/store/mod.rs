@@ -244,7 +244,7 @@ impl MetadataStore {
 
     /// Commits an empty transaction. redb's own data (free pages, pages to be freed) is read only by a commit, and this detects
     /// corruption in it. If there is no space for a commit, the next flush with space detects the corruption.
-    pub(super) fn commit_nothing(&self) -> Result<(), StorageFault> {
+    fn commit_nothing(&self) -> Result<(), StorageFault> {
         let _one_at_a_time = self.flushing.lock();
         let database = self.base().database().clone();
         match self.check_space(&Overlay::new()) {
@@ -255,16 +255,13 @@ impl MetadataStore {
     }
 
     /// Begins a stable read of the durable state; applies and flushes continue meanwhile.
-    pub fn snapshot(&self) -> Result<RaftSnapshot, StorageFault> {
+    pub fn snapshot(&self) -> RaftSnapshot {
         let state = self.state.lock();
-        Ok(RaftSnapshot::new(
-            state.view.layers.base.clone(),
-            state.durable_position.clone(),
-        ))
+        RaftSnapshot::new(state.view.layers.base.clone(), state.durable_position.clone())
     }
 
     /// Returns the durable state of the database.
-    pub(super) fn base(&self) -> Arc<Base> {
+    fn base(&self) -> Arc<Base> {
         self.state.lock().view.layers.base.clone()
     }
 

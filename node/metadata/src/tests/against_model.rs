@@ -82,7 +82,7 @@ fn run(events: Vec<Event>, level: u32) {
 /// Installs a snapshot of the durable state on a new node, which then replaces the old one.
 fn install(node: &mut Node, history: &History, view: &View) {
     let before = dump(view);
-    let snapshot = node.store.snapshot().unwrap();
+    let snapshot = node.store.snapshot();
     let rows: Vec<Row> = snapshot.rows().collect::<Result<_, _>>().unwrap();
     let other = Node::with_sessions(1);
     let old_view = other.view();

@@ -111,7 +111,7 @@ fn a_database_of_an_earlier_version_is_taken_over_if_it_is_in_order() {
     let digest = store.view().digest(|| ()).unwrap();
     let database = redb::Database::create(&plain).unwrap();
     let transaction = database.begin_write().unwrap();
-    for row in store.snapshot().unwrap().rows() {
+    for row in store.snapshot().rows() {
         let row = row.unwrap();
         let table = Table::from_number(row.table).unwrap();
         let mut table = transaction.open_table(table.definition()).unwrap();
@@ -190,7 +190,7 @@ fn damage_of_a_snapshot_that_is_being_received_does_not_cost_the_state() {
             .map(|entry| entry.unwrap().path())
             .collect();
         let mut installation = store.begin_install().unwrap();
-        for row in source.snapshot().unwrap().rows() {
+        for row in source.snapshot().rows() {
             installation.add(&[row.unwrap()]).unwrap();
         }
         let received = installation.finish().unwrap();

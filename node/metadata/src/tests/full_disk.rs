@@ -38,7 +38,7 @@ fn a_snapshot_without_room_is_refused_and_the_next_is_taken() {
     }
     source.store.freeze();
     source.store.flush().unwrap();
-    let snapshot = source.store.snapshot().unwrap();
+    let snapshot = source.store.snapshot();
     let rows: Vec<Row> = snapshot.rows().collect::<Result<_, _>>().unwrap();
 
     let store = MetadataStore::open(&disk.0.path().join("metadata.redb"), SMALL).unwrap();

@@ -225,12 +225,7 @@ fn earlier_node() -> (Node, InodeNumber) {
 fn raft_snapshot(node: &Node) -> Vec<Row> {
     node.store.freeze();
     node.store.flush().unwrap();
-    node.store
-        .snapshot()
-        .unwrap()
-        .rows()
-        .map(Result::unwrap)
-        .collect()
+    node.store.snapshot().rows().map(Result::unwrap).collect()
 }
 
 #[test]

@@ -327,13 +327,7 @@ fn a_snapshot_that_is_damaged_changes_nothing() {
     node.operate(create(ROOT, "f", NewKind::File)).unwrap();
     node.store.freeze();
     node.store.flush().unwrap();
-    let rows: Vec<Row> = node
-        .store
-        .snapshot()
-        .unwrap()
-        .rows()
-        .collect::<Result<_, _>>()
-        .unwrap();
+    let rows: Vec<Row> = node.store.snapshot().rows().collect::<Result<_, _>>().unwrap();
     let before = dump(&node.view());
     let refused = |rows: &[Row]| {
         let mut installation = node.store.begin_install().unwrap();
@@ -372,7 +366,7 @@ fn views_and_snapshots_stay_as_they_were() {
     assert_eq!(node.store.durable_position().index, 0);
     assert_eq!(node.store.flush().unwrap(), frozen_at);
     assert_eq!(node.store.durable_position(), frozen_at);
-    let snapshot = node.store.snapshot().unwrap();
+    let snapshot = node.store.snapshot();
     assert_eq!(snapshot.position(), &frozen_at);
     let snapshot_rows = || snapshot.rows().collect::<Result<Vec<_>, _>>().unwrap();
     let rows_before = snapshot_rows();

@@ -107,7 +107,7 @@ impl RowWriter {
     }
 
     /// Whether a session holds the inode, or may still report that it does.
-    pub(super) fn is_kept(&self, inode: InodeNumber, record: &UnlinkedRecord) -> Result<bool, StorageFault> {
+    fn is_kept(&self, inode: InodeNumber, record: &UnlinkedRecord) -> Result<bool, StorageFault> {
         Ok(record.holds > 0 || self.contains::<UnlinkedQueue>(&(record.since, inode))?)
     }
 
@@ -332,7 +332,7 @@ fn reclaim(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Fail
     );
     let mut kept_for = KeptFor::All;
     let held = match transaction.writer.get::<Orphans>(&inode)? {
-        Some(orphan) => still_held(transaction, inode, orphan)?,
+        Some(orphan) => still_held(transaction, inode, orphan),
         None => match transaction.writer.get::<Unlinked>(&inode)? {
             Some(record) => {
                 kept_for = KeptFor::Before(record.since);
@@ -357,11 +357,7 @@ fn reclaim(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Fail
 }
 
 /// Removes ended sessions from the orphan, and returns whether another session may hold it.
-fn still_held(
-    transaction: &mut Transaction,
-    inode: InodeNumber,
-    mut orphan: OrphanRecord,
-) -> Result<bool, StorageFault> {
+fn still_held(transaction: &mut Transaction, inode: InodeNumber, mut orphan: OrphanRecord) -> bool {
     let living = &transaction.writer.summary.living;
     let (held_by, ended): (Vec<SessionId>, Vec<SessionId>) = orphan
         .waiting_for
@@ -374,7 +370,7 @@ fn still_held(
         orphan.waiting_for = held_by;
         put_orphan(transaction, inode, &orphan);
     }
-    Ok(!orphan.waiting_for.is_empty())
+    !orphan.waiting_for.is_empty()
 }
 
 /// Frees the rows of an unlinked inode within this command's budget, and the inode itself once no other rows are left.

@@ -74,7 +74,7 @@ pub(super) struct Candidate {
     /// The position of the first member of the same zone.
     pub(super) zone: usize,
     /// The weight; 0 if the member takes no groups.
-    pub(super) weight: f64,
+    weight: f64,
     /// The number of groups that the member is entitled to.
     pub(super) quota: f64,
     /// Whether the member can fetch more groups now.

@@ -100,13 +100,13 @@ pub(super) fn filesystem_id(view: &View) -> Option<String> {
 impl Confinement {
     async fn of(parts: &Components, text: &TokenText) -> Result<Confinement, Status> {
         let id = text.id;
-        let is_known = parts.context.metadata.view().mount_token(id).is_some();
+        let is_known = parts.context.view().mount_token(id).is_some();
         if !is_known && parts.read_path.barrier().await.is_err() {
             return Err(Status::unavailable(
                 "this node does not know the mount token: either the token was revoked, or the node is behind",
             ));
         }
-        let view = parts.context.metadata.view();
+        let view = parts.context.view();
         let Some(token) = view
             .mount_token(id)
             .filter(|token| text.has_digest(&token.secret))
@@ -137,7 +137,7 @@ impl Confinement {
 
     /// Returns the current state, unless the token has been revoked or has expired.
     pub(super) fn check(&self, parts: &Components) -> Result<View, Status> {
-        let view = parts.context.metadata.view();
+        let view = parts.context.view();
         let ended = |how: &str| format!("the mount token \"{}\" {how}; {REMEDY}", self.token.name);
         // This node has known the token, so it cannot be behind.
         if view.mount_token(self.id).is_none() {
@@ -191,7 +191,7 @@ impl Confinement {
         let RecallScope::Inodes(inodes) = &mut recall.scope else {
             return;
         };
-        let view = parts.context.metadata.view();
+        let view = parts.context.view();
         for recalled in inodes.iter_mut().filter(|recalled| !recalled.names.is_empty()) {
             if !self.covers(&view, recalled.inode) {
                 recalled.names.clear();

@@ -186,7 +186,7 @@ pub(super) fn origin_of(node: &Node, session: SessionId) -> Origin {
 }
 
 fn description_of(node: &Node, session: SessionId) -> Option<String> {
-    let view = node.parts()?.context.metadata.view();
+    let view = node.parts()?.context.view();
     // Read errors are ignored here. The code that needs the data reports them.
     Some(view.session(session).ok()??.description)
 }
@@ -307,8 +307,7 @@ impl Execution<'_> {
                     let reason = String::from("the reply lists more inodes than were queried");
                     return Err(Refusal::Invalid { reason });
                 }
-                let held =
-                    visible(&parts.context.metadata.view(), stream.token(), held).map_err(unreadable)?;
+                let held = visible(&parts.context.view(), stream.token(), held).map_err(unreadable)?;
                 parts
                     .sessions
                     .answer_unlinked(UnlinkedReply {
@@ -383,7 +382,7 @@ impl Execution<'_> {
         parts.sessions.admit_new(session)?;
         // Enter the term before the session exists. It has no leases from an earlier leader, so calls should not wait for it.
         parts.calls.enter_term().await?;
-        let known = parts.context.metadata.view().session(session);
+        let known = parts.context.view().session(session);
         let reply = parts
             .write_path
             .open_session(session, description.clone(), key, stream.token())
@@ -413,7 +412,7 @@ impl Execution<'_> {
             request,
             ..
         } = *self;
-        let view = parts.context.metadata.view();
+        let view = parts.context.view();
         // The session was authenticated, so a missing record also means that it has ended. Every later leader will agree.
         if view
             .session(session)

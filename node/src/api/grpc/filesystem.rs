@@ -185,7 +185,7 @@ impl FileSystem for FileSystemService {
             answer.cluster_id = Bytes::copy_from_slice(&consensus.cluster().0);
             answer.leader = consensus.leader().filter(|_| !answer.abstains).map(Into::into);
             answer.members = consensus.members().into_iter().map(Into::into).collect();
-            answer.filesystem = filesystem_id(&context.metadata.view()).unwrap_or_default();
+            answer.filesystem = filesystem_id(&context.view()).unwrap_or_default();
         }
         Ok(Response::new(answer))
     }

@@ -732,7 +732,7 @@ async fn administer(
     request: wire::AdministerMountsRequest,
 ) -> Result<wire::AdministerMountsResponse, Refusal> {
     parts.read_path.must_lead()?;
-    if parts.context.placement.feature_level() < level::MOUNT_TOKENS {
+    if parts.context.feature_level() < level::MOUNT_TOKENS {
         return Err(Refusal::unavailable(
             "not all members are known to support mount tokens yet",
         ));

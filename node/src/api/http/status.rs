@@ -4,9 +4,8 @@ use quorumfs_api::status::{StatusChunks, StatusContent, StatusLog, StatusNode, S
 use quorumfs_node_status::metrics::report::reported_role;
 use quorumfs_proto::Member;
 
-use crate::node::{Components, Node, OPEN_WARNING};
+use crate::node::{Node, OPEN_WARNING};
 use quorumfs_consensus::Role;
-use quorumfs_metadata::Failure;
 
 /// Returns the status, except for the fields that the gateway adds.
 pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
@@ -66,9 +65,9 @@ pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
         }),
         cluster_space: Some(parts.space.figures()),
         snapshots: Some(parts.snapshots.in_use()),
-        sessions: Some(parts.context.metadata.view().living_count()),
+        sessions: Some(parts.context.view().living_count()),
         clock: Some(parts.health.clock().report()),
-        frees_directories: parts.context.metadata.view().is_removing_tree().ok(),
+        frees_directories: parts.context.view().is_removing_tree().ok(),
         ..nothing
     }
 }

@@ -336,7 +336,7 @@ impl Repair {
     }
 
     fn named(&self, id: ChunkId) -> Option<ChunkRecord> {
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         view.chunk(id).ok()?
     }
 
@@ -385,7 +385,7 @@ impl Repair {
         for id in waiting {
             if self.context.content.holds(id) {
                 repaired.push(id);
-            } else if matches!(self.context.metadata.view().chunk(id), Ok(None))
+            } else if matches!(self.context.view().chunk(id), Ok(None))
                 || !self.context.placement.should_hold(id)
             {
                 obsolete.push(id);

@@ -164,7 +164,7 @@ impl Repair {
     }
 
     fn chunks_of(&self, path: &[Name], from: u64) -> Result<Wanted, VerifyError> {
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let attributes = view.resolve(InodeNumber::ROOT, path)?;
         let mut wanted = Wanted {
             known_to: attributes.size,

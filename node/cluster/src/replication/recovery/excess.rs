@@ -225,7 +225,7 @@ impl Recovery {
         snapshot: &PlacementSnapshot,
     ) -> Result<Vec<ChunkId>, Failure> {
         let own = self.context.consensus.id();
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let (mut excess, mut settled) = (Vec::new(), Vec::new());
         for id in batch {
             let is_excess = !snapshot.should_hold(id, own)

@@ -105,7 +105,7 @@ impl Recovery {
         let deadline = Instant::now() + PATIENCE;
         while (1..=AWAITED_CHUNKS_MAX).contains(&missing.len()) && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let view = self.context.metadata.view();
+            let view = self.context.view();
             // A chunk also leaves the ledger when the placement changes, which does not excuse it.
             let is_tracked = |id| self.ledger.lock().contains(id);
             missing.retain(|(id, _)| {

@@ -368,7 +368,7 @@ impl Recovery {
             .placement
             .with_epoch(|| self.context.placement.snapshot().share_version);
         let mut is_unchanged = true;
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let own = self.context.consensus.id();
         let mut named = Totals::default();
         let mut after = None;
@@ -407,6 +407,6 @@ impl Recovery {
 
     /// Returns the record of `id`, if a file refers to it.
     fn record_of(&self, id: ChunkId) -> Result<Option<ChunkRecord>, Failure> {
-        self.context.metadata.view().chunk(id)
+        self.context.view().chunk(id)
     }
 }

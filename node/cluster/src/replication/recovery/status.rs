@@ -36,14 +36,14 @@ impl Recovery {
 
     /// Returns the bytes of the chunks that files and snapshots refer to; 0 until they have been counted.
     pub fn referenced_bytes(&self) -> u64 {
-        let now = self.context.metadata.view().named_change();
+        let now = self.context.view().named_change();
         self.ledger.lock().named(now).map_or(0, |named| named.bytes)
     }
 
     /// Returns the status. The cost does not depend on the amount of data.
     pub fn status(&self) -> RecoveryStatus {
         let (held_chunks, held_bytes) = self.context.content.counts();
-        let view = self.context.metadata.view();
+        let view = self.context.view();
         let now = view.named_change();
         let total_files = view.inode_count().saturating_sub(1);
         drop(view);

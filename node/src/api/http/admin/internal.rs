@@ -142,7 +142,7 @@ pub(super) async fn replicate(
         errors::Starting,
     )
 )]
-pub(super) async fn delete_content(
+async fn delete_content(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
 ) -> Result<Json<Deleted>, ApiError> {

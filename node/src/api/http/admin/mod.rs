@@ -112,7 +112,7 @@ fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
 /// Returns a metadata view that includes all acknowledged changes.
 async fn current_view(parts: &Components) -> Result<View, ApiError> {
     parts.context.catch_up().await.map_err(ApiError::unavailable)?;
-    Ok(parts.context.metadata.view())
+    Ok(parts.context.view())
 }
 
 /// Returns the current view, and the directory at `path` in it. Fails with 404 if it does not exist.

@@ -59,7 +59,7 @@ pub(super) async fn create(node: &Node, id: TokenId, token: &MountToken) -> Resu
             .hint("revoke one first"),
         other => other.into(),
     })?;
-    let is_ready = || parts.context.metadata.view().is_mount_token_ready(id);
+    let is_ready = || parts.context.view().is_mount_token_ready(id);
     Ok(parts.context.consensus.within(READY_TIMEOUT, is_ready).await)
 }
 

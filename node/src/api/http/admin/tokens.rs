@@ -74,7 +74,7 @@ pub(super) fn mount_token_view(id: TokenId, token: &MountToken, ready: bool) -> 
     )
 )]
 pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, ApiError> {
-    let view = parts(&node)?.context.metadata.view();
+    let view = parts(&node)?.context.view();
     let mut tokens = Vec::new();
     for (id, token) in view.tokens().map_err(unreadable)? {
         tokens.push((token.created, token_view(id, &token)));
@@ -232,7 +232,7 @@ pub(super) async fn revoke(
 }
 
 async fn is_mount_token(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
-    let mut view = parts.context.metadata.view();
+    let mut view = parts.context.view();
     if view.mount_token(id).is_none() && !is_known(parts, id)? {
         // A node that lags must not report that a working token does not exist.
         view = confirmed_view(parts).await?;
@@ -241,7 +241,7 @@ async fn is_mount_token(parts: &Components, id: TokenId) -> Result<bool, ApiErro
 }
 
 fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
-    let view = parts.context.metadata.view();
+    let view = parts.context.view();
     Ok(view.token(id).map_err(unreadable)?.is_some())
 }
 

@@ -178,7 +178,7 @@ impl Authorizer {
     }
 
     fn view(&self) -> Result<View, ApiError> {
-        Ok(parts(&self.node)?.context.metadata.view())
+        Ok(parts(&self.node)?.context.view())
     }
 }
 
