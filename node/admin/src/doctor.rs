@@ -53,11 +53,10 @@ struct Examination(Vec<Finding>);
 
 impl Examination {
     fn note(&mut self, verdict: CheckResult, subject: &str, text: impl Into<String>) {
-        let (subject, text) = (subject.to_string(), text.into());
         self.0.push(Finding {
             verdict,
-            subject,
-            text,
+            subject: subject.to_string(),
+            text: text.into(),
         });
     }
 }
@@ -236,10 +235,9 @@ fn node(found: &mut Examination, settings: &Settings) {
     ports(found, settings);
     let own = settings.own();
     for member in settings.nodes().filter(|member| Some(member.as_str()) != own) {
-        let address = resolved(member)
-            .ok()
-            .and_then(|addresses| addresses.first().copied());
-        let Some(address) = address else { continue };
+        let Some(address) = resolved(member).into_iter().flatten().next() else {
+            continue;
+        };
         match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
             Ok(_) => found.note(Good, member, "reachable"),
             Err(error) => found.note(
@@ -319,25 +317,24 @@ fn names(found: &mut Examination, settings: &Settings) {
 }
 
 fn port(found: &mut Examination, what: &str, address: &str) {
-    match TcpListener::bind(address) {
-        Ok(_) => found.note(Good, what, format!("{address} is free")),
-        Err(error) if error.kind() == ErrorKind::AddrInUse => {
-            found.note(
-                Notice,
-                what,
-                format!("{address} is in use; is the node already running?"),
-            );
-        }
-        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => found.note(
+    let Err(error) = TcpListener::bind(address) else {
+        return found.note(Good, what, format!("{address} is free"));
+    };
+    let (verdict, text) = match error.kind() {
+        ErrorKind::AddrInUse => (
+            Notice,
+            format!("{address} is in use; is the node already running?"),
+        ),
+        ErrorKind::AddrNotAvailable => (
             Problem,
-            what,
             format!(
                 "{address} is not an address of this machine; check slot, or set listen-{}",
                 what.to_lowercase()
             ),
         ),
-        Err(error) => found.note(Problem, what, format!("{address}: {error}")),
-    }
+        _ => (Problem, format!("{address}: {error}")),
+    };
+    found.note(verdict, what, text);
 }
 
 fn disk(found: &mut Examination, subject: &str, data: &Path) {

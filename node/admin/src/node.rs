@@ -145,8 +145,8 @@ impl Node {
             client = client.no_proxy();
         }
         if let Some(file) = &identity.tls_ca {
-            let ca = Certificate::from_pem(&read(file)?);
-            let ca = ca.with_context(|| format!("{} is not a certificate", file.display()))?;
+            let ca = Certificate::from_pem(&read(file)?)
+                .with_context(|| format!("{} is not a certificate", file.display()))?;
             client = client.tls_certs_only([ca]);
         }
         match (&identity.tls_cert, &identity.tls_key) {

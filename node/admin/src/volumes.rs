@@ -182,7 +182,7 @@ impl Plugin {
     }
 
     /// Reads the credentials again, because they may have been renewed, or created after this process started.
-    fn catalog(&self, timeout: Duration) -> anyhow::Result<Catalog<'static>> {
+    fn catalog(&self, timeout: Duration) -> anyhow::Result<Catalog> {
         Catalog::connect(&Node::of(self.arguments)?, self.directory, timeout)
     }
 
@@ -190,7 +190,7 @@ impl Plugin {
     fn query<T: Send + 'static>(
         self: &Arc<Self>,
         timeout: Duration,
-        query: impl FnOnce(&Plugin, &Catalog<'_>) -> anyhow::Result<T> + Send + 'static,
+        query: impl FnOnce(&Plugin, &Catalog) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
         let (plugin, (sender, receiver)) = (self.clone(), mpsc::channel());
         // An outage that is longer than an election gets one attempt, because Docker's local volumes wait for this too.
@@ -217,9 +217,9 @@ impl Plugin {
             .context("the cluster does not respond; check QUORUMFS_NODE and `quorumfs status`")?
     }
 
-    fn fetch_names(&self, catalog: &Catalog<'_>) -> anyhow::Result<Names> {
+    fn fetch_names(&self, catalog: &Catalog) -> anyhow::Result<Names> {
         let version = self.known.lock().version();
-        let names = Names::from_iter(catalog.names()?);
+        let names = catalog.names()?;
         self.known
             .lock()
             .update(version, |known| known.clone_from(&names));
@@ -232,7 +232,7 @@ impl Plugin {
         Ok(names)
     }
 
-    fn fetch_existence(&self, catalog: &Catalog<'_>, name: &VolumeName) -> anyhow::Result<bool> {
+    fn fetch_existence(&self, catalog: &Catalog, name: &VolumeName) -> anyhow::Result<bool> {
         let version = self.known.lock().version();
         let exists = catalog.exists(name)?;
         if exists {
@@ -271,7 +271,7 @@ impl Plugin {
             .names()
             .is_some_and(|names| names.contains(name));
         let wanted = name.clone();
-        let fetch = move |plugin: &Plugin, catalog: &Catalog<'_>| plugin.fetch_existence(catalog, &wanted);
+        let fetch = move |plugin: &Plugin, catalog: &Catalog| plugin.fetch_existence(catalog, &wanted);
         // The engines take any error to mean that the volume is gone.
         let exists = if self.host.mounted_at(name)?.is_some() {
             true

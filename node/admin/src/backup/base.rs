@@ -56,8 +56,7 @@ impl Base {
                 kept,
             })
         };
-        base.map(parse)
-            .map(|base| base.context("the stream has an invalid reference to an earlier version"))
+        base.map(|text| parse(text).context("the stream has an invalid reference to an earlier version"))
             .transpose()
     }
 

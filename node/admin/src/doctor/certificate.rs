@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
-use super::CheckResult;
+use super::CheckResult::{self, Good, Notice, Problem};
 
 /// The subject alternative name (a URI) that grants the node role.
 const ROLE: &str = "quorumfs:node";
@@ -26,23 +26,16 @@ pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str
     });
     let ends = match read.and_then(|read| check_names(certificate, host).map(|()| read.ends_unix_s())) {
         Ok(ends) => ends,
-        Err(error) => return (CheckResult::Problem, format!("{error:#}")),
+        Err(error) => return (Problem, format!("{error:#}")),
     };
     let left_s = ends - OffsetDateTime::now_utc().unix_timestamp();
     match ending(ends) {
-        Some(ends) => {
-            let verdict = if left_s > 0 {
-                CheckResult::Notice
-            } else {
-                CheckResult::Problem
-            };
-            (
-                verdict,
-                format!("{}, or its CA certificate, {ends}", certificate.display()),
-            )
-        }
+        Some(ends) => (
+            if left_s > 0 { Notice } else { Problem },
+            format!("{}, or its CA certificate, {ends}", certificate.display()),
+        ),
         None => (
-            CheckResult::Good,
+            Good,
             format!("the certificate is valid for {} days", left_s / 86_400),
         ),
     }

@@ -18,15 +18,14 @@ pub fn address(host: &str, port: u16) -> String {
 
 /// The inverse of [`address`].
 pub fn split(address: &str) -> anyhow::Result<(&str, u16)> {
-    let parts = address
+    address
         .rsplit_once(':')
-        .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
-    parts.with_context(|| format!("{address:?} is not HOST:PORT"))
+        .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)))
+        .with_context(|| format!("{address:?} is not HOST:PORT"))
 }
 
 fn resolve(host: &str) -> anyhow::Result<Vec<IpAddr>> {
-    let found = (host, 0).to_socket_addrs();
-    let found = found.with_context(|| {
+    let found = (host, 0).to_socket_addrs().with_context(|| {
         format!("cannot resolve {host} (add it to DNS or /etc/hosts, or use IP addresses)")
     })?;
     Ok(found.map(|address| address.ip()).collect())

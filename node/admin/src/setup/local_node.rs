@@ -203,9 +203,9 @@ impl LocalNode {
             );
         }
         let (user, data) = (&self.service.user, &self.data.0);
-        let made = std::fs::create_dir_all(data)
-            .and_then(|()| Ok(nix::unistd::chown(data, Some(user.uid), Some(user.gid))?));
-        made.with_context(|| format!("cannot create {} for the user quorumfs", data.display()))?;
+        std::fs::create_dir_all(data)
+            .and_then(|()| Ok(nix::unistd::chown(data, Some(user.uid), Some(user.gid))?))
+            .with_context(|| format!("cannot create {} for the user quorumfs", data.display()))?;
         write_credentials(TLS_DIRECTORY.as_ref(), credentials, user.gid.as_raw())?;
         self.file.generated = settings;
         self.file.write()

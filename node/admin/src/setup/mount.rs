@@ -13,7 +13,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::mount_table;
 
-use super::system;
+use super::system::{self, systemctl};
 use crate::doctor;
 
 const FSTAB: &str = "/etc/fstab";
@@ -34,9 +34,10 @@ pub fn set_up(invitation: &MountString, directory: &str, flags: &[&str]) -> anyh
     doctor::before_mount(&invitation.addresses)?;
     let _lock = system::lock()?;
     let path = resolved(&std::path::absolute(directory)?)?;
-    let directory = path.to_str().filter(|text| !text.contains(char::is_control));
-    let directory =
-        directory.context("the directory's path has characters that fstab cannot hold; choose another")?;
+    let directory = path
+        .to_str()
+        .filter(|text| !text.contains(char::is_control))
+        .context("the directory's path has characters that fstab cannot hold; choose another")?;
     let file = token_file(directory);
     let (token, old_token) = (invitation.encode() + "\n", system::read(&file)?);
     let old_fstab = system::read(FSTAB)?;
@@ -78,8 +79,8 @@ pub fn set_up(invitation: &MountString, directory: &str, flags: &[&str]) -> anyh
         if fstab == Some(system::read(FSTAB)?) {
             system::rewrite(FSTAB, &old_fstab)?;
             if system::has_systemd() {
-                let _ = system::run("systemctl", &["reset-failed", directory]);
-                system::run("systemctl", &["daemon-reload"])?;
+                let _ = systemctl(&["reset-failed", directory]);
+                systemctl(&["daemon-reload"])?;
             }
         }
         for directory in &created {
@@ -101,12 +102,9 @@ fn mount(directory: &str) -> anyhow::Result<()> {
     }
     // As a unit, the mount's process outlives the login session.
     let unit = system::run("systemd-escape", &["--path", "--suffix=mount", directory])?;
-    system::run("systemctl", &["daemon-reload"])?;
-    let _ = system::run("systemctl", &["reset-failed", &unit]);
-    let started = system::run("systemctl", &["start", &unit]);
-    started
-        .map(drop)
-        .map_err(|error| anyhow!("{error:#}\n{}", system::journal(&unit)))
+    systemctl(&["daemon-reload"])?;
+    let _ = systemctl(&["reset-failed", &unit]);
+    systemctl(&["start", &unit]).map_err(|error| anyhow!("{error:#}\n{}", system::journal(&unit)))
 }
 
 /// Waits until the mount has reached its cluster.

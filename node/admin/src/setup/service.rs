@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User, setsid};
 use quorumfs_runtime::Retry;
 
-use super::system;
+use super::system::{self, systemctl};
 use crate::output::complain;
 use crate::settings::DEFAULT_FILE;
 
@@ -35,7 +35,7 @@ impl Service {
     /// Fails if the node is not installed.
     pub fn find() -> anyhow::Result<Service> {
         let program = std::env::current_exe()?.with_file_name("quorumfs-node");
-        let has_unit = system::has_systemd() && system::run("systemctl", &["cat", UNIT]).is_ok();
+        let has_unit = system::has_systemd() && systemctl(&["cat", UNIT]).is_ok();
         ensure!(
             has_unit || program.exists(),
             "{} does not exist; install the package quorumfs-node",
@@ -55,11 +55,9 @@ impl Service {
     pub fn start(&self) -> anyhow::Result<()> {
         if self.has_unit {
             // Earlier attempts may have exhausted the unit's limit of starts.
-            let _ = system::run("systemctl", &["reset-failed", UNIT]);
-            let started = system::run("systemctl", &["enable", UNIT])
-                .and_then(|_| system::run("systemctl", &["start", UNIT]));
-            return started
-                .map(drop)
+            let _ = systemctl(&["reset-failed", UNIT]);
+            return systemctl(&["enable", UNIT])
+                .and_then(|()| systemctl(&["start", UNIT]))
                 .map_err(|error| anyhow!("{error:#}\n{}", self.last_lines()));
         }
         if self.is_running() {
@@ -94,7 +92,7 @@ impl Service {
     /// Stops the node, and waits until it has exited.
     pub fn stop(&self) -> anyhow::Result<()> {
         if self.has_unit {
-            return system::run("systemctl", &["stop", UNIT]).map(drop);
+            return systemctl(&["stop", UNIT]);
         }
         if let Some(process) = self.process() {
             let _ = kill(process, Signal::SIGTERM);
@@ -111,7 +109,7 @@ impl Service {
 
     pub fn restart(&self) -> anyhow::Result<()> {
         if self.has_unit {
-            return system::run("systemctl", &["restart", UNIT]).map(drop);
+            return systemctl(&["restart", UNIT]);
         }
         self.stop()?;
         self.start()
@@ -120,14 +118,14 @@ impl Service {
     /// Keeps the node from starting at boot.
     pub fn disable(&self) -> anyhow::Result<()> {
         if self.has_unit {
-            system::run("systemctl", &["disable", UNIT])?;
+            systemctl(&["disable", UNIT])?;
         }
         Ok(())
     }
 
     pub fn is_running(&self) -> bool {
         if self.has_unit {
-            system::run("systemctl", &["is-active", UNIT]).is_ok()
+            systemctl(&["is-active", UNIT]).is_ok()
         } else {
             self.process().is_some()
         }

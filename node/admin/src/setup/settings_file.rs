@@ -37,11 +37,8 @@ impl SettingsFile {
 
     /// Removes the block. Its settings stay in the file unless `is_generated` selects them.
     pub fn dissolve_block(&mut self, is_generated: impl Fn(&str, &toml::Value) -> bool) {
-        let block = std::mem::take(&mut self.generated);
-        let kept: Table = block
-            .into_iter()
-            .filter(|(key, value)| !is_generated(key, value))
-            .collect();
+        let mut kept = std::mem::take(&mut self.generated);
+        kept.retain(|key, value| !is_generated(key, value));
         if !kept.is_empty() {
             self.rest.insert_str(0, &kept.to_string());
         }

@@ -87,6 +87,10 @@ pub fn run(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_string())
 }
 
+pub fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
+    run("systemctl", arguments).map(drop)
+}
+
 /// Whether systemd manages this machine; see sd_booted(3).
 pub fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()

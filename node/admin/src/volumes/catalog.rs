@@ -11,6 +11,7 @@ use quorumfs_api::access::{MountView, NewToken, Scope, TokenRequest, TokenView};
 use quorumfs_api::files::{FileEntry, QuotaRequest, QuotaView};
 use reqwest::Method;
 
+use super::known::Names;
 use super::request::VolumeName;
 use crate::node::{Node, decode, encoded, has_error_code};
 use crate::output::complain;
@@ -27,14 +28,14 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The name of a token that a plugin created is this prefix and the host name.
 const TOKEN_PREFIX: &str = "volume on ";
 
-pub struct Catalog<'a> {
+pub struct Catalog {
     node: Node,
-    directory: &'a str,
+    directory: &'static str,
 }
 
-impl<'a> Catalog<'a> {
+impl Catalog {
     /// Chooses one of `nodes` that has a quorum. Tries again until `timeout` has passed.
-    pub fn connect(nodes: &Node, directory: &'a str, timeout: Duration) -> anyhow::Result<Catalog<'a>> {
+    pub fn connect(nodes: &Node, directory: &'static str, timeout: Duration) -> anyhow::Result<Catalog> {
         let node = retry(timeout, || nodes.first_ready())?;
         Ok(Catalog { node, directory })
     }
@@ -43,7 +44,7 @@ impl<'a> Catalog<'a> {
         format!("{}/{name}", self.directory)
     }
 
-    pub fn names(&self) -> anyhow::Result<Vec<VolumeName>> {
+    pub fn names(&self) -> anyhow::Result<Names> {
         let entries = listing::entries(&self.node, format!("dir={}", encoded(self.directory)));
         let entries: Vec<FileEntry> = unless("not_found", entries.collect())?.unwrap_or_default();
         let directories = entries.iter().filter(|entry| entry.kind == "directory");

@@ -121,8 +121,7 @@ impl Host {
         if let Some(path) = self.mounted_at(name)? {
             run(Command::new(&self.program).arg0("umount.fuse.quorumfs").arg(path))?;
         }
-        self.clean_up(name)
-            .with_context(|| format!("cannot remove {}", self.path(name, "").display()))
+        self.clean_up(name).or_cannot("remove", &self.path(name, ""))
     }
 
     fn mount(&self, name: &VolumeName, token: &str) -> anyhow::Result<()> {
@@ -203,8 +202,11 @@ pub fn check_state(state: &Path) -> anyhow::Result<()> {
 /// Runs a command without the plugin's environment, which may contain an administrator's token.
 fn run(command: &mut Command) -> anyhow::Result<()> {
     let kept = std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "QUORUMFS_LOG");
-    let output = command.env_clear().envs(kept).output();
-    let output = output.with_context(|| format!("cannot run {}", command.get_program().display()))?;
+    let output = command
+        .env_clear()
+        .envs(kept)
+        .output()
+        .or_cannot("run", command.get_program().as_ref())?;
     ensure!(
         output.status.success(),
         "{} ({})",

@@ -92,12 +92,9 @@ impl KnownVolumes {
 
     fn save(&self) -> anyhow::Result<()> {
         fs::create_dir_all(&self.location)?;
-        let (file, bytes) = (
-            self.location.join(FILE),
-            serde_json::to_vec(&(self.directory, &self.names))?,
-        );
+        let bytes = serde_json::to_vec(&(self.directory, &self.names))?;
         Ok(atomic_file::replace(
-            &file,
+            &self.location.join(FILE),
             &bytes,
             ORDINARY,
             Flush::ContentsAndName,
