@@ -284,18 +284,17 @@ impl MembershipChanges {
         match self
             .context
             .propose(LogBody::ChangeLayout { based_on, change })
-            .await
+            .await?
         {
-            Ok(ApplyResult::Outcome(Err(FsError::Stale))) => Ok(false),
-            Ok(ApplyResult::Outcome(Err(error))) => Err(ChangeError::Refused(format!(
+            ApplyResult::Outcome(Err(FsError::Stale)) => Ok(false),
+            ApplyResult::Outcome(Err(error)) => Err(ChangeError::Refused(format!(
                 "the layout table cannot be changed: {error}"
             ))),
-            Ok(_) => {
+            _ => {
                 debug!(based_on, "the layout table has changed");
 
                 Ok(true)
             }
-            Err(error) => Err(error.into()),
         }
     }
 

@@ -13,7 +13,7 @@ use tracing::warn;
 /// File with the session's ID and secret.
 const SESSION_FILE: &str = "session";
 /// Interval between checks for a new session.
-const POLL_INTERVAL_MS: u64 = 5_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Ends the session of the previous process, which must have exited because this process holds the directory lock. Then keeps the
 /// current session's credential on disk for the next process. Never returns.
@@ -42,7 +42,7 @@ pub async fn keep(directory: &Path, client: Client) {
                 }
             }
         }
-        tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -175,16 +175,12 @@ impl DataDirectory {
             write(path, &Identity::new(slot)).map_err(io("write identity in", path))?;
         }
         let directory = DataDirectory::load(path, slot, lock)?;
-        let Identity {
-            leaves_behind,
-            version,
-            ..
-        } = directory.identity.lock().clone();
-        if let Some(remains) = &leaves_behind {
+        let found = directory.identity.lock().clone();
+        if let Some(remains) = &found.leaves_behind {
             quarantine(path, remains)?;
         }
         // Write the new version before any store is converted, so that an older binary cannot misread the directory.
-        if leaves_behind.is_some() || version < DIRECTORY_VERSION {
+        if found.leaves_behind.is_some() || found.version < DIRECTORY_VERSION {
             directory.change(|identity| identity.leaves_behind = None)?;
         }
         Ok(directory)

@@ -192,12 +192,10 @@ fn own_member(config: &Config, directory: &DataDirectory) -> Member {
 fn position_if_intact(path: &std::path::Path) -> anyhow::Result<Position> {
     let metadata = MetadataStore::inspect(path)?;
     let mut from = None;
-    loop {
-        from = metadata.check(from, CHECK_BYTES)?.next;
-        if from.is_none() {
-            return Ok(metadata.durable_position());
-        }
+    while let Some(next) = metadata.check(from, CHECK_BYTES)?.next {
+        from = Some(next);
     }
+    Ok(metadata.durable_position())
 }
 
 /// Waits for the lookup of `address`, so that a slow name server does not make a running node look lost.

@@ -102,10 +102,9 @@ impl RejoinRequest<'_> {
     /// Waits until the node may discard its state. `tell` is called with the reason for waiting.
     pub async fn wait(&self, tell: impl Fn(String)) -> Permission {
         let trouble = self.why.trouble();
-        error!("{trouble}; this node is asking its peers for permission to rebuild its state");
-        tell(format!(
-            "{trouble}; this node is asking its peers for permission to rebuild its state"
-        ));
+        let asking = format!("{trouble}; this node is asking its peers for permission to rebuild its state");
+        error!("{asking}");
+        tell(asking);
         let mut part = self.consensus.as_ref();
         let mut told: Option<(String, tokio::time::Instant)> = None;
         loop {

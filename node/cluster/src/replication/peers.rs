@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use quorumfs_api::statistics::LinkStatistics;
 use quorumfs_flow::{Activity, BULK_BYTES_MIN, LinkMeter};
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Member, NodeId, Sha256};
-use quorumfs_wire::calls::{CallError, NodeCalls, NodeLimits};
+use quorumfs_wire::calls::{NodeCalls, NodeLimits};
 use quorumfs_wire::{ChunkStatus, GetChunkRequest, GetChunkResponse, HeldChunksRequest, VerifyChunksRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -213,7 +213,7 @@ impl PeerChunks {
             .fetch
             .call(request, admission)
             .await
-            .map_err(|error: CallError| unreachable(rpc::without_errno(&error.to_string())))?;
+            .map_err(|error| unreachable(rpc::without_errno(&error.to_string())))?;
         if answer.is_busy {
             self.peer_foreground.advance();
         }

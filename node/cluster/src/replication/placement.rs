@@ -9,10 +9,11 @@
 //! of held chunks carries an epoch, which is the log index of its layout. After reporting, the node deletes nothing on the basis of
 //! an older epoch. Epochs only increase.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use parking_lot::Mutex;
 use quorumfs_planner::quorum::ContentQuorum;
 pub use quorumfs_proto::layout::Layout;
@@ -158,10 +159,9 @@ impl Placement {
         metadata: Arc<MetadataStore>,
     ) -> Arc<Placement> {
         let (position, replicas, table) = metadata.position_and_replicas();
-        let own = consensus.id();
         let snapshot = Arc::new(applied(&position, replicas, table));
         let placement = Arc::new(Placement {
-            own,
+            own: consensus.id(),
             metadata,
             consensus,
             state: Mutex::new(State {
@@ -343,11 +343,7 @@ fn applied(position: &Position, replicas: Replicas, table: Option<Arc<LayoutTabl
 /// Returns one member for each slot. A slot has two only while a learner is replacing one of the `oldest` voters.
 fn newest_incarnations(mut members: Vec<NodeId>, oldest: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     members.sort_by_key(|member| oldest.contains(member));
-    let mut by_slot = BTreeMap::new();
-    for member in members {
-        by_slot.entry(member.slot).or_insert(member);
-    }
-    by_slot.into_values().collect()
+    members.into_iter().unique_by(|member| member.slot).collect()
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use itertools::Itertools as _;
 use parking_lot::Mutex;
 use quorumfs_api::status::ClusterSpace;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, QUEUE_BYTES_MAX};
@@ -90,7 +91,7 @@ impl SpaceMonitor {
             has_metadata_reserve: true,
             ..NodeSpace::default()
         });
-        let monitor = SpaceMonitor {
+        let monitor = Arc::new(SpaceMonitor {
             context: context.clone(),
             demand: Demand::default(),
             reclaimable_bytes: AtomicU64::new(0),
@@ -101,9 +102,8 @@ impl SpaceMonitor {
             spread: Mutex::new(None),
             leading_since: Mutex::new(None),
             asked: watch::Sender::new(0),
-        };
+        });
         monitor.check_own_disk();
-        let monitor = Arc::new(monitor);
         context
             .tasks
             .worker("space", &monitor)
@@ -251,7 +251,6 @@ impl SpaceMonitor {
 
     /// Returns the bytes of file data that `fallocate` has reserved.
     fn reserved_bytes(&self) -> u64 {
-        // The error can be ignored, because corrupt metadata stops the node.
         self.context.view().reserved_bytes()
     }
 
@@ -336,15 +335,12 @@ impl SpaceMonitor {
         if self.context.feature_level() >= quorumfs_proto::level::LAYOUT {
             return Vec::new();
         }
-        let mut all = Vec::from_iter(
-            self.view()
-                .present
-                .nodes
-                .values()
-                .map(|space| space.available_bytes),
-        );
-        all.sort_unstable();
-        all
+        let nodes = &self.view().present.nodes;
+        nodes
+            .values()
+            .map(|space| space.available_bytes)
+            .sorted()
+            .collect()
     }
 
     fn check_own_disk(&self) {
@@ -547,12 +543,11 @@ impl SpaceMonitor {
     /// Whether all `written` file ranges were reserved with `fallocate`, and the disks are not physically full.
     pub fn has_reserved(&self, written: &[(InodeNumber, Range<u64>)]) -> bool {
         let view = self.context.view();
-        let is_set_aside = |(inode, range): &(InodeNumber, Range<u64>)| {
-            let found = view.is_reserved(*inode, range.clone());
-            matches!(found, Ok(true))
-        };
+
         !written.is_empty()
-            && written.iter().all(is_set_aside)
+            && written
+                .iter()
+                .all(|(inode, range)| matches!(view.is_reserved(*inode, range.clone()), Ok(true)))
             && self.quorum_space_now(0) != QuorumSpace::Full
     }
 

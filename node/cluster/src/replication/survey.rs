@@ -95,11 +95,7 @@ impl Surveyor {
     pub async fn secure(&self, voters: &BTreeSet<NodeId>) -> Result<Secured, String> {
         let slots = Vec::from_iter(voters.iter().map(|voter| voter.slot));
         // The first check spares the writers a stricter rule and a pause while the second has no chance.
-        let table = self
-            .context
-            .placement
-            .table()
-            .ok_or("the cluster has no layout table")?;
+        let table = self.table()?;
         self.check_groups(&table, &slots).await?;
         let (voters, term) = (Arc::new(voters.clone()), self.context.consensus.term());
         self.context.placement.require_also(&voters);
@@ -124,22 +120,23 @@ impl Surveyor {
     pub fn recheck(&self, secured: &Secured) -> Result<(), String> {
         let voters = Vec::from_iter(secured.voters.iter().map(|voter| voter.slot));
         let is_allowed = self
-            .context
-            .placement
             .table()
-            .is_some_and(|table| has_enough_holders(&table, &voters));
+            .is_ok_and(|table| has_enough_holders(&table, &voters));
         if self.context.consensus.term() != secured.term || !is_allowed {
             return Err("the leader or the layout has just changed".into());
         }
         Ok(())
     }
 
-    async fn check_after_commands(&self, voters: &[Slot]) -> Result<Survey, String> {
-        let table = self
-            .context
+    fn table(&self) -> Result<Arc<LayoutTable>, &'static str> {
+        self.context
             .placement
             .table()
-            .ok_or("the cluster has no layout table")?;
+            .ok_or("the cluster has no layout table")
+    }
+
+    async fn check_after_commands(&self, voters: &[Slot]) -> Result<Survey, String> {
+        let table = self.table()?;
         self.context.consensus.drain_proposals().await;
         // The barrier covers the commands of earlier leaders.
         self.context

@@ -128,11 +128,10 @@ impl MembershipChanges {
         }
         let requested = self.departures.lock().requested.clone();
         for slot in requested {
-            if self.votes(slot) {
-                continue;
+            if !self.votes(slot) {
+                self.mark(slot, Participation::Leaving).await?;
+                self.departures.lock().requested.remove(&slot);
             }
-            self.mark(slot, Participation::Leaving).await?;
-            self.departures.lock().requested.remove(&slot);
         }
         Ok(())
     }

@@ -75,19 +75,24 @@ impl ExcessReplicas {
         self.state.lock().chunks.len() as u64
     }
 
-    /// Returns at most `max` excess chunks after `after`.
-    fn after(&self, after: Option<ChunkId>, max: usize) -> Vec<ChunkId> {
+    /// Returns a batch of the excess chunks after `after`.
+    fn after(&self, after: Option<ChunkId>) -> Vec<ChunkId> {
         use std::ops::Bound::{Excluded, Unbounded};
         let state = self.state.lock();
         let from = after.map_or(Unbounded, Excluded);
-        state.chunks.range((from, Unbounded)).take(max).copied().collect()
+        state
+            .chunks
+            .range((from, Unbounded))
+            .take(BATCH_CHUNKS)
+            .copied()
+            .collect()
     }
 
     /// Stops tracking chunks that are no longer excess.
-    fn remove(&self, ids: impl IntoIterator<Item = ChunkId>) {
+    fn remove(&self, ids: &[ChunkId]) {
         let mut state = self.state.lock();
         for id in ids {
-            state.chunks.remove(&id);
+            state.chunks.remove(id);
         }
     }
 
@@ -143,7 +148,7 @@ impl Recovery {
         let (mut after, mut freed, mut silent) = (None, 0, BTreeSet::new());
         // New chunks must not prolong the round forever.
         for _ in 0..EXCESS_CHUNKS_MAX / BATCH_CHUNKS {
-            let batch = self.excess.after(after, BATCH_CHUNKS);
+            let batch = self.excess.after(after);
             let Some(last) = batch.last() else { break };
             after = Some(*last);
             freed += self.drop_batch(batch, &mut silent).await?;
@@ -203,9 +208,8 @@ impl Recovery {
                 .drop_replicas_at(epoch, || recovery.context.content.discard(&confirmed));
             match dropped {
                 Some(Ok(_)) => {
-                    let count = confirmed.len() as u64;
-                    recovery.excess.remove(confirmed);
-                    count
+                    recovery.excess.remove(&confirmed);
+                    confirmed.len() as u64
                 }
                 Some(Err(error)) => {
                     warn!(%error, "cannot delete excess replicas; trying again");
@@ -233,7 +237,7 @@ impl Recovery {
                 && view.chunk(id)?.is_some();
             if is_excess { &mut excess } else { &mut settled }.push(id);
         }
-        self.excess.remove(settled);
+        self.excess.remove(&settled);
         Ok(excess)
     }
 

@@ -57,18 +57,16 @@ impl Recovery {
 
     /// Returns the chunks in `ids` that a quorum has on disk, without this node.
     async fn held_by_enough_others(&self, ids: &[ChunkId]) -> Vec<ChunkId> {
-        let answers = self.context.others().into_iter().map(|member| async move {
-            match self.context.peers.held(&member, ids).await {
-                Ok(held) => Some((member.id, held)),
-                Err(error) => {
-                    debug!(%error, "a node did not report which chunks it holds");
-                    None
-                }
-            }
-        });
+        let answers = self
+            .context
+            .others()
+            .into_iter()
+            .map(|member| async move { (member.id, self.context.peers.held(&member, ids).await) });
         let mut holders: HashMap<ChunkId, BTreeSet<NodeId>> = HashMap::new();
-        for (node, held) in join_all(answers).await.into_iter().flatten() {
-            for id in confirmed(ids, held) {
+        for (node, held) in join_all(answers).await {
+            let held =
+                held.inspect_err(|error| debug!(%error, "a node did not report which chunks it holds"));
+            for id in confirmed(ids, held.unwrap_or_default()) {
                 holders.entry(id).or_default().insert(node);
             }
         }
