@@ -263,15 +263,13 @@ impl Guard {
         change: PathUse,
     ) -> Result<Vec<Operation>, ApiError> {
         let mut required = self.preconditions(access, entry)?;
-        if !access.has_conditions {
-            return Ok(required);
+        if access.has_conditions {
+            required.push(Operation::Require(Condition::Unlocked {
+                path: entry.path.clone(),
+                change,
+                tokens: self.tokens.clone(),
+            }));
         }
-        let unlocked = Condition::Unlocked {
-            path: entry.path.clone(),
-            change,
-            tokens: self.tokens.clone(),
-        };
-        required.push(Operation::Require(unlocked));
         Ok(required)
     }
 

@@ -107,11 +107,11 @@ pub(crate) async fn require_file(
         FileKind::File => Ok(()),
         FileKind::Directory => Err(is_directory(names)),
         FileKind::Symlink => Err(is_symlink(access, names, found).await),
-        FileKind::Fifo | FileKind::Socket | FileKind::CharacterDevice | FileKind::BlockDevice => {
+        special => {
             let message = format!(
                 "'{}' is a {}, not a file",
                 display_names(names),
-                kind_name(found.kind)
+                kind_name(special)
             );
             Err(ApiError::conflict("not_a_file", message))
         }

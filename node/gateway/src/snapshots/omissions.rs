@@ -21,8 +21,8 @@ use crate::files::path::{FilePath, display};
 const FEATURE: &str = "excluding and purging paths";
 
 /// Applies `action` to `path`, and explains a rejection.
-async fn omit(access: &Access, action: OmitAction, path: &[Name]) -> Result<(), ApiError> {
-    let (path, is_purge) = (display_names(path), matches!(action, OmitAction::Purge { .. }));
+async fn omit(access: &Access, action: OmitAction, path: &str) -> Result<(), ApiError> {
+    let is_purge = matches!(action, OmitAction::Purge { .. });
     match access.change_snapshots(SnapshotAction::Omit(action)).await? {
         Err(FsError::NoAttribute) => Err(ApiError::not_found(
             "not_excluded",
@@ -69,7 +69,7 @@ async fn change_exclusion(
                 .hint("to exclude a file, move it into an excluded directory"),
         );
     }
-    omit(&access, action(found.inode), &names).await?;
+    omit(&access, action(found.inode), &path).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -161,25 +161,26 @@ pub(crate) async fn purge(
     body: Result<Bytes, BytesRejection>,
 ) -> Result<(StatusCode, Json<Purged>), ApiError> {
     let PurgeRequest { dry_run, skip_locked } = json_body_or_none(body, r#"{"dry_run": true}"#)?;
-    let (path, access) = (names_of(&uri)?, caller.access_to(FEATURE).await?);
-    if path.is_empty() {
+    let (names, access) = (names_of(&uri)?, caller.access_to(FEATURE).await?);
+    if names.is_empty() {
         return Err(
             ApiError::bad_request("invalid_path", "the root directory cannot be purged")
                 .hint("delete the snapshots instead"),
         );
     }
     // The lookup makes a mount commit a deferred deletion of the path, which the purge must see.
-    let _ = fs_result(access.resolve(&path).await)?;
-    let preview = access.query(Query::purge_preview(path.clone())).await?;
+    let _ = fs_result(access.resolve(&names).await)?;
+    let preview = access.query(Query::purge_preview(names.clone())).await?;
+    let path = display_names(&names);
     if preview.snapshots.is_empty() && preview.locked.is_empty() {
-        let message = format!("no snapshot contains '/{}'", display_names(&path));
+        let message = format!("no snapshot contains '/{path}'");
         return Err(ApiError::not_found("not_in_snapshots", message).hint("specify the path that it had in the snapshots, from the root of the filesystem and without .snapshots/NAME"));
     }
     if !dry_run {
         omit(
             &access,
             OmitAction::Purge {
-                path: path.clone(),
+                path: names,
                 skips_locked: skip_locked,
             },
             &path,
@@ -187,7 +188,7 @@ pub(crate) async fn purge(
         .await?;
     }
     let purged = Purged {
-        path: display_names(&path),
+        path,
         dry_run,
         snapshots: preview.snapshots.iter().map(Name::to_string).collect(),
         locked: preview.locked.iter().map(Name::to_string).collect(),

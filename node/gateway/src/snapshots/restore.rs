@@ -93,7 +93,7 @@ pub(crate) async fn restore(
         // The checks and the preview ignore the name of the top-level entry.
         name: version.snapshot.name.clone(),
         wanted: version.found.clone(),
-        other: present.clone().filter(|_| to == path),
+        other: present.filter(|_| to == path),
     };
     let spared = Spared::of(&access, version.snapshot.id).await?;
     let excluded = spared.check(&to, &top)?;
@@ -128,7 +128,7 @@ pub(crate) async fn restore(
         linked: Default::default(),
         removed: Default::default(),
     };
-    let replaces = to == path && present.is_some();
+    let replaces = top.other.is_some();
     let done = quorumfs_runtime::spawn(async move {
         tokio::select! {
             done = run(rebuild, version, &to, replaces, excluded) => done,
@@ -166,8 +166,7 @@ fn choose(
                 .ok_or_else(|| no_snapshot(&name))?
         }
         (None, Some(text)) => {
-            let at = text.parse::<jiff::Timestamp>();
-            let at = at.map_err(|_| {
+            let at = text.parse::<jiff::Timestamp>().map_err(|_| {
                 ApiError::bad_request(
                     "invalid_parameter",
                     format!("'{text}' is not an RFC 3339 timestamp"),
@@ -296,14 +295,12 @@ async fn parent_at(rebuild: &Rebuild, path: &[Name], snapshot: &Snapshot) -> Res
         }
     };
     for at in existing..path.len() {
-        let mut versions = access
-            .versions(&path[..=at], access.caller.home.len())
-            .await?
-            .into_iter();
-        let then = versions
+        let versions = access.versions(&path[..=at], access.caller.home.len()).await?;
+        let wanted = versions
+            .into_iter()
             .find(|version| version.snapshot.id == snapshot.id)
-            .and_then(|version| version.found);
-        let wanted = then.filter(|then| then.kind == FileKind::Directory);
+            .and_then(|version| version.found)
+            .filter(|then| then.kind == FileKind::Directory);
         let (name, other) = (path[at].clone(), None);
         let made = rebuild.name(parent, Pair { name, wanted, other }).await?;
         let made = made.ok_or_else(|| no_directory(&path[..=at]))?;

@@ -29,10 +29,8 @@ impl Spared {
 
     /// Checks that `top` can be restored to `path`. Returns the excluded directories below it, whose contents are not restored.
     pub(super) fn check(&self, path: &[Name], top: &Pair) -> Result<Vec<String>, ApiError> {
-        if top
-            .wanted
-            .as_ref()
-            .is_some_and(|wanted| self.source.is_excluded(wanted.inode))
+        if let Some(wanted) = &top.wanted
+            && self.source.is_excluded(wanted.inode)
         {
             return Err(ApiError::conflict(
                 "excluded",

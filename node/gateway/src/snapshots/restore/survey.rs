@@ -257,15 +257,17 @@ impl Tally for Preview {
         path: &[u8],
         pair: &Pair,
     ) -> Result<(), CallError> {
-        let action = match (&pair.wanted, &pair.other) {
-            (None, _) => RestoreAction::Remove,
-            (_, None) => RestoreAction::Add,
-            _ => RestoreAction::Replace,
+        let action = if let Some(wanted) = &pair.wanted {
+            visit_tree(access, wanted, |entry| self.count(entry)).await?;
+            if pair.other.is_some() {
+                RestoreAction::Replace
+            } else {
+                RestoreAction::Add
+            }
+        } else {
+            self.removed += 1;
+            RestoreAction::Remove
         };
-        match &pair.wanted {
-            None => self.removed += 1,
-            Some(wanted) => visit_tree(access, wanted, |entry| self.count(entry)).await?,
-        }
         if self.changes.len() < CHANGES_MAX {
             let path = display(path);
             self.changes.push(RestoreChange { path, action });
