@@ -20,7 +20,7 @@ use quorumfs_runtime::{Step, StepResult};
 /// Pause after a failed attempt to open the session.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time that a stopping node waits for the cluster to end its session.
-const CLOSE_TIMEOUT_MS: u64 = 2_500;
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// Opens the session in the background.
 pub fn start_client(context: &Arc<Context>, config: &Config, client: watch::Sender<ClientHandle>) {
@@ -74,8 +74,7 @@ pub async fn close_session(directory: &Path, client: &watch::Receiver<ClientHand
     let ClientHandle::Ready(filesystem) = client.borrow().clone() else {
         return;
     };
-    let limit = Duration::from_millis(CLOSE_TIMEOUT_MS);
-    match tokio::time::timeout(limit, filesystem.cluster().close()).await {
+    match tokio::time::timeout(CLOSE_TIMEOUT, filesystem.cluster().close()).await {
         Ok(()) => credential::forget(directory),
         Err(_) => info!("cannot reach a leader to close this node's session; it will expire"),
     }

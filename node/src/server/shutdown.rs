@@ -14,7 +14,7 @@ use quorumfs_wire::AdministerMountsRequest;
 use quorumfs_wire::administer_mounts_request::Action;
 
 /// Maximum time to wait for Raft to shut down, after the services have been told to stop.
-const DRAIN_TIMEOUT_MS: u64 = 2_000;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum time to look for a leader. That covers a transfer of leadership, and delays the last node of a cluster only a little.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -70,7 +70,6 @@ pub(super) async fn shut_down(node: &Node, stop: &watch::Sender<bool>) {
     }
     let _ = stop.send(true);
     if let Some(consensus) = consensus {
-        let drained = consensus.shutdown();
-        let _ = tokio::time::timeout(Duration::from_millis(DRAIN_TIMEOUT_MS), drained).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, consensus.shutdown()).await;
     }
 }

@@ -158,13 +158,17 @@ fn changes(before: &Situation, now: &Situation) -> Vec<(Severity, String)> {
             Some(_) => {}
         }
     }
-    let left = before.voters.keys().filter(|slot| !now.voters.contains_key(slot));
-    left.for_each(|slot| add(Warning, format!("Node {slot} was removed")));
+
     let is_member = |slot: &&u16| now.voters.contains_key(slot);
-    let fell_silent = now.away.difference(&before.away);
-    fell_silent.for_each(|slot| add(Warning, format!("Node {slot} is unreachable")));
-    let came_back = before.away.difference(&now.away).filter(is_member);
-    came_back.for_each(|slot| add(Info, format!("Node {slot} is reachable again")));
+    for slot in before.voters.keys().filter(|slot| !is_member(slot)) {
+        add(Warning, format!("Node {slot} was removed"));
+    }
+    for slot in now.away.difference(&before.away) {
+        add(Warning, format!("Node {slot} is unreachable"));
+    }
+    for slot in before.away.difference(&now.away).filter(is_member) {
+        add(Info, format!("Node {slot} is reachable again"));
+    }
     for (slot, missing) in &now.missing_chunks {
         if !before.missing_chunks.contains_key(slot) {
             add(

@@ -177,12 +177,11 @@ const OUTDATED_MOUNT: &str =
 
 /// Returns whether a session belongs to a mount or a node; reads the metadata once for each session.
 pub(super) fn origin_of(node: &Node, session: SessionId) -> Origin {
-    let describe = || match session.0 {
-        // Peers and older clients do not send a session ID.
+    // Peers and older clients do not send a session ID.
+    node.metrics().origin(session, || match session.0 {
         0 => None,
         _ => description_of(node, session),
-    };
-    node.metrics().origin(session, describe)
+    })
 }
 
 fn description_of(node: &Node, session: SessionId) -> Option<String> {
@@ -346,13 +345,7 @@ impl Execution<'_> {
     /// # Errors
     /// [`Refusal`] if this node cannot be confirmed as leader.
     async fn begin_lease_call(&self) -> Result<Option<LeaseCall>, Refusal> {
-        let Execution {
-            parts,
-            stream,
-            session,
-            request,
-            ..
-        } = *self;
+        let Execution { parts, request, .. } = *self;
         parts.calls.enter_term().await?;
         let term = parts.context.consensus.term();
         let lapse_in_ms = if request.lease_term == term {
@@ -362,10 +355,10 @@ impl Execution<'_> {
         };
         parts
             .leases
-            .report(session, Duration::from_millis(lapse_in_ms.into()));
+            .report(self.session, Duration::from_millis(lapse_in_ms.into()));
         Ok(request
             .takes_leases
-            .then(|| parts.leases.begin_call(session, stream, term)))
+            .then(|| parts.leases.begin_call(self.session, self.stream, term)))
     }
 
     async fn open_session(

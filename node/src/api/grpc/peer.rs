@@ -466,8 +466,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<wire::AwaitChunkRequest>>,
     ) -> Rpc<Self::AwaitChunksStream> {
-        let parts = self.admit(&request)?;
-        let recovery = parts.recovery.clone();
+        let recovery = self.admit(&request)?.recovery.clone();
         let answer = move |request: wire::AwaitChunkRequest| {
             let recovery = recovery.clone();
             async move {

@@ -128,8 +128,11 @@ fn indicators(families: &mut Families, report: &ClusterIndicators) {
         "quorumfs_repaired_copies_total" "Deprecated alias of quorumfs_repaired_replicas_total." report.repaired_replicas,
     }
     let build = gauge(&[("version", env!("CARGO_PKG_VERSION"))], 1.0);
-    let help = "This node's software version.";
-    families.add(MetricType::GAUGE, "quorumfs_build_info", help, vec![build]);
+    families.add_gauges(
+        "quorumfs_build_info",
+        "This node's software version.",
+        vec![build],
+    );
 }
 
 #[derive(Default)]
@@ -177,8 +180,8 @@ type Labels<'a> = &'a [(&'a str, &'a str)];
 fn labelled(labels: Labels<'_>) -> Metric {
     let pairs = labels.iter().map(|(name, value)| {
         let mut pair = LabelPair::default();
-        pair.set_name((*name).to_string());
-        pair.set_value((*value).to_string());
+        pair.set_name(name.to_string());
+        pair.set_value(value.to_string());
         pair
     });
     Metric::from_label(pairs.collect())
@@ -381,7 +384,7 @@ fn node(families: &mut Families, report: &MetricsReport) {
     let [last, committed, applied] = indexes.map(|index| index.unwrap_or_default() as f64);
     table! { families.add_gauge:
         "quorumfs_uptime_seconds" "Time since this node started." report.uptime_s as f64,
-        "quorumfs_raft_is_leader" "1 if this node leads, else 0." f64::from(u8::from(report.is_leader)),
+        "quorumfs_raft_is_leader" "1 if this node leads, else 0." f64::from(report.is_leader),
         "quorumfs_raft_term" "The node's term." raft.term as f64,
         "quorumfs_raft_voters" "Voters in the current configuration." raft.voters as f64,
         "quorumfs_raft_last_index" "Index of the last entry in the log." last,

@@ -177,10 +177,10 @@ fn replication(metrics: &Metrics, consensus: &Consensus, copies: usize) -> Repli
     let brought = counted.to_quorum.snapshot();
     let (own, peer) = (counted.own_replicas.snapshot(), counted.peer_replicas.snapshot());
     let copied_bytes = own.bytes + peer.bytes;
-    let voters = voters(consensus);
+
     ReplicationReport {
         replica_count: copies,
-        quorum: voters / 2 + 1,
+        quorum: voters(consensus) / 2 + 1,
         chunks: brought.durations.count(),
         failures: brought.failures,
         bytes: brought.bytes,
@@ -208,7 +208,7 @@ fn raft(metrics: &Metrics, consensus: &Consensus) -> RaftReport {
         last_index: status.last_log,
         committed_index: status.committed,
         applied_index: status.applied,
-        commits: commits.durations.count() - commits.failures.min(commits.durations.count()),
+        commits: commits.durations.count().saturating_sub(commits.failures),
         commit_failures: commits.failures,
         commit_latency: commits.durations,
         entries_applied: measured.entries_applied,

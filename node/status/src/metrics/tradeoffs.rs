@@ -109,12 +109,8 @@ pub fn analyse(inputs: &Inputs) -> Tradeoffs {
         };
         add(choice, &name, how);
     }
-    for replicas in 1..=u8::try_from(now.nodes).unwrap_or(u8::MAX) {
-        let copies = replicas_among(now.nodes, replicas);
-        if copies == now.copies || copies != usize::from(replicas) {
-            continue;
-        }
-        let how = format!("POST /membership/replicas with {{\"replicas\": {replicas}}}");
+    for copies in (now.quorum..=now.nodes.min(u8::MAX.into())).filter(|copies| *copies != now.copies) {
+        let how = format!("POST /membership/replicas with {{\"replicas\": {copies}}}");
         let name = format!("each chunk on {copies} nodes");
         add(Choice { copies, ..now }, &name, &how);
     }

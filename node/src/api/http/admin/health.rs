@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use quorumfs_api::errors;
 use quorumfs_api::health::{Alive, ClusterState, Health, Ready, WebhookTest};
@@ -62,13 +61,12 @@ pub(super) async fn alive() -> Json<Alive> {
 pub(super) async fn ready(
     State(node): State<Arc<Node>>,
     Extension(client): Extension<watch::Receiver<ClientHandle>>,
-) -> Response {
-    match readiness(&node, &client).await {
-        Ok(()) => (StatusCode::OK, Json(Ready { ready: true })).into_response(),
-        Err(reason) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not_ready", reason)
+) -> Result<Json<Ready>, ApiError> {
+    readiness(&node, &client).await.map_err(|reason| {
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not_ready", reason)
             .hint("`quorumfs status` and the dashboard show the cluster's health")
-            .into_response(),
-    }
+    })?;
+    Ok(Json(Ready { ready: true }))
 }
 
 async fn readiness(node: &Node, client: &watch::Receiver<ClientHandle>) -> Result<(), String> {

@@ -109,18 +109,16 @@ pub(super) async fn replicate(
         })?;
     let bytes = payload.len() as u64;
     let offered = parts(&node)?.recovery.offer(id, sha256, payload).await;
-    let (status, stored) = match offered {
-        Ok(OfferOutcome::Stored) => (StatusCode::CREATED, true),
-        Ok(OfferOutcome::AlreadyHeld) => (StatusCode::OK, false),
-        Err(OfferError::NotNamed) => return Err(unknown(id)),
-        Err(error @ OfferError::WrongDigest) => {
-            return Err(ApiError::bad_request("digest_differs", error.to_string()));
-        }
-        Err(error @ OfferError::OtherContent) => {
-            return Err(ApiError::conflict("other_content", error.to_string()));
-        }
-        Err(OfferError::NoSpace) => return Err(quorumfs_proto::FsError::NoSpace.into()),
-        Err(OfferError::Failed(reason)) => return Err(ApiError::unavailable(reason)),
+    let outcome = offered.map_err(|error| match error {
+        OfferError::NotNamed => unknown(id),
+        OfferError::WrongDigest => ApiError::bad_request("digest_differs", error.to_string()),
+        OfferError::OtherContent => ApiError::conflict("other_content", error.to_string()),
+        OfferError::NoSpace => quorumfs_proto::FsError::NoSpace.into(),
+        OfferError::Failed(reason) => ApiError::unavailable(reason),
+    })?;
+    let (status, stored) = match outcome {
+        OfferOutcome::Stored => (StatusCode::CREATED, true),
+        OfferOutcome::AlreadyHeld => (StatusCode::OK, false),
     };
     let chunk = id.to_string();
     Ok((status, Json(Replicated { chunk, bytes, stored })))

@@ -61,7 +61,7 @@ pub(super) async fn enable(
     body: RequestBody,
 ) -> Result<Json<LayoutView>, ApiError> {
     let EnableRequest {} = json_body_or_none(body, "{}")?;
-    forward(&node, 0, Change::Enable(true)).await
+    forward(node, 0, Change::Enable(true)).await
 }
 
 /// Sets how long a member may be silent before its data is rebuilt on the others.
@@ -82,12 +82,7 @@ pub(super) async fn set_rebuild_after(
 ) -> Result<Json<LayoutView>, ApiError> {
     let RebuildAfterRequest { seconds } =
         json_body(body, r#"{"seconds": 3600}, or {"seconds": null} for never"#)?;
-    forward(
-        &node,
-        0,
-        Change::RebuildAfterS(seconds.map_or(0, NonZeroU32::get)),
-    )
-    .await
+    forward(node, 0, Change::RebuildAfterS(seconds.map_or(0, NonZeroU32::get))).await
 }
 
 /// Begins or ends the maintenance of a member, during which its absence causes no rebuild.
@@ -107,7 +102,7 @@ pub(super) async fn set_maintenance(
     body: RequestBody,
 ) -> Result<Json<LayoutView>, ApiError> {
     let MaintenanceRequest { slot, seconds } = json_body(body, r#"{"slot": 2, "seconds": 86400}"#)?;
-    forward(&node, slot, Change::MaintenanceS(seconds)).await
+    forward(node, slot, Change::MaintenanceS(seconds)).await
 }
 
 /// Changes the zone or the weight of a member.
@@ -151,11 +146,11 @@ pub(super) async fn set_member(
         sets_weight: weight_bytes.is_some(),
         fixed_weight_bytes: weight_bytes.flatten(),
     };
-    forward(&node, slot, Change::Member(change)).await
+    forward(node, slot, Change::Member(change)).await
 }
 
 /// Has the leader make the change, and returns the resulting layout.
-async fn forward(node: &Node, slot: u16, change: Change) -> Result<Json<LayoutView>, ApiError> {
+async fn forward(node: Arc<Node>, slot: u16, change: Change) -> Result<Json<LayoutView>, ApiError> {
     let request = &wire::ChangeLayoutRequest {
         slot: slot.into(),
         change: Some(change),
@@ -169,15 +164,13 @@ async fn forward(node: &Node, slot: u16, change: Change) -> Result<Json<LayoutVi
             )
         })
     };
-    call_leader(node, ask, |reply| reply.not_leader).await?;
-    let parts = parts(node)?;
-    parts.context.catch_up().await.map_err(|reason| {
+    call_leader(&node, ask, |reply| reply.not_leader).await?;
+    parts(&node)?.context.catch_up().await.map_err(|reason| {
         ApiError::unavailable(format!(
             "the change was made, but this node cannot show it yet: {reason}"
         ))
     })?;
-    parts.rebalancer.refresh().await;
-    Ok(Json(layout_view(parts)))
+    show(State(node)).await
 }
 
 /// Describes the layout from this node's table and the members' latest reports. Sends no requests.

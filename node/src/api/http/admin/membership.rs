@@ -176,26 +176,21 @@ pub(super) async fn remove(
     } = call_leader(&node, ask, |reply| reply.not_leader).await?;
     let mut view = view(&node)?;
     view.warning = Some(warning).filter(|text| !text.is_empty());
-    let status = match (pending.is_empty(), out) {
-        (true, _) => {
-            view.members.retain(|member| !slots.contains(&member.slot));
-            view.removal = None;
-            StatusCode::OK
-        }
-        (false, true) => {
-            view.removal = Some(format!("the members are removed; {pending}"));
-            StatusCode::OK
-        }
-        (false, false) => {
-            let caveat = match parts(&node)?.context.metadata.layout() {
-                Some(_) => "",
-                None => "; if the leader changes, repeat the request",
-            };
-            view.removal = Some(format!(
-                "{pending}. The removal continues in the background{caveat}"
-            ));
-            StatusCode::ACCEPTED
-        }
+    let mut status = StatusCode::OK;
+    view.removal = if pending.is_empty() {
+        view.members.retain(|member| !slots.contains(&member.slot));
+        None
+    } else if out {
+        Some(format!("the members are removed; {pending}"))
+    } else {
+        status = StatusCode::ACCEPTED;
+        let caveat = match parts(&node)?.context.metadata.layout() {
+            Some(_) => "",
+            None => "; if the leader changes, repeat the request",
+        };
+        Some(format!(
+            "{pending}. The removal continues in the background{caveat}"
+        ))
     };
     Ok((status, Json(view)))
 }

@@ -78,13 +78,13 @@ pub(super) async fn create(
     let home = home.map(|Extension(home)| home.0).unwrap_or_default();
     let kind = gateway.share_kind(&path, home).await?;
     let (key, view) = key_and_view(parts(&node)?).await?;
-    let issuer = match caller {
-        Some(Extension(caller)) => Some(issuer_for(&node, view, caller).await?),
-        None => None,
+    let (id, digest, limit) = match caller {
+        Some(Extension(caller)) => {
+            let (id, token) = issuer_for(&node, view, caller).await?;
+            (id, token.secret, token.expires)
+        }
+        None => (NOBODY, NO_SECRET, None),
     };
-    let (id, digest, limit) = issuer.map_or((NOBODY, NO_SECRET, None), |(id, token)| {
-        (id, token.secret, token.expires)
-    });
     // A link expires at a whole second. Rounding up keeps it from ending early.
     let wanted = Timestamp::from(SystemTime::now()).plus(Duration::new(seconds, 999_999_999));
     let mut expires = wanted.min(limit.unwrap_or(wanted));

@@ -221,7 +221,12 @@ pub(super) async fn revoke(
     };
     let id = TokenId(u64::from_str_radix(&id, 16).map_err(|_| unknown())?);
     let parts = parts(&node)?;
-    if is_mount_token(parts, id).await? {
+    let mut is_mount_token = parts.context.view().mount_token(id).is_some();
+    if !is_mount_token && !is_known(parts, id)? {
+        // A node that lags must not report that a working token does not exist.
+        is_mount_token = confirmed_view(parts).await?.mount_token(id).is_some();
+    }
+    if is_mount_token {
         mount_tokens::revoke(&node, id).await?;
     } else if is_known(parts, id)? {
         set(&node, id, None).await?;
@@ -229,15 +234,6 @@ pub(super) async fn revoke(
         return Err(unknown());
     }
     Ok(StatusCode::NO_CONTENT)
-}
-
-async fn is_mount_token(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
-    let mut view = parts.context.view();
-    if view.mount_token(id).is_none() && !is_known(parts, id)? {
-        // A node that lags must not report that a working token does not exist.
-        view = confirmed_view(parts).await?;
-    }
-    Ok(view.mount_token(id).is_some())
 }
 
 fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {

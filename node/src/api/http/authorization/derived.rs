@@ -76,7 +76,7 @@ impl Authorizer {
             ApiError::unavailable("this node does not have the cluster key yet")
                 .hint("try again shortly; during an upgrade, upgrade all nodes first")
         })?;
-        Ok((key, view.token(id).map_err(|fault| unreadable(&fault))?))
+        Ok((key, view.token(id).map_err(unreadable)?))
     }
 
     /// Authenticates a request for the S3 keys of its own token, and returns the token's ID.

@@ -167,7 +167,7 @@ impl Authorizer {
                     .hint("each node has its own, in the file admin-token in its data directory"))
             };
         }
-        let known = self.view()?.token(token.id).map_err(|fault| unreadable(&fault))?;
+        let known = self.view()?.token(token.id).map_err(unreadable)?;
         let Some(known) = known.filter(|known| token.has_digest(&known.secret)) else {
             return Err(refused(
                 "the token is unknown: it was revoked, or belongs to another cluster",
@@ -182,7 +182,7 @@ impl Authorizer {
     }
 }
 
-fn unreadable(fault: &dyn std::fmt::Display) -> ApiError {
+fn unreadable(fault: impl std::fmt::Display) -> ApiError {
     error!(%fault, "cannot read the tokens");
     ApiError::unavailable("this node cannot read its metadata")
 }

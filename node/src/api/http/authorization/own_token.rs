@@ -30,11 +30,9 @@ impl OwnToken {
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
             Err(error) => return Err(error),
         };
-        let read = text
-            .parse::<TokenText>()
-            .ok()
-            .filter(|token| token.id == OwnToken::ID);
-        if let Some(token) = read {
+        if let Ok(token) = text.parse::<TokenText>()
+            && token.id == OwnToken::ID
+        {
             return Ok(OwnToken(token.digest()));
         }
         let token = TokenText::with_id(OwnToken::ID);

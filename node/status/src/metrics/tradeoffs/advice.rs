@@ -7,9 +7,7 @@ use super::{Inputs, NANOS_PER_MICRO, SAMPLES_MIN};
 pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting]) -> Vec<Advice> {
     let of_nodes = |nodes: Option<usize>| alternatives.iter().find(|s| Some(s.nodes) == nodes);
     let mut advice = Vec::new();
-    let from_to = |what: &str, from: &LatencyMeasurement, to: &LatencyMeasurement| {
-        format!("{what}: {} instead of {}", shown(to), shown(from))
-    };
+
     let more = [3, 5, 7].into_iter().find(|nodes| *nodes > present.nodes);
     if let Some(more) = of_nodes(more) {
         advice.push(Advice {
@@ -20,10 +18,11 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
                 more.tolerates.down_for_writes, present.tolerates.down_for_writes
             ),
             cost: format!(
-                "more machines, and {} replicas of each chunk instead of {}; {}",
+                "more machines, and {} replicas of each chunk instead of {}; small writes: {} instead of {}",
                 more.replica_count,
                 present.replica_count,
-                from_to("small writes", &present.small_write, &more.small_write)
+                shown(&more.small_write),
+                shown(&present.small_write)
             ),
         });
     }
@@ -59,20 +58,23 @@ pub(super) fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting
         let flush = inputs.log_flushes.quantile(0.5);
         let percent = (100 * flush / inputs.commits.quantile(0.5).max(1)).min(100);
         let flush_us = flush / NANOS_PER_MICRO;
-        advice.push(match percent {
-            40.. => Advice {
-                wish: "faster small writes".to_string(),
-                change: "disks that flush faster (with protection against loss of power), for the data directories"
-                    .to_string(),
-                gain: format!("up to {percent} % of a commit: a flush of the log takes {flush_us} µs (measured)"),
-                cost: "hardware only; no guarantee is weakened".to_string(),
-            },
-            _ => Advice {
-                wish: "faster small writes".to_string(),
-                change: "a faster network between the nodes, or faster CPUs".to_string(),
-                gain: format!("the flush of the log is only {percent} % of a commit ({flush_us} µs, measured): the rest is network and CPU time"),
-                cost: "hardware only; no guarantee is weakened".to_string(),
-            },
+        let (change, gain) = match percent {
+            40.. => (
+                "disks that flush faster (with protection against loss of power), for the data directories",
+                format!("up to {percent} % of a commit: a flush of the log takes {flush_us} µs (measured)"),
+            ),
+            _ => (
+                "a faster network between the nodes, or faster CPUs",
+                format!(
+                    "the flush of the log is only {percent} % of a commit ({flush_us} µs, measured): the rest is network and CPU time"
+                ),
+            ),
+        };
+        advice.push(Advice {
+            wish: "faster small writes".to_string(),
+            change: change.to_string(),
+            gain,
+            cost: "hardware only; no guarantee is weakened".to_string(),
         });
     }
     advice.push(Advice {
