@@ -114,13 +114,14 @@ impl Running {
                 before.push(from.unchanged(Version::Any));
             }
             before.extend(call.requirements_of_destination(&guard, &into)?);
+            // Linking a file replaces anything but a directory by itself.
+            if replaced
+                .is_some_and(|found| found.kind == FileKind::Directory || source.kind == FileKind::Directory)
+            {
+                before.push(into.removal());
+            }
             let named = match &copy {
                 Unnamed::File(file, new) => {
-                    before.extend(
-                        replaced
-                            .filter(|found| found.kind == FileKind::Directory)
-                            .map(|_| into.removal()),
-                    );
                     let (handle, new) = (file.handle, *new);
                     let destination = Destination {
                         directory: into.parent,
@@ -140,7 +141,6 @@ impl Running {
                     linked.await.map(drop)
                 }
                 Unnamed::Tree(tree) => {
-                    before.extend(replaced.map(|_| into.removal()));
                     before.push(Operation::Link {
                         inode: Target::Inode(tree.inode),
                         parent: Target::Inode(into.parent),

@@ -61,8 +61,7 @@ impl Call {
             .respond(&self.access, &resource.names, &found, &mut first)
             .await?;
         if depth == Depth::Zero || found.kind != FileKind::Directory {
-            first.push_str(END);
-            return Ok(xml(StatusCode::MULTI_STATUS, first));
+            return Ok(xml(StatusCode::MULTI_STATUS, first + END));
         }
         let top = DirectoryCursor::new(resource.names, found.inode);
         let body = self

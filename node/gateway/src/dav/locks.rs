@@ -93,7 +93,7 @@ pub(super) async fn describe_lock_conflict(
             let around = KnownLocks::of(access, directory).await.unwrap_or_default().locks;
             known.extend(around.into_iter().filter(|locked| locked.path == directory));
         }
-        let Some(LockedPath { path, lock }) = known.into_iter().next() else {
+        let Some(LockedPath { path, lock }) = known.first() else {
             continue;
         };
         let owner = owner_text(std::str::from_utf8(&lock.owner).unwrap_or_default());
@@ -105,7 +105,7 @@ pub(super) async fn describe_lock_conflict(
         let until = times::http_date(lock.expires).unwrap_or_default();
         let message = format!(
             "'{}' is locked by {by}; the lock expires on {until} unless it is refreshed",
-            display_names(&path)
+            display_names(path)
         );
         return ApiError::new(StatusCode::LOCKED, "locked", message).hint("try again later");
     }
@@ -145,13 +145,12 @@ impl Call {
                     .collect(),
             );
         }
-        let is_met =
-            header.is_met(|about, state| states.get(&about).is_some_and(|known| known.contains(state)));
+
         guard.is_about_version = header.has_tags();
         let mut known = states.values().flatten();
         let has_lock = known
             .any(|state| matches!(state, State::Token(token) if header.tokens().any(|shown| shown == token)));
-        if is_met {
+        if header.is_met(|about, state| states.get(&about).is_some_and(|known| known.contains(state))) {
             Ok(guard)
         } else if !guard.tokens.is_empty() && !has_lock {
             Err(not_locked(

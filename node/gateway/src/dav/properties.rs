@@ -46,8 +46,8 @@ const SPACE: [&str; 2] = ["quota-available-bytes", "quota-used-bytes"];
 /// The properties that a PROPFIND requests, and the locks needed to report them.
 #[derive(Clone, Debug)]
 pub(super) struct Propfind {
-    pub(super) wanted: WantedProperties,
-    pub(super) locks: KnownLocks,
+    wanted: WantedProperties,
+    locks: KnownLocks,
 }
 
 impl Propfind {
@@ -56,15 +56,12 @@ impl Propfind {
         wanted: WantedProperties,
         path: &[Name],
     ) -> Result<Propfind, ApiError> {
-        let asks_for_locks = match &wanted {
-            WantedProperties::All(_) => true,
-            WantedProperties::Names => false,
-            WantedProperties::These(names) => names.iter().any(|name| name.is_dav("lockdiscovery")),
-        };
-        let locks = if asks_for_locks {
-            KnownLocks::of(access, path).await?
-        } else {
-            KnownLocks::default()
+        let locks = match &wanted {
+            WantedProperties::Names => KnownLocks::default(),
+            WantedProperties::These(names) if !names.iter().any(|name| name.is_dav("lockdiscovery")) => {
+                KnownLocks::default()
+            }
+            _ => KnownLocks::of(access, path).await?,
         };
         Ok(Propfind { wanted, locks })
     }
@@ -233,16 +230,16 @@ fn operation_for(change: &PropertyChange, inode: Target) -> Result<Operation, u1
     if is_live(name) {
         return Err(403);
     }
-    match (xattr_name(name), &change.value) {
-        (None, _) => Err(507),
-        (Some(name), Some(value)) => Ok(Operation::SetXattr {
+    let name = xattr_name(name).ok_or(507u16)?;
+    Ok(match &change.value {
+        Some(value) => Operation::SetXattr {
             inode,
             name,
             value: value.element.clone().into(),
             mode: XattrMode::Set,
-        }),
-        (Some(name), None) => Ok(Operation::RemoveXattr { inode, name }),
-    }
+        },
+        None => Operation::RemoveXattr { inode, name },
+    })
 }
 
 impl Call {
@@ -264,8 +261,7 @@ impl Call {
         let found = resource.existing()?;
         let mut out = BEGIN.to_string();
         response.push_response(&mut out, &url_of(&resource.names, found.kind));
-        out.push_str(END);
-        Ok(xml(StatusCode::MULTI_STATUS, out))
+        Ok(xml(StatusCode::MULTI_STATUS, out + END))
     }
 
     async fn change_properties(

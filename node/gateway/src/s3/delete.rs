@@ -157,21 +157,18 @@ async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Res
         } else if stays {
             operations.push(entry.unchanged(Version::Any));
         }
-        operations.push(if stays {
-            Operation::SetObject {
+        let (directory, its_path) = if stays {
+            operations.push(Operation::SetObject {
                 inode: Target::Inode(found.attributes.inode),
                 change: ObjectChange::Implicit,
-            }
-        } else {
-            entry.unlinking()
-        });
-        let Some(outcome) = unless_outdated(access.apply(operations).await)? else {
-            continue;
-        };
-        let (directory, its_path) = if stays {
+            });
             (found.attributes.inode, path)
         } else {
+            operations.push(entry.unlinking());
             (entry.parent, at.path.split().0)
+        };
+        let Some(outcome) = unless_outdated(access.apply(operations).await)? else {
+            continue;
         };
         if folders::is_emptied(&outcome, directory) {
             try_to_prune(access, its_path, bucket_depth).await;

@@ -212,8 +212,8 @@ pub(super) async fn remove_empty_tree(access: &Access, top: &Entry, key: &str) -
         top.unchanged(Version::Any),
     ];
     // The operations for each directory, parents first.
-    let mut removals: Vec<Vec<Operation>> = Vec::new();
-    let mut pending: Vec<(InodeNumber, Name, String)> = vec![(top.parent, top.name(), key.to_string())];
+    let mut removals = Vec::new();
+    let mut pending = vec![(top.parent, top.name(), key.to_string())];
     let mut has_bucket_settings = false;
     while let Some((parent, name, key)) = pending.pop() {
         let lookup = access.object(parent, vec![name.clone()]).await?;
@@ -239,7 +239,8 @@ pub(super) async fn remove_empty_tree(access: &Access, top: &Entry, key: &str) -
         }
         let mut children = Entries::of(directory);
         while let Some(entry) = children.next(access).await? {
-            let (name, path) = (entry.name.clone(), format!("{key}{}", entry.name));
+            let name = entry.name;
+            let path = format!("{key}{name}");
             match entry.kind {
                 FileKind::Directory if path == UPLOADS_DIRECTORY => {
                     operations.push(Operation::Remove {

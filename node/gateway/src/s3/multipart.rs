@@ -178,11 +178,10 @@ pub(super) async fn list_parts(request: S3Request) -> Result<Response, S3Error> 
 pub(super) async fn list_uploads(request: S3Request) -> Result<Response, S3Error> {
     let parameters = &request.parameters;
     let max = parameters.page_size("max-uploads")?;
-    let (prefix, delimiter) = (parameters.text("prefix"), parameters.given("delimiter"));
-    let (key_marker, id_marker) = (
-        parameters.text("key-marker"),
-        parameters.given("upload-id-marker"),
-    );
+    let prefix = parameters.text("prefix");
+    let delimiter = parameters.given("delimiter");
+    let key_marker = parameters.text("key-marker");
+    let id_marker = parameters.given("upload-id-marker");
     let encoding = parameters.given("encoding-type");
     if encoding.is_some_and(|encoding| encoding != "url") {
         return Err(Code::InvalidArgument.because("encoding-type must be url"));

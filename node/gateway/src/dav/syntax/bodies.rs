@@ -112,8 +112,7 @@ pub fn wanted_lock(body: &[u8]) -> Result<Option<WantedLock>, BadXml> {
     if !is_shared {
         child(scope, "exclusive")?;
     }
-    let kind = child(top, "locktype")?;
-    child(kind, "write")?;
+    child(child(top, "locktype")?, "write")?;
     let owner = child(top, "owner").map(copy_of).unwrap_or_default();
     Ok(Some(WantedLock { is_shared, owner }))
 }

@@ -39,17 +39,17 @@ impl IfHeader {
     pub fn parse(value: &str) -> Result<IfHeader, BadIf> {
         let mut rest = value.trim_start();
         let mut lists = Vec::new();
-        let mut about: Option<String> = None;
+        let mut about = None;
         while !rest.is_empty() {
             if let Some(url) = rest.strip_prefix('<') {
                 let (url, after) = url.split_once('>').ok_or(BadIf)?;
-                about = Some(url.to_string());
+                about = Some(url);
                 rest = after.trim_start();
                 continue;
             }
             let (conditions, after) = conditions(rest.strip_prefix('(').ok_or(BadIf)?)?;
             lists.push(ConditionList {
-                about: about.clone(),
+                about: about.map(String::from),
                 conditions,
             });
             rest = after.trim_start();
@@ -96,12 +96,10 @@ fn conditions(text: &str) -> Result<(Vec<Condition>, &str), BadIf> {
     let mut found = Vec::new();
     let mut rest = text.trim_start();
     loop {
-        if let Some(after) = rest.strip_prefix(')') {
-            return if found.is_empty() {
-                Err(BadIf)
-            } else {
-                Ok((found, after))
-            };
+        if let Some(after) = rest.strip_prefix(')')
+            && !found.is_empty()
+        {
+            return Ok((found, after));
         }
         let (negation, after) = rest.split_at_checked(3).unwrap_or(("", rest));
         let is_negated = negation.eq_ignore_ascii_case("not");

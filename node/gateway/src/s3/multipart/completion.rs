@@ -113,11 +113,11 @@ async fn attempt(request: &S3Request, completion: &Completion) -> Result<Option<
         record: Box::new(record),
         parts,
     };
-    let Some(object) = write.try_commit(&staged, change, before).await? else {
-        return Ok(None);
-    };
-    prune(access, upload.bucket).await;
-    Ok(Some(object))
+    let object = write.try_commit(&staged, change, before).await?;
+    if object.is_some() {
+        prune(access, upload.bucket).await;
+    }
+    Ok(object)
 }
 
 /// A part that is not yet shared in full.

@@ -78,7 +78,7 @@ impl Upload {
         let key = request.object()?.key;
         match (lookup.directories.get(request.bucket_path.len()..), lookup.found) {
             (None | Some([]), _) => Err(no_such_bucket()),
-            (Some([bucket, parent]), Some(found)) => {
+            (Some([bucket, parent]), found) => {
                 Upload::of(bucket.attributes.inode, parent.attributes.inode, id, found)
                     .filter(|upload| upload.key == key.as_str())
                     .ok_or_else(no_such_upload)
@@ -87,7 +87,8 @@ impl Upload {
         }
     }
 
-    fn of(bucket: InodeNumber, parent: InodeNumber, id: Name, found: Object) -> Option<Upload> {
+    fn of(bucket: InodeNumber, parent: InodeNumber, id: Name, found: Option<Object>) -> Option<Upload> {
+        let found = found?;
         let directory = found.attributes;
         let mut record = found.record.filter(|_| directory.kind == FileKind::Directory)?;
         Some(Upload {
@@ -116,9 +117,7 @@ impl Upload {
             for ids in names.chunks(4 * QUERIES_MAX) {
                 let found = read_objects(access, parent.inode, ids.to_vec()).await?;
                 for (id, found) in ids.iter().zip(found) {
-                    if let Some(upload) =
-                        found.and_then(|found| Upload::of(bucket, parent.inode, id.clone(), found))
-                    {
+                    if let Some(upload) = Upload::of(bucket, parent.inode, id.clone(), found) {
                         visit(upload);
                     }
                 }
@@ -159,12 +158,11 @@ impl Upload {
 /// are ignored, because the search for abandoned uploads tries again.
 pub(super) async fn prune(access: &Access, bucket: InodeNumber) {
     let name = uploads_name();
-    let found = access
-        .object(bucket, vec![name.clone()])
-        .await
-        .ok()
-        .and_then(|lookup| lookup.found);
-    if let Some(found) = found.filter(|found| found.is_implicit && found.attributes.size == 0) {
+    if let Ok(lookup) = access.object(bucket, vec![name.clone()]).await
+        && let Some(found) = &lookup.found
+        && found.is_implicit
+        && found.attributes.size == 0
+    {
         let (parent, directory) = (Target::Inode(bucket), found.attributes.inode);
         let operations = vec![
             unchanged(bucket, name.clone(), Some(&found.attributes), Version::Same),

@@ -51,7 +51,7 @@ pub struct Head {
 
 impl Head {
     /// Parses a request. See [`Address::parse`] for `domains`.
-    pub fn parse(mut head: Parts, domains: &[String]) -> Result<Head, S3Error> {
+    pub fn parse(head: Parts, domains: &[String]) -> Result<Head, S3Error> {
         let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
         let header_bytes = head
             .headers
@@ -64,7 +64,7 @@ impl Head {
         let parameters = Parameters::parse(query)?;
         let signature = Signature::of(&head, &parameters)?;
         let address = Address::parse(signature::host(&head), path, domains)?;
-        let mut headers = std::mem::take(&mut head.headers);
+        let mut headers = head.headers;
         join_repeated(&mut headers);
         add_from_query(&mut headers, &parameters)?;
         let encoding = take_encoding(&mut headers)?;
@@ -147,8 +147,7 @@ fn take_encoding(headers: &mut HeaderMap) -> Result<Encoding, S3Error> {
         }
         None | Some("UNSIGNED-PAYLOAD") => return Ok(Encoding::Plain(None)),
         Some(digest) => {
-            let mut sha256 = Sha256([0; 32]);
-            hex::decode_to_slice(digest, &mut sha256.0).map_err(|_| {
+            let sha256 = hex::FromHex::from_hex(digest).map(Sha256).map_err(|_| {
                 Code::InvalidArgument.because(format!(
                     "{CONTENT_SHA256} must be a hexadecimal SHA-256, UNSIGNED-PAYLOAD or a STREAMING value"
                 ))

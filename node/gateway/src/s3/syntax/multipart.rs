@@ -84,7 +84,7 @@ pub fn copied_range(headers: &HeaderMap, size: u64) -> Result<Range<u64>, S3Erro
 }
 
 /// A part as a completion names it.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct NamedPart {
     number: u16,
     md5: [u8; 16],
@@ -94,27 +94,28 @@ struct NamedPart {
 impl NamedPart {
     fn parse(element: &Element) -> Result<NamedPart, S3Error> {
         let number = part_number(element.required("PartNumber")?)?;
-        let mut part = NamedPart {
-            number,
-            ..NamedPart::default()
-        };
-        hex::decode_to_slice(element.required("ETag")?.trim().trim_matches('"'), &mut part.md5)
+        let md5 = hex::FromHex::from_hex(element.required("ETag")?.trim().trim_matches('"'))
             .map_err(|_| invalid_part(number, "has a different ETag"))?;
+        let mut stated = Vec::new();
         for child in &element.children {
             // Some clients send empty elements for the algorithms that they do not use.
             if let Some(name) = child.name.strip_prefix("Checksum")
                 && !child.text.trim().is_empty()
             {
                 let algorithm = checksums::algorithm_named(name)?;
-                let digest = checksums::decode(algorithm, child.text.trim())?;
-                part.checksums.push(Checksum {
+                let digest = checksums::decode(algorithm, &child.text)?;
+                stated.push(Checksum {
                     algorithm,
                     digest,
                     is_composite: false,
                 });
             }
         }
-        Ok(part)
+        Ok(NamedPart {
+            number,
+            md5,
+            checksums: stated,
+        })
     }
 }
 

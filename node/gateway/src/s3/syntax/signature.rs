@@ -55,10 +55,10 @@ pub(super) fn text_in<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str>
 
 /// Returns the host of a request, with its port. HTTP/2 has it in the URL.
 pub fn host(head: &Parts) -> &str {
-    let authority = head.uri.authority().map(|authority| authority.as_str());
-    authority
-        .or_else(|| text_in(&head.headers, "host"))
-        .unwrap_or_default()
+    match head.uri.authority() {
+        Some(authority) => authority.as_str(),
+        None => text_in(&head.headers, "host").unwrap_or_default(),
+    }
 }
 
 impl<'a> Fields<'a> {
