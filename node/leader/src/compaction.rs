@@ -105,13 +105,11 @@ impl Baseline {
     }
 }
 
-/// The chunks that could not be read, and when that last happened.
-type Unreadable = BTreeMap<ChunkId, Instant>;
-
 /// The chunks that compaction had to leave as they are.
 #[derive(Default)]
 pub(super) struct Immovable {
-    pub(super) unreadable: Unreadable,
+    /// The chunks that could not be read, and when that last happened.
+    pub(super) unreadable: BTreeMap<ChunkId, Instant>,
     pub(super) too_shared: BTreeSet<ChunkId>,
 }
 
@@ -213,11 +211,12 @@ impl Compactor {
         for (inode, through_version) in marked {
             let progress = schedule.files.entry(inode).or_default();
             if !progress.is_resting() && self.compact(Some(inode), progress, &mut schedule.left).await? {
-                let settled = self.write_path.housekeep(LogBody::Settle {
-                    inode,
-                    through_version,
-                });
-                settled.await?;
+                self.write_path
+                    .housekeep(LogBody::Settle {
+                        inode,
+                        through_version,
+                    })
+                    .await?;
             }
         }
         Ok(())

@@ -116,12 +116,11 @@ impl OmissionWorker {
             return Ok(Step::Idle);
         }
         let work_max = WALK_WORK_MAX;
-        let walked = self
-            .compactor
+        self.compactor
             .write_path
             .housekeep(LogBody::WalkOmissions { work_max })
-            .await;
-        walked.context("cannot continue an exclusion or a purge")?;
+            .await
+            .context("cannot continue an exclusion or a purge")?;
         Ok(Step::Busy)
     }
 

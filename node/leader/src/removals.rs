@@ -49,17 +49,13 @@ impl Removers {
         let count = command.operations.iter().filter(is_rmdir).count();
         let (now, mut removers) = (Instant::now(), self.0.lock());
         removers.retain(|_, remover| remover.at.elapsed() < REMOVING_TIME);
-        let remover = removers.entry(session).or_insert(Remover {
-            at: now,
-            directories: (0, now),
-        });
-        remover.at = now;
-        let (before, at) = remover.directories;
-        if at.elapsed() >= REMOVING_TIME {
-            remover.directories = (count, now);
-        } else if count > 0 {
-            remover.directories = (before + count, now);
-        }
+        let directories = match removers.get(&session).map(|remover| remover.directories) {
+            Some((before, at)) if at.elapsed() < REMOVING_TIME => {
+                (before + count, if count > 0 { now } else { at })
+            }
+            _ => (count, now),
+        };
+        removers.insert(session, Remover { at: now, directories });
     }
 
     /// Returns how many directories `session` has removed recently; `None` if it has not removed any name recently.

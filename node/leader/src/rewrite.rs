@@ -38,7 +38,7 @@ const SESSION_LIFE: Duration = Duration::from_secs(10);
 /// Extents of a run read concurrently.
 const READS_CONCURRENT_MAX: usize = 16;
 /// Maximum time spent on one mutation before its client is told to retry.
-const COMBINE_MS_MAX: u64 = 20_000;
+const COMBINE_TIME_MAX: Duration = Duration::from_secs(20);
 /// The human-readable description of the session.
 const DESCRIPTION: &str = "rewriting of fragmented files";
 
@@ -114,10 +114,7 @@ impl Rewriter {
             ))
             .into();
         };
-        let (deadline, mut why) = (
-            Instant::now() + Duration::from_millis(COMBINE_MS_MAX),
-            String::new(),
-        );
+        let (deadline, mut why) = (Instant::now() + COMBINE_TIME_MAX, String::new());
         while Instant::now() < deadline {
             if let Err(reason) = self.combine_extents(fragmented, deadline).await {
                 warn!(inode = %fragmented.inode, %reason, "cannot compact the extents that block a write");
@@ -216,11 +213,10 @@ impl Rewriter {
             sha256: stored.sha256(),
             body: ChunkBody::Stored,
         };
-        let put = match purpose {
-            Purpose::Write => self.write_path.put_chunk(stored, None).await,
-            Purpose::Compaction => self.write_path.put_admitted(stored).await,
-        };
-        put?;
+        match purpose {
+            Purpose::Write => self.write_path.put_chunk(stored, None).await?,
+            Purpose::Compaction => self.write_path.put_admitted(stored).await?,
+        }
         let reason = match self.write_path.commit_with_chunk(body(chunk), id).await {
             Ok(ApplyResult::Done) => return Ok(Rewritten::Done),
             Ok(ApplyResult::Outcome(Err(FsError::Stale | FsError::TooBig))) => {

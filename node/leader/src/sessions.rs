@@ -364,8 +364,7 @@ impl SessionTracker {
                     now_ms: view.silence_ms(session),
                     carried_ms: term.silences.get(&session).copied().unwrap_or(0),
                 };
-                let action = silence_action(contacts.get_mut(&session), silence, term.since.elapsed());
-                match action {
+                match silence_action(contacts.get_mut(&session), silence, term.since.elapsed()) {
                     SilenceAction::End(reason) => over.push((session, reason)),
                     SilenceAction::Record(silent_ms) => silences.push((session, silent_ms)),
                     SilenceAction::Ignore => {}
@@ -418,8 +417,10 @@ impl SessionTracker {
                 some.push(next);
             }
             let (answers, waiting): (Vec<_>, Vec<_>) = some.into_iter().unzip();
-            let decided = self.propose(LogBody::UnlinkedReplies { answers }).await;
-            let decided = decided.map_err(Refusal::from);
+            let decided = self
+                .propose(LogBody::UnlinkedReplies { answers })
+                .await
+                .map_err(Refusal::from);
             for sender in waiting {
                 // This fails if the client has disconnected, in which case it will resend its reply about the unlinked inodes.
                 let _ = sender.send(decided.clone());

@@ -125,7 +125,7 @@ impl OperationKind {
             | Operation::CreateUnlinked { .. }
             | Operation::ReserveInodes { .. } => OperationKind::CreateUnlinked,
             Operation::Link { .. } => OperationKind::Link,
-            Operation::Unlink { .. } => OperationKind::Delete,
+            Operation::Unlink { .. } | Operation::Remove { .. } => OperationKind::Delete,
             Operation::RemoveDirectory { .. } => OperationKind::Rmdir,
             Operation::Rename { .. } => OperationKind::Rename,
             Operation::SetAttributes { .. } => OperationKind::SetAttributes,
@@ -134,16 +134,16 @@ impl OperationKind {
             Operation::SetXattr { .. } | Operation::SetObject { .. } => OperationKind::SetXattr,
             Operation::RemoveXattr { .. } => OperationKind::RemoveXattr,
             Operation::ReleaseUnlinked { .. } => OperationKind::Release,
-            Operation::Locks { .. } | Operation::ReclaimLocks { .. } => OperationKind::Lock,
+            Operation::Locks { .. } | Operation::ReclaimLocks { .. } | Operation::LockPath { .. } => {
+                OperationKind::Lock
+            }
             Operation::Allocate { .. } => OperationKind::Allocate,
             Operation::CopyRange { .. } => OperationKind::CopyRange,
             Operation::Accessed { .. } => OperationKind::Accessed,
             Operation::SortNames(_) => OperationKind::List,
             Operation::SetQuota { .. } => OperationKind::SetQuota,
-            Operation::Remove { .. } => OperationKind::Delete,
             Operation::SetDurability(_) | Operation::SetWriteBack { .. } => OperationKind::Setting,
             Operation::Snapshot(_) | Operation::AdministerSnapshots(_) => OperationKind::Snapshot,
-            Operation::LockPath { .. } => OperationKind::Lock,
             Operation::Deferred { .. }
             | Operation::DeferredWriteV1 { .. }
             | Operation::DeferredPermissions { .. }

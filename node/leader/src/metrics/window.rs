@@ -40,17 +40,9 @@ pub struct Rate {
 }
 
 /// The last samples, oldest first.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Window<Sample> {
     samples: VecDeque<(Instant, Sample)>,
-}
-
-impl<Sample> Default for Window<Sample> {
-    fn default() -> Window<Sample> {
-        Window {
-            samples: VecDeque::new(),
-        }
-    }
 }
 
 impl<Sample> Window<Sample> {

@@ -9,7 +9,7 @@ use quorumfs_api::membership::RebalanceProgress;
 use quorumfs_api::nodes::NodeView;
 use quorumfs_planner::balance::{Conditions, lost_replicas, transfers};
 use quorumfs_planner::departure::has_groups;
-use quorumfs_proto::layout::{Group, GroupId, MemberRecord, Participation, Slot};
+use quorumfs_proto::layout::{GroupId, MemberRecord, Participation, Slot};
 
 use super::{Outlook, Rebalancer, Reports};
 
@@ -96,9 +96,8 @@ impl Rebalancer {
         };
         let (mut remaining, mut receivers) = (0.0, BTreeSet::new());
         for (id, (old, new)) in (0..).zip(table.groups.iter().zip(&outlook.target)) {
-            let is_stranded = |group: &Group| !group.slots.is_disjoint(&outlook.stranded);
-            progress.groups_to_move +=
-                usize::from(old != new || table.plan.contains_key(&id) || is_stranded(new));
+            let is_stranded = !new.slots.is_disjoint(&outlook.stranded);
+            progress.groups_to_move += usize::from(old != new || table.plan.contains_key(&id) || is_stranded);
             progress.groups_degraded +=
                 usize::from(lost_replicas(table, &outlook.goal, &conditions.silent, old) > 0);
             for (slot, gain) in transfers(old, new) {

@@ -153,11 +153,9 @@ impl Rebalancer {
             return Ok(Step::Busy);
         }
         steps.can_rebuild = plan.iter().any(|(id, new)| {
-            conditions.doubt(*id, current(table, *id)) == 0
-                && current(table, *id)
-                    .slots
-                    .difference(&new.slots)
-                    .any(|slot| is_out(table, *slot))
+            let old = current(table, *id);
+            conditions.doubt(*id, old) == 0
+                && old.slots.difference(&new.slots).any(|slot| is_out(table, *slot))
         });
         (steps.basis, steps.progress) = (Some((outlook.clone(), blocked)), None);
         if outlook.is_at_rest {

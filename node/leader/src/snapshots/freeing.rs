@@ -225,13 +225,11 @@ impl SnapshotKeeper {
     }
 
     async fn select_for_space(&self, ages: Ages) -> anyhow::Result<Selection> {
-        let is_in_vain = self
-            .shortage(self.space.demand.largest_within(u64::MAX))
-            .is_none();
+        let demand = &self.space.demand;
+        let is_in_vain = self.shortage(demand.largest_within(u64::MAX)).is_none();
         if is_in_vain || self.deletable(&self.retention()?, ages).is_empty() {
             return Ok(None);
         }
-        let demand = &self.space.demand;
         let figures = self
             .count(if demand.has_waiters() {
                 URGENT_PAUSE_PER_SCAN
