@@ -252,8 +252,7 @@ impl<C: Cluster> Committer<C> {
         let _recorded = self.commit_held_append(node).await;
         loop {
             let packs = node.state.lock().buffer.next_batch(last);
-            let is_last = packs.last().is_none_or(|youngest| youngest.sequence == last);
-            if !is_last {
+            if packs.last().is_some_and(|youngest| youngest.sequence != last) {
                 // A failure is recorded for the handles; it does not concern the operation.
                 let _recorded = self.mount.send_or_discard(node, &packs).await;
                 continue;

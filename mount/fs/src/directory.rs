@@ -151,7 +151,7 @@ impl<C: Cluster> Directories<C> {
             (&b"."[..], directory.inode, DOT_COOKIE),
             (&b".."[..], directory.parent, DOT_DOT_COOKIE),
         ];
-        for (name, inode, cookie) in dots.into_iter().filter(|(_, _, cookie)| *cookie > offset) {
+        for (name, inode, cookie) in dots {
             let item = DirectoryItem {
                 name: Bytes::from_static(name),
                 inode,
@@ -160,7 +160,7 @@ impl<C: Cluster> Directories<C> {
                 attributes: None,
                 is_newest: true,
             };
-            if !listing.add(vec![item]) {
+            if cookie > offset && !listing.add(vec![item]) {
                 return listing.finish();
             }
         }

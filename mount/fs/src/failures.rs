@@ -124,15 +124,14 @@ impl Failures {
             Some(loss) if loss.reported_by < call => 0,
             _ => table.last_number,
         };
-        let seen = Seen {
-            by_write: table.last_number,
-            by_close: seen_by(ReportedBy::Close),
-            by_sync: seen_by(ReportedBy::Sync),
-        };
         HandleFailures {
             all: self.clone(),
             inode,
-            seen: Mutex::new(seen),
+            seen: Mutex::new(Seen {
+                by_write: table.last_number,
+                by_close: seen_by(ReportedBy::Close),
+                by_sync: seen_by(ReportedBy::Sync),
+            }),
         }
     }
 }
@@ -157,10 +156,10 @@ impl HandleFailures {
     /// Fails if the file has a loss that no `fsync` of this handle has reported, and `is_due` selects it.
     fn report(&self, is_due: impl FnOnce(&mut Loss, &mut Seen) -> bool) -> Result<(), FsError> {
         let (seen, table) = (&mut *self.seen.lock(), &mut *self.all.0.lock());
-        let Some(loss) = table.losses.get_mut(&self.inode) else {
-            return Ok(());
-        };
-        if loss.number > seen.by_sync && is_due(loss, seen) {
+        if let Some(loss) = table.losses.get_mut(&self.inode)
+            && loss.number > seen.by_sync
+            && is_due(loss, seen)
+        {
             let error = loss.error;
             table.publish();
             Err(error)

@@ -497,8 +497,7 @@ impl<Put> OpenFiles<Put> {
         if !self.extents.is_exceeded() {
             return;
         }
-        let node_of = |entry: &Entry<Put>| Arc::clone(&entry.node);
-        let nodes = Vec::from_iter(self.tables.lock().inodes.values().map(node_of));
+        let nodes = Vec::from_iter(self.tables.lock().inodes.values().map(|entry| entry.node.clone()));
         for node in nodes.iter().filter(|node| node.inode != used.inode) {
             if self.extents.is_half_free() {
                 return;

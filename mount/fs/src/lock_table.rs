@@ -109,12 +109,11 @@ impl LockTable {
         let mut unused = Vec::new();
         if files.len() >= FILES_MAX && !files.contains_key(&inode) {
             files.retain(|_, file| {
-                // The table has the only reference, and no other can be created while it is locked.
-                let idle = match Arc::strong_count(file) {
-                    1 => file.idle(),
-                    _ => None,
-                };
-                match idle {
+                // If the table has the only reference, no other can be created while it is locked.
+                if Arc::strong_count(file) > 1 {
+                    return true;
+                }
+                match file.idle() {
                     Some(state) if state.decider != Decider::Cluster => {
                         unused.push((file.inode, state));
                         true

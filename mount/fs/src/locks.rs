@@ -155,10 +155,7 @@ impl<C: Cluster> FileLocks<C> {
         file: &Arc<LockedFile>,
         wanted: WantedLock,
     ) -> Result<(), FsError> {
-        let LockOwner::Flock(_) = wanted.owner else {
-            return Ok(());
-        };
-        let converts = {
+        let converts = matches!(wanted.owner, LockOwner::Flock(_)) && {
             let state = self.state_of(file).await;
             let mut held = state.held.iter();
             held.any(|held| held.owner == wanted.owner && held.mode != wanted.mode)

@@ -244,11 +244,10 @@ impl<C: Cluster> KernelPages<C> {
 
     /// Drops pages of `node` from the offset `from` on, because they may be stale.
     pub(crate) async fn drop_pages(&self, node: &OpenInode<C>, from: u64) {
-        let Some(page_cache) = self.page_cache.get().cloned() else {
-            return;
-        };
-        let inode = node.inode;
-        let _ = quorumfs_runtime::blocking(move || page_cache.drop_from(inode, from)).await;
+        if let Some(page_cache) = self.page_cache.get().cloned() {
+            let inode = node.inode;
+            let _ = quorumfs_runtime::blocking(move || page_cache.drop_from(inode, from)).await;
+        }
     }
 }
 

@@ -350,24 +350,22 @@ impl<File> WriteBackQueue<File> {
     /// Whether queued entries may make the cluster's reply to `query` outdated. For a name that is not in `view`, the caller must
     /// also check the inode in the reply.
     pub(crate) fn concerns(&self, view: &LeaseView, query: &Query) -> bool {
-        !self.is_empty()
-            && (self.clears != view.clears()
-                || self.changes_reply(view, query)
-                || (query.subject().is_none() && !matches!(query, Query::Locks { .. })))
-    }
-
-    /// Whether an entry changes the name or inode that `query` refers to.
-    fn changes_reply(&self, view: &LeaseView, query: &Query) -> bool {
+        if self.is_empty() {
+            return false;
+        }
+        if self.clears != view.clears() {
+            return true;
+        }
         match query {
             Query::Lookup { parent, name } => {
-                self.created.contains_key(parent)
+                self.creates(*parent)
                     || self.names.contains(&(*parent, name.clone()))
                     || view
                         .inode_of(*parent, name)
                         .is_some_and(|inode| self.changes(inode))
             }
             Query::Locks { inode } => self.changes(*inode),
-            _ => query.subject().is_some_and(|inode| self.changes(inode)),
+            _ => query.subject().is_none_or(|inode| self.changes(inode)),
         }
     }
 }

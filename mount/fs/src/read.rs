@@ -316,10 +316,9 @@ impl<C: Cluster> Reads<C> {
             };
             let (version, size) = {
                 let state = node.state.lock();
-                let newest = version_and_size(&state)?;
+                let newest @ (version, size) = version_and_size(&state)?;
                 if let Some(held) = &state.held_append {
                     // The last byte of a held append is known without a commit.
-                    let (version, size) = newest;
                     let at = size + held.bytes() as u64 - 1;
                     let byte = *held.second.last().or(held.first.last())?;
                     return Some(LastByte { version, at, byte });
@@ -409,11 +408,10 @@ impl<C: Cluster> Reads<C> {
         let (mut pattern, mut scattered) = (Pattern::Random, None);
         if let Method::For(observed) = method {
             pattern = observed;
-            let is_sequential = pattern == Pattern::Sequential;
             let fits_query = wanted.len() as u64 * CELL_BYTES
                 <= u64::from(EXTENTS_PER_QUERY_MAX) * (range.end - range.start);
             if !self.chunks_fit(node) || self.is_restricted(&view.extents) {
-                scattered = if is_sequential
+                scattered = if pattern == Pattern::Sequential
                     && fits_query
                     && let Some(all) = Box::pin(self.cell_extents(node, &cell)).await?
                 {

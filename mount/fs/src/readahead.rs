@@ -110,17 +110,15 @@ impl Readahead {
         // Fetch only when half of the window is consumed, so that fetches are batched.
         let wanted_to = (self.read_to / CHUNK + 1 + self.window_chunks) * CHUNK;
         let from = self.fetched_to.max(self.read_to);
-        if from + self.window_chunks * CHUNK / 2 > wanted_to {
-            return Observation {
-                pattern: Pattern::Sequential,
-                ahead: from..from,
-            };
+        let mut ahead = from..from;
+        if from + self.window_chunks * CHUNK / 2 <= wanted_to {
+            self.fetched_to = wanted_to;
+            self.window_chunks = (self.window_chunks * 2).min(chunks_max);
+            ahead.end = wanted_to.min(limits.end.unwrap_or(u64::MAX)).max(from);
         }
-        self.fetched_to = wanted_to;
-        self.window_chunks = (self.window_chunks * 2).min(chunks_max);
         Observation {
             pattern: Pattern::Sequential,
-            ahead: from..wanted_to.min(limits.end.unwrap_or(u64::MAX)).max(from),
+            ahead,
         }
     }
 }

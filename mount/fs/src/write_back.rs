@@ -232,13 +232,9 @@ impl<C: Cluster> WriteBack<C> {
         last: u64,
         commit: impl Future<Output = Result<T, FsError>>,
     ) -> Result<T, FsError> {
-        let committed = self
-            .within_call_time(|| self.awaited_by_queue(), interruptible(commit))
-            .await;
-        if committed.is_err() {
-            self.mount.leases.lock().queue.note_overdue(last);
-        }
-        committed
+        self.within_call_time(|| self.awaited_by_queue(), interruptible(commit))
+            .await
+            .inspect_err(|_| self.mount.leases.lock().queue.note_overdue(last))
     }
 
     /// Waits for `work`, or drops it and fails with [`FsError::TimedOut`] after the timeout; see [`crate::call_time`].
@@ -562,10 +558,10 @@ impl<C: Cluster> WriteBack<C> {
         }
         let last = {
             let queue = &self.mount.leases.lock().queue;
-            self.carrier(queue).map(|_| queue.last())
-        };
-        let Some(last) = last else {
-            return Ok(None);
+            if self.carrier(queue).is_none() {
+                return Ok(None);
+            }
+            queue.last()
         };
         let (write_back, operation) = (Arc::clone(self), operation.clone());
         let committed = spawn_commit(async move { write_back.commit_with_piggyback(operation).await });

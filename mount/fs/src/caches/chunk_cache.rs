@@ -135,11 +135,9 @@ impl ChunkCache {
             .find_map(|(span, start)| {
                 let in_entry = (range.start - start) as usize..(range.end - start) as usize;
                 self.entries.get(&Key::Chunk(chunk, span))?.range(in_entry)
-            });
-        if found.is_some() {
-            self.lookups.fetch_add(1, Ordering::Relaxed);
-        }
-        found
+            })?;
+        self.lookups.fetch_add(1, Ordering::Relaxed);
+        Some(found)
     }
 
     /// Returns the bytes `range` of `chunk`, from the cache or from `fetch(offset, length)`. The file is known to use
@@ -184,10 +182,8 @@ impl ChunkCache {
             self.read_entry(chunk, Span::Block(start), part, end, &fetch)
         }))
         .await?;
-        if parts.len() == 1
-            && let Some(part) = parts.pop()
-        {
-            return Ok(part);
+        if parts.len() == 1 {
+            return Ok(parts.swap_remove(0));
         }
         Ok(parts.concat().into())
     }

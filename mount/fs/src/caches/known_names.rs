@@ -141,14 +141,12 @@ impl KnownNames {
                 page.end = false;
                 break;
             }
-            let known = match state {
+            let known = match *state {
                 NameState::Absent => continue,
                 NameState::Unknown => None,
                 NameState::Present(inode, kind) => match detail {
-                    EntryDetail::Name => Some((*inode, *kind, None)),
-                    EntryDetail::Attributes => {
-                        attributes(*inode).map(|attributes| (*inode, *kind, Some(attributes)))
-                    }
+                    EntryDetail::Name => Some((inode, kind, None)),
+                    EntryDetail::Attributes => attributes(inode).map(|found| (inode, kind, Some(found))),
                 },
             };
             let Some((inode, kind, attributes)) = known else {

@@ -109,12 +109,11 @@ impl LeaseView {
         if !self.switch_to(lease) {
             return None;
         }
+        let attributes = |inode: InodeNumber| self.attributes.get(&inode).cloned();
         match query {
-            Query::Attributes { inode } => Some(Ok(Reply::Attributes(self.attributes.get(inode)?.clone()))),
+            Query::Attributes { inode } => attributes(*inode).map(Reply::Attributes).map(Ok),
             Query::Lookup { parent, name } => match self.directories.get_mut(parent)?.get(name) {
-                NameState::Present(inode, _) => {
-                    Some(Ok(Reply::Attributes(self.attributes.get(&inode)?.clone())))
-                }
+                NameState::Present(inode, _) => attributes(inode).map(Reply::Attributes).map(Ok),
                 NameState::Absent => Some(Err(FsError::NotFound)),
                 NameState::Unknown => None,
             },
@@ -124,7 +123,6 @@ impl LeaseView {
                 bytes_max,
                 detail,
             } => {
-                let attributes = |inode| self.attributes.get(&inode).cloned();
                 let page = self.directories.get_mut(inode)?.page(
                     *after,
                     *bytes_max as usize,
@@ -190,7 +188,7 @@ impl LeaseView {
         self.attributes.insert(attributes.inode, attributes.clone());
     }
 
-    /// Sets a name in a directory that nobody else can change now.
+    /// Sets a name to a state that is known to be current, for example because nobody else can change the directory now.
     pub fn set_name(&mut self, directory: InodeNumber, name: &Name, state: NameState) {
         self.with_names(directory, false, |names| names.set(name, state));
     }
@@ -291,7 +289,7 @@ impl LeaseView {
         let is_kept =
             lease.is_some_and(|lease| self.switch_to(lease)) && self.recalls.is_current(directory, index);
         let state = if is_kept { state } else { NameState::Unknown };
-        self.with_names(directory, false, |names| names.set(name, state));
+        self.set_name(directory, name, state);
     }
 
     /// Records that this mount has just created `directory`, under `lease`: it has no names.

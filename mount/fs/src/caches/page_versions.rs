@@ -24,9 +24,7 @@ struct Pages {
 
 /// The versions by file. The lock is held for one access.
 #[derive(Debug)]
-pub struct PageVersions {
-    state: Mutex<State>,
-}
+pub struct PageVersions(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
@@ -36,12 +34,10 @@ struct State {
 
 impl Default for PageVersions {
     fn default() -> PageVersions {
-        PageVersions {
-            state: Mutex::new(State {
-                files: Cache::new(FILES_MAX),
-                last: 0,
-            }),
-        }
+        PageVersions(Mutex::new(State {
+            files: Cache::new(FILES_MAX),
+            last: 0,
+        }))
     }
 }
 
@@ -49,7 +45,7 @@ impl PageVersions {
     /// Records an open at `version`. Returns `None` if the cached pages have that version. Otherwise the kernel must drop them, and
     /// the caller passes the returned ID to [`PageVersions::dropped`] once a request confirms the drop.
     pub fn opened(&self, inode: InodeNumber, version: u64) -> Option<DropId> {
-        let mut state = self.state.lock();
+        let mut state = self.0.lock();
         if let Some(known) = state.files.get(&inode)
             && known.version == version
         {
@@ -65,12 +61,12 @@ impl PageVersions {
     pub fn none_before(&self, inode: InodeNumber, version: u64) {
         let drop_id = None;
         let pages = Pages { version, drop_id };
-        self.state.lock().files.insert(inode, pages);
+        self.0.lock().files.insert(inode, pages);
     }
 
     /// Records that the kernel has received the reply to an open with this `drop_id`.
     pub fn dropped(&self, inode: InodeNumber, drop_id: DropId) {
-        if let Some(mut pages) = self.state.lock().files.get_mut(&inode)
+        if let Some(mut pages) = self.0.lock().files.get_mut(&inode)
             && pages.drop_id == Some(drop_id)
         {
             pages.drop_id = None;
@@ -80,7 +76,7 @@ impl PageVersions {
     /// Records that this mount changed the file's data from version `before` to `after`, and that the kernel's pages contain the
     /// change.
     pub fn changed_here(&self, inode: InodeNumber, before: u64, after: u64) {
-        if let Some(mut pages) = self.state.lock().files.get_mut(&inode)
+        if let Some(mut pages) = self.0.lock().files.get_mut(&inode)
             && pages.version == before
         {
             pages.version = after;
@@ -93,12 +89,12 @@ impl PageVersions {
             version,
             drop_id: None,
         };
-        self.state.lock().files.get(&inode) == Some(&current)
+        self.0.lock().files.get(&inode) == Some(&current)
     }
 
     /// Records that the kernel's pages may lack a change.
     pub fn forget(&self, inode: InodeNumber) {
-        self.state.lock().files.remove(&inode);
+        self.0.lock().files.remove(&inode);
     }
 }
 

@@ -150,7 +150,7 @@ impl<C: Cluster> Filesystem<C> {
                 mode: Some(mode),
                 ..AttributeChanges::default()
             };
-            return self.set_attributes(inode, None, changes).await.map(|_| ());
+            return self.set_attributes(inode, None, changes).await.map(drop);
         }
         let set = Operation::SetXattr {
             inode: Target::Inode(inode),
@@ -159,7 +159,7 @@ impl<C: Cluster> Filesystem<C> {
             mode,
         };
         // Commit earlier writes first: a write removes `security.capability`, but must not remove a value that was set later.
-        self.change(inode, set).await.map(|_| ())
+        self.change(inode, set).await.map(drop)
     }
 
     /// Returns the names of all extended attributes.
@@ -178,7 +178,7 @@ impl<C: Cluster> Filesystem<C> {
         self.metadata
             .mutate(Operation::RemoveXattr { inode, name })
             .await
-            .map(|_| ())
+            .map(drop)
     }
 
     /// Returns the extended attributes of an inode, with their values.
@@ -236,7 +236,7 @@ impl<C: Cluster> Filesystem<C> {
         limits: Option<QuotaLimits>,
     ) -> Result<(), FsError> {
         let set = Operation::SetQuota { directory, limits };
-        self.metadata.mutate(set).await.map(|_| ())
+        self.metadata.mutate(set).await.map(drop)
     }
 
     /// Returns the space that statfs(2) reports for `inode`.

@@ -350,8 +350,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Applies `operations` atomically; they may include conditions ([`Operation::Require`]). If one fails, none takes effect.
     pub async fn apply_atomically(&self, operations: Vec<Operation>) -> Result<Outcome, FsError> {
         let _pending = self.mount.unlinked.begin_call();
-        let command = Command::of(operations);
-        let outcome = self.metadata.mutate_all(command, &[]).await?;
+        let outcome = self.metadata.mutate_all(Command::of(operations), &[]).await?;
         self.record_removals(&outcome);
         Ok(outcome)
     }

@@ -426,10 +426,7 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Turns the deferred appends of `node`, if any, into an entry, and returns the number of the last entry.
     pub(crate) fn queue_appends(&self, node: &OpenInode<C>) -> Option<u64> {
-        let queue = &mut self.mount.leases.lock().queue;
-        let file = queue.take_appending(node.inode)?;
-        self.add_appends(queue, &file);
-        Some(queue.last())
+        self.add_appends(&mut self.mount.leases.lock().queue, node.inode)
     }
 
     /// Turns all deferred appends into entries, and records that other mounts may learn of all new inodes. Returns the number of the
@@ -454,18 +451,18 @@ impl<C: Cluster> WriteBack<C> {
                 .filter(|inode| Some(*inode) != but),
         );
         for inode in others {
-            if let Some(file) = queue.take_appending(inode) {
-                self.add_appends(queue, &file);
-            }
+            self.add_appends(queue, inode);
         }
     }
 
-    fn add_appends(&self, queue: &mut WriteBackQueue<OpenInode<C>>, file: &OpenInode<C>) {
+    fn add_appends(&self, queue: &mut WriteBackQueue<OpenInode<C>>, inode: InodeNumber) -> Option<u64> {
+        let file = &queue.take_appending(inode)?;
         let state = &mut *file.state.lock();
         self.mount.dirty.seal_locked(file, state);
         if let Some(queued) = state.queued {
             add_entry(queue, file, state, queued.through);
         }
+        Some(queue.last())
     }
 
     /// Begins a direct commit of `node`, and commits the entries that must precede it. The caller must hold no commit lock.
