@@ -46,7 +46,10 @@ pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<Membershi
 fn view(node: &Node) -> Result<MembershipView, ApiError> {
     let parts = parts(node)?;
     let consensus = &parts.context.consensus;
-    let voters = consensus.voters();
+    // A promotion shows only once it is complete. Until then, the earlier voters must keep their majority.
+    let (_, applied) = quorumfs_consensus::voters_at(&parts.context.metadata.position()).unwrap_or_default();
+    let mut voters = consensus.voters();
+    voters.retain(|voter| applied.iter().all(|set| set.contains(voter)));
     let changes = &parts.membership_changes;
     let (wanted, copies) = (changes.wanted_voters(), changes.wanted_copies());
     let mut members: Vec<MemberView> = consensus
