@@ -3,8 +3,6 @@
 //! A [`LogCommand`] has everything that `apply` may depend on besides the state itself. It contains the leader's timestamp, so no
 //! node reads a clock.
 
-use std::fmt;
-
 use bytes::Bytes;
 use derive_more::Display;
 use quorumfs_proto::call::Mutation;
@@ -375,23 +373,30 @@ pub struct UnlinkedReply {
 }
 
 /// The result of applying an entry; equal on every node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
 pub enum ApplyResult {
     /// The result of a mutation, or of another entry that returns a value or an error. A retried mutation returns the stored result.
+    #[display("{}", _0.as_ref().map_or_else(FsError::to_string, |_| "done".into()))]
     Outcome(Result<Outcome, FsError>),
     /// The session is not, or no longer, known. Nothing was done; whether the mutation was applied before is unknown.
+    #[display("unknown session")]
     UnknownSession,
     /// The mutation's sequence number is neither the lane's last nor its next. Nothing was done.
+    #[display("stale sequence")]
     StaleSequence,
     /// The entry is not a mutation and has nothing to return, or it has no command.
+    #[display("done")]
     Done,
     /// The mutation would replace more extents than one command may. Nothing was done and no result is stored. The leader
     /// defragments the range and proposes the mutation again.
+    #[display("too many extents in inode {}", _0.inode)]
     TooFragmented(TooFragmented),
     /// The session was opened with another key. Nothing was done.
+    #[display("wrong key")]
     WrongKey,
     /// The session has ended, and its lanes show that this mutation was never applied. Nothing was done, and the mutation will
     /// never be applied. This result is never stored.
+    #[display("never decided")]
     NeverDecided,
 }
 
@@ -447,21 +452,6 @@ pub struct Applied {
     pub result: ApplyResult,
     /// The work for the chunk store, and the changes for which leases are recalled.
     pub effects: Effects,
-}
-
-impl fmt::Display for ApplyResult {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ApplyResult::Outcome(Ok(_)) => write!(f, "done"),
-            ApplyResult::Outcome(Err(error)) => write!(f, "{error}"),
-            ApplyResult::UnknownSession => write!(f, "unknown session"),
-            ApplyResult::StaleSequence => write!(f, "stale sequence"),
-            ApplyResult::Done => write!(f, "done"),
-            ApplyResult::TooFragmented(place) => write!(f, "too many extents in inode {}", place.inode),
-            ApplyResult::WrongKey => write!(f, "wrong key"),
-            ApplyResult::NeverDecided => write!(f, "never decided"),
-        }
-    }
 }
 
 /// The key with which a session proves its identity.

@@ -100,18 +100,18 @@ impl View {
             let snapshot = self.snapshot_named(name)?;
             return Ok(self.listed(parent, snapshot)?.ok_or(FsError::NotFound)?);
         }
-        let (moment, key) = (
-            self.summary.moment_of(parent)?,
+        let (snapshot, key) = (
+            self.summary.snapshot_of(parent)?,
             DirentKey::new(parent.in_present(), name),
         );
-        let entry = self.get_at::<Dirents>(moment, &key)?.ok_or(FsError::NotFound)?;
-        let Some(moment) = moment else {
+        let entry = self.get_at::<Dirents>(snapshot, &key)?.ok_or(FsError::NotFound)?;
+        let Some(snapshot) = snapshot else {
             return self.attributes(entry.inode);
         };
-        if self.summary.hides_entries(parent) || !self.has_inode(moment, entry.inode)? {
+        if self.summary.hides_entries(parent) || !self.has_inode(snapshot, entry.inode)? {
             return Err(FsError::NotFound.into());
         }
-        self.attributes(entry.inode.in_snapshot(moment.id))
+        self.attributes(entry.inode.in_snapshot(snapshot.id))
     }
 
     /// Returns the attributes of the inode at this path, starting at `from`; symbolic links are not followed.
@@ -183,19 +183,19 @@ impl View {
         if self.summary.hides_entries(directory) {
             return Ok(Box::new(std::iter::empty()));
         }
-        let (moment, live) = (self.summary.moment_of(directory)?, directory.in_present());
+        let (snapshot, live) = (self.summary.snapshot_of(directory)?, directory.in_present());
         // Saturating is safe, because no cookie reaches `u64::MAX`.
         let first = (live, after.saturating_add(1));
-        let rows = self.scan_at::<Dirents>(moment, KeyRange::prefix(&live).starting_at(&first))?;
+        let rows = self.scan_at::<Dirents>(snapshot, KeyRange::prefix(&live).starting_at(&first))?;
         let entry = move |(key, record): (DirentKey, Option<DirentRecord>)| {
-            if let Some((moment, record)) = moment.zip(record)
-                && !self.has_inode(moment, record.inode)?
+            if let Some((snapshot, record)) = snapshot.zip(record)
+                && !self.has_inode(snapshot, record.inode)?
             {
                 return Ok(None);
             }
             Ok(record.map(|DirentRecord { inode, kind }| DirectoryEntry {
                 name: key.name,
-                inode: moment.map_or(inode, |moment| inode.in_snapshot(moment.id)),
+                inode: snapshot.map_or(inode, |snapshot| inode.in_snapshot(snapshot.id)),
                 kind,
                 cookie: key.cookie,
                 attributes: None,
@@ -214,7 +214,7 @@ impl View {
         if self.attributes(inode)?.kind != FileKind::Symlink {
             return Err(FsError::InvalidArgument.into());
         }
-        let target = self.get_at::<Symlinks>(self.summary.moment_of(inode)?, &inode.in_present())?;
+        let target = self.get_at::<Symlinks>(self.summary.snapshot_of(inode)?, &inode.in_present())?;
         Ok(target
             .ok_or_else(|| StorageFault::inconsistent(format!("symbolic link {inode} has no target")))?)
     }
@@ -224,8 +224,11 @@ impl View {
         if self.attributes(inode)?.xattr_count == 0 || HiddenRow::has_name(name) {
             return Err(FsError::NoAttribute.into());
         }
-        let (moment, key) = (self.summary.moment_of(inode)?, (inode.in_present(), name.clone()));
-        let value = self.get_at::<Xattrs>(moment, &key)?;
+        let (snapshot, key) = (
+            self.summary.snapshot_of(inode)?,
+            (inode.in_present(), name.clone()),
+        );
+        let value = self.get_at::<Xattrs>(snapshot, &key)?;
         Ok(value.ok_or(FsError::NoAttribute)?)
     }
 
@@ -235,8 +238,8 @@ impl View {
             return Ok(Vec::new());
         }
         let range = KeyRange::prefix(&inode.in_present());
-        let mut names: Vec<XattrName> = if let moment @ Some(_) = self.summary.moment_of(inode)? {
-            let rows = self.scan_at::<Xattrs>(moment, range)?;
+        let mut names: Vec<XattrName> = if let snapshot @ Some(_) = self.summary.snapshot_of(inode)? {
+            let rows = self.scan_at::<Xattrs>(snapshot, range)?;
             let names =
                 rows.filter_map(|row| row.map(|((_, name), value)| value.and(Some(name))).transpose());
             names.collect::<Result<_, _>>()?
@@ -260,8 +263,7 @@ impl View {
         let record = self.inode(inode)?;
         record.require_file()?;
         let extents_max = extents_max.clamp(1, EXTENTS_REPLY_MAX) as usize;
-        let (extents, known_to) =
-            self.content_within(self.summary.moment_of(inode)?, &record, from..to, extents_max)?;
+        let (extents, known_to) = self.content_within(&record, from..to, extents_max)?;
         Ok(ExtentsPage {
             attributes: record.reply(),
             extents,
@@ -287,9 +289,7 @@ impl View {
             rows.push((names, locks));
         }
         let below = KeyRange::prefix(&path.to_vec());
-        for row in self.layers.scan::<PathLocks>(below)? {
-            rows.push(row?);
-        }
+        rows.extend(self.collect::<PathLocks>(below, usize::MAX)?);
         let mut living = Vec::new();
         for (path, locks) in rows {
             if !locks.is_empty() && Failure::split(self.resolve(InodeNumber::ROOT, &path))?.is_ok() {
@@ -397,6 +397,14 @@ impl View {
     /// Returns the feature level: it determines what `apply` does and is raised once all members support it.
     pub fn feature_level(&self) -> u32 {
         self.summary.feature_level
+    }
+
+    /// Rejects what needs a higher feature level, because some nodes may not support it yet.
+    pub(crate) fn require_level(&self, level: u32) -> Result<(), FsError> {
+        if self.summary.feature_level < level {
+            return Err(FsError::NotSupported);
+        }
+        Ok(())
     }
 
     /// Returns a token of the REST interface.

@@ -214,9 +214,7 @@ impl RowWriter {
 
     fn change_layout(&mut self, based_on: u64, change: &LayoutChange) -> Result<(), FsError> {
         let table = self.summary.layout.as_deref();
-        if self.summary.feature_level < change.level() {
-            return Err(FsError::NotSupported);
-        }
+        self.require_level(change.level())?;
         if table.map_or(0, |table| table.epoch) != based_on {
             return Err(FsError::Stale);
         }

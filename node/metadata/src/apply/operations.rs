@@ -15,7 +15,7 @@ use crate::locks::paths::change_path_locks;
 use crate::namespace::apply::attributes::{note_accesses, remove_xattr, set_xattr};
 use crate::namespace::apply::conditions::require;
 use crate::namespace::apply::creation::{create_detached, create_unlinked};
-use crate::namespace::apply::trees::remove_tree;
+use crate::namespace::apply::entries::remove_tree;
 use crate::objects::apply::records::{keep_customized_directory, set_object};
 use crate::quotas::apply::accounting::set_quota;
 use crate::sessions::apply::deferred::{
@@ -62,10 +62,7 @@ pub(super) fn run(
         transaction.register_chunk(chunk, low_water)?;
     }
     for operation in &command.operations {
-        // Some nodes may not support the operation yet.
-        if operation.signature().level > transaction.writer.summary.feature_level {
-            return Err(FsError::NotSupported.into());
-        }
+        transaction.writer.require_level(operation.signature().level)?;
         if let Operation::RecordWriteLeases { inodes, new_kinds } = operation {
             record_write_leases(&mut transaction, inodes, new_kinds)?;
             continue;

@@ -90,6 +90,19 @@ impl RowWriter {
         self.set(R::TABLE, R::key(key), None);
     }
 
+    /// Writes a row, or removes it if `value` is the default, which readers assume for an absent row.
+    pub(crate) fn put_or_remove<R: Rows<Value: Default + PartialEq>>(
+        &mut self,
+        key: &R::Key,
+        value: &R::Value,
+    ) {
+        if *value == R::Value::default() {
+            self.remove::<R>(key);
+        } else {
+            self.put::<R>(key, value);
+        }
+    }
+
     /// Like [`RowWriter::remove`], but writes no tombstone for an absent row. Returns whether the row existed.
     pub(crate) fn remove_existing<R: Rows>(&mut self, key: &R::Key) -> Result<bool, StorageFault> {
         let exists = self.contains::<R>(key)?;

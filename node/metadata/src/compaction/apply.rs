@@ -27,9 +27,7 @@ pub(crate) fn step_with_chunk(
     chunk: &NewChunk,
     run: impl FnOnce(&mut Transaction<'_>) -> Result<Vec<ChangedInode>, Failure>,
 ) -> Result<ApplyResult, Failure> {
-    if writer.summary.feature_level < level::BOUNDED_WORK {
-        return Err(FsError::NotSupported.into());
-    }
+    writer.require_level(level::BOUNDED_WORK)?;
     let Some(&low_water) = writer.summary.living.get(&chunk.id.session) else {
         return Ok(ApplyResult::UnknownSession);
     };
@@ -106,9 +104,7 @@ pub(crate) fn relocate(
     relocation: &Relocation,
     chunk: &NewChunk,
 ) -> Result<Vec<ChangedInode>, Failure> {
-    if transaction.writer.summary.feature_level < level::SPACE {
-        return Err(FsError::NotSupported.into());
-    }
+    transaction.writer.require_level(level::SPACE)?;
     chunk.validate()?;
     relocation.validate(chunk.length)?;
     let edits = transaction.writer.redirection(relocation, chunk.id)?.edits;

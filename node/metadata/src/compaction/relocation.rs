@@ -16,7 +16,6 @@ use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
 use super::tables::CopySources;
 use crate::command::{Place, Relocation};
 use crate::fault::{Failure, StorageFault};
-use crate::snapshots::past::Moment;
 use crate::store::overlay::{KeyRange, parse_key};
 use crate::tables::{Cut, ExtentRecord, Extents, InodeRecord, Inodes, NO_CHUNK, PendingPurge, Table, decode};
 use crate::view::View;
@@ -145,13 +144,12 @@ impl Redirection<'_> {
         }
         let mut readers = Vec::new();
         for snapshot in view.snapshots() {
-            let moment = Moment::of(snapshot);
-            self.spend(if moment.id > view.summary.omissions.through {
+            self.spend(if snapshot.id > view.summary.omissions.through {
                 1
             } else {
                 READ_COST
             })?;
-            if inode.0 < snapshot.next_inode && view.has_inode(moment, inode)? {
+            if inode.0 < snapshot.next_inode && view.has_inode(snapshot, inode)? {
                 readers.push(snapshot.id);
             }
         }

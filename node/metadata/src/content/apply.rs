@@ -21,7 +21,6 @@ use crate::compaction::tables::CopySources;
 use crate::fault::Failure;
 use crate::limits::{CUTS_MAX, level};
 use crate::namespace::apply::attributes::lose_privileges;
-use crate::snapshots::past::Moment;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Cut, ExtentRecord, Extents, Fragmented, InodeRecord};
 use crate::tokens::apply::confinement::is_outside;
@@ -95,11 +94,7 @@ pub(crate) fn truncate(transaction: &mut Transaction, inode: InodeNumber, size: 
             to: size,
         }));
     }
-    let attributes = &transaction.inode(inode)?.attributes;
-    if attributes.allocated_bytes > 0 {
-        cut_extent_across(transaction, inode, size, u64::MAX)?;
-    }
-    let all_freed = free_extents(transaction, inode, size, u64::MAX)?.is_none();
+    let all_freed = clear_some(transaction, inode, size, u64::MAX)? == u64::MAX;
     let record = transaction.inode_mut(inode)?;
     // Drop the older cuts that this truncation covers.
     record.cuts.retain(|cut| cut.from < size);
@@ -335,10 +330,9 @@ fn reserve(transaction: &mut Transaction, inode: InodeNumber, from: u64, to: u64
     let record = transaction.inode(inode)?.clone();
     let version = record.attributes.content_version;
 
-    let (extents, known_to) =
-        transaction
-            .writer
-            .extents_within(None, &record, from..to, COPIED_EXTENTS_MAX)?;
+    let (extents, known_to) = transaction
+        .writer
+        .extents_within(&record, from..to, COPIED_EXTENTS_MAX)?;
     let known = extents
         .iter()
         .map(|extent| (extent.file_offset, extent.file_end()));
@@ -367,7 +361,7 @@ pub(crate) fn copy_range(
     (to, to_offset): (Target, u64),
     privileges: Privileges,
 ) -> Result<OperationResult, Failure> {
-    let (moment, source_record) = source(transaction, from)?;
+    let source_record = source(transaction, from)?;
     let (source, copy) = (source_record.attributes.inode, regular_file(transaction, to)?);
     let source_end = range.end()?.min(source_record.attributes.size);
     let length = source_end.saturating_sub(range.offset);
@@ -383,12 +377,10 @@ pub(crate) fn copy_range(
         return Err(FsError::InvalidArgument.into());
     }
 
-    let (extents, known_to) = transaction.writer.content_within(
-        moment,
-        &source_record,
-        range.offset..source_end,
-        COPIED_EXTENTS_MAX,
-    )?;
+    let (extents, known_to) =
+        transaction
+            .writer
+            .content_within(&source_record, range.offset..source_end, COPIED_EXTENTS_MAX)?;
     let length = known_to.min(source_end) - range.offset;
     let copy_end = clear_some(transaction, copy, to_offset, to_offset + length)?;
     let length = copy_end - to_offset;
@@ -422,19 +414,18 @@ pub(crate) fn copy_range(
     Ok(OperationResult::Processed { bytes: length })
 }
 
-/// Returns the source file of a copy, and its snapshot if it is in one.
-fn source(transaction: &mut Transaction, from: Target) -> Result<(Option<Moment>, InodeRecord), Failure> {
+/// Returns the source file of a copy, which may be in a snapshot.
+fn source(transaction: &mut Transaction, from: Target) -> Result<InodeRecord, Failure> {
     let Some(past) = from.number().filter(|inode| inode.is_past()) else {
         let source = regular_file(transaction, from)?;
-        return Ok((None, transaction.inode(source)?.clone()));
+        return Ok(transaction.inode(source)?.clone());
     };
     if is_outside(transaction, past)? {
         return Err(FsError::Stale.into());
     }
-    let moment = transaction.writer.summary.moment_of(past)?;
     let record = transaction.writer.shown_inode(past)?;
     match record.attributes.kind {
-        FileKind::File => Ok((moment, record)),
+        FileKind::File => Ok(record),
         _ => Err(FsError::InvalidArgument.into()),
     }
 }

@@ -6,8 +6,7 @@ use quorumfs_proto::InodeNumber;
 use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
-use crate::fault::{Failure, StorageFault};
-use crate::snapshots::past::Moment;
+use crate::fault::Failure;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Extents, InodeRecord, NO_CHUNK};
 use crate::view::View;
@@ -19,12 +18,11 @@ impl View {
     /// Returns up to `max` data extents of the file that overlap `range`, and the offset up to which the list is complete.
     pub(crate) fn content_within(
         &self,
-        moment: Option<Moment>,
         record: &InodeRecord,
         range: Range<u64>,
         max: usize,
-    ) -> Result<(Vec<Extent>, u64), StorageFault> {
-        let (mut extents, known_to) = self.extents_within(moment, record, range, max)?;
+    ) -> Result<(Vec<Extent>, u64), Failure> {
+        let (mut extents, known_to) = self.extents_within(record, range, max)?;
         extents.retain(|extent| extent.chunk != NO_CHUNK);
         Ok((extents, known_to))
     }
@@ -32,18 +30,18 @@ impl View {
     /// Like [`View::content_within`], but includes extents that only reserve space.
     pub(crate) fn extents_within(
         &self,
-        moment: Option<Moment>,
         record: &InodeRecord,
         range: Range<u64>,
         max: usize,
-    ) -> Result<(Vec<Extent>, u64), StorageFault> {
+    ) -> Result<(Vec<Extent>, u64), Failure> {
+        let snapshot = self.summary.snapshot_of(record.attributes.inode)?;
         let mut extents = Vec::new();
         if range.is_empty() || record.attributes.allocated_bytes == 0 {
             return Ok((extents, range.end));
         }
         let inode = record.attributes.inode.in_present();
         let below = |offset| KeyRange::prefix(&inode).before(&(inode, offset));
-        let (before, from, to) = match moment {
+        let (before, from, to) = match snapshot {
             None => (
                 self.layers.last::<Extents>(below(range.start))?,
                 range.start,
@@ -59,7 +57,10 @@ impl View {
         let before = before.map(|(key, extent)| Ok((key, Some(extent))));
         let within = below(to).starting_at(&(inode, from));
         let mut passed_over = 0;
-        for row in before.into_iter().chain(self.scan_at::<Extents>(moment, within)?) {
+        for row in before
+            .into_iter()
+            .chain(self.scan_at::<Extents>(snapshot, within)?)
+        {
             let ((_, offset), row) = row?;
             let Some(row) = row else {
                 if passed_over == CUT_OFF_EXTENTS_PASSED_MAX {
@@ -93,12 +94,7 @@ impl View {
     pub fn is_reserved(&self, inode: InodeNumber, range: Range<u64>) -> Result<bool, Failure> {
         /// A range with more extents than this is treated as not reserved.
         const EXTENTS_MAX: usize = 64;
-        let (extents, known_to) = self.extents_within(
-            self.summary.moment_of(inode)?,
-            &self.inode(inode)?,
-            range.clone(),
-            EXTENTS_MAX,
-        )?;
+        let (extents, known_to) = self.extents_within(&self.inode(inode)?, range.clone(), EXTENTS_MAX)?;
         let mut at = range.start;
         for extent in extents {
             if extent.chunk != NO_CHUNK || extent.file_offset > at {

@@ -227,10 +227,7 @@ impl RowWriter {
         if before == after {
             return;
         }
-        match *after == FileLocks::default() {
-            true => self.remove::<Locks>(&inode),
-            false => self.put::<Locks>(&inode, after),
-        }
+        self.put_or_remove::<Locks>(&inode, after);
         self.put_sessions::<LockSessions>(inode, &sessions(before), &sessions(after));
         self.put_sessions::<LockWaits>(inode, &waiting(before), &waiting(after));
     }

@@ -61,7 +61,7 @@ pub(crate) fn change_path_locks(
             }
         }
     }
-    put_path_locks(transaction, path, &here);
+    transaction.writer.put_or_remove::<PathLocks>(path, &here);
     Ok(OperationResult::Done)
 }
 
@@ -147,7 +147,7 @@ fn locks_below(transaction: &mut Transaction, path: &Vec<Name>) -> Result<Vec<Ro
         }
         let left = only_living(transaction, &below, locks.clone())?;
         if left.len() < locks.len() {
-            put_path_locks(transaction, &below, &left);
+            transaction.writer.put_or_remove::<PathLocks>(&below, &left);
         }
         if !left.is_empty() {
             living.push((below, left));
@@ -169,12 +169,5 @@ fn forget_ended_locks(transaction: &mut Transaction) -> Result<(), Failure> {
     match at_root + below < PATH_LOCKS_MAX {
         true => Ok(()),
         false => Err(FsError::NoLocks.into()),
-    }
-}
-
-fn put_path_locks(transaction: &mut Transaction, path: &Vec<Name>, locks: &Vec<PathLock>) {
-    match locks.is_empty() {
-        true => transaction.writer.remove::<PathLocks>(path),
-        false => transaction.writer.put::<PathLocks>(path, locks),
     }
 }

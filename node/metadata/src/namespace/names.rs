@@ -9,9 +9,8 @@ use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 use quorumfs_proto::{ChunkId, FileKind, InodeNumber, Name};
 
 use crate::fault::StorageFault;
-use crate::snapshots::past::Moment;
 use crate::store::overlay::{KeyRange, parse_key};
-use crate::tables::{Dirents, ExtentRecord, Extents, Inodes, Table, decode};
+use crate::tables::{DirentKey, Dirents, ExtentRecord, Extents, Inodes, Table, decode};
 use crate::view::View;
 
 /// Maximum directory depth: the most components that a path of 4,096 bytes can have.
@@ -125,47 +124,59 @@ impl View {
         inodes: &BTreeSet<InodeNumber>,
         budget: &mut Budget,
     ) -> Result<BTreeMap<InodeNumber, Vec<u8>>, StorageFault> {
-        let moment = snapshot.map(Moment::of);
         let own = inodes
             .iter()
             .filter(|inode| inode.snapshot() == snapshot.map(|snapshot| snapshot.id));
         let inodes: BTreeMap<_, _> = own.map(|inode| (inode.in_present(), *inode)).collect();
-        let mut entries: BTreeMap<InodeNumber, (InodeNumber, Name)> = BTreeMap::new();
+        let mut entries = BTreeMap::new();
         if !inodes.is_empty() {
-            for row in self.scan_at::<Dirents>(moment, KeyRange::ALL)? {
+            for row in self.scan_at::<Dirents>(snapshot, KeyRange::ALL)? {
                 if entries.len() == inodes.len() || !budget.take() {
                     break;
                 }
                 let (key, entry) = row?;
                 if let Some(inode) = entry.and_then(|entry| inodes.get(&entry.inode)) {
-                    entries.entry(*inode).or_insert((key.directory, key.name));
+                    entries.entry(*inode).or_insert(key);
                 }
             }
         }
-        let root = snapshot.map(|snapshot| format!("{}/{}/", Name::of_snapshots(), snapshot.name));
-        let mut directories = BTreeMap::from([(InodeNumber::ROOT, root.unwrap_or_default().into_bytes())]);
-        let mut paths = BTreeMap::new();
-        for (inode, (directory, name)) in entries {
-            if let Some(mut path) = self.path_of_directory(moment, directory, &mut directories, budget)? {
-                path.extend_from_slice(name.as_bytes());
+        let (mut paths, mut known) = (BTreeMap::new(), BTreeMap::new());
+        for (inode, key) in entries {
+            if let Some(path) = self.path_of_entry(snapshot, &key, &mut known, budget)? {
                 paths.insert(inode, path);
             }
         }
         Ok(paths)
     }
 
+    /// Returns the path of an entry, which leads through `.snapshots` if it is in a snapshot.
+    pub(crate) fn path_of_entry(
+        &self,
+        snapshot: Option<&Snapshot>,
+        key: &DirentKey,
+        known: &mut BTreeMap<InodeNumber, Vec<u8>>,
+        budget: &mut Budget,
+    ) -> Result<Option<Vec<u8>>, StorageFault> {
+        let root = snapshot
+            .map(|snapshot| format!("{}/{}/", Name::of_snapshots(), snapshot.name))
+            .unwrap_or_default();
+        let above = self.path_of_directory(snapshot, key.directory, known, budget)?;
+        Ok(above.map(|above| [root.as_bytes(), &above, key.name.as_bytes()].concat()))
+    }
+
     /// Returns the path of a directory with a slash at its end, empty for the root; `known` caches paths.
     pub(crate) fn path_of_directory(
         &self,
-        moment: Option<Moment>,
+        snapshot: Option<&Snapshot>,
         directory: InodeNumber,
         known: &mut BTreeMap<InodeNumber, Vec<u8>>,
         budget: &mut Budget,
     ) -> Result<Option<Vec<u8>>, StorageFault> {
+        known.entry(InodeNumber::ROOT).or_default();
         let mut names = Vec::new();
         let mut at = directory;
         while !known.contains_key(&at) {
-            let Some((parent, name)) = self.name_of_directory(moment, at, budget)? else {
+            let Some((parent, name)) = self.name_of_directory(snapshot, at, budget)? else {
                 return Ok(None);
             };
             if names.len() == DEPTH_MAX {
@@ -186,15 +197,15 @@ impl View {
 
     fn name_of_directory(
         &self,
-        moment: Option<Moment>,
+        snapshot: Option<&Snapshot>,
         directory: InodeNumber,
         budget: &mut Budget,
     ) -> Result<Option<(InodeNumber, Name)>, StorageFault> {
-        let Some(record) = self.get_at::<Inodes>(moment, &directory)? else {
+        let Some(record) = self.get_at::<Inodes>(snapshot, &directory)? else {
             return Ok(None);
         };
         let parent = record.attributes.parent;
-        for row in self.scan_at::<Dirents>(moment, KeyRange::prefix(&parent))? {
+        for row in self.scan_at::<Dirents>(snapshot, KeyRange::prefix(&parent))? {
             if !budget.take() {
                 return Ok(None);
             }

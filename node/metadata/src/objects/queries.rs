@@ -84,7 +84,7 @@ impl View {
         if inode.is_list() {
             return Ok(None);
         }
-        let value = self.get_at::<Xattrs>(self.summary.moment_of(inode)?, &row.key(inode.in_present()))?;
+        let value = self.get_at::<Xattrs>(self.summary.snapshot_of(inode)?, &row.key(inode.in_present()))?;
         // The checksum of the row is correct. Below feature level 3, however, clients could store anything under any name.
         Ok(value.and_then(|value| codec::decode(&value).ok()))
     }

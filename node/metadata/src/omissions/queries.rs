@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorumfs_proto::omission::{ExcludedDirectory, OmissionList, PurgePreview};
-use quorumfs_proto::snapshot::{SNAPSHOTS_DIRECTORY, Snapshot, SnapshotId};
+use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{ChunkId, FsError, InodeNumber, Name};
 
 use super::tables::{PurgedChunks, WalkKind, Walks};
 use crate::fault::{Failure, StorageFault};
 use crate::namespace::names::Budget;
-use crate::snapshots::past::Moment;
 use crate::snapshots::presence::{Occurrences, ancestors};
 use crate::snapshots::tables::History;
 use crate::store::overlay::{KeyRange, parse_key};
@@ -49,17 +48,15 @@ impl View {
 
     /// Returns the omissions of a snapshot, or the exclusions that are in force if `id` is `None`.
     pub(crate) fn omissions(&self, id: Option<SnapshotId>) -> Result<OmissionList, Failure> {
-        let snapshot = id.map(|id| self.summary.snapshots.get(&id).ok_or(FsError::Stale));
-        let moment = snapshot.transpose()?.map(Moment::of);
+        let snapshot = id
+            .map(|id| self.summary.snapshots.get(&id).ok_or(FsError::Stale))
+            .transpose()?;
         let mut list = OmissionList {
             is_marking: self.is_walking(WalkKind::Mark)?,
             is_purging: self.contains::<PendingPurge>(&())?,
             ..OmissionList::default()
         };
-        let (mut paths, mut budget) = (
-            BTreeMap::from([(InodeNumber::ROOT, Vec::new())]),
-            Budget { rows: u64::MAX },
-        );
+        let (mut paths, mut budget) = (BTreeMap::new(), Budget { rows: u64::MAX });
         for (key, record) in &self.summary.omissions.records {
             let inode = key.directory;
             if !record.snapshots.contains(id.unwrap_or(OPEN_END)) {
@@ -67,8 +64,8 @@ impl View {
             }
             if let Some(name) = &record.name {
                 list.purged.push((inode, name.clone()));
-            } else if let Some(ancestors) = ancestors(inode, |inode| self.get_at::<Inodes>(moment, &inode))?
-                && let Some(mut path) = self.path_of_directory(moment, inode, &mut paths, &mut budget)?
+            } else if let Some(ancestors) = ancestors(inode, |inode| self.get_at::<Inodes>(snapshot, &inode))?
+                && let Some(mut path) = self.path_of_directory(snapshot, inode, &mut paths, &mut budget)?
             {
                 path.pop();
                 list.excluded.push(ExcludedDirectory {
@@ -130,9 +127,10 @@ impl View {
                 let snapshot = newest
                     .filter(|_| !is_live)
                     .and_then(|id| self.summary.snapshots.get(&id));
-                preview
-                    .other_names
-                    .extend(self.path_of_entry(snapshot, &key, &mut budget)?);
+                preview.other_names.extend(
+                    self.path_of_entry(snapshot, &key, &mut BTreeMap::new(), &mut budget)?
+                        .map(Bytes::from),
+                );
             }
         }
         preview.is_complete &= budget.rows > 0;
@@ -197,17 +195,5 @@ impl View {
             }
         }
         Ok(found)
-    }
-
-    fn path_of_entry(
-        &self,
-        snapshot: Option<&Snapshot>,
-        key: &DirentKey,
-        budget: &mut Budget,
-    ) -> Result<Option<Bytes>, StorageFault> {
-        let root = snapshot.map(|snapshot| format!("{SNAPSHOTS_DIRECTORY}/{}/", snapshot.name));
-        let mut known = BTreeMap::from([(InodeNumber::ROOT, root.unwrap_or_default().into_bytes())]);
-        let above = self.path_of_directory(snapshot.map(Moment::of), key.directory, &mut known, budget)?;
-        Ok(above.map(|above| [&above[..], key.name.as_bytes()].concat().into()))
     }
 }

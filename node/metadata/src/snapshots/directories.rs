@@ -9,7 +9,6 @@ use quorumfs_proto::query::DirectoryEntry;
 use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
-use super::past::Moment;
 use crate::fault::Failure;
 use crate::limits::level;
 use crate::view::View;
@@ -60,7 +59,7 @@ impl View {
         list: InodeNumber,
         snapshot: &Snapshot,
     ) -> Result<Option<Attributes>, Failure> {
-        if self.is_hidden(Moment::of(snapshot), list.in_present())? {
+        if self.is_hidden(snapshot, list.in_present())? {
             return Ok(None);
         }
         let found = Failure::split(self.shown_inode(list.in_snapshot(snapshot.id)))?;

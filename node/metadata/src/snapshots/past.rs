@@ -20,43 +20,31 @@ use crate::store::summary::Summary;
 use crate::tables::{DirentRecord, RowKey, RowOf, Rows, Table, decode, owner};
 use crate::view::View;
 
-/// The properties of a snapshot that are needed to read from it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Moment {
-    pub(crate) id: SnapshotId,
-    next_inode: u64,
+/// Whether the inode to which the row of `key` belongs was created before the snapshot.
+pub(crate) fn knows_owner(snapshot: &Snapshot, key: &[u8]) -> bool {
+    owner(key).is_some_and(|inode| inode.0 < snapshot.next_inode)
 }
 
-impl Moment {
-    pub(crate) fn of(snapshot: &Snapshot) -> Moment {
-        Moment {
-            id: snapshot.id,
-            next_inode: snapshot.next_inode,
-        }
-    }
+/// Whether a row with this value is visible in the snapshot.
+pub(crate) fn shows(
+    snapshot: &Snapshot,
+    table: Table,
+    key: &[u8],
+    value: &[u8],
+) -> Result<bool, StorageFault> {
+    Ok(knows_owner(snapshot, key)
+        && (table != Table::Dirents || decode::<DirentRecord>(value)?.inode.0 < snapshot.next_inode))
+}
 
-    /// Whether the inode to which the row of `key` belongs was created before the snapshot.
-    pub(crate) fn knows_owner(self, key: &[u8]) -> bool {
-        owner(key).is_some_and(|inode| inode.0 < self.next_inode)
-    }
-
-    /// Whether a row with this value is visible in the snapshot.
-    pub(crate) fn shows(self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<bool, StorageFault> {
-        Ok(match value.filter(|_| self.knows_owner(key)) {
-            Some(entry) if table == Table::Dirents => {
-                decode::<DirentRecord>(entry)?.inode.0 < self.next_inode
-            }
-            value => value.is_some(),
-        })
-    }
-
-    fn decoded<R: Rows>(self, key: &[u8], value: Option<Bytes>) -> Result<Option<R::Value>, StorageFault> {
-        let is_shown = self.shows(R::TABLE, key, value.as_deref())?;
-        Ok(value
-            .filter(|_| is_shown)
-            .map(|value| decode(&value))
-            .transpose()?)
-    }
+fn decoded<R: Rows>(
+    snapshot: &Snapshot,
+    key: &[u8],
+    value: Option<Bytes>,
+) -> Result<Option<R::Value>, StorageFault> {
+    Ok(match value {
+        Some(value) if shows(snapshot, R::TABLE, key, &value)? => Some(decode(&value)?),
+        _ => None,
+    })
 }
 
 impl Summary {
@@ -64,8 +52,8 @@ impl Summary {
     ///
     /// # Errors
     /// [`FsError::Stale`] if its snapshot is deleted.
-    pub(crate) fn moment_of(&self, inode: InodeNumber) -> Result<Option<Moment>, FsError> {
-        let living = |id| self.snapshots.get(&id).map(Moment::of).ok_or(FsError::Stale);
+    pub(crate) fn snapshot_of(&self, inode: InodeNumber) -> Result<Option<&Snapshot>, FsError> {
+        let living = |id| self.snapshots.get(&id).ok_or(FsError::Stale);
         inode.snapshot().map(living).transpose()
     }
 
@@ -95,25 +83,25 @@ impl View {
         self.layers.first::<History>(of_row.starting_at(from))
     }
 
-    /// Returns the row with `key` from a snapshot, or from the live table if `moment` is `None`.
+    /// Returns the row with `key` from a snapshot, or from the live table if `snapshot` is `None`.
     pub(crate) fn get_at<R: Rows>(
         &self,
-        moment: Option<Moment>,
+        snapshot: Option<&Snapshot>,
         key: &R::Key,
     ) -> Result<Option<R::Value>, StorageFault> {
-        let Some(moment) = moment else {
+        let Some(snapshot) = snapshot else {
             return self.get::<R>(key);
         };
         let key = HistoryKey {
             table: R::TABLE,
             row: R::key(key),
-            until: moment.id,
+            until: snapshot.id,
         };
         let value = match self.saved(&key)? {
             Some((_, saved)) => saved,
             None => self.layers.encoded(R::TABLE, &key.row)?,
         };
-        moment.decoded::<R>(&key.row, value)
+        decoded::<R>(snapshot, &key.row, value)
     }
 
     /// Returns a range of the history, row by row.
@@ -136,13 +124,13 @@ impl View {
         Ok(std::iter::from_fn(move || next().transpose()))
     }
 
-    /// Returns the rows in `range` from a snapshot, or from the live table if `moment` is `None`.
-    pub(crate) fn scan_at<R: Rows + 'static>(
-        &self,
-        moment: Option<Moment>,
+    /// Returns the rows in `range` from a snapshot, or from the live table if `snapshot` is `None`.
+    pub(crate) fn scan_at<'a, R: Rows + 'static>(
+        &'a self,
+        snapshot: Option<&'a Snapshot>,
         range: KeyRange,
-    ) -> Result<RowsAt<'_, R>, StorageFault> {
-        let Some(moment) = moment else {
+    ) -> Result<RowsAt<'a, R>, StorageFault> {
+        let Some(snapshot) = snapshot else {
             let rows = self.layers.scan::<R>(range)?;
             return Ok(Box::new(
                 rows.map(|row| row.map(|(key, value)| (key, Some(value)))),
@@ -165,13 +153,20 @@ impl View {
                 (None, None) => return Ok(None),
                 (None, Some((key, value))) => (key, Some(value)),
                 (Some(history), now) => {
-                    match history.entries.into_iter().find(|(until, _)| *until >= moment.id) {
+                    match history
+                        .entries
+                        .into_iter()
+                        .find(|(until, _)| *until >= snapshot.id)
+                    {
                         Some((_, saved)) => (history.row, saved),
                         None => (history.row, now.map(|(_, value)| value)),
                     }
                 }
             };
-            Ok(Some((parse_key::<R>(&key)?, moment.decoded::<R>(&key, value)?)))
+            Ok(Some((
+                parse_key::<R>(&key)?,
+                decoded::<R>(snapshot, &key, value)?,
+            )))
         };
         Ok(Box::new(std::iter::from_fn(move || next().transpose())))
     }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name};
 
-use super::past::Moment;
+use super::past::shows;
 use super::tables::{History, HistoryKey};
 use crate::fault::{Failure, StorageFault};
 use crate::store::overlay::KeyRange;
@@ -101,12 +101,12 @@ impl RowVersions {
 
 impl View {
     /// Whether a snapshot contains an inode to which one of its rows refers.
-    pub(crate) fn has_inode(&self, moment: Moment, inode: InodeNumber) -> Result<bool, StorageFault> {
-        if moment.id > self.summary.omissions.through {
+    pub(crate) fn has_inode(&self, snapshot: &Snapshot, inode: InodeNumber) -> Result<bool, StorageFault> {
+        if snapshot.id > self.summary.omissions.through {
             return Ok(true);
         }
-        let record = self.get_at::<Inodes>(Some(moment), &inode)?;
-        Ok(record.is_some_and(|record| self.summary.is_present(&record, moment.id)))
+        let record = self.get_at::<Inodes>(Some(snapshot), &inode)?;
+        Ok(record.is_some_and(|record| self.summary.is_present(&record, snapshot.id)))
     }
 
     /// Returns the newest snapshot after `after` and up to `until` for which [`View::has_inode`] is true.
@@ -118,7 +118,7 @@ impl View {
     ) -> Result<Option<&Snapshot>, StorageFault> {
         let exists = |snapshot: &&Snapshot| inode.0 < snapshot.next_inode;
         while let Some(snapshot) = self.summary.newest_between(after, until).filter(exists) {
-            if self.has_inode(Moment::of(snapshot), inode)? {
+            if self.has_inode(snapshot, inode)? {
                 return Ok(Some(snapshot));
             }
             // The inode is also absent from the older snapshots that read the same record, so continue with the previous record.
@@ -160,7 +160,7 @@ impl View {
         };
         // An inode that is too new for this snapshot is too new for older ones.
         Ok(match found {
-            Some(snapshot) if Moment::of(snapshot).shows(table, row, Some(value))? => found,
+            Some(snapshot) if shows(snapshot, table, row, value)? => found,
             _ => None,
         })
     }
@@ -170,11 +170,11 @@ impl View {
     /// # Errors
     /// [`FsError::Stale`] if the inode does not exist or is absent.
     pub(crate) fn shown_inode(&self, inode: InodeNumber) -> Result<InodeRecord, Failure> {
-        let moment = self.summary.moment_of(inode)?;
+        let snapshot = self.summary.snapshot_of(inode)?;
         let mut record = self
-            .get_at::<Inodes>(moment, &inode.in_present())?
+            .get_at::<Inodes>(snapshot, &inode.in_present())?
             .ok_or(FsError::Stale)?;
-        let Some(Moment { id, .. }) = moment else {
+        let Some(&Snapshot { id, .. }) = snapshot else {
             return Ok(record);
         };
         // Snapshots do not preserve all rows of an absent inode.
@@ -195,12 +195,16 @@ impl View {
     }
 
     /// Whether a snapshot hides `directory`, because it was below an excluded directory or is in a tree that is being purged.
-    pub(crate) fn is_hidden(&self, moment: Moment, directory: InodeNumber) -> Result<bool, StorageFault> {
-        if moment.id > self.summary.omissions.through {
+    pub(crate) fn is_hidden(
+        &self,
+        snapshot: &Snapshot,
+        directory: InodeNumber,
+    ) -> Result<bool, StorageFault> {
+        if snapshot.id > self.summary.omissions.through {
             return Ok(false);
         }
-        let above = ancestors(directory, |inode| self.get_at::<Inodes>(Some(moment), &inode))?;
-        let is_excluded = |inode: &InodeNumber| self.summary.hides_entries(inode.in_snapshot(moment.id));
+        let above = ancestors(directory, |inode| self.get_at::<Inodes>(Some(snapshot), &inode))?;
+        let is_excluded = |inode: &InodeNumber| self.summary.hides_entries(inode.in_snapshot(snapshot.id));
         Ok(above.is_none_or(|above| above.iter().any(is_excluded)))
     }
 
@@ -272,7 +276,7 @@ impl View {
         range: KeyRange,
     ) -> Result<impl Iterator<Item = Result<DirentKey, StorageFault>> + use<'_>, StorageFault> {
         // A scan of any snapshot also yields the keys that it lacks.
-        let any = self.snapshots().next().map(Moment::of);
+        let any = self.snapshots().next();
         Ok(self
             .scan_at::<Dirents>(any, range)?
             .map(|row| row.map(|(key, _)| key)))

@@ -9,7 +9,6 @@ use quorumfs_proto::snapshot::{
 };
 use quorumfs_proto::{FileKind, InodeNumber, Name, Reply};
 
-use super::past::Moment;
 use crate::fault::Failure;
 use crate::store::overlay::{KeyRange, parse_key};
 use crate::tables::{Dirents, SnapshotSchedule, Table};
@@ -66,7 +65,7 @@ impl View {
             for (depth, directory) in &above {
                 let then = self.resolve(directory.in_snapshot(snapshot.id), &path[*depth..]);
                 if let Ok(found) = Failure::split(then)?
-                    && !self.is_hidden(Moment::of(snapshot), *directory)?
+                    && !self.is_hidden(snapshot, *directory)?
                 {
                     (version.found, version.depth) = (Some(found), *depth as u16);
                     break;
@@ -100,7 +99,7 @@ impl View {
         let mut open = BTreeSet::new();
         for snapshot in self.snapshots() {
             if !self.summary.hides_entries(directory.in_snapshot(snapshot.id))
-                && !self.is_hidden(Moment::of(snapshot), directory)?
+                && !self.is_hidden(snapshot, directory)?
             {
                 open.insert(snapshot.id);
             }

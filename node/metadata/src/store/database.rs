@@ -32,8 +32,6 @@ use crate::tables::Table;
 /// Suffix of the temporary file used to convert a *plain* database, which is one without checksummed blocks.
 const CONVERSION: &str = "converted";
 
-type Hook = Arc<dyn Fn(StorageFault) + Send + Sync>;
-
 /// Calls a hook when any reader first finds corruption.
 #[derive(Clone, Default)]
 pub(crate) struct CorruptionSignal(Arc<Mutex<Corruption>>);
@@ -42,7 +40,7 @@ pub(crate) struct CorruptionSignal(Arc<Mutex<Corruption>>);
 struct Corruption {
     /// The first corruption found.
     found: Option<String>,
-    hook: Option<Hook>,
+    hook: Option<OnCorruption>,
 }
 
 impl CorruptionSignal {
@@ -57,30 +55,21 @@ impl CorruptionSignal {
             corruption.hook.clone()
         };
         if let Some(hook) = hook {
-            hook(StorageFault::corrupt(what));
+            hook(what);
         }
     }
 
     /// Sets the hook. If corruption was found before, the hook is called immediately.
-    pub(crate) fn listen(&self, hook: impl Fn(StorageFault) + Send + Sync + 'static) {
-        let hook: Hook = Arc::new(hook);
+    pub(crate) fn listen(&self, hook: impl Fn(&str) + Send + Sync + 'static) {
+        let hook: OnCorruption = Arc::new(hook);
         let found = {
             let mut corruption = self.0.lock();
             corruption.hook = Some(hook.clone());
             corruption.found.clone()
         };
         if let Some(found) = found {
-            hook(StorageFault::corrupt(found));
+            hook(&found);
         }
-    }
-
-    /// Forwards reports of this signal to `other`, including an earlier one.
-    pub(crate) fn forward_to(&self, other: &CorruptionSignal) {
-        let other = other.clone();
-        self.listen(move |fault| match fault {
-            StorageFault::Damaged { what } => other.raise(&what),
-            fault => other.raise(&fault.to_string()),
-        });
     }
 
     /// Returns `fault`, after raising the signal if it indicates corruption.

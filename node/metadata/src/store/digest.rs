@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorumfs_proto::{Sha256, Timestamp, codec, level};
 use sha2::Digest as _;
 
-use super::overlay::parse_key;
+use super::overlay::{Direction, KeyRange, parse_key};
 use crate::fault::StorageFault;
 use crate::snapshots::tables::History;
 use crate::tables::{InodeRecord, Meta, Record as _, Replicas, Rows as _, Table, decode};
@@ -29,7 +29,7 @@ impl View {
         hasher.update(codec::encode(&self.counters()));
         let mut rows = 0u64;
         for table in Table::ALL {
-            self.layers.for_each_row(table, |key, value| {
+            let hash = |key: &[u8], value: &[u8]| {
                 if table == Table::Meta && (self.feature_level() < level::SPACE || Meta::parse(key).is_some())
                 {
                     return Ok(());
@@ -45,7 +45,10 @@ impl View {
                     pause();
                 }
                 Ok(())
-            })?;
+            };
+            for hashed in self.layers.scan_with(table, KeyRange::ALL, Direction::Up, hash)? {
+                hashed?;
+            }
         }
         Ok(Sha256(hasher.finalize().into()))
     }

@@ -1,7 +1,7 @@
 //! File helpers for replacing the database atomically: temporary files next to it, and the syncs that make a rename durable.
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use quorumfs_blocks::disk::Disk;
 
@@ -9,27 +9,6 @@ use crate::fault::StorageFault;
 
 /// The file name suffix for a Raft snapshot that is being received. A number follows it.
 pub(crate) const INSTALLATION: &str = "install-";
-
-/// A file that is removed on drop, unless it has been renamed.
-pub(crate) struct TemporaryFile(PathBuf);
-
-impl TemporaryFile {
-    /// Creates the guard for a file of this name that is about to be created.
-    pub(crate) fn new(path: PathBuf) -> TemporaryFile {
-        TemporaryFile(path)
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for TemporaryFile {
-    fn drop(&mut self) {
-        // A file that cannot be removed now is removed when the store is opened next.
-        let _ = remove_leftover(&self.0);
-    }
-}
 
 pub(crate) fn remove_unfinished_installations(path: &Path) -> Result<(), StorageFault> {
     let prefix = path.with_added_extension(INSTALLATION);

@@ -15,32 +15,26 @@ pub(crate) mod check;
 pub(crate) mod database;
 mod digest;
 mod files;
-pub(crate) mod options;
 pub(crate) mod overlay;
 pub(crate) mod raft_snapshot;
-mod state;
 pub(crate) mod summary;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
-use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::layout::LayoutTable;
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use self::database::{CorruptionSignal, Database};
 use self::files::{
-    INSTALLATION, remove_leftover, remove_unfinished_installations, require_space, sync_directory_of,
-    sync_file,
+    remove_leftover, remove_unfinished_installations, require_space, sync_directory_of, sync_file,
 };
-use self::options::MetadataOptions;
-use self::overlay::{Base, Overlay};
-use self::raft_snapshot::{Installation, RaftSnapshot, Received};
-use self::state::StoreState;
+use self::overlay::{Base, Layers, Overlay};
+use self::summary::Summary;
 use super::command::{Applied, LogCommand};
 use super::fault::StorageFault;
 use super::limits::level;
@@ -54,6 +48,30 @@ use crate::apply::writer::RowWriter;
 const PAGE_BYTES: u64 = 4096;
 /// The permissions of a new root directory.
 const ROOT_MODE: u16 = 0o755;
+
+/// The default size limit of the active overlay. Flushing an overlay of this size takes about a second.
+const OVERLAY_BYTES_MAX: u64 = 64 << 20;
+/// The default size of redb's page cache. The kernel also caches the file, so a miss usually costs only two cached reads and a
+/// checksum.
+const CACHE_BYTES: usize = 96 << 20;
+
+/// Options of a metadata store.
+#[derive(Clone, Copy, Debug)]
+pub struct MetadataOptions {
+    /// Above this many bytes of overlay, callers of [`Batch::apply`] should wait for a flush.
+    pub overlay_bytes_max: u64,
+    /// Memory for the database's page cache.
+    pub cache_bytes: usize,
+}
+
+impl Default for MetadataOptions {
+    fn default() -> MetadataOptions {
+        MetadataOptions {
+            overlay_bytes_max: OVERLAY_BYTES_MAX,
+            cache_bytes: CACHE_BYTES,
+        }
+    }
+}
 
 /// The metadata of one node.
 #[derive(quorumfs_macros::ThreadSafe)]
@@ -125,7 +143,8 @@ impl MetadataStore {
     /// Sets a hook that is called once, when a reader finds corruption on the disk. From then on the state cannot be relied on. The
     /// reader gets an error as well.
     pub fn on_corruption(&self, hook: impl Fn(StorageFault) + Send + Sync + 'static) {
-        self.corruption.listen(hook);
+        self.corruption
+            .listen(move |what| hook(StorageFault::corrupt(what)));
     }
 
     /// Returns an immutable view of the current state, without waiting for an apply or a flush.
@@ -254,52 +273,9 @@ impl MetadataStore {
         database.guarded(|| Ok(database.begin_durable()?.commit()?))
     }
 
-    /// Begins a stable read of the durable state; applies and flushes continue meanwhile.
-    pub fn snapshot(&self) -> RaftSnapshot {
-        let state = self.state.lock();
-        RaftSnapshot::new(state.view.layers.base.clone(), state.durable_position.clone())
-    }
-
     /// Returns the durable state of the database.
     fn base(&self) -> Arc<Base> {
         self.state.lock().view.layers.base.clone()
-    }
-
-    /// Begins to receive a Raft snapshot into a new file beside the database.
-    pub fn begin_install(&self) -> Result<Installation, StorageFault> {
-        let number = self.installations.fetch_add(1, Ordering::Relaxed);
-        let purpose = format!("{INSTALLATION}{number}");
-        // Corruption in that file does not concern this state until it is installed.
-        Installation::begin(self.path.with_added_extension(purpose), self.options)
-    }
-
-    /// Replaces the state with a received snapshot. The caller must be the one that applies entries, and must have no batch open.
-    /// Waits for a running flush, drops the overlays, and durably renames the new file over the old one, which needs no free space.
-    /// Existing views keep the old state.
-    pub fn install(&self, received: Received) -> Result<Position, StorageFault> {
-        let _no_flush = self.flushing.lock();
-        let Received {
-            state: mut next,
-            file,
-        } = received;
-        within_quota(|| std::fs::rename(file.path(), &self.path))
-            .map_err(StorageFault::io("put the snapshot in place"))?;
-        sync_directory_of(&self.path)?;
-        let position = next.durable_position.clone();
-        next.view
-            .layers
-            .base
-            .database()
-            .corruption()
-            .forward_to(&self.corruption);
-        let replaced = {
-            let mut state = self.state.lock();
-            next.freezes = state.freezes + 1;
-            next.view.summary.named_change.generation = state.view.summary.named_change.generation + 1;
-            std::mem::replace(&mut *state, next)
-        };
-        drop(replaced);
-        Ok(position)
     }
 
     /// Makes a batch visible.
@@ -353,6 +329,36 @@ impl MetadataStore {
     fn check_space(&self, frozen: &Overlay) -> Result<(), StorageFault> {
         let needed_bytes = self.flush_bytes_max(frozen.row_count(), frozen.bytes())?;
         require_space(&self.path, frozen.bytes(), needed_bytes)
+    }
+}
+
+/// The published state. All its fields change together, under one lock.
+struct StoreState {
+    view: View,
+    /// The position of the frozen overlay, if there is one.
+    frozen_position: Position,
+    durable_position: Position,
+    /// Counts calls of [`MetadataStore::freeze`] that froze an overlay, and Raft snapshot
+    /// installations. A batch uses the count to detect that the active overlay was replaced after the batch began.
+    freezes: u64,
+}
+
+impl StoreState {
+    /// Returns the state of a database without overlays.
+    fn open(database: Arc<Database>) -> Result<StoreState, StorageFault> {
+        let layers = Layers {
+            active: Arc::new(Overlay::new()),
+            frozen: None,
+            base: Arc::new(Base::open(database)?),
+        };
+        let summary = Summary::load(&layers)?;
+        let position = summary.position.clone();
+        Ok(StoreState {
+            view: View { layers, summary },
+            frozen_position: position.clone(),
+            durable_position: position,
+            freezes: 0,
+        })
     }
 }
 

@@ -315,13 +315,13 @@ impl Layers {
         self.scan_with(R::TABLE, range, Direction::Up, |key, _| parse_key::<R>(key))
     }
 
-    pub(crate) fn scan_with<T>(
+    pub(crate) fn scan_with<T, D: FnMut(&[u8], &[u8]) -> Result<T, StorageFault>>(
         &self,
         table: Table,
         range: KeyRange,
         direction: Direction,
-        decode: fn(&[u8], &[u8]) -> Result<T, StorageFault>,
-    ) -> Result<impl Iterator<Item = Result<T, StorageFault>> + use<'_, T>, StorageFault> {
+        mut decode: D,
+    ) -> Result<impl Iterator<Item = Result<T, StorageFault>> + use<'_, T, D>, StorageFault> {
         let mut scan = match range.is_void() {
             true => None,
             false => Some(
@@ -332,26 +332,13 @@ impl Layers {
         };
         Ok(std::iter::from_fn(move || {
             let scanned = scan.as_mut()?;
-            let row = self.base.database.guarded(|| scanned.next_row(decode));
+            let row = self.base.database.guarded(|| scanned.next_row(&mut decode));
             let row = row.transpose();
             if matches!(row, Some(Err(_))) {
                 scan = None;
             }
             row
         }))
-    }
-
-    /// Calls a function with every row of `table`, encoded, in the order of keys.
-    pub(crate) fn for_each_row(
-        &self,
-        table: Table,
-        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageFault>,
-    ) -> Result<(), StorageFault> {
-        self.base.database.guarded(|| {
-            let mut scan = Scan::new(self, table, &KeyRange::ALL, Direction::Up)?;
-            while scan.next_row(&mut visit)?.is_some() {}
-            Ok(())
-        })
     }
 }
 

@@ -10,19 +10,77 @@
 use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
+use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::codec::DecodeError;
 
 use super::database::Database;
-use super::files::{TemporaryFile, require_space, sync_file};
-use super::options::MetadataOptions;
+use super::files::{INSTALLATION, remove_leftover, require_space, sync_directory_of, sync_file};
 use super::overlay::Base;
-use super::state::StoreState;
+use super::{MetadataStore, StoreState};
 use crate::fault::StorageFault;
 use crate::tables::{Position, Table};
 use crate::view::View;
+
+impl MetadataStore {
+    /// Begins a stable read of the durable state; applies and flushes continue meanwhile.
+    pub fn snapshot(&self) -> RaftSnapshot {
+        let state = self.state.lock();
+        RaftSnapshot {
+            base: state.view.layers.base.clone(),
+            position: state.durable_position.clone(),
+        }
+    }
+
+    /// Begins to receive a Raft snapshot into a new file beside the database.
+    pub fn begin_install(&self) -> Result<Installation, StorageFault> {
+        let number = self.installations.fetch_add(1, Ordering::Relaxed);
+        let path = self.path.with_added_extension(format!("{INSTALLATION}{number}"));
+        // Corruption in that file does not concern this state until it is installed.
+        let database = Database::create(&path, self.options.cache_bytes)?;
+        let installation = Installation {
+            transaction: database.begin_durable()?,
+            database,
+            file: TemporaryFile(path),
+            bytes: 0,
+        };
+        installation.check_space()?;
+        Ok(installation)
+    }
+
+    /// Replaces the state with a received snapshot. The caller must be the one that applies entries, and must have no batch open.
+    /// Waits for a running flush, drops the overlays, and durably renames the new file over the old one, which needs no free space.
+    /// Existing views keep the old state.
+    pub fn install(&self, received: Received) -> Result<Position, StorageFault> {
+        let _no_flush = self.flushing.lock();
+        let Received {
+            state: mut next,
+            file,
+        } = received;
+        within_quota(|| std::fs::rename(&file.0, &self.path))
+            .map_err(StorageFault::io("put the snapshot in place"))?;
+        sync_directory_of(&self.path)?;
+        let position = next.durable_position.clone();
+        let signal = self.corruption.clone();
+        next.view
+            .layers
+            .base
+            .database()
+            .corruption()
+            .listen(move |what| signal.raise(what));
+        let replaced = {
+            let mut state = self.state.lock();
+            next.freezes = state.freezes + 1;
+            next.view.summary.named_change.generation = state.view.summary.named_change.generation + 1;
+            std::mem::replace(&mut *state, next)
+        };
+        drop(replaced);
+        Ok(position)
+    }
+}
 
 /// A row of any table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,10 +100,6 @@ pub struct RaftSnapshot {
 }
 
 impl RaftSnapshot {
-    pub(super) fn new(base: Arc<Base>, position: Position) -> RaftSnapshot {
-        RaftSnapshot { base, position }
-    }
-
     /// Returns the log position of the snapshot.
     pub fn position(&self) -> &Position {
         &self.position
@@ -98,8 +152,8 @@ pub struct Installation {
 
 /// A completely received snapshot in its own durable file. The file is removed on drop unless it is installed.
 pub struct Received {
-    pub(super) state: StoreState,
-    pub(super) file: TemporaryFile,
+    state: StoreState,
+    file: TemporaryFile,
 }
 
 impl Received {
@@ -110,19 +164,6 @@ impl Received {
 }
 
 impl Installation {
-    pub(super) fn begin(path: PathBuf, options: MetadataOptions) -> Result<Installation, StorageFault> {
-        let database = Database::create(&path, options.cache_bytes)?;
-        let transaction = database.begin_durable()?;
-        let installation = Installation {
-            transaction,
-            database,
-            file: TemporaryFile::new(path),
-            bytes: 0,
-        };
-        installation.check_space()?;
-        Ok(installation)
-    }
-
     /// Adds rows that follow those added before.
     ///
     /// # Errors
@@ -141,7 +182,7 @@ impl Installation {
         self.check_space()?;
         let (database, transaction) = (self.database, self.transaction);
         database.guarded(|| Ok(transaction.commit()?))?;
-        sync_file(self.file.path())?;
+        sync_file(&self.file.0)?;
         Ok(Received {
             state: StoreState::open(Arc::new(database))?,
             file: self.file,
@@ -150,12 +191,12 @@ impl Installation {
 
     /// Fails before the snapshot uses up the disk space that the log and flushes need.
     fn check_space(&self) -> Result<(), StorageFault> {
-        let written_bytes = std::fs::metadata(self.file.path())
+        let written_bytes = std::fs::metadata(&self.file.0)
             .map_err(StorageFault::io("get the size of a snapshot's file"))?
             .len();
         // Pages are two thirds full; the bytes already in the file are not needed again.
         let needed_bytes = (self.bytes * 3 / 2).saturating_sub(written_bytes) + FLUSH_MARGIN_BYTES;
-        require_space(self.file.path(), self.bytes, needed_bytes)
+        require_space(&self.file.0, self.bytes, needed_bytes)
     }
 }
 
@@ -190,4 +231,14 @@ pub(super) fn has_valid_checksum(value: &[u8]) -> bool {
     value
         .split_last_chunk::<4>()
         .is_some_and(|(body, crc)| crc32c::crc32c(body) == u32::from_le_bytes(*crc))
+}
+
+/// A file that is removed on drop, unless it has been renamed.
+struct TemporaryFile(PathBuf);
+
+impl Drop for TemporaryFile {
+    fn drop(&mut self) {
+        // A file that cannot be removed now is removed when the store is opened next.
+        let _ = remove_leftover(&self.0);
+    }
 }

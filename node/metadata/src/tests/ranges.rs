@@ -113,7 +113,7 @@ proptest! {
                     if !clears && at < end {
                         let record = node.view().inode(inode).unwrap();
                         let view = node.view();
-                        let (extents, _) = view.extents_within(None, &record, at as u64..end as u64, 1000).unwrap();
+                        let (extents, _) = view.extents_within(&record, at as u64..end as u64, 1000).unwrap();
                         let covered: u64 = extents
                             .iter()
                             .filter_map(|extent| extent.within(at as u64..end as u64))

@@ -11,6 +11,7 @@
 use quorumfs_proto::query::{DirectoryPage, EntryDetail};
 use quorumfs_proto::quota::{Quota, QuotaLimits};
 use quorumfs_proto::scope::Scope;
+use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Name, Query, Reply, SessionId, Timestamp,
 };
@@ -20,7 +21,6 @@ use super::{ClusterKey, MountToken, TokenId};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::QUOTAS_MAX;
 use crate::quotas::queries::NO_DIRECTORY;
-use crate::snapshots::past::Moment;
 use crate::tables::Inodes;
 use crate::view::View;
 
@@ -28,7 +28,7 @@ impl View {
     /// Whether the chain of boundaries that begins with `boundary` reaches `root`.
     pub(crate) fn reaches(
         &self,
-        moment: Option<Moment>,
+        snapshot: Option<&Snapshot>,
         mut boundary: InodeNumber,
         root: InodeNumber,
     ) -> Result<bool, StorageFault> {
@@ -39,11 +39,11 @@ impl View {
             if boundary == NO_DIRECTORY {
                 break;
             }
-            boundary = match self.summary.quotas.get(&boundary).filter(|_| moment.is_none()) {
+            boundary = match self.summary.quotas.get(&boundary).filter(|_| snapshot.is_none()) {
                 Some(quota) => quota.around,
                 // Quotas have no history, and an unlinked inode may record a directory that is no longer a boundary.
                 None => self
-                    .get_at::<Inodes>(moment, &boundary)?
+                    .get_at::<Inodes>(snapshot, &boundary)?
                     .map_or(NO_DIRECTORY, |directory| directory.quota_directory),
             };
         }
@@ -57,16 +57,19 @@ impl View {
         inode: InodeNumber,
     ) -> Result<bool, StorageFault> {
         let (live, root) = (inode.in_present(), confinement.scope.root);
-        let Ok(moment) = self.summary.moment_of(if inode.is_list() { live } else { inode }) else {
+        let Ok(snapshot) = self
+            .summary
+            .snapshot_of(if inode.is_list() { live } else { inode })
+        else {
             return Ok(false);
         };
-        if moment.is_some_and(|moment| moment.id <= confinement.hidden_through) {
+        if snapshot.is_some_and(|snapshot| snapshot.id <= confinement.hidden_through) {
             return Ok(false);
         }
-        let Some(record) = self.get_at::<Inodes>(moment, &live)? else {
+        let Some(record) = self.get_at::<Inodes>(snapshot, &live)? else {
             return Ok(false);
         };
-        Ok(live == root || self.reaches(moment, record.quota_directory, root)?)
+        Ok(live == root || self.reaches(snapshot, record.quota_directory, root)?)
     }
 
     /// Returns a mount token, even if it has expired or is not ready.

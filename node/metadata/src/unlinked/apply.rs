@@ -32,7 +32,7 @@ use crate::apply::writer::{KeptFor, RowWriter};
 use crate::command::UnlinkedReply;
 use crate::content::apply::{free_extents, remove_extent};
 use crate::fault::{Failure, StorageFault};
-use crate::namespace::apply::trees::empty;
+use crate::namespace::apply::entries::empty;
 use crate::quotas::apply::unnamed::quotas_for_unnamed;
 use crate::store::overlay::KeyRange;
 use crate::tables::{

@@ -4,4 +4,3 @@ pub(crate) mod attributes;
 pub(crate) mod conditions;
 pub(crate) mod creation;
 pub(crate) mod entries;
-pub(crate) mod trees;

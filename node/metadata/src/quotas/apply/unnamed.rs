@@ -93,11 +93,7 @@ impl RowWriter {
         for directory in &record.quotas {
             let total = self.get::<UnnamedBytes>(directory)?.unwrap_or(0);
             let total = total.saturating_sub(before).saturating_add(bytes);
-            if total == 0 {
-                self.remove::<UnnamedBytes>(directory);
-            } else {
-                self.put::<UnnamedBytes>(directory, &total);
-            }
+            self.put_or_remove::<UnnamedBytes>(directory, &total);
             let limit = self
                 .summary
                 .quotas

@@ -54,9 +54,7 @@ impl RowWriter {
 
     /// Applies a snapshot action. A rejected action changes nothing.
     pub(crate) fn change_snapshots(&mut self, action: &SnapshotAction) -> Result<OperationResult, Failure> {
-        if self.summary.feature_level < action.level() {
-            return Err(FsError::NotSupported.into());
-        }
+        self.require_level(action.level())?;
         let described = |snapshot| Ok(OperationResult::Snapshot(Box::new(snapshot)));
         match action {
             SnapshotAction::Create(name, kind) => return described(self.create_snapshot(name, *kind)?),

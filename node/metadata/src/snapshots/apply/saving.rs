@@ -9,7 +9,7 @@ use quorumfs_proto::snapshot::SnapshotId;
 
 use crate::apply::writer::{KeptFor, RowWriter};
 use crate::fault::StorageFault;
-use crate::snapshots::past::Moment;
+use crate::snapshots::past::knows_owner;
 use crate::snapshots::pruning::kept_extent;
 use crate::snapshots::tables::{History, HistoryKey};
 use crate::store::overlay::Cell;
@@ -31,13 +31,13 @@ impl RowWriter {
             KeptFor::All | KeptFor::Before(_) => newest,
             KeptFor::None => None,
         };
-        let Some(moment) = newest.map(Moment::of).filter(|moment| moment.knows_owner(row)) else {
+        let Some(snapshot) = newest.filter(|snapshot| knows_owner(snapshot, row)) else {
             return Ok(());
         };
         let before = self.layers.encoded(table, row)?;
-        let showing = |value| self.newest_showing((table, row), value, SnapshotId(0), moment.id);
+        let showing = |value| self.newest_showing((table, row), value, SnapshotId(0), snapshot.id);
         let mut until = showing(before.as_deref())?.map(|snapshot| snapshot.id);
-        if until != Some(moment.id) {
+        if until != Some(snapshot.id) {
             until = until.max(showing(new.as_deref())?.map(|snapshot| snapshot.id));
         }
         let Some(until) = until else {

@@ -7,13 +7,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::AddAssign;
 
-use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 use quorumfs_proto::{FsError, InodeNumber};
 
 use super::scan::Scan;
 use crate::fault::{Failure, StorageFault};
 use crate::namespace::names::Budget;
-use crate::snapshots::past::Moment;
 use crate::store::overlay::KeyRange;
 use crate::tables::Dirents;
 use crate::view::View;
@@ -55,8 +54,8 @@ struct Sums {
 }
 
 impl Sums {
-    fn move_files_to_directories(&mut self, view: &View, moment: Moment) -> Result<(), StorageFault> {
-        for row in view.scan_at::<Dirents>(Some(moment), KeyRange::ALL)? {
+    fn move_files_to_directories(&mut self, view: &View, snapshot: &Snapshot) -> Result<(), StorageFault> {
+        for row in view.scan_at::<Dirents>(Some(snapshot), KeyRange::ALL)? {
             if self.files.is_empty() {
                 break;
             }
@@ -94,7 +93,7 @@ impl View {
         id: SnapshotId,
         count_max: usize,
     ) -> Result<Vec<RetainingDirectory>, Failure> {
-        let moment = Moment::of(self.summary.snapshots.get(&id).ok_or(FsError::NotFound)?);
+        let snapshot = self.summary.snapshots.get(&id).ok_or(FsError::NotFound)?;
         let (mut sums, mut outcome) = (Sums::default(), Ok(()));
         Scan::new(self).data_of(id, |file, bytes, holders| {
             if outcome.is_err() {
@@ -106,16 +105,16 @@ impl View {
                 _ => sizes.shared += bytes,
             }
             if sums.files.len() == FILES_MAX {
-                outcome = sums.move_files_to_directories(self, moment);
+                outcome = sums.move_files_to_directories(self, snapshot);
             }
         })?;
         outcome?;
-        sums.move_files_to_directories(self, moment)?;
+        sums.move_files_to_directories(self, snapshot)?;
 
         let (mut found, mut budget) = (Vec::new(), Budget { rows: u64::MAX });
         let mut known = BTreeMap::from([(InodeNumber::ROOT, b"/".to_vec())]);
         for (directory, sizes) in sums.take_largest(count_max) {
-            match self.path_of_directory(Some(moment), directory, &mut known, &mut budget)? {
+            match self.path_of_directory(Some(snapshot), directory, &mut known, &mut budget)? {
                 Some(mut path) => {
                     path.pop_if(|_| directory != InodeNumber::ROOT);
                     found.push((Some(path), sizes));

@@ -60,9 +60,7 @@ impl RowWriter {
         token: &MountToken,
         cluster_key: ClusterKey,
     ) -> Result<(), Failure> {
-        if self.summary.feature_level < level::MOUNT_TOKENS {
-            return Err(FsError::NotSupported.into());
-        }
+        self.require_level(level::MOUNT_TOKENS)?;
         let known = self.summary.scopes.tokens.get(&id);
         if known.is_some_and(|known| (known.secret, known.scope) == (token.secret, token.scope)) {
             return Ok(());
@@ -147,10 +145,8 @@ impl RowWriter {
             self.remove::<Reservations>(key);
         }
         let work_left = work_max - keys.len() as u32;
-        if work_left > 0 && removed.is_empty() {
-            self.remove::<RemovedTokens>(&());
-        } else if work_left > 0 {
-            self.put::<RemovedTokens>(&(), &removed);
+        if work_left > 0 {
+            self.put_or_remove::<RemovedTokens>(&(), &removed);
         }
         Ok(work_left)
     }

@@ -171,10 +171,6 @@ pub(crate) fn use_reservation(transaction: &mut Transaction, inode: InodeNumber)
     if !unused.remove(inode.0) {
         return Err(FsError::Stale.into());
     }
-    if unused == NumberBlock::default() {
-        transaction.writer.remove::<Reservations>(&key);
-    } else {
-        transaction.writer.put::<Reservations>(&key, &unused);
-    }
+    transaction.writer.put_or_remove::<Reservations>(&key, &unused);
     Ok(())
 }
