@@ -15,7 +15,6 @@ use quorumfs_node_cluster::logging::Limited;
 use quorumfs_node_cluster::membership::identity::DataDirectory;
 use quorumfs_node_cluster::membership::recover::{Consent, recover, rejoin};
 use quorumfs_node_storage::private_files;
-use quorumfs_runtime::Retry;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
@@ -124,7 +123,7 @@ fn wait_for_network(arguments: &[OsString]) -> Result<Config, ConfigError> {
             tell_service_manager(NotifyState::Ready);
             reported = reason;
         }
-        Retry::every(NETWORK_CHECK_INTERVAL).again_blocking();
+        std::thread::sleep(NETWORK_CHECK_INTERVAL);
     }
 }
 

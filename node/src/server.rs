@@ -45,7 +45,7 @@ use quorumfs_metadata::Position;
 use quorumfs_node_cluster::config::{ADDRESS_FILE, Config};
 use quorumfs_node_cluster::membership::bootstrap::find_membership;
 use quorumfs_node_cluster::membership::formats::{LOG_DIRECTORY, METADATA_FILE};
-use quorumfs_node_cluster::membership::rejoin::{Permission, RejoinRequest, StateDiscarded};
+use quorumfs_node_cluster::membership::rejoin::{RejoinRequest, StateDiscarded};
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_node_leader::connection_info::require_role_of_node;
 use quorumfs_node_leader::leases::Leases;
@@ -197,8 +197,8 @@ async fn may_start_again(
         why,
     };
     match rejoining.wait(|waits| node.set_trouble(waits)).await {
-        Permission::Granted => error,
-        Permission::Withdrawn(reason) => StartAgain::AsItWas(reason).into(),
+        Ok(()) => error,
+        Err(reason) => StartAgain::AsItWas(reason).into(),
     }
 }
 

@@ -34,6 +34,7 @@ use quorumfs_api::nodes::NodeSummary;
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_runtime::{Leader as _, Step, StepResult};
 use quorumfs_wire as wire;
+use tokio::sync::Notify;
 use tracing::{info, warn};
 
 use self::encoding::{VIEWS_MAX, node_from_wire, view_from_wire, view_to_wire};
@@ -69,6 +70,8 @@ pub struct HealthMonitor {
     clock: Arc<ClockMonitor>,
     /// Receives the members' reports of their space.
     pub space: Arc<SpaceMonitor>,
+    /// Wakes its waiters after each round of status reports.
+    pub reported: Notify,
     // One entry per member, including this node. The lock is never held across an await.
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     confirmation: Mutex<Option<Confirmation>>,
@@ -116,6 +119,7 @@ impl HealthMonitor {
             interval,
             clock: clock.clone(),
             space: space.clone(),
+            reported: Notify::new(),
             peers: Mutex::default(),
             confirmation: Mutex::default(),
             committed: Mutex::default(),

@@ -20,7 +20,7 @@ use quorumfs_metadata::{Failure, LogBody, Move, Plan, Prepared, Survey, SurveyCu
 use quorumfs_node_storage::pacer::Pace;
 use quorumfs_planner::thresholds::BACKGROUND_PERCENT;
 use quorumfs_proto::{ChunkId, InodeNumber};
-use quorumfs_runtime::{Retry, Step, StepResult};
+use quorumfs_runtime::{Step, StepResult};
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -335,7 +335,7 @@ impl Compactor {
                 Err(reason) => {
                     debug!(%reason, "a step of compaction failed; it is tried again later");
                     self.metrics.compaction.lock().failures += 1;
-                    Retry::every(RETRY_AFTER).again().await;
+                    sleep(RETRY_AFTER).await;
                     (has_found_work, attempts) = (true, attempts + 1);
                     // One failing move must not hold up the others.
                     if attempts < ATTEMPTS_MAX {

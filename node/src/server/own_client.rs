@@ -60,12 +60,7 @@ async fn open_client(
     };
     let filesystem = Filesystem::new(connected.clone(), filesystem_options(), &context.tasks);
     client.send_replace(ClientHandle::Ready(filesystem));
-    let keeping = (config.data, connected);
-    context
-        .tasks
-        .supervise("session-credential", keeping, |(directory, client)| async move {
-            credential::keep(&directory, client).await;
-        });
+    credential::start(&context.tasks, &config.data, connected);
     Ok(Step::Done)
 }
 

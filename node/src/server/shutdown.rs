@@ -9,7 +9,6 @@ use quorumfs_consensus::transport::Purpose;
 use quorumfs_node_leader::mounts::STOP_GRACE;
 use quorumfs_node_leader::sessions::living_mounts;
 use quorumfs_proto::level;
-use quorumfs_runtime::Retry;
 use quorumfs_wire::AdministerMountsRequest;
 use quorumfs_wire::administer_mounts_request::Action;
 
@@ -34,7 +33,7 @@ pub(super) async fn let_mounts_commit(node: &Node) {
         // Only the pauses count, because a leader may be replaced after it has waited for the mounts.
         let mut searched = Duration::ZERO;
         while !request_commits(parts).await && searched < LEADER_TIMEOUT {
-            Retry::every(LEADER_POLL_INTERVAL).again().await;
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
             searched += LEADER_POLL_INTERVAL;
         }
     };

@@ -102,6 +102,7 @@ impl HealthMonitor {
                 status.get_or_insert((began, report));
             }
         }
+        self.reported.notify_waiters();
         let mut sound = self.members();
         sound.retain(NodeView::participates);
         let is_sound = |id: &NodeId| sound.iter().any(|member| member.id == *id);

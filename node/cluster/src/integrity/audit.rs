@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use quorumfs_api::healing::{AuditOutcome, AuditReport};
 use quorumfs_proto::{Member, NodeId, Sha256};
 use quorumfs_runtime::Leader as _;
-use quorumfs_runtime::{Retry, Step, StepResult};
+use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use tokio::sync::SetOnce;
 use tracing::{debug, error, warn};
@@ -193,11 +193,12 @@ impl Auditor {
     /// Polls the other members for their digests until all have responded, a majority disagrees with this node, `QUERY_TIMEOUT_MS`
     /// has passed, or a newer audit begins. If a majority disagrees, gives up leadership and triggers the rebuild.
     async fn compare(&self, index: u64, own: Sha256) {
+        let consensus = &self.context.consensus;
         let began = Instant::now();
-        let mut answers = BTreeMap::from([(self.context.consensus.id(), own)]);
+        let mut answers = BTreeMap::from([(consensus.id(), own)]);
         loop {
-            let voters = self.context.consensus.voters();
-            let mut open = self.context.consensus.members();
+            let voters = consensus.voters();
+            let mut open = consensus.members();
             let members = BTreeSet::from_iter(open.iter().map(|member| member.id));
             open.retain(|member| !answers.contains_key(&member.id));
             let asked = open.iter().map(|member| self.ask(member, index));
@@ -205,7 +206,7 @@ impl Auditor {
                 answers.extend(answer.map(|digest| (member.id, digest)));
             }
             // Ignore nodes that have left. A learner checks itself, but its digest decides nothing for other nodes.
-            answers.retain(|node, _| members.contains(node) || *node == self.context.consensus.id());
+            answers.retain(|node, _| members.contains(node) || *node == consensus.id());
             let outcome = outcome_of(&answers, own, &voters);
             let awaits_learners = outcome == AuditOutcome::Agreed && began.elapsed() < LEARNER_TIMEOUT;
             let awaited = if awaits_learners { &members } else { &voters };
@@ -225,23 +226,19 @@ impl Auditor {
             if is_over {
                 conclude(index, outcome, &slots(false));
                 if outcome == AuditOutcome::Contradicted {
-                    self.context.consensus.stand_down();
+                    consensus.stand_down();
                     let note = self.note.clone();
                     // A panic has been logged; the result stands in any case.
                     let _ = quorumfs_runtime::blocking(move || note(index)).await;
                     let agreed = majority(&answers, &voters);
-                    self.context
-                        .consensus
-                        .step_down(|node| agreed.contains(&node))
-                        .await;
+                    consensus.step_down(|node| agreed.contains(&node)).await;
                     // The first such audit has already triggered the rebuild.
                     let _ = self.contradicted.set(index);
                 }
                 return;
             }
-            Retry::every(QUERY_INTERVAL).again().await;
             // A newer audit replaces this one.
-            if self.context.consensus.has_audited() {
+            if consensus.within(QUERY_INTERVAL, || consensus.has_audited()).await {
                 return;
             }
         }

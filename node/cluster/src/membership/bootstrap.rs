@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_proto::{ClusterId, Member};
-use quorumfs_runtime::{Retry, Step, StepResult};
+use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use sha2::Digest as _;
 use tracing::{error, info, warn};
@@ -93,7 +93,7 @@ pub async fn find_membership(
             warn!("not serving yet: {reason}");
         }
         *waiting_for.lock() = Some(reason);
-        Retry::every(ASK_INTERVAL).again().await;
+        tokio::time::sleep(ASK_INTERVAL).await;
     };
     profile.record(begins_table)?;
     directory.bind(membership.clone())?;

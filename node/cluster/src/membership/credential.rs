@@ -2,12 +2,15 @@
 //!
 //! The file holds the session and its 32 secret bytes in the versioned encoding. It is removed when the session is closed cleanly.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use quorumfs_client::Client;
 use quorumfs_proto::codec;
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
+use quorumfs_runtime::{Step, StepResult, Tasks};
 use tracing::warn;
 
 /// File with the session's ID and secret.
@@ -16,34 +19,39 @@ const SESSION_FILE: &str = "session";
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Ends the session of the previous process, which must have exited because this process holds the directory lock. Then keeps the
-/// current session's credential on disk for the next process. Never returns.
-pub async fn keep(directory: &Path, client: Client) {
-    let file = &directory.join(SESSION_FILE);
-    match std::fs::read(file).ok().as_deref().map(codec::decode) {
-        Some(Ok(predecessor)) => client.end_predecessor(predecessor).await,
-        Some(Err(error)) => {
-            warn!(%error, file = %file.display(), "cannot read the last session of this node; it will expire")
-        }
-        None => {}
-    }
-    let mut kept = None;
-    loop {
-        let generation = client.generation();
-        if kept != Some(generation) {
-            match atomic_file::replace(
-                file,
-                &codec::encode(&client.credential()),
-                PRIVATE,
-                Flush::Nothing,
-            ) {
-                Ok(()) => kept = Some(generation),
-                Err(error) => {
-                    warn!(%error, file = %file.display(), "cannot store the session's secret; after a restart the session will be left to expire")
-                }
+/// current session's credential on disk for the next process.
+pub fn start(tasks: &Arc<Tasks>, directory: &Path, client: Client) {
+    tasks
+        .worker("session-credential", &(directory.join(SESSION_FILE), client))
+        .now_and_every(POLL_INTERVAL)
+        .logging(|line| warn!("{line}"))
+        .start_with_state(keep);
+}
+
+/// `kept` is the generation of the session in the file, once this process has written it.
+async fn keep((file, client): (PathBuf, Client), kept: &mut Option<u64>) -> StepResult {
+    if kept.is_none()
+        && let Ok(bytes) = std::fs::read(&file)
+    {
+        match codec::decode(&bytes) {
+            Ok(predecessor) => client.end_predecessor(predecessor).await,
+            Err(error) => {
+                warn!(%error, file = %file.display(), "cannot read the last session of this node; it will expire")
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
+    let generation = client.generation();
+    if *kept != Some(generation) {
+        atomic_file::replace(
+            &file,
+            &codec::encode(&client.credential()),
+            PRIVATE,
+            Flush::Nothing,
+        )
+        .context("cannot store the session's secret; after a restart the session will be left to expire")?;
+        *kept = Some(generation);
+    }
+    Ok(Step::Idle)
 }
 
 /// Removes the file, because the session was ended.

@@ -12,6 +12,7 @@ use tracing::{info, warn};
 
 use crate::replication::Context;
 use crate::replication::space::SpaceMonitor;
+use anyhow::Context as _;
 use quorumfs_metadata::{ClusterKey, LogBody, level};
 use quorumfs_runtime::{Step, StepResult};
 
@@ -40,24 +41,23 @@ async fn step((context, space): (Arc<Context>, Arc<SpaceMonitor>)) -> StepResult
         let view = context.view();
         (view.feature_level(), view.cluster_key().is_some())
     };
+    let mut created = Ok(());
     if now >= level::OBJECTS && !has_key {
         // S3 secrets and share links are derived from this key.
         let body = LogBody::SetClusterKey(ClusterKey(rand::random()));
-        if let Err(error) = context.propose(body).await {
-            warn!(%error, "cannot create the cluster key; will retry");
-        }
+        created = context.propose(body).await.map(drop);
     }
     if now < level::NEWEST
         && let Some(level) = space.common_feature_level().await.filter(|level| *level > now)
     {
-        match context.propose(LogBody::RaiseFeatureLevel { level }).await {
-            Ok(_) => {
-                info!(level, "the feature level was raised: all members support it");
-                return Ok(Step::Busy);
-            }
-            Err(error) => warn!(%error, level, "cannot raise the feature level; will retry"),
-        }
+        context
+            .propose(LogBody::RaiseFeatureLevel { level })
+            .await
+            .context("cannot raise the feature level")?;
+        info!(level, "the feature level was raised: all members support it");
+        return Ok(Step::Busy);
     }
+    created.context("cannot create the cluster key")?;
     Ok(if now > level::FIRST {
         Step::Idle
     } else {

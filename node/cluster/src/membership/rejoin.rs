@@ -72,16 +72,6 @@ impl StateDiscarded {
     }
 }
 
-/// The result of a request to discard the node's state.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Permission {
-    /// A majority is intact without this node, which has stopped participating.
-    Granted,
-    /// No leader confirmed the permission in time after this node had stopped Raft, for example because the majority was lost. The
-    /// node must restart with its state unchanged.
-    Withdrawn(String),
-}
-
 /// A node's request to discard its state and rejoin.
 pub struct RejoinRequest<'a> {
     /// The node's settings.
@@ -100,13 +90,18 @@ pub struct RejoinRequest<'a> {
 
 impl RejoinRequest<'_> {
     /// Waits until the node may discard its state. `tell` is called with the reason for waiting.
-    pub async fn wait(&self, tell: impl Fn(String)) -> Permission {
+    ///
+    /// # Errors
+    /// The last refusal, if no leader confirmed the permission in time after this node had stopped Raft, for example because the
+    /// majority was lost. The node must restart with its state unchanged.
+    pub async fn wait(&self, tell: impl Fn(String)) -> Result<(), String> {
         let trouble = self.why.trouble();
         let asking = format!("{trouble}; this node is asking its peers for permission to rebuild its state");
         error!("{asking}");
         tell(asking);
         let mut part = self.consensus.as_ref();
         let mut told: Option<(String, tokio::time::Instant)> = None;
+        let mut retry = Retry::every(ASK_INTERVAL);
         loop {
             // Step down whenever this node is the leader, because a leader that serves no calls blocks the cluster. If the transfer
             // fails, stop Raft so that the peers elect a leader without this node.
@@ -117,8 +112,13 @@ impl RejoinRequest<'_> {
                 part = None;
             }
             match (self.ask().await, part) {
-                (Ok(()), None) => return Permission::Granted,
-                (Ok(()), Some(consensus)) => return self.stop_and_confirm(consensus).await,
+                (Ok(()), None) => return Ok(()),
+                (Ok(()), Some(consensus)) => {
+                    // The permission must be confirmed once this node has stopped participating.
+                    stop(consensus).await;
+                    part = None;
+                    retry = retry.within(CONFIRM_TIMEOUT);
+                }
                 (Err(refusal), _) => {
                     let waits = format!(
                         "{trouble}; this node keeps its state until a majority is intact without it: {refusal}. If a \
@@ -129,24 +129,15 @@ impl RejoinRequest<'_> {
                         .is_none_or(|(before, at)| *before != refusal && at.elapsed() > LOG_INTERVAL);
                     if is_new {
                         warn!("{waits}");
-                        told = Some((refusal, tokio::time::Instant::now()));
+                        told = Some((refusal.clone(), tokio::time::Instant::now()));
                     }
                     tell(waits);
+                    if !retry.again().await {
+                        return Err(refusal);
+                    }
                 }
             }
-            Retry::every(ASK_INTERVAL).again().await;
         }
-    }
-
-    async fn stop_and_confirm(&self, consensus: &Consensus) -> Permission {
-        stop(consensus).await;
-        let retry = Retry::every(ASK_INTERVAL).within(CONFIRM_TIMEOUT);
-        while let Err(refusal) = self.ask().await {
-            if !retry.again().await {
-                return Permission::Withdrawn(refusal);
-            }
-        }
-        Permission::Granted
     }
 
     /// Sends the request to the leader, trying each known member and following redirects.

@@ -200,7 +200,8 @@ impl Rebalancer {
         let survey = tokio::select! {
             biased;
             survey = self.changes.surveyor.survey(table, asked.clone()) => survey,
-            () = self.interruption(outlook, &asked) => return Ok(Step::Busy),
+            () = self.context.consensus.until(|| !self.is_current(outlook)) => return Ok(Step::Busy),
+            () = self.silence_among(&asked) => return Ok(Step::Busy),
         };
         if !self.is_current(outlook) {
             return Ok(Step::Busy);
@@ -256,14 +257,15 @@ impl Rebalancer {
         plan
     }
 
-    /// Returns when a survey of the members in `asked` is no longer worth waiting for.
-    async fn interruption(&self, outlook: &Arc<Outlook>, asked: &BTreeSet<Slot>) {
+    /// Waits until a member in `asked` stops responding.
+    async fn silence_among(&self, asked: &BTreeSet<Slot>) {
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let reported = self.health.reported.notified();
             let reports = self.reports();
-            if !self.is_current(outlook) || !asked.iter().all(|slot| responds(&reports, *slot)) {
+            if !asked.iter().all(|slot| responds(&reports, *slot)) {
                 return;
             }
+            reported.await;
         }
     }
 }

@@ -28,7 +28,6 @@ use quorumfs_content::ContentError;
 use quorumfs_flow::BULK_BYTES_MIN;
 use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{Chunk, Member, NodeId};
-use quorumfs_runtime::Retry;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
@@ -437,7 +436,8 @@ impl Replica {
         let known = relay.state.wait_for(|state| *state != Relaying::Pending);
         let mut is_forwarding = known.await.is_ok_and(|state| *state == Relaying::Forwarding);
         let began = Instant::now();
-        while is_forwarding && Retry::every(CHECK_INTERVAL).again().await {
+        while is_forwarding {
+            sleep(CHECK_INTERVAL).await;
             // A relay whose own link is slow makes progress and cannot tell that others are faster.
             let is_awaited = !self.of.events.is_closed();
             if is_awaited && peers.would_outpace_relay(began.elapsed()) {

@@ -150,6 +150,8 @@ impl Repair {
         context
             .tasks
             .worker("scrub", &repair)
+            .now_and_every(repair.interval().min(ScrubPolicy::SHORT_INTERVAL))
+            .logging(|line| warn!("{line}"))
             .start_with_state(Self::scrub_if_due);
         context
             .tasks
@@ -241,15 +243,9 @@ impl Repair {
             self.state.lock().is_scrubbing = false;
         }
         self.save().await;
-        let pause = match outcome {
-            Ok(()) => self.due_in(),
-            Err(reason) => {
-                warn!(%reason, "the scrub pass is interrupted, and continues shortly");
-                self.interval()
-            }
-        };
+        outcome.context("the scrub pass is interrupted")?;
         // The wait has steps, because the interval changes with the data, and a restart must find the time that has passed.
-        Ok(Step::Rest(pause.min(ScrubPolicy::SHORT_INTERVAL)))
+        Ok(Step::Rest(self.due_in().min(ScrubPolicy::SHORT_INTERVAL)))
     }
 
     /// Verifies held chunks from the cursor to the end of the scrub pass.

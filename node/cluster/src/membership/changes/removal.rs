@@ -16,8 +16,6 @@ use super::{ChangeError, MembershipChanges, slots_of, takes_groups, unavailable}
 
 /// Maximum time that a request waits for completion.
 const REMOVAL_WAIT: Duration = Duration::from_secs(30);
-/// Interval at which a waiting request checks whether its members have left.
-const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How slots without a member are treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,27 +167,27 @@ impl MembershipChanges {
                 departures.obstacle = None;
             }
         }
-        loop {
-            tokio::time::sleep(WATCH_INTERVAL).await;
+        let consensus = &self.context.consensus;
+        let is_over = || {
             let departing = self.departing();
             let remaining = slots & &self.member_slots();
-            if !self.context.consensus.claims_to_lead() {
-                return Err(ChangeError::NotLeader(self.context.consensus.leader()));
-            }
-            if remaining.is_empty() {
-                // The membership shows a change before it is committed.
-                let _turn = self.turn().await;
-                return self.latest_table().await.map(|_| None);
-            }
-            if !remaining.is_subset(&departing) {
-                return Err(ChangeError::Refused("the removal was cancelled".to_string()));
-            }
-            if Instant::now() >= deadline
-                && let Some(progress) = self.pending_removal()
-            {
-                return Ok(Some(progress));
-            }
+            !consensus.claims_to_lead() || remaining.is_empty() || !remaining.is_subset(&departing)
+        };
+        consensus.within(deadline - Instant::now(), is_over).await;
+        if !is_over()
+            && let Some(progress) = self.pending_removal()
+        {
+            return Ok(Some(progress));
         }
+        if !consensus.claims_to_lead() {
+            return Err(ChangeError::NotLeader(consensus.leader()));
+        }
+        if !slots.is_disjoint(&self.member_slots()) {
+            return Err(ChangeError::Refused("the removal was cancelled".to_string()));
+        }
+        // The membership shows a change before it is committed.
+        let _turn = self.turn().await;
+        self.latest_table().await.map(|_| None)
     }
 
     /// Checks that the members that are not `departing` can hold the data.

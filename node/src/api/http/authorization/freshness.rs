@@ -41,14 +41,8 @@ impl Freshness {
         let parts = parts(node)?;
         let confirm = Box::pin(async {
             let _turn = self.asking.lock().await;
-            while !is_fresh() {
-                let asked = Instant::now();
-                if catch_up(parts).await {
-                    *self.confirmed.lock() = Some(asked);
-                } else {
-                    Retry::every(RETRY_INTERVAL).again().await;
-                }
-            }
+            let retry = Retry::every(RETRY_INTERVAL);
+            while !is_fresh() && !self.catch_up(parts).await && retry.again().await {}
         });
         tokio::time::timeout(self.timeout, confirm).await.map_err(|_| {
             ApiError::unavailable(
@@ -57,14 +51,18 @@ impl Freshness {
             .hint("retry on another node, or try again shortly")
         })
     }
-}
-
-/// Returns whether this node has caught up. It stops waiting for a leader that has been replaced.
-async fn catch_up(parts: &Components) -> bool {
-    let consensus = &parts.context.consensus;
-    let replaced = consensus.leader_replaced(consensus.leader());
-    tokio::select! {
-        result = parts.context.catch_up() => result.is_ok(),
-        () = replaced => false,
+    /// Returns whether this node has caught up. It stops waiting for a leader that has been replaced.
+    async fn catch_up(&self, parts: &Components) -> bool {
+        let asked = Instant::now();
+        let consensus = &parts.context.consensus;
+        let replaced = consensus.leader_replaced(consensus.leader());
+        let has_caught_up = tokio::select! {
+            result = parts.context.catch_up() => result.is_ok(),
+            () = replaced => false,
+        };
+        if has_caught_up {
+            *self.confirmed.lock() = Some(asked);
+        }
+        has_caught_up
     }
 }
