@@ -194,7 +194,7 @@ fn run_recovery(settings: RecoverSettings) -> ExitCode {
         }
     });
     match done {
-        Ok(report) => print(&report.to_string()),
+        Ok(report) => print(&report),
         Err(refused) => {
             eprintln!("quorumfs-node recover: {refused:#}");
             ExitCode::FAILURE

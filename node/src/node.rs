@@ -125,11 +125,7 @@ impl Components {
             .health
             .members()
             .into_iter()
-            .filter_map(|member| member.report)
-            .map(|report| LostChunks {
-                ids: Arc::unwrap_or_clone(report.lost),
-                has_more: report.has_more_lost,
-            });
+            .filter_map(|member| member.report);
         LostChunks::combine(
             (self.context.consensus.id(), self.recovery.lost()),
             reports,

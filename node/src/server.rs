@@ -22,7 +22,7 @@ use anyhow::Context as _;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_proto::{Addresses, ClusterId, Member};
+use quorumfs_proto::ClusterId;
 use tokio::sync::watch;
 use tracing::info;
 
@@ -101,14 +101,7 @@ async fn serve_with(
     }
     let directory = open_directory(&config).await?;
     quorumfs_flow::RESOLVER.store_at(&config.data.join(ADDRESS_FILE));
-    let addresses = Addresses {
-        grpc: config.grpc.clone(),
-        http: config.http.clone(),
-    };
-    let own = Member {
-        id: directory.id(),
-        addresses,
-    };
+    let own = config.member(directory.id());
     info!(
         version = env!("CARGO_PKG_VERSION"),
         slot = own.id.slot,

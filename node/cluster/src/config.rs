@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
 
 use clap::Parser;
-use quorumfs_proto::settings_text;
+use quorumfs_proto::{Addresses, Member, NodeId, settings_text};
 use serde::Deserialize;
 
 pub use self::listening::{ADDRESS_FILE, ListenerNames};
@@ -39,7 +39,7 @@ pub use self::webhook::{Webhook, WebhookFormat};
 /// Maximum number of members. The leader sends its log to each, and each polls all others.
 pub const MEMBERS_MAX: usize = 64;
 /// Leader priority of a node that sets none, or runs a release without the setting.
-pub const LEADER_PRIORITY_DEFAULT: u8 = 50;
+pub const LEADER_PRIORITY_DEFAULT: u32 = 50;
 /// Highest slot number.
 const SLOT_MAX: u16 = 255;
 /// Default log filter. It hides election details and the ten failed heartbeats per second to a dead node, which the health monitor
@@ -301,8 +301,6 @@ pub struct Config {
     pub ntp_interval_ms: u64,
     /// Interval of the health probes, in milliseconds.
     pub probe_interval_ms: u64,
-    /// Preference for this node as leader; the highest wins.
-    pub leader_priority: u8,
     /// This node's place in the layout.
     pub profile: Profile,
     /// Minimum election timeout in milliseconds, if overridden.
@@ -315,6 +313,19 @@ pub struct Config {
     pub secret: Option<ClusterSecret>,
     /// Interval of the summary in the log, in seconds.
     pub metrics_summary_s: u64,
+}
+
+impl Config {
+    /// Returns this node as a member, with its advertised addresses.
+    pub fn member(&self, id: NodeId) -> Member {
+        Member {
+            id,
+            addresses: Addresses {
+                grpc: self.grpc.clone(),
+                http: self.http.clone(),
+            },
+        }
+    }
 }
 
 /// Generates the methods that handle every setting allowed in the config file.
@@ -499,7 +510,6 @@ impl Settings {
             ntp,
             ntp_interval_ms: Number::of(self.ntp_interval_ms),
             probe_interval_ms: Number::of(self.probe_interval_ms),
-            leader_priority: Number::of(self.leader_priority) as u8,
             profile: Profile {
                 zone: self.zone,
                 fixed_weight_bytes,

@@ -56,7 +56,7 @@ pub enum Transfer {
 /// Moves leadership to the most suitable node.
 pub struct Leadership {
     context: Arc<Context>,
-    priority: u8,
+    priority: u32,
     health: Arc<HealthMonitor>,
     changes: Arc<MembershipChanges>,
     distances: Mutex<Distances>,
@@ -69,7 +69,7 @@ impl Leadership {
     /// Starts to look for the best leader. `priority` is this node's.
     pub fn start(
         context: &Arc<Context>,
-        priority: u8,
+        priority: u32,
         health: &Arc<HealthMonitor>,
         changes: &Arc<MembershipChanges>,
     ) -> Arc<Leadership> {
@@ -99,7 +99,7 @@ impl Leadership {
             .to_majority(self.context.consensus.id(), &voters);
         let since_slow_flush = self.context.consensus.time_since_slow_flush();
         wire::Candidacy {
-            priority: self.priority.into(),
+            priority: self.priority,
             majority_round_trip_us: round_trip.map(|time| time.as_micros() as u64),
             slow_disk: since_slow_flush.is_some_and(|time| time < SLOW_DISK_PENALTY),
         }
@@ -309,7 +309,7 @@ impl Leadership {
             Candidate {
                 id: view.id,
                 is_witness: self.changes.is_witness(view.slot),
-                priority: priority.unwrap_or(LEADER_PRIORITY_DEFAULT.into()),
+                priority: priority.unwrap_or(LEADER_PRIORITY_DEFAULT),
                 round_trip: round_trip_us.map(Duration::from_micros),
                 fitness: self.fitness(view, members, applied),
             }

@@ -427,14 +427,13 @@ impl Leases {
         Vec::from_iter(wanted.existing().filter(|inode| table.writer(*inode).is_none()))
     }
 
-    /// Records that a command may add `growth` to the quotas of these directories.
-    pub fn claim(&self, quotas: Vec<InodeNumber>, growth: Allowance) -> QuotaClaim<'_> {
+    /// Records that a command may add `growth` to the quotas of these directories. Until the result is dropped, that space is not
+    /// granted as a write-lease allowance.
+    pub fn claim(&self, quotas: Vec<InodeNumber>, growth: Allowance) -> impl Drop + Send + use<'_> {
         self.state.lock().table.begin_claim(&quotas, growth);
-        QuotaClaim {
-            leases: self,
-            quotas,
-            growth,
-        }
+        scopeguard::guard(quotas, move |quotas| {
+            self.state.lock().table.end_claim(&quotas, growth)
+        })
     }
 
     /// Recalls the write leases whose allowances exceed the remaining quota in `spaces`, without waiting.
@@ -669,23 +668,6 @@ impl Drop for NeededInodes<'_> {
     fn drop(&mut self) {
         let mut state = self.leases.state.lock();
         state.table.end_call(self.session, &self.inodes);
-    }
-}
-
-/// A guard that reserves quota for a running command, so that the same space is not granted as a write-lease allowance.
-pub struct QuotaClaim<'a> {
-    leases: &'a Leases,
-    quotas: Vec<InodeNumber>,
-    growth: Allowance,
-}
-
-impl Drop for QuotaClaim<'_> {
-    fn drop(&mut self) {
-        self.leases
-            .state
-            .lock()
-            .table
-            .end_claim(&self.quotas, self.growth);
     }
 }
 

@@ -31,23 +31,16 @@ struct Users {
     alone: bool,
 }
 
-/// A guard that releases a command's name locks when dropped.
-#[derive(Debug)]
-pub struct UsedNames<'a> {
-    all: &'a NamesInUse,
-    names: Vec<Key>,
-}
-
 impl NamesInUse {
-    /// Waits until `names` can be locked: exclusively if `alone` is set, otherwise shared.
-    pub async fn take(&self, mut names: Vec<Key>, alone: bool) -> UsedNames<'_> {
+    /// Waits until `names` can be locked: exclusively if `alone` is set, otherwise shared. Dropping the result unlocks them.
+    pub async fn take(&self, mut names: Vec<Key>, alone: bool) -> impl Drop + Send + use<'_> {
         names.sort();
         names.dedup();
         loop {
             // Subscribe before trying, so that no release is missed.
             let released = self.released.notified();
             if self.try_take(&names, alone) {
-                return UsedNames { all: self, names };
+                return scopeguard::guard(names, |names| self.release(names));
             }
             released.await;
         }
@@ -67,12 +60,10 @@ impl NamesInUse {
         }
         true
     }
-}
 
-impl Drop for UsedNames<'_> {
-    fn drop(&mut self) {
-        let mut used = self.all.names.lock();
-        for name in self.names.drain(..) {
+    fn release(&self, names: Vec<Key>) {
+        let mut used = self.names.lock();
+        for name in names {
             if let Entry::Occupied(mut users) = used.entry(name) {
                 users.get_mut().count -= 1;
                 if users.get().count == 0 {
@@ -81,7 +72,7 @@ impl Drop for UsedNames<'_> {
             }
         }
         drop(used);
-        self.all.released.notify_waiters();
+        self.released.notify_waiters();
     }
 }
 

@@ -14,7 +14,7 @@ use quorumfs_metadata::View;
 use quorumfs_proto::command::{NameUse, Signature};
 use quorumfs_proto::limits::REMOVING_MS;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
-use quorumfs_proto::{Command, FileKind, InodeNumber, Operation, Query, Reply, SessionId};
+use quorumfs_proto::{Command, FileKind, InodeNumber, Operation, SessionId};
 
 const REMOVING_TIME: Duration = Duration::from_millis(REMOVING_MS);
 /// Maximum number of directories in one prediction.
@@ -101,11 +101,9 @@ pub(super) fn following(
 
 /// Returns the first page of a directory. Read errors are ignored here; the code that needs the data reports them.
 fn first_entries(view: &View, directory: InodeNumber) -> Vec<DirectoryEntry> {
-    let (query, _) = Query::read_directory(directory, 0, PAGE_BYTES_MAX, EntryDetail::Name).into_parts();
-    match view.answer(&query) {
-        Ok(Reply::Entries(page)) => page.entries,
-        _ => Vec::new(),
-    }
+    view.read_directory(directory, 0, PAGE_BYTES_MAX, EntryDetail::Name)
+        .map(|page| page.entries)
+        .unwrap_or_default()
 }
 
 fn subdirectories(entries: &[DirectoryEntry]) -> impl DoubleEndedIterator<Item = InodeNumber> {

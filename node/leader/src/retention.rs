@@ -11,7 +11,6 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
@@ -36,33 +35,26 @@ pub(super) const WORTH_FREEING_BYTES: u64 = 4 << 20;
 const NEGLIGIBLE_BYTES: u64 = 2 << 20;
 
 /// Why a snapshot is never deleted to free space.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Protection {
     /// A user created it.
+    #[display("manual")]
     Manual,
     /// It is locked.
+    #[display("locked")]
     Locked,
     /// It can undo a restore of the last day.
+    #[display("undoes a recent restore")]
     BeforeRestore,
     /// It is the newest automatic snapshot that is older than ten minutes.
+    #[display("the state of ten minutes ago")]
     TenMinutes,
     /// It is the newest automatic snapshot that is older than an hour.
+    #[display("the state of an hour ago")]
     Hour,
     /// It is the newest automatic snapshot that is older than a day or, if there is none, the oldest.
+    #[display("the state of a day ago")]
     Day,
-}
-
-impl fmt::Display for Protection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Protection::Manual => "manual",
-            Protection::Locked => "locked",
-            Protection::BeforeRestore => "undoes a recent restore",
-            Protection::TenMinutes => "the state of ten minutes ago",
-            Protection::Hour => "the state of an hour ago",
-            Protection::Day => "the state of a day ago",
-        })
-    }
 }
 
 /// The reason to keep a snapshot, from weakest to strongest.

@@ -234,17 +234,22 @@ impl Rewriter {
     async fn read(&self, extents: &[Extent], range: Range<u64>) -> Result<bytes::Bytes, (ChunkId, String)> {
         let mut extents = extents.to_vec();
         extents.sort_by_key(|extent| (extent.chunk, extent.chunk_offset));
-        let reads = futures::stream::iter(read_ranges(&extents)).map(|wanted| async move {
-            let reading =
+        let reads = Vec::from_iter(extents.chunk_by(is_nearby).map(Vec::from));
+        let reads = futures::stream::iter(reads).map(|wanted| async move {
+            let (first, last) = (wanted[0], wanted[wanted.len() - 1]);
+            let length = last.chunk_offset + last.length - first.chunk_offset;
+            (
                 self.read_path
-                    .chunk_in_background(wanted.chunk(), wanted.offset, wanted.end - wanted.offset);
-            (reading.await, wanted)
+                    .chunk_in_background(first.chunk, first.chunk_offset, length)
+                    .await,
+                wanted,
+            )
         });
         let mut reads = reads.buffered(READS_CONCURRENT_MAX);
         let mut bytes = BytesMut::zeroed((range.end - range.start) as usize);
         while let Some((found, wanted)) = reads.next().await {
-            let found = found.map_err(|error| (wanted.chunk(), error.to_string()))?;
-            for extent in wanted.extents {
+            let found = found.map_err(|error| (wanted[0].chunk, error.to_string()))?;
+            for extent in wanted {
                 let part = found
                     .exactly(extent.chunk_offset, extent.length)
                     .ok_or_else(|| (extent.chunk, "the replica is too short".to_string()))?;
@@ -302,41 +307,10 @@ impl Rewriter {
     }
 }
 
-/// A range of one chunk that covers several nearby extents and is read in one request.
-struct ReadRange {
-    /// Offset in the chunk.
-    offset: u32,
-    end: u32,
-    /// At least one extent.
-    extents: Vec<Extent>,
-}
-
-impl ReadRange {
-    fn chunk(&self) -> ChunkId {
-        self.extents[0].chunk
-    }
-}
-
-fn read_ranges(extents: &[Extent]) -> Vec<ReadRange> {
-    let mut read_ranges: Vec<ReadRange> = Vec::new();
-    for extent in extents {
-        let end = extent.chunk_offset + extent.length;
-        match read_ranges.last_mut() {
-            Some(last)
-                if last.chunk() == extent.chunk
-                    && (last.end..=last.end.saturating_add(BLOCK_BYTES)).contains(&extent.chunk_offset) =>
-            {
-                last.end = end;
-                last.extents.push(*extent);
-            }
-            _ => read_ranges.push(ReadRange {
-                offset: extent.chunk_offset,
-                end,
-                extents: vec![*extent],
-            }),
-        }
-    }
-    read_ranges
+/// Whether `next` follows `extent` so closely in the same chunk that both are read in one request.
+fn is_nearby(extent: &Extent, next: &Extent) -> bool {
+    let end = extent.chunk_offset + extent.length;
+    extent.chunk == next.chunk && (end..=end.saturating_add(BLOCK_BYTES)).contains(&next.chunk_offset)
 }
 
 #[cfg(test)]
@@ -363,9 +337,12 @@ mod tests {
             extent(30, 1, 1 << 19, 5),
             extent(35, 1, 0, 5),
         ];
-        let read: Vec<(u32, u32, usize)> = read_ranges(&extents)
-            .into_iter()
-            .map(|range| (range.offset, range.end, range.extents.len()))
+        let read: Vec<(u32, u32, usize)> = extents
+            .chunk_by(is_nearby)
+            .map(|run| {
+                let last = run.last().unwrap();
+                (run[0].chunk_offset, last.chunk_offset + last.length, run.len())
+            })
             .collect();
         let far = 1 << 19;
         assert_eq!(

@@ -26,7 +26,6 @@ use tracing::info;
 
 use crate::call_stream::CallStream;
 use crate::connection_info::Connection;
-use quorumfs_consensus::ProposeError;
 use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
 use quorumfs_node_cluster::replication::Context;
 
@@ -210,7 +209,7 @@ impl SessionTracker {
             .map_err(Refusal::unavailable)?;
         if view.silence_ms(session) > 0 {
             let silences = vec![(session, 0)];
-            self.propose(LogBody::NoteSilences { silences }).await?;
+            self.context.propose(LogBody::NoteSilences { silences }).await?;
         }
         Ok(())
     }
@@ -418,8 +417,10 @@ impl SessionTracker {
             }
             let (answers, waiting): (Vec<_>, Vec<_>) = some.into_iter().unzip();
             let decided = self
+                .context
                 .propose(LogBody::UnlinkedReplies { answers })
                 .await
+                .map(drop)
                 .map_err(Refusal::from);
             for sender in waiting {
                 // This fails if the client has disconnected, in which case it will resend its reply about the unlinked inodes.
@@ -459,7 +460,7 @@ impl SessionTracker {
         });
         futures::stream::iter(commands)
             .buffer_unordered(RECLAIM_CONCURRENCY)
-            .for_each(|_| std::future::ready(()))
+            .count()
             .await;
         Ok(Step::Idle)
     }
@@ -467,15 +468,11 @@ impl SessionTracker {
     /// Proposes a command that the next check, on this node or the next leader, repeats if necessary. Returns whether
     /// it was committed.
     async fn propose_some(&self, body: LogBody) -> bool {
-        let committed = self.propose(body).await;
+        let committed = self.context.propose(body).await;
         if let Err(error) = &committed {
             tracing::debug!(%error, "a maintenance command was not committed; it is proposed again later");
         }
         committed.is_ok()
-    }
-
-    async fn propose(&self, body: LogBody) -> Result<(), ProposeError> {
-        self.context.propose(body).await.map(drop)
     }
 
     /// Returns each session that has called this leader recently, with its address and the time since its last call.

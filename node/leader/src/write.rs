@@ -28,10 +28,10 @@ use parking_lot::Mutex;
 use quorumfs_flow::Activity;
 use quorumfs_proto::call::{Mutation, SessionState};
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::limits::{QUEUE_BYTES_MAX, SESSION_DESCRIPTION_BYTES_MAX};
+use quorumfs_proto::limits::{HELD_ASKED_MAX, QUEUE_BYTES_MAX, SESSION_DESCRIPTION_BYTES_MAX};
 use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{
-    Chunk, ChunkBody, ChunkId, ClientResponse, FsError, Member, NodeId, Refusal, SessionId,
+    Chunk, ChunkBody, ChunkId, ClientResponse, FsError, InodeNumber, Member, NodeId, Refusal, SessionId,
 };
 use tracing::{debug, warn};
 
@@ -456,8 +456,7 @@ impl WritePath {
         let own = self.context.consensus.id();
         let here = |id: &ChunkId| BTreeSet::from_iter(self.context.content.holds(*id).then_some(own));
         let mut holders = Vec::from_iter(unknown.iter().map(here));
-        let mut others = self.context.consensus.members();
-        others.retain(|member| member.id != own);
+        let others = self.context.others();
         let ask = |member| {
             self.context
                 .peers
@@ -522,13 +521,14 @@ impl WritePath {
             {
                 return false;
             }
-            let before = self.space.held_by(session);
-            while self
-                .space
-                .held_by(session)
-                .iter()
-                .all(|inode| before.binary_search(inode).is_ok())
-            {
+            let held = || {
+                self.context
+                    .view()
+                    .unlinked_held_by(session, InodeNumber(0), HELD_ASKED_MAX)
+                    .unwrap_or_default()
+            };
+            let before = held();
+            while held().iter().all(|inode| before.binary_search(inode).is_ok()) {
                 tokio::time::sleep(HOLDS_INTERVAL).await;
             }
             self.space.quorum_has_metadata_reserve()
@@ -569,7 +569,7 @@ impl WritePath {
             return true;
         }
         // Background work never waits: it must not cause snapshots to be deleted, and space may return only after it has ended.
-        if self.space.is_background(session) || reserved_bytes > self.space.cluster_bytes().0 {
+        if self.context.view().only_makes_content(session) || reserved_bytes > self.space.cluster_bytes().0 {
             return false;
         }
         let mut waiter = self.space.demand.enter(reserved_bytes, free_bytes());

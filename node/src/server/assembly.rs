@@ -8,7 +8,7 @@ use quorumfs_node_cluster::clock::ClockMonitor;
 use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::health::HealthMonitor;
 use quorumfs_node_cluster::integrity::audit::Auditor;
-use quorumfs_node_cluster::integrity::repair::{Repair, RepairOptions};
+use quorumfs_node_cluster::integrity::repair::Repair;
 use quorumfs_node_cluster::integrity::sweep::Sweeper;
 use quorumfs_node_cluster::membership::bootstrap::watch_members;
 use quorumfs_node_cluster::membership::changes::MembershipChanges;
@@ -50,11 +50,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
     // This node's replicas.
     let recovery = Recovery::start(context, config.recovery_bytes_per_s);
     let space = SpaceMonitor::start(context, &recovery);
-    let scrub = RepairOptions {
-        policy: config.scrub,
-        cursor_file: config.data.join("scrub"),
-    };
-    let repair = Repair::start(context, &recovery, scrub);
+    let repair = Repair::start(context, &recovery, config);
     let sweeper = Sweeper::start(context, &repair, Duration::from_secs(config.sweep_interval_s));
     start_mover(context, repair.clone());
     let receivers = (
@@ -115,7 +111,12 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
     Components {
         auditor: start_auditor(context, config, node.clone()),
         relocations: watch_members(context, config, node.own(), node.waiting_for()),
-        leadership: Leadership::start(context, config.leader_priority, &health, &membership_changes),
+        leadership: Leadership::start(
+            context,
+            config.profile.leader_priority,
+            &health,
+            &membership_changes,
+        ),
         rebalancer: Rebalancer::start(context, &health, &membership_changes),
         omissions: OmissionWorker::start(context, compactor, &snapshots),
         calls,

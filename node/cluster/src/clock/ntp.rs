@@ -58,7 +58,8 @@ struct Server {
 }
 
 /// Why a server gave no sample.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 enum NoSample {
     /// A failure, with its description.
     Failed(String),
@@ -88,7 +89,7 @@ impl NtpServers {
         let mut is_new = answers.is_empty();
         for (server, answer) in asked.zip(answers) {
             let failures = std::mem::take(&mut server.unanswered);
-            let reason = match answer {
+            match answer {
                 Ok(sample) => {
                     is_new = true;
                     server.samples.retain(|older| older.fits(&sample));
@@ -96,23 +97,19 @@ impl NtpServers {
                     if server.samples.len() > SAMPLES_MAX {
                         server.samples.pop_front();
                     }
-                    None
                 }
-                Err(NoSample::Failed(reason)) => {
-                    server.unanswered = failures + 1;
-                    Some(reason)
+                Err(reason) => {
+                    reasons.push(format!("{}: {reason}", label(&server.name, server.address)));
+                    match reason {
+                        NoSample::Failed(_) => server.unanswered = failures + 1,
+                        NoSample::Denied(_) => _ = self.denied.insert(server.address),
+                        NoSample::TooOften(_) => {
+                            server.rounds_apart = (2 * server.rounds_apart).min(ROUNDS_APART_MAX)
+                        }
+                    }
                 }
-                Err(NoSample::Denied(reason)) => {
-                    self.denied.insert(server.address);
-                    Some(reason)
-                }
-                Err(NoSample::TooOften(reason)) => {
-                    server.rounds_apart = (2 * server.rounds_apart).min(ROUNDS_APART_MAX);
-                    Some(reason)
-                }
-            };
+            }
             server.due = round + server.rounds_apart;
-            reasons.extend(reason.map(|reason| format!("{}: {reason}", label(&server.name, server.address))));
         }
         self.servers
             .retain(|server| server.unanswered < UNANSWERED_MAX && !self.denied.contains(&server.address));

@@ -85,8 +85,8 @@ fn errors_name_the_field_and_what_would_be_right() {
 #[test]
 fn the_leader_priority_has_a_default_and_a_range() {
     let with = |value| resolve(&[&GOOD[..], &["--leader-priority", value]].concat());
-    assert_eq!(resolve(&GOOD).unwrap().leader_priority, 50);
-    assert_eq!(with("0").unwrap().leader_priority, 0);
+    assert_eq!(resolve(&GOOD).unwrap().profile.leader_priority, 50);
+    assert_eq!(with("0").unwrap().profile.leader_priority, 0);
     assert!(with("101").unwrap_err().contains("101 is not from 0 to 100"));
 }
 

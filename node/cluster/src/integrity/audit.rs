@@ -245,10 +245,9 @@ impl Auditor {
     }
 
     async fn ask(&self, member: &Member, index: u64) -> Option<Sha256> {
-        let mut peer = self.context.transport.peer(member, Purpose::Control).ok()?;
-        let asked = peer.state_digest(wire::StateDigestRequest { index });
-        let answer = tokio::time::timeout(REPLY_TIMEOUT, asked).await;
-        let digest = answer.ok()?.ok()?.into_inner().sha256;
+        let peer = self.context.transport.peer(member, Purpose::Control);
+        let send = async |mut peer: Peer| peer.state_digest(wire::StateDigestRequest { index }).await;
+        let digest = rpc::call(peer, REPLY_TIMEOUT, send).await.ok()?.sha256;
         digest.as_ref().try_into().ok().map(Sha256)
     }
 }

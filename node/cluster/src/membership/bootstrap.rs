@@ -73,15 +73,17 @@ pub async fn find_membership(
             break (membership, false);
         }
         let mut reason = match decide(&answers, own, config, directory.is_fresh()) {
-            Decision::Bind {
+            Ok(Decision::Bind {
                 membership,
                 begins_table,
-            } => break (membership, begins_table),
-            Decision::Join { cluster, at, reason } => match join(config, own, cluster, at, transport).await {
-                Ok(membership) => break (membership, false),
-                Err(refusal) => format!("{reason}; its request to join failed: {refusal}"),
-            },
-            Decision::Wait(reason) => reason,
+            }) => break (membership, begins_table),
+            Ok(Decision::Join { cluster, at, reason }) => {
+                match join(config, own, cluster, at, transport).await {
+                    Ok(membership) => break (membership, false),
+                    Err(refusal) => format!("{reason}; its request to join failed: {refusal}"),
+                }
+            }
+            Err(reason) => reason,
         };
         if let Some(disk) = directory.marked_disk() {
             let disk = disk.display();
@@ -95,7 +97,7 @@ pub async fn find_membership(
         *waiting_for.lock() = Some(reason);
         tokio::time::sleep(ASK_INTERVAL).await;
     };
-    profile.record(begins_table)?;
+    profile.record(directory.path(), begins_table)?;
     directory.bind(membership.clone())?;
     info!(cluster = %membership.cluster, "this node belongs to a cluster");
     *waiting_for.lock() = None;
@@ -307,21 +309,21 @@ enum Decision {
         at: Vec<String>,
         reason: String,
     },
-    Wait(String),
 }
 
+/// Decides how this node gets a cluster, or returns the reason to wait.
 fn decide(
     answers: &[Result<Reply, String>],
     own: &Member,
     config: &Config,
     directory_is_fresh: bool,
-) -> Decision {
+) -> Result<Decision, String> {
     let heard: Vec<&Reply> = answers.iter().flatten().collect();
     for answer in &heard {
         if let Some(cluster) = answer.cluster
             && answer.initial_members.iter().any(|member| member.id == own.id)
         {
-            return Decision::Bind {
+            return Ok(Decision::Bind {
                 membership: Membership {
                     cluster,
                     initial_members: answer.initial_members.clone(),
@@ -330,7 +332,7 @@ fn decide(
                     .profile
                     .as_ref()
                     .is_some_and(|profile| profile.begins_table),
-            };
+            });
         }
     }
     if let Some((cluster, answer)) = heard.iter().find_map(|answer| Some((answer.cluster?, answer))) {
@@ -346,15 +348,15 @@ fn decide(
         } else {
             format!("this node does not belong to cluster {cluster} yet")
         };
-        return Decision::Join {
+        return Ok(Decision::Join {
             cluster,
             at: of_it.map(|answer| answer.node.addresses.grpc.clone()).collect(),
             reason,
-        };
+        });
     }
     let silent = answers.iter().find_map(|answer| answer.as_ref().err());
     if !config.bootstraps || !directory_is_fresh {
-        return Decision::Wait(match silent {
+        return Err(match silent {
             Some(silent) => {
                 format!("this node must join a running cluster, but none of its nodes is reachable; {silent}")
             }
@@ -362,13 +364,13 @@ fn decide(
         });
     }
     if let Some(silent) = silent {
-        return Decision::Wait(format!(
+        return Err(format!(
             "the cluster is bootstrapped once all members are reachable; {silent}"
         ));
     }
     for (at, answer) in heard.iter().enumerate() {
         if usize::from(answer.node.id.slot) != at + 1 {
-            return Decision::Wait(format!(
+            return Err(format!(
                 "{} says it is slot {}, but is number {} in --members; give all nodes the same list",
                 config.members[at],
                 answer.node.id.slot,
@@ -376,21 +378,16 @@ fn decide(
             ));
         }
         if !answer.empty {
-            return Decision::Wait(format!(
+            return Err(format!(
                 "{} is not empty, though it belongs to no cluster",
                 config.members[at]
             ));
         }
     }
-    let first = match first_layout(&Vec::from_iter(heard.iter().map(|answer| answer.profile.clone()))) {
-        Ok(first) if first.voters.contains(&own.id.slot) => first,
-        Ok(_) => {
-            return Decision::Wait(
-                "this node joins once the voters have bootstrapped the cluster".to_string(),
-            );
-        }
-        Err(reason) => return Decision::Wait(reason),
-    };
+    let first = first_layout(&Vec::from_iter(heard.iter().map(|answer| answer.profile.clone())))?;
+    if !first.voters.contains(&own.id.slot) {
+        return Err("this node joins once the voters have bootstrapped the cluster".to_string());
+    }
     let mut initial_members: Vec<Member> = heard.iter().map(|answer| answer.node.clone()).collect();
     initial_members.retain(|member| first.voters.contains(&member.id.slot));
     let mut digest = sha2::Sha256::new();
@@ -400,13 +397,13 @@ fn decide(
     }
     let mut cluster = [0; 16];
     cluster.copy_from_slice(&digest.finalize()[..16]);
-    Decision::Bind {
+    Ok(Decision::Bind {
         membership: Membership {
             cluster: ClusterId(cluster),
             initial_members,
         },
         begins_table: first.begins_table,
-    }
+    })
 }
 
 #[cfg(test)]
@@ -461,14 +458,14 @@ mod tests {
     #[test]
     fn a_cluster_is_made_only_when_all_answer_and_all_are_empty() {
         let own = member(1, 11);
-        let Decision::Bind { membership: made, .. } =
+        let Ok(Decision::Bind { membership: made, .. }) =
             decide(&[empty(1), empty(2), empty(3)], &own, &config(), true)
         else {
             panic!("waits")
         };
         assert_eq!(made.initial_members.len(), 3);
         // Every member computes the same cluster.
-        let Decision::Bind { membership: same, .. } =
+        let Ok(Decision::Bind { membership: same, .. }) =
             decide(&[empty(1), empty(2), empty(3)], &member(3, 13), &config(), true)
         else {
             panic!("waits")
@@ -476,10 +473,10 @@ mod tests {
         assert_eq!(made, same);
         let silent = Err("127.0.0.1:3032: does not respond".to_string());
         assert!(
-            matches!(decide(&[empty(1), empty(2), silent], &own, &config(), true), Decision::Wait(r) if r.contains("3032"))
+            matches!(decide(&[empty(1), empty(2), silent], &own, &config(), true), Err(r) if r.contains("3032"))
         );
         assert!(
-            matches!(decide(&[empty(1), empty(3), empty(2)], &own, &config(), true), Decision::Wait(r) if r.contains("slot"))
+            matches!(decide(&[empty(1), empty(3), empty(2)], &own, &config(), true), Err(r) if r.contains("slot"))
         );
     }
 
@@ -528,16 +525,16 @@ mod tests {
         let answers = [empty(1), made, empty(3)];
         assert!(matches!(
             decide(&answers, &member(1, 11), &config(), true),
-            Decision::Bind { .. }
+            Ok(Decision::Bind { .. })
         ));
         let wiped = decide(&answers, &member(1, 99), &config(), true);
-        assert!(matches!(wiped, Decision::Join { reason, at, .. }
+        assert!(matches!(wiped, Ok(Decision::Join { reason, at, .. })
             if reason.contains("must rejoin before it votes") && at == ["127.0.0.1:3031"]));
         // A node with data from an earlier incarnation does not bootstrap a cluster, even if all others would.
         let all_empty = [empty(1), empty(2), empty(3)];
         assert!(matches!(
             decide(&all_empty, &member(1, 11), &config(), false),
-            Decision::Wait(_)
+            Err(_)
         ));
     }
 }

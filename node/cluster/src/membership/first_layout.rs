@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::Path;
 
 use parking_lot::Mutex;
 use quorumfs_planner::voters;
@@ -22,7 +22,6 @@ const MARKER_FILE: &str = "begins-table";
 
 /// The profile that this node reports to others.
 pub struct OwnProfile {
-    directory: PathBuf,
     profile: Mutex<Profile>,
 }
 
@@ -34,7 +33,6 @@ impl OwnProfile {
             profile.begins_table = directory.path().join(MARKER_FILE).exists();
         }
         OwnProfile {
-            directory: directory.path().to_path_buf(),
             profile: Mutex::new(profile),
         }
     }
@@ -57,15 +55,15 @@ impl OwnProfile {
     }
 
     /// Durably records whether the cluster to which the directory is about to be bound begins with a table.
-    pub(super) fn record(&self, begins_table: bool) -> Result<(), IdentityError> {
-        let path = self.directory.join(MARKER_FILE);
+    pub(super) fn record(&self, directory: &Path, begins_table: bool) -> Result<(), IdentityError> {
+        let path = directory.join(MARKER_FILE);
         if begins_table != path.exists() {
             let changed = if begins_table {
                 create_private(&path).and_then(|file| file.sync_all())
             } else {
                 std::fs::remove_file(&path)
             };
-            let synced = changed.and_then(|()| File::open(&self.directory)?.sync_all());
+            let synced = changed.and_then(|()| File::open(directory)?.sync_all());
             synced.map_err(io("write", &path))?;
         }
         self.profile.lock().begins_table = begins_table;

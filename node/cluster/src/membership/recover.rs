@@ -18,7 +18,7 @@ use super::identity::DataDirectory;
 use super::rejoin::{RejoinRequest, StateDiscarded};
 use crate::config::Config;
 use crate::replication::rpc;
-use quorumfs_consensus::transport::{Purpose, Transport};
+use quorumfs_consensus::transport::Transport;
 use quorumfs_consensus::{ConsensusOptions, Remains};
 use quorumfs_metadata::{MetadataStore, Position};
 use quorumfs_node_storage::private_files::become_owner_of;
@@ -50,7 +50,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
         "this data directory belongs to no cluster yet, so there is nothing to recover. Choose the node with the newest \
          last entry",
     )?;
-    let own = own_member(config, &directory);
+    let own = config.member(directory.id());
     let path = config.data.join(METADATA_FILE);
     ensure!(
         path.exists(),
@@ -154,7 +154,7 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
     let transport = Transport::new(config.tls.as_ref().map(Certificates::read).transpose()?);
     let rejoining = RejoinRequest {
         config,
-        own: &own_member(config, &directory),
+        own: &config.member(directory.id()),
         cluster: membership.cluster,
         transport: &transport,
         consensus: None,
@@ -178,16 +178,6 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
     ))
 }
 
-fn own_member(config: &Config, directory: &DataDirectory) -> Member {
-    Member {
-        id: directory.id(),
-        addresses: quorumfs_proto::Addresses {
-            grpc: config.grpc.clone(),
-            http: config.http.clone(),
-        },
-    }
-}
-
 /// Returns the position of the metadata, if all of it is intact.
 fn position_if_intact(path: &std::path::Path) -> anyhow::Result<Position> {
     let metadata = MetadataStore::inspect(path)?;
@@ -209,14 +199,15 @@ async fn look_up(address: &str) {
 /// Checks that `member` is alive with the same incarnation in the same cluster, and reports no problem with its state.
 async fn ask(transport: &Transport, member: &Member, cluster: ClusterId) -> Result<(), String> {
     look_up(&member.addresses.grpc).await;
-    let peer = transport.peer_at(&member.addresses.grpc, Purpose::Control);
-    let answer = rpc::call(peer, REPLY_TIMEOUT, async |mut peer| {
-        peer.hello(wire::HelloRequest::default()).await
-    })
+    let (found, answer) = rpc::hello(
+        transport,
+        &member.addresses.grpc,
+        wire::HelloRequest::default(),
+        REPLY_TIMEOUT,
+    )
     .await
     .map_err(|reason| format!("does not respond ({reason})"))?;
-    let found = answer.node.and_then(|node| Member::try_from(node).ok());
-    if found.map(|found| found.id) != Some(member.id) {
+    if found.id != member.id {
         return Err("is lost: another incarnation runs at its address".to_string());
     }
     if ClusterId::from_bytes(&answer.cluster_id) != Some(cluster) {

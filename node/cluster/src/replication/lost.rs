@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use quorumfs_api::nodes::NodeSummary;
 use quorumfs_proto::{ChunkId, NodeId};
 use quorumfs_wire as wire;
 
@@ -26,14 +27,17 @@ impl LostChunks {
     /// Adds the `reports` of the other members to the `ids` that the node `own` has found itself.
     pub fn combine(
         (own, ids): (NodeId, BTreeSet<ChunkId>),
-        reports: impl Iterator<Item = LostChunks>,
+        reports: impl Iterator<Item = NodeSummary>,
         placement: &PlacementSnapshot,
     ) -> LostChunks {
         let mut all = LostChunks { ids, has_more: false };
-        for mut report in reports {
-            report.ids.retain(|id| !placement.should_hold(*id, own));
-            all.has_more |= report.has_more && !report.ids.is_empty();
-            all.ids.append(&mut report.ids);
+        for report in reports {
+            for id in report.lost.iter() {
+                if !placement.should_hold(*id, own) {
+                    all.ids.insert(*id);
+                    all.has_more |= report.has_more_lost;
+                }
+            }
         }
         all
     }

@@ -247,11 +247,6 @@ impl Placement {
         self.metadata.position_and_replicas().1.count
     }
 
-    /// Returns the feature level of the cluster; 0 if it cannot be read.
-    pub fn feature_level(&self) -> u32 {
-        self.metadata.view().feature_level()
-    }
-
     /// Returns the number of replicas of each chunk with the current voters.
     pub fn copies(&self) -> usize {
         self.snapshot().newest().map_or(1, Layout::copies)

@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 use itertools::Itertools as _;
 use parking_lot::Mutex;
 use quorumfs_api::status::ClusterSpace;
-use quorumfs_proto::limits::{HELD_ASKED_MAX, QUEUE_BYTES_MAX};
-use quorumfs_proto::{Command, InodeNumber, Member, NodeId, Operation, SessionId};
+use quorumfs_proto::limits::QUEUE_BYTES_MAX;
+use quorumfs_proto::{Command, InodeNumber, Member, NodeId, Operation};
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use tokio::sync::watch;
@@ -492,19 +492,6 @@ impl SpaceMonitor {
         });
         *self.evaluation.lock() = None;
         Ok(status)
-    }
-
-    /// Whether `session` belongs to the leader's background work.
-    pub fn is_background(&self, session: SessionId) -> bool {
-        self.context.view().only_makes_content(session)
-    }
-
-    /// Returns the first deleted files that are kept for `session`, in ascending order.
-    pub fn held_by(&self, session: SessionId) -> Vec<InodeNumber> {
-        self.context
-            .view()
-            .unlinked_held_by(session, InodeNumber(0), HELD_ASKED_MAX)
-            .unwrap_or_default()
     }
 
     /// Returns the bytes that `command` reserves at least, assuming that all space of its files lies within the reserved ranges.

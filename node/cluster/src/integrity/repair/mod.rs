@@ -31,7 +31,7 @@ use tracing::{debug, error, info, warn};
 
 use self::scrub_pass::ScrubPass;
 use crate::clock::uptime;
-use crate::config::ScrubPolicy;
+use crate::config::{Config, ScrubPolicy};
 use crate::replication::lost::LostChunks;
 use crate::replication::names::FileNameCache;
 use crate::replication::recovery::Recovery;
@@ -64,21 +64,14 @@ const METADATA_INTERVAL: Duration = Duration::from_secs(3600);
 /// Bytes of rows read between two checks of the rate.
 const METADATA_SLICE_BYTES: u64 = 1 << 20;
 
-/// The settings of the scrub.
-#[derive(Clone, Debug)]
-pub struct RepairOptions {
-    /// The rate and the interval. If a pass takes longer than the interval, the next one starts as soon as it ends.
-    pub policy: ScrubPolicy,
-    /// File in which the cursor is stored.
-    pub cursor_file: PathBuf,
-}
-
 /// Scrubs and repairs this node's replicas.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Repair {
     context: Arc<Context>,
     recovery: Arc<Recovery>,
-    options: RepairOptions,
+    /// If a pass takes longer than its interval, the next one starts as soon as it ends.
+    policy: ScrubPolicy,
+    cursor_file: PathBuf,
     // Locked to change a few numbers; never during I/O.
     state: Mutex<RepairState>,
     settle_soon: Notify,
@@ -125,8 +118,9 @@ impl RepairState {
 
 impl Repair {
     /// Starts to scrub, to check the metadata and to count replaced replicas.
-    pub fn start(context: &Arc<Context>, recovery: &Arc<Recovery>, options: RepairOptions) -> Arc<Repair> {
-        let mut pass = ScrubPass::load(&options.cursor_file);
+    pub fn start(context: &Arc<Context>, recovery: &Arc<Recovery>, config: &Config) -> Arc<Repair> {
+        let cursor_file = config.data.join("scrub");
+        let mut pass = ScrubPass::load(&cursor_file);
         pass.add_downtime(unix_ms());
         let state = RepairState {
             pass,
@@ -137,7 +131,8 @@ impl Repair {
             names: FileNameCache::default(),
             context: context.clone(),
             recovery: recovery.clone(),
-            options,
+            policy: config.scrub,
+            cursor_file,
             state: Mutex::new(state),
             settle_soon: Notify::new(),
         });
@@ -217,11 +212,11 @@ impl Repair {
     }
 
     fn bytes_per_s(&self) -> u64 {
-        self.options.policy.bytes_per_s(self.pass_bytes())
+        self.policy.bytes_per_s(self.pass_bytes())
     }
 
     fn interval(&self) -> Duration {
-        self.options.policy.interval(self.pass_bytes())
+        self.policy.interval(self.pass_bytes())
     }
 
     /// Returns the time until the scrub has work.
@@ -350,8 +345,8 @@ impl Repair {
     }
 
     async fn save(&self) {
-        let (pass, file) = (*self.state.lock().aged_pass(), self.options.cursor_file.clone());
-        let flush = if self.options.policy.is_short(self.pass_bytes()) {
+        let (pass, file) = (*self.state.lock().aged_pass(), self.cursor_file.clone());
+        let flush = if self.policy.is_short(self.pass_bytes()) {
             // The pass is cheap to repeat.
             Flush::Nothing
         } else {

@@ -230,7 +230,7 @@ impl MembershipChanges {
         let table = self.context.metadata.layout()?;
         let after = with_leaving(&table, &(slots | &self.departing()));
         let current = slots_of(&self.context.consensus.voters());
-        let next = Vec::from_iter(voters::wanted(&after, &current.iter().copied().collect()));
+        let next = Vec::from_iter(voters::wanted(&after, &self.voter_slots()));
         let tolerated = |voters: &[Slot]| voters.len().saturating_sub(1) / 2;
         let mut losses = Vec::new();
         for (what, from, to) in [

@@ -109,15 +109,6 @@ impl Drop for Queued {
     }
 }
 
-/// The entry of a push in [`Pushes::in_flight`].
-struct InFlight(Arc<Pushes>, ChunkId);
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.0.in_flight.lock().remove(&self.1);
-    }
-}
-
 impl Pushes {
     /// Creates the streams. Queries use the `control` connection, so that they do not queue behind chunks. Every response and
     /// progress report for a push advances `progress`.
@@ -182,18 +173,19 @@ impl PeerChunks {
             forward_to: chain.iter().map(|node| (*node).into()).collect(),
             ..chunk.into()
         };
-        let (entry, transfer) = (
-            InFlight(Arc::clone(&pushes), chunk.id()),
-            pushes.meter.begin(chunk.payload().len()),
-        );
+        let id = chunk.id();
+        let entry = scopeguard::guard(Arc::clone(&pushes), move |pushes| {
+            pushes.in_flight.lock().remove(&id);
+        });
+        let transfer = pushes.meter.begin(chunk.payload().len());
         let pushing = async move {
             let entry = entry;
-            let receipt = receipt_of(peer, entry.0.calls.call(request, queued).await)?;
+            let receipt = receipt_of(peer, entry.calls.call(request, queued).await)?;
             transfer.complete();
             Ok(receipt)
         };
         let pushing = pushing.boxed().shared();
-        in_flight.extend(pushing.downgrade().map(|weak| (chunk.id(), weak)));
+        in_flight.extend(pushing.downgrade().map(|weak| (id, weak)));
         Ok(pushing)
     }
 

@@ -51,6 +51,7 @@ impl Freshness {
             .hint("retry on another node, or try again shortly")
         })
     }
+
     /// Returns whether this node has caught up. It stops waiting for a leader that has been replaced.
     async fn catch_up(&self, parts: &Components) -> bool {
         let asked = Instant::now();
