@@ -8,8 +8,7 @@ use std::collections::{HashMap, HashSet};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Timestamp};
 
 use crate::files::access::Access;
-use crate::files::entries::Entries;
-use crate::files::path::child_path;
+use crate::files::walk::{Descendants, WalkEntry};
 
 /// Maximum number of entries in each table, about 30 MiB. Once a table of files is half full, it accepts only large files.
 const ENTRIES_MAX: usize = 128 << 10;
@@ -19,17 +18,10 @@ const SMALL_BYTES: u64 = 2048;
 /// The allowance for clock skew, because a file's birth time may come from a mount's clock.
 const CLOCK_ERROR_S: i64 = 3600;
 
-/// The version of a file that the receiver already has.
-pub(super) struct Base {
-    /// The path in the stream.
-    pub(super) path: Vec<u8>,
-    pub(super) attributes: Attributes,
-}
-
 #[derive(Default)]
 pub(super) struct Origins {
     since: Timestamp,
-    files: HashMap<InodeNumber, Base>,
+    files: HashMap<InodeNumber, WalkEntry>,
     directories: Vec<(Vec<u8>, InodeNumber)>,
 }
 
@@ -65,7 +57,7 @@ impl Origins {
         } else if is_worthwhile(earlier, self.files.len()) {
             let (path, attributes) = (path.to_vec(), earlier.clone());
             self.files
-                .insert(earlier.inode.in_present(), Base { path, attributes });
+                .insert(earlier.inode.in_present(), WalkEntry { path, attributes });
         }
     }
 
@@ -74,20 +66,15 @@ impl Origins {
         mut self,
         access: &Access,
         mut sought: HashSet<InodeNumber>,
-    ) -> anyhow::Result<HashMap<InodeNumber, Base>> {
+    ) -> anyhow::Result<HashMap<InodeNumber, WalkEntry>> {
         self.files.retain(|inode, _| sought.remove(inode));
-        while let Some((above, directory)) = self.directories.pop().filter(|_| !sought.is_empty()) {
-            let mut entries = Entries::of(directory);
-            while let Some(entry) = entries.next(access).await? {
-                let Some(attributes) = entry.attributes else {
-                    continue;
-                };
-                let (path, inode) = (child_path(&above, &entry.name), attributes.inode);
-                if attributes.kind == FileKind::Directory {
-                    self.directories.push((path, inode));
-                } else if sought.remove(&inode.in_present()) {
-                    self.files.insert(inode.in_present(), Base { path, attributes });
-                }
+        let mut below = Descendants::of(self.directories);
+        while !sought.is_empty()
+            && let Some(entry) = below.next(access).await?
+        {
+            let inode = entry.attributes.inode.in_present();
+            if sought.remove(&inode) {
+                self.files.insert(inode, entry);
             }
         }
         Ok(self.files)

@@ -7,7 +7,7 @@
 //!
 //! An entry replaces whatever is at its path, except that an existing directory keeps its contents. Sockets are skipped. An error
 //! aborts the connection. Format 1 carries all data of each file except holes. In format 2, which the receiver must request, a file
-//! may be a delta against its earlier version ([`Base`]).
+//! may be a delta against its earlier version (its base).
 //!
 //! The receiver may have more than its snapshot shows: paths that were purged later, and the last copy of an excluded directory. A
 //! directory is therefore preceded by an empty file of the same name if it must not keep such contents.
@@ -33,16 +33,17 @@ use tar::{Builder, EntryType, Header};
 
 use super::layout::Layout;
 use super::object_metadata;
-use super::origins::{Base, Origins};
+use super::origins::Origins;
 use crate::connections::monitored_body;
 use crate::files::access::{Access, Caller};
 use crate::files::content::Content;
 use crate::files::error::{ApiError, CallError};
 use crate::files::limiter::RequestPermit;
 use crate::files::omitted::Omitted;
-use crate::files::pairs::{Compared, Comparison, Pair, Pairs, is_unchanged};
+use crate::files::pairs::{Compared, Comparison, Pair, is_unchanged};
 use crate::files::path::{child_path, display, query_value};
 use crate::files::tar_head::{ZEROS, header_of, padding, push_head, push_sparse_head};
+use crate::files::walk::WalkEntry;
 use crate::snapshots::catalog::{named_in, snapshot_name};
 
 /// A list of removed paths is sent once it reaches this size.
@@ -168,9 +169,9 @@ enum Body {
     /// Another hard link to the file, which the receiver already has.
     Link(Vec<u8>),
     /// The file's earlier version, whose data is identical.
-    Same(Base),
+    Same(WalkEntry),
     /// The stream, combined with the earlier version if one is given.
-    Content(Layout, Option<Base>),
+    Content(Layout, Option<WalkEntry>),
 }
 
 impl Body {
@@ -211,8 +212,8 @@ impl Sender {
             };
             let root = self.root_of(&snapshot).await?;
             self.comparison.enter(b"files".to_vec(), &root, before.as_ref());
-            while let Some((directory, pairs)) = self.comparison.next_directory() {
-                for await bytes in self.directory(directory, pairs) {
+            while let Some(directory) = self.comparison.next_directory() {
+                for await bytes in self.directory(directory) {
                     yield bytes?;
                 }
             }
@@ -242,13 +243,10 @@ impl Sender {
     }
 
     /// Streams the changes in one directory, and enters its subdirectories.
-    fn directory(
-        &mut self,
-        directory: Compared,
-        mut pairs: Pairs,
-    ) -> impl Stream<Item = anyhow::Result<Bytes>> {
+    fn directory(&mut self, directory: Compared<Vec<u8>>) -> impl Stream<Item = anyhow::Result<Bytes>> {
         try_stream! {
-            let Compared { path, wanted, other: before } = directory;
+            let mut pairs = directory.pairs();
+            let Compared { place: path, wanted, other: before } = directory;
             // Always send a directory that its owner cannot search: a non-root receiver must change its mode to reach the entries
             // below it.
             let is_closed = wanted.mode & 0o100 == 0;
@@ -313,13 +311,13 @@ impl Sender {
 
     /// Returns the earlier version of the file in `pair`, if it was at the same path and now has no other hard links. Otherwise,
     /// records the receiver's entry at `path` as the possible source of a rename.
-    fn base_in_place(&mut self, path: &[u8], pair: &Pair) -> Option<Base> {
+    fn base_in_place(&mut self, path: &[u8], pair: &Pair) -> Option<WalkEntry> {
         let (origins, earlier) = (self.origins.as_mut()?, pair.other.as_ref()?);
         let stays = |wanted: &Attributes| {
             wanted.inode.in_present() == earlier.inode.in_present() && wanted.links == 1
         };
         if earlier.kind == FileKind::File && pair.wanted.as_ref().is_some_and(stays) {
-            return Some(Base {
+            return Some(WalkEntry {
                 path: path.to_vec(),
                 attributes: earlier.clone(),
             });
@@ -343,7 +341,7 @@ impl Sender {
         &mut self,
         path: Vec<u8>,
         attributes: Attributes,
-        base: Option<Base>,
+        base: Option<WalkEntry>,
     ) -> impl Stream<Item = anyhow::Result<Bytes>> {
         try_stream! {
             let first = (attributes.links > 1).then(|| self.linked.entry(attributes.inode).or_insert_with(|| path.clone()).clone());

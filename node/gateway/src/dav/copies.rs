@@ -24,7 +24,7 @@ use crate::files::access::{
 };
 use crate::files::conditional::Version;
 use crate::files::copying::{
-    COMMAND_BYTES_MAX, Copier, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr, share_range,
+    COMMAND_BYTES_MAX, Copier, CopyProgress, Directory, OPERATIONS_MAX, is_unprivileged_xattr, share_range,
 };
 use crate::files::entries::Entries;
 use crate::files::error::{ApiError, CallError};
@@ -174,7 +174,7 @@ impl Running {
             let file = access.create_unnamed(new).await?;
             let copy = file.attributes()?.inode;
             let before = access.attributes(source.inode).await?;
-            share_range(access, source.inode, 0..before.size, copy, 0).await?;
+            share_range(access, source.inode, 0..before.size, copy).await?;
             let xattrs = access.xattrs(&before).await?;
             let inherited = self.inherited_acl(&before, &xattrs, AclKind::Access);
             self.set_xattrs(&before, xattrs, copy).await?;
@@ -208,20 +208,8 @@ impl Running {
             .await?;
         self.copy_xattrs(source, tree.inode).await?;
         self.listed.count(1, 0);
-        let lost = || removed_meanwhile("a subdirectory of the source");
-        let mut left = vec![(source.inode, tree.inode)];
-        while let (Some((from, to)), Depth::Infinity) = (left.pop(), depth) {
-            let mut entries = Entries::of(from);
-            while let Some(page) = if_present(entries.next_page(access).await)?.ok_or_else(lost)? {
-                let mut page = page.into_iter();
-                while page.len() > 0 {
-                    self.copy_batch(&mut page, to, &mut left).await?;
-                }
-            }
-            // A removed directory is emptied gradually. If this one is still linked, its listing was complete.
-            if fs_result(access.attributes(from).await)?.map_or(0, |found| found.links) == 0 {
-                return Err(lost());
-            }
+        if depth == Depth::Infinity {
+            self.fill_tree(Directory::new(tree.inode, source, None)).await?;
         }
         Ok(tree)
     }
@@ -232,7 +220,7 @@ impl Running {
         &self,
         entries: impl Iterator<Item = DirectoryEntry>,
         to: InodeNumber,
-        left: &mut Vec<(InodeNumber, InodeNumber)>,
+        left: &mut Vec<Directory>,
     ) -> Result<(), CallError> {
         let (mut operations, mut made, mut bytes) = (Vec::new(), Vec::new(), 0);
         for entry in entries {
@@ -259,7 +247,7 @@ impl Running {
         for (index, source) in made {
             let copy = self.finish_copy(&source, &outcome, index).await?;
             if source.kind == FileKind::Directory {
-                left.push((source.inode, copy));
+                left.push(Directory::new(copy, &source, None));
             }
         }
         Ok(())
@@ -268,7 +256,27 @@ impl Running {
 
 /// A copy keeps the permissions, the ACLs and the `user.` extended attributes. A file also keeps its modification time.
 impl Copier for Running {
+    type Error = ApiError;
+
     const ALLOWS_TRUNCATION: bool = true;
+    const DIRECTORIES_MAX: usize = 1;
+
+    async fn fill(&self, directory: Directory) -> Result<Vec<Directory>, ApiError> {
+        let (access, from) = (self.access(), directory.wanted.inode);
+        let lost = || removed_meanwhile("a subdirectory of the source");
+        let (mut entries, mut left) = (Entries::of(from), Vec::new());
+        while let Some(page) = if_present(entries.next_page(access).await)?.ok_or_else(lost)? {
+            let mut page = page.into_iter();
+            while page.len() > 0 {
+                self.copy_batch(&mut page, directory.place, &mut left).await?;
+            }
+        }
+        // A removed directory is emptied gradually. If this one is still linked, its listing was complete.
+        if fs_result(access.attributes(from).await)?.map_or(0, |found| found.links) == 0 {
+            return Err(lost());
+        }
+        Ok(left)
+    }
 
     fn access(&self) -> &Access {
         &self.call.access

@@ -1,10 +1,11 @@
-//! Code shared by server-side copies and restores: copying inodes, whose data is cloned by sharing its chunks, and progress reporting.
+//! Code shared by server-side copies and restores: copying trees, whose data is cloned by sharing its chunks, and progress reporting.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use quorumfs_api::status::StatusCopy;
 use quorumfs_proto::command::{FileRange, NewInode, NewKind, Privileges, Target, XattrMode};
@@ -15,6 +16,7 @@ use quorumfs_proto::{
 use super::access::{Access, Xattrs};
 use super::error::{ApiError, CallError};
 use super::locate::display_names;
+use super::pairs::Compared;
 
 /// The maximum number of concurrent copies. Each issues a long series of commands, which must not starve other clients.
 const COPIES_MAX: usize = 16;
@@ -89,11 +91,18 @@ impl CopyProgress {
     }
 }
 
+/// A source directory, and the live inode that receives its entries.
+pub(crate) type Directory = Compared<InodeNumber>;
+
 /// Copies inodes in batches: [`Copier::begin_copy`] adds a copy to a command, and [`Copier::finish_copy`] does what did not fit in it.
 /// An implementation decides what a copy keeps of its source.
 pub(crate) trait Copier {
+    type Error;
+
     /// Whether a source may become shorter while it is copied. If not, that is an error.
     const ALLOWS_TRUNCATION: bool;
+    /// The number of directories that are filled concurrently.
+    const DIRECTORIES_MAX: usize;
 
     fn access(&self) -> &Access;
 
@@ -108,6 +117,25 @@ pub(crate) trait Copier {
 
     /// Selects the extended attributes of a copy, given those of `source`.
     fn select_xattrs(&self, source: &Attributes, xattrs: &mut Xattrs);
+
+    /// Copies the entries of one directory, and returns the subdirectories that remain to be filled.
+    async fn fill(&self, directory: Directory) -> Result<Vec<Directory>, Self::Error>;
+
+    /// Fills `top` and all directories below it.
+    async fn fill_tree(&self, top: Directory) -> Result<(), Self::Error> {
+        let (mut left, mut running) = (vec![top], FuturesUnordered::new());
+        loop {
+            while running.len() < Self::DIRECTORIES_MAX
+                && let Some(directory) = left.pop()
+            {
+                running.push(self.fill(directory));
+            }
+            match running.next().await {
+                Some(below) => left.extend(below?),
+                None => return Ok(()),
+            }
+        }
+    }
 
     /// Adds the operations that copy `source`, without its entries, and returns the index of the first. `create` places the copy.
     async fn begin_copy(
@@ -196,17 +224,16 @@ async fn kind_like(access: &Access, source: &Attributes) -> Result<NewKind, Call
     })
 }
 
-/// Clones `range` of `from` into `to` at `to_offset`, using as many commands as necessary.
+/// Clones `range` of `from` to the beginning of `to`, using as many commands as necessary.
 pub(crate) async fn share_range(
     access: &Access,
     from: InodeNumber,
     range: Range<u64>,
     to: InodeNumber,
-    to_offset: u64,
 ) -> Result<(), CallError> {
     let mut offset = range.start;
     while offset < range.end {
-        let at = to_offset + (offset - range.start);
+        let at = offset - range.start;
         let outcome = access
             .apply(vec![share(from, offset..range.end, Target::Inode(to), at)])
             .await?;

@@ -99,36 +99,41 @@ impl Pairs {
     }
 }
 
-/// A directory that a [`Comparison`] has reached.
-pub(crate) struct Compared {
-    pub(crate) path: Vec<u8>,
+/// A directory whose two versions remain to be compared.
+pub(crate) struct Compared<Place> {
+    /// Where the directory goes: its path, or the live inode that is being filled.
+    pub(crate) place: Place,
     pub(crate) wanted: Attributes,
     /// `None` compares `wanted` with an empty directory.
     pub(crate) other: Option<Attributes>,
 }
 
+impl<Place> Compared<Place> {
+    pub(crate) fn new(place: Place, wanted: &Attributes, other: Option<&Attributes>) -> Self {
+        Compared {
+            place,
+            wanted: wanted.clone(),
+            other: other.cloned(),
+        }
+    }
+
+    pub(crate) fn pairs(&self) -> Pairs {
+        Pairs::of(self.wanted.inode, self.other.as_ref().map(|other| other.inode))
+    }
+}
+
 /// A depth-first walk of both versions. Its user decides which subdirectories to enter; they follow the last entry of their parent.
 #[derive(Default)]
 pub(crate) struct Comparison {
-    left: Vec<Compared>,
+    left: Vec<Compared<Vec<u8>>>,
 }
 
 impl Comparison {
     pub(crate) fn enter(&mut self, path: Vec<u8>, wanted: &Attributes, other: Option<&Attributes>) {
-        self.left.push(Compared {
-            path,
-            wanted: wanted.clone(),
-            other: other.cloned(),
-        });
+        self.left.push(Compared::new(path, wanted, other));
     }
 
-    /// Returns the next directory and its entries.
-    pub(crate) fn next_directory(&mut self) -> Option<(Compared, Pairs)> {
-        let directory = self.left.pop()?;
-        let pairs = Pairs::of(
-            directory.wanted.inode,
-            directory.other.as_ref().map(|other| other.inode),
-        );
-        Some((directory, pairs))
+    pub(crate) fn next_directory(&mut self) -> Option<Compared<Vec<u8>>> {
+        self.left.pop()
     }
 }

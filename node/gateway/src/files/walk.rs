@@ -8,6 +8,8 @@
 //! two positions among its siblings: its entry at `name`, and its contents at `name/`.
 //!
 //! Entries that are created or removed during the walk may be listed or not; every other entry is listed exactly once.
+//!
+//! Where the order does not matter, [`Descendants`] reads each directory only once.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -16,7 +18,8 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber};
 
 use super::access::if_exists;
 use super::entries::{Directories, Entries};
-use super::error::ApiError;
+use super::error::{ApiError, CallError};
+use super::path::child_path;
 
 /// The maximum number of buffered entries per directory (about 5 MiB).
 const LEVEL_ITEMS_MAX: usize = 16 << 10;
@@ -37,7 +40,7 @@ pub(crate) enum Depth {
 /// An entry found by a walk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WalkEntry {
-    /// The path from the root of the filesystem, without a leading `/`.
+    /// The path, which extends that of the start directory and has no leading `/`.
     pub(crate) path: Vec<u8>,
     pub(crate) attributes: Attributes,
 }
@@ -231,6 +234,44 @@ impl Level {
             }
         }
         Ok(())
+    }
+}
+
+/// A walk of everything below some directories, in no particular order.
+#[derive(Default)]
+pub(crate) struct Descendants {
+    left: Vec<(Vec<u8>, InodeNumber)>,
+    /// The path of the directory that `entries` reads.
+    above: Vec<u8>,
+    entries: Entries,
+}
+
+impl Descendants {
+    /// Starts below the directories with these paths and inodes.
+    pub(crate) fn of(left: Vec<(Vec<u8>, InodeNumber)>) -> Descendants {
+        Descendants {
+            left,
+            ..Descendants::default()
+        }
+    }
+
+    pub(crate) async fn next(&mut self, source: &impl Directories) -> Result<Option<WalkEntry>, CallError> {
+        loop {
+            if let Some(entry) = self.entries.next(source).await? {
+                let Some(attributes) = entry.attributes else {
+                    continue;
+                };
+                let path = child_path(&self.above, &entry.name);
+                if attributes.kind == FileKind::Directory {
+                    self.left.push((path.clone(), attributes.inode));
+                }
+                return Ok(Some(WalkEntry { path, attributes }));
+            }
+            let Some((path, directory)) = self.left.pop() else {
+                return Ok(None);
+            };
+            (self.above, self.entries) = (path, Entries::of(directory));
+        }
     }
 }
 

@@ -14,7 +14,6 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_api::errors;
 use quorumfs_proto::Attributes;
-use quorumfs_runtime::Retry;
 
 use crate::connections::monitored_body;
 use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile};
@@ -25,6 +24,7 @@ use crate::files::path::FilePath;
 use crate::files::range::Selected;
 use crate::files::{SMALL_BYTES_MAX, locate, times};
 
+/// Lets the writer finish. It may be on any node, so there is no event to wait for.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(5);
 
 /// Downloads a file, or a byte range of it.
@@ -81,7 +81,7 @@ pub(crate) async fn until_unchanged<E, Attempt: Future<Output = Result<Option<Re
         if let Some(response) = attempt().await? {
             return Ok(Some(response));
         }
-        Retry::every(ATTEMPT_PAUSE).again().await;
+        tokio::time::sleep(ATTEMPT_PAUSE).await;
     }
     Ok(None)
 }

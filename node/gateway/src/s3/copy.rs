@@ -58,7 +58,7 @@ impl Found {
         if range.is_empty() {
             return Ok(());
         }
-        if_exists(share_range(access, seen.inode, range, to, 0).await)?.ok_or_else(changed)?;
+        if_exists(share_range(access, seen.inode, range, to).await)?.ok_or_else(changed)?;
         match if_exists(access.query(Query::attributes(seen.inode)).await)? {
             Some(now) if now.content_version == seen.content_version => Ok(()),
             _ => Err(changed()),

@@ -304,10 +304,10 @@ async fn parent_at(rebuild: &Rebuild, path: &[Name], snapshot: &Snapshot) -> Res
         let (name, other) = (path[at].clone(), None);
         let made = rebuild.name(parent, Pair { name, wanted, other }).await?;
         let made = made.ok_or_else(|| no_directory(&path[..=at]))?;
-        if let Some(operation) = rebuild.set_object(&made.wanted, made.inode) {
+        if let Some(operation) = rebuild.set_object(&made.wanted, made.place) {
             rebuild.commands.apply(vec![operation]).await?;
         }
-        parent = made.inode;
+        parent = made.place;
     }
     Ok(parent)
 }

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorumfs_client::Client;
 use quorumfs_fs::Detached;
 use quorumfs_proto::command::{AttributeChanges, Condition, IfExists, NewInode, NewKind, SetTime, Target};
@@ -27,13 +26,13 @@ use tokio::sync::Mutex;
 
 use super::spared::Spared;
 use crate::files::access::{Access, Xattrs, if_present};
-use crate::files::copying::{COMMAND_BYTES_MAX, Copier, CopyProgress, OPERATIONS_MAX, is_unprivileged_xattr};
+use crate::files::copying::{
+    COMMAND_BYTES_MAX, Copier, CopyProgress, Directory, OPERATIONS_MAX, is_unprivileged_xattr,
+};
 use crate::files::error::CallError;
 use crate::files::omitted::Omitted;
 use crate::files::pairs::{Pair, Pairs, is_hard_linked, is_unchanged};
 
-/// The number of directories that are restored concurrently, so that small ones share log flushes.
-const DIRECTORIES_MAX: usize = 4;
 /// The maximum number of operations that one entry adds to a command.
 const ENTRY_OPERATIONS: usize = 3;
 const SET_ID_BITS: u16 = 0o6000;
@@ -42,14 +41,6 @@ const RECOVERY_TIME: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// A new leader must hear of a restore before it begins to delete snapshots.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
-
-/// A live directory to restore to the state `wanted`.
-pub(crate) struct Directory {
-    pub(crate) wanted: Attributes,
-    pub(crate) inode: InodeNumber,
-    /// The current attributes; `None` if the directory was just created.
-    pub(crate) present: Option<Attributes>,
-}
 
 /// An entry to create or replace.
 struct Entry {
@@ -94,20 +85,7 @@ impl Rebuild {
 
     /// Restores a directory recursively, but leaves the entries that are not in the snapshot.
     pub(crate) fn tree(&self, top: Directory) -> BoxFuture<'_, Result<(), CallError>> {
-        Box::pin(async move {
-            let (mut left, mut running) = (vec![top], FuturesUnordered::new());
-            loop {
-                while running.len() < DIRECTORIES_MAX
-                    && let Some(directory) = left.pop()
-                {
-                    running.push(self.directory(directory));
-                }
-                match running.next().await {
-                    Some(below) => left.extend(below?),
-                    None => return Ok(()),
-                }
-            }
-        })
+        Box::pin(self.fill_tree(top))
     }
 
     /// Removes the entries of the live directory `inode` that are not in `wanted`, provided that the snapshot `saved` preserves them.
@@ -164,45 +142,11 @@ impl Rebuild {
         Ok(then.is_some_and(|then| then.content_version == entry.content_version))
     }
 
-    async fn directory(&self, directory: Directory) -> Result<Vec<Directory>, CallError> {
-        let Directory {
-            wanted,
-            inode,
-            present,
-        } = directory;
-        let mut pairs = Pairs::of(wanted.inode, present.as_ref().map(|_| inode));
-        let (mut batch, mut has_changed) = (Batch::default(), !is_unchanged(&wanted, present.as_ref()));
-        if let Some(present) = present.filter(|_| has_changed) {
-            self.replace_xattrs(&wanted, &present).await?;
-        }
-        while let Some(pair) = self.spared.next(&mut pairs, self.access()).await? {
-            if pair.wanted.is_none() {
-                continue;
-            }
-            has_changed |= pair.directories().is_none() && !pair.is_unchanged();
-            self.add(&mut batch, inode, pair).await?;
-            if batch.entries.len() * ENTRY_OPERATIONS >= OPERATIONS_MAX || batch.bytes >= COMMAND_BYTES_MAX {
-                self.send(&mut batch, inode, Vec::new()).await?;
-            }
-        }
-        // Set the directory's attributes last, because changing its entries updates its mtime.
-        let mut last = Vec::new();
-        if has_changed {
-            last.push(self.set_attributes(&wanted, Target::Inode(inode)));
-            // In the other order, a change of the mode or owner would remove the mark of an implicit directory.
-            last.extend(self.set_object(&wanted, inode));
-        }
-        self.send(&mut batch, inode, last).await?;
-        Ok(batch.below)
-    }
-
     async fn add(&self, batch: &mut Batch, parent: InodeNumber, pair: Pair) -> Result<(), CallError> {
         if let Some((wanted, present)) = pair.directories() {
-            batch.below.push(Directory {
-                wanted: wanted.clone(),
-                inode: present.inode,
-                present: Some(present.clone()),
-            });
+            batch
+                .below
+                .push(Directory::new(present.inode, wanted, Some(present)));
             return Ok(());
         }
         if pair.is_unchanged() {
@@ -258,12 +202,7 @@ impl Rebuild {
         let (_, mut made) = self.commands.apply_detached(vec![create]).await?;
         let made = made.pop().ok_or(CallError::Rejected(FsError::Io))?;
         self.copy_xattrs(wanted, made.inode).await?;
-        let directory = Directory {
-            wanted: wanted.clone(),
-            inode: made.inode,
-            present: None,
-        };
-        self.tree(directory).await?;
+        self.tree(Directory::new(made.inode, wanted, None)).await?;
         Ok(made)
     }
 
@@ -343,11 +282,7 @@ impl Rebuild {
                 let inode = self.finish_copy(&entry.wanted, &outcome, index).await?;
                 last_inode = Some(inode);
                 if entry.wanted.kind == FileKind::Directory {
-                    batch.below.push(Directory {
-                        wanted: entry.wanted,
-                        inode,
-                        present: None,
-                    });
+                    batch.below.push(Directory::new(inode, &entry.wanted, None));
                 }
             }
         }
@@ -398,7 +333,43 @@ impl Rebuild {
 }
 
 impl Copier for Rebuild {
+    type Error = CallError;
+
     const ALLOWS_TRUNCATION: bool = false;
+    /// Small directories then share log flushes.
+    const DIRECTORIES_MAX: usize = 4;
+
+    async fn fill(&self, directory: Directory) -> Result<Vec<Directory>, CallError> {
+        let mut pairs = directory.pairs();
+        let Directory {
+            place: inode,
+            wanted,
+            other: present,
+        } = directory;
+        let (mut batch, mut has_changed) = (Batch::default(), !is_unchanged(&wanted, present.as_ref()));
+        if let Some(present) = present.filter(|_| has_changed) {
+            self.replace_xattrs(&wanted, &present).await?;
+        }
+        while let Some(pair) = self.spared.next(&mut pairs, self.access()).await? {
+            if pair.wanted.is_none() {
+                continue;
+            }
+            has_changed |= pair.directories().is_none() && !pair.is_unchanged();
+            self.add(&mut batch, inode, pair).await?;
+            if batch.entries.len() * ENTRY_OPERATIONS >= OPERATIONS_MAX || batch.bytes >= COMMAND_BYTES_MAX {
+                self.send(&mut batch, inode, Vec::new()).await?;
+            }
+        }
+        // Set the directory's attributes last, because changing its entries updates its mtime.
+        let mut last = Vec::new();
+        if has_changed {
+            last.push(self.set_attributes(&wanted, Target::Inode(inode)));
+            // In the other order, a change of the mode or owner would remove the mark of an implicit directory.
+            last.extend(self.set_object(&wanted, inode));
+        }
+        self.send(&mut batch, inode, last).await?;
+        Ok(batch.below)
+    }
 
     fn access(&self) -> &Access {
         &self.commands.access

@@ -11,10 +11,10 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Query};
 
 use super::spared::Spared;
 use crate::files::access::Access;
-use crate::files::entries::Entries;
 use crate::files::error::CallError;
 use crate::files::pairs::{Comparison, Pair, is_hard_linked};
 use crate::files::path::{child_path, display, joined};
+use crate::files::walk::Descendants;
 
 /// Maximum number of changes that are listed.
 const CHANGES_MAX: usize = 1000;
@@ -58,12 +58,13 @@ impl Survey {
         } else if !top.is_unchanged() {
             tally.add(access, parent, &joined(path), top).await?;
         }
-        while let Some((directory, mut pairs)) = comparison.next_directory() {
+        while let Some(directory) = comparison.next_directory() {
+            let mut pairs = directory.pairs();
             let inode = directory.other.expect("only live directories are entered").inode;
             let mut has_added = false;
             while let Some(pair) = spared.next(&mut pairs, access).await? {
                 has_added |= pair.wanted.is_none();
-                let path = || child_path(&directory.path, &pair.name);
+                let path = || child_path(&directory.place, &pair.name);
                 if let Some((wanted, present)) = pair.directories() {
                     comparison.enter(path(), wanted, Some(present));
                 } else if let Some((wanted, present)) = pair.kept_hard_link() {
@@ -86,14 +87,11 @@ async fn visit_tree(
     top: &Attributes,
     mut visit: impl FnMut(&Attributes),
 ) -> Result<(), CallError> {
-    let mut enter = |found: &Attributes| {
-        visit(found);
-        (found.kind == FileKind::Directory).then_some(found.inode)
-    };
-    let mut left = Vec::from_iter(enter(top));
-    while let Some(mut entries) = left.pop().map(Entries::of) {
-        while let Some(entry) = entries.next(access).await? {
-            left.extend(entry.attributes.as_ref().and_then(&mut enter));
+    visit(top);
+    if top.kind == FileKind::Directory {
+        let mut below = Descendants::of(vec![(Vec::new(), top.inode)]);
+        while let Some(entry) = below.next(access).await? {
+            visit(&entry.attributes);
         }
     }
     Ok(())
