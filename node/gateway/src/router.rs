@@ -14,7 +14,7 @@ use utoipa_axum::routes;
 use crate::files::error::{self, ApiError};
 use crate::files::{Gateway, RestState, Service, origin};
 use crate::openapi::with_empty_path;
-use crate::rest::{archive, delete, download, durability, list, quota, status, upload};
+use crate::rest::{archive, download, durability, list, quota, status, upload};
 use crate::{backup, dav, s3, snapshots};
 
 /// The maximum size of a JSON request body.
@@ -56,7 +56,7 @@ pub fn document() -> utoipa::openapi::OpenApi {
 fn routes() -> OpenApiRouter<Arc<Service>> {
     let limit = DefaultBodyLimit::max(JSON_BYTES_MAX);
     // `get` also handles HEAD. The file routes are also registered without a path, so that they report an empty path instead of 404.
-    let file = routes!(upload::upload, delete::delete).map(|changes| get(download::download).merge(changes));
+    let file = routes!(upload::upload, upload::delete).map(|changes| get(download::download).merge(changes));
     let quota = routes!(quota::show, quota::set, quota::remove).layer(limit);
     OpenApiRouter::new()
         .merge(with_empty_path(file, &["", "/"]))

@@ -6,10 +6,8 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::rejection::BytesRejection;
 use axum::http::Uri;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use bytes::Bytes;
 use quorumfs_api::errors;
 use quorumfs_api::snapshots::{RestoredMetadata, SavedMetadata};
 use quorumfs_proto::command::Target;
@@ -21,7 +19,7 @@ use crate::files::access::{Access, Caller, if_exists, needs_newer_nodes};
 use crate::files::conditional::{Entry, Version};
 use crate::files::content::Content;
 use crate::files::error::{ApiError, CallError};
-use crate::files::json_body::json_body;
+use crate::files::json_body::{ReceivedBody, json_body};
 use crate::files::names_of;
 use crate::s3::hashing::digests_of;
 use crate::s3::syntax::checksums;
@@ -121,7 +119,7 @@ pub(super) async fn export(access: &Access, inode: InodeNumber) -> Result<Option
 pub(crate) async fn restore_s3_metadata(
     caller: Caller,
     uri: Uri,
-    body: Result<Bytes, BytesRejection>,
+    body: ReceivedBody,
 ) -> Result<Json<RestoredMetadata>, ApiError> {
     let path = names_of(&uri)?;
     let body: SavedMetadata = json_body(body, r#"{"metadata": "BASE64"}"#)?;

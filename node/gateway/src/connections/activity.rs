@@ -174,18 +174,6 @@ impl Metered {
         activity.descriptor.store(stream.as_raw_fd(), Ordering::Relaxed);
         Metered { stream, activity }
     }
-
-    fn note_write(&self, polled: &Poll<io::Result<usize>>) {
-        if let Poll::Ready(Ok(bytes)) = polled {
-            self.activity
-                .written_bytes
-                .fetch_add(*bytes as u64, Ordering::Relaxed);
-            // Until the next query, all written bytes count as not acknowledged.
-            if !self.activity.has_unacknowledged.swap(true, Ordering::Relaxed) {
-                self.activity.note_progress();
-            }
-        }
-    }
 }
 
 impl Drop for Metered {
@@ -220,7 +208,15 @@ impl AsyncWrite for Metered {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.note_write(&polled);
+        if let Poll::Ready(Ok(bytes)) = polled {
+            self.activity
+                .written_bytes
+                .fetch_add(bytes as u64, Ordering::Relaxed);
+            // Until the next query, all written bytes count as not acknowledged.
+            if !self.activity.has_unacknowledged.swap(true, Ordering::Relaxed) {
+                self.activity.note_progress();
+            }
+        }
         polled
     }
 

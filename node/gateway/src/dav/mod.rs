@@ -10,15 +10,11 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `resource` | resolves URLs to files, in either Unicode normalization form |
-//! | `listing` | PROPFIND, and HTML indexes for browsers |
-//! | `properties` | live and dead properties, and PROPPATCH |
+//! | `properties` | PROPFIND, PROPPATCH, and HTML indexes for browsers |
 //! | `locks` | LOCK, UNLOCK and the `If` header |
-//! | `changes` | MKCOL, DELETE and MOVE |
-//! | `copies` | COPY |
+//! | `changes` | MKCOL, DELETE, MOVE and COPY |
 
 mod changes;
-mod copies;
-mod listing;
 mod locks;
 mod properties;
 mod resource;

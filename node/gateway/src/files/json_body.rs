@@ -7,11 +7,11 @@ use serde::de::DeserializeOwned;
 use super::error::ApiError;
 use crate::connections::BodyTimeout;
 
+/// The extractor for [`json_body`]. It keeps a rejection, so that the error can be reported as JSON.
+pub type ReceivedBody = Result<Bytes, BytesRejection>;
+
 /// Decodes a JSON body, whatever its `Content-Type`, because `curl -d` labels the body as form data by default.
-pub fn json_body<T: DeserializeOwned>(
-    body: Result<Bytes, BytesRejection>,
-    example: &str,
-) -> Result<T, ApiError> {
+pub fn json_body<T: DeserializeOwned>(body: ReceivedBody, example: &str) -> Result<T, ApiError> {
     let hint = || format!("expected a body such as {example}");
     let body = body.map_err(|rejected| {
         if BodyTimeout::is_cause_of(&rejected) {
@@ -25,10 +25,7 @@ pub fn json_body<T: DeserializeOwned>(
 }
 
 /// Like [`json_body`], for a request whose fields are all optional. An empty body is treated as `{}`.
-pub fn json_body_or_none<T: DeserializeOwned>(
-    body: Result<Bytes, BytesRejection>,
-    example: &str,
-) -> Result<T, ApiError> {
+pub fn json_body_or_none<T: DeserializeOwned>(body: ReceivedBody, example: &str) -> Result<T, ApiError> {
     match body {
         Ok(body) if body.is_empty() => json_body(Ok(Bytes::from_static(b"{}")), example),
         body => json_body(body, example),

@@ -1,9 +1,7 @@
 //! `/durability`: the default durability mode of mounts, and the cluster's write-back settings.
 
 use axum::Json;
-use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
-use bytes::Bytes;
 use quorumfs_api::errors;
 use quorumfs_api::files::{DurabilityChange, DurabilityView};
 use quorumfs_proto::durability::WriteBackSettings;
@@ -11,7 +9,7 @@ use quorumfs_proto::{Durability, FsError, Operation, Query};
 
 use crate::files::access::{Caller, fs_result};
 use crate::files::error::ApiError;
-use crate::files::json_body::json_body;
+use crate::files::json_body::{ReceivedBody, json_body};
 
 const EVICTION_S_MIN: u32 = *WriteBackSettings::EVICTION_S.start();
 const EVICTION_S_MAX: u32 = *WriteBackSettings::EVICTION_S.end();
@@ -95,7 +93,7 @@ pub(crate) async fn show(caller: Caller) -> Result<Json<DurabilityView>, ApiErro
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn set(caller: Caller, body: Result<Bytes, BytesRejection>) -> Result<StatusCode, ApiError> {
+pub(crate) async fn set(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let operations = operations_of(json_body(body, EXAMPLE)?)?;
     caller.access().await?.apply(operations).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -26,7 +26,6 @@
 //!   permits, which they hold only while the node is processing them. An S3 upload may hold one more chunk while it is hashed.
 
 pub(crate) mod archive;
-pub(crate) mod delete;
 pub(crate) mod download;
 pub(crate) mod durability;
 pub mod list;

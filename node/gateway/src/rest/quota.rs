@@ -1,9 +1,7 @@
 //! `/quota/{path}`: reads, sets and removes directory quotas.
 
 use axum::Json;
-use axum::extract::rejection::BytesRejection;
 use axum::http::{StatusCode, Uri};
-use bytes::Bytes;
 use quorumfs_api::errors;
 use quorumfs_api::files::{QuotaRequest, QuotaView};
 use quorumfs_proto::quota::QuotaLimits;
@@ -11,7 +9,7 @@ use quorumfs_proto::{FsError, InodeNumber, Name};
 
 use crate::files::access::{Access, Caller};
 use crate::files::error::{ApiError, CallError};
-use crate::files::json_body::json_body;
+use crate::files::json_body::{ReceivedBody, json_body};
 use crate::files::locate::{self, display_names};
 use crate::files::path::FilePath;
 
@@ -82,11 +80,7 @@ pub(crate) async fn show(caller: Caller, uri: Uri) -> Result<Json<QuotaView>, Ap
         (status = 507, description = "There are too many quotas"),
     )
 )]
-pub(crate) async fn set(
-    caller: Caller,
-    uri: Uri,
-    body: Result<Bytes, BytesRejection>,
-) -> Result<StatusCode, ApiError> {
+pub(crate) async fn set(caller: Caller, uri: Uri, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let QuotaRequest { bytes, inodes } = json_body(body, r#"{"bytes": 107374182400, "inodes": null}"#)?;
     change(caller, &uri, Some(QuotaLimits { bytes, inodes })).await
 }

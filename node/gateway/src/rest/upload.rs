@@ -1,4 +1,6 @@
 //! `POST` and `PUT /upload/{path}`: decodes the request, stores the body, encodes the response.
+//!
+//! `DELETE /upload/{path}`: removes a file, a link or an empty directory.
 
 use axum::Json;
 use axum::extract::Request;
@@ -7,14 +9,15 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use quorumfs_api::errors;
 use quorumfs_api::files::StoredFile;
-use quorumfs_proto::Timestamp;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
+use quorumfs_proto::path_lock::PathUse;
+use quorumfs_proto::{FsError, Timestamp};
 
-use crate::files::access::Caller;
-use crate::files::conditional;
-use crate::files::conditional::Guard;
+use crate::files::access::{Caller, changed_each_time, fs_result};
+use crate::files::conditional::{self, Entry, Guard};
 use crate::files::error::ApiError;
 use crate::files::idempotency::{KEY_BYTES_MAX, Lookup, Subject};
+use crate::files::locate::{self, display_names};
 use crate::files::path::{FilePath, display};
 use crate::files::store::{Parents, Stored, Upload};
 
@@ -182,4 +185,54 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
             format!("Idempotency-Key must be 1 to {KEY_BYTES_MAX} printable characters"),
         )),
     }
+}
+
+/// The maximum number of attempts when concurrent changes interfere.
+const DELETE_ATTEMPTS_MAX: usize = 8;
+
+/// Removes a file, a link or an empty directory.
+#[utoipa::path(
+    delete,
+    path = "/upload/{*path}",
+    tag = "files",
+    params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
+    responses(
+        (status = 204, description = "The entry was removed"),
+        (status = 400, description = "The path is invalid"),
+        errors::NoSuchPath,
+        (status = 409, description = "The directory is not empty, or the path contains a symbolic link"),
+        (status = 412, description = "A precondition failed"),
+        (status = 423, description = "The path is locked by a WebDAV client"),
+        (status = 501, description = "Not all nodes support preconditions yet"),
+        errors::NoQuorum,
+    )
+)]
+pub(crate) async fn delete(caller: Caller, request: Request) -> Result<StatusCode, ApiError> {
+    let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
+    let guard = Guard::of(request.headers());
+    drop(request);
+    let access = caller.access().await?;
+    let (parents, _) = path.split();
+    for _ in 0..DELETE_ATTEMPTS_MAX {
+        let found = locate::find_entry(&access, &path).await?;
+        let parent = access.resolve(parents).await?.inode;
+        let entry = Entry {
+            path: path.names().to_vec(),
+            parent,
+            found: Some(found),
+        };
+        let mut operations = guard.requirements(&access, &entry, PathUse::Removes)?;
+        operations.push(entry.unlinking());
+        match fs_result(access.apply(operations).await)? {
+            Ok(_) => return Ok(StatusCode::NO_CONTENT),
+            Err(FsError::NotEmpty) => {
+                let message = format!("the directory '{}' is not empty", display_names(path.names()));
+                return Err(ApiError::conflict("directory_not_empty", message)
+                    .hint("to delete it recursively, use `quorumfs rm -r` or WebDAV"));
+            }
+            Err(FsError::NotFound | FsError::IsDirectory | FsError::NotDirectory | FsError::Stale) => {}
+            Err(other) => return Err(other.into()),
+        }
+    }
+    Err(changed_each_time())
 }

@@ -17,7 +17,6 @@ mod lookup;
 mod multipart;
 mod request;
 mod serve;
-mod settings;
 pub mod syntax;
 mod write;
 

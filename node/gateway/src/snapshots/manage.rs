@@ -1,19 +1,27 @@
 //! `/snapshots` and `/snapshot-schedule`: lists, creates and deletes snapshots, and sets their retention schedule.
+//!
+//! `/snapshot-settings`: daily locks, the cap on space, and the rights of mounts.
+//! These are not part of the schedule, because older clients replace the entire schedule and would reset them.
+//!
+//! `/snapshots/{name}/lock`: locks a snapshot. The state machine enforces locks; this module guards against mistyped dates.
 
 use axum::Json;
-use axum::extract::rejection::BytesRejection;
 use axum::http::{StatusCode, Uri};
-use bytes::Bytes;
 use jiff::tz::TimeZone;
 use quorumfs_api::errors;
-use quorumfs_api::snapshots::{DetailedSnapshot, NewSnapshot, ScheduleView, SnapshotView, SnapshotsView};
-use quorumfs_proto::snapshot::{Schedule, SnapshotAction, SnapshotKind};
-use quorumfs_proto::{FsError, Query};
+use quorumfs_api::snapshots::{
+    DetailedSnapshot, NewSnapshot, NewSnapshotLock, NewSnapshotSettings, ScheduleView, SnapshotSettingsView,
+    SnapshotView, SnapshotsView,
+};
+use quorumfs_proto::snapshot::{
+    LOCK_DAYS_MAX, Schedule, SettingsChange, SnapshotAction, SnapshotKind, SnapshotSettings,
+};
+use quorumfs_proto::{FsError, Query, Timestamp};
 
 use super::catalog::{named_in, no_snapshot, snapshot_name};
 use crate::files::access::Caller;
 use crate::files::error::ApiError;
-use crate::files::json_body::{json_body, json_body_or_none};
+use crate::files::json_body::{ReceivedBody, json_body, json_body_or_none};
 
 /// Lists the snapshots, with their schedule and settings.
 #[utoipa::path(
@@ -59,7 +67,7 @@ pub(crate) async fn list(caller: Caller) -> Result<Json<SnapshotsView>, ApiError
 )]
 pub(crate) async fn create(
     caller: Caller,
-    body: Result<Bytes, BytesRejection>,
+    body: ReceivedBody,
 ) -> Result<(StatusCode, Json<SnapshotView>), ApiError> {
     let NewSnapshot { name } = json_body_or_none(body, r#"{"name": "before-upgrade"}"#)?;
     let access = caller.access_to_snapshots().await?;
@@ -131,10 +139,7 @@ pub(crate) async fn delete(caller: Caller, uri: Uri) -> Result<StatusCode, ApiEr
         errors::NoQuorum,
     )
 )]
-pub(crate) async fn set_schedule(
-    caller: Caller,
-    body: Result<Bytes, BytesRejection>,
-) -> Result<StatusCode, ApiError> {
+pub(crate) async fn set_schedule(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let new: ScheduleView = json_body(body, r#"{"minutes": 60, "hours": 24, "days": 30}"#)?;
     if let Some(unknown) = new.time_zone.as_ref().filter(|name| TimeZone::get(name).is_err()) {
         return Err(ApiError::bad_request(
@@ -159,5 +164,136 @@ pub(crate) async fn set_schedule(
             Err(ApiError::bad_request("invalid_schedule", message))
         }
         set => Ok(set.map(|_| StatusCode::NO_CONTENT)?),
+    }
+}
+
+/// Returns the snapshot settings.
+#[utoipa::path(
+    get,
+    path = "/snapshot-settings",
+    tag = "snapshots",
+    responses(
+        (status = 200, description = "The settings", body = SnapshotSettingsView),
+        errors::Unsupported,
+        errors::NoQuorum,
+    )
+)]
+pub(crate) async fn settings(caller: Caller) -> Result<Json<SnapshotSettingsView>, ApiError> {
+    let access = caller.access_to("snapshot settings").await?;
+    Ok(Json(
+        access.query(Query::snapshot_details()).await?.settings.into(),
+    ))
+}
+
+/// Changes the snapshot settings.
+#[utoipa::path(
+    put,
+    path = "/snapshot-settings",
+    tag = "snapshots",
+    request_body = NewSnapshotSettings,
+    responses(
+        (status = 204, description = "The settings were changed"),
+        errors::InvalidRequest,
+        errors::Unsupported,
+        errors::NoQuorum,
+    )
+)]
+pub(crate) async fn set_settings(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
+    let new: NewSnapshotSettings = json_body(body, r#"{"lock_days": 7, "cap_percent": 20}"#)?;
+    let access = caller.access_to("snapshot settings").await?;
+    let action = SnapshotAction::ChangeSettings(SettingsChange {
+        lock_days: new.lock_days,
+        cap_percent: new.cap_percent,
+        mounts_may_delete: new.mounts_may_delete,
+    });
+    match access.change_snapshots(action).await? {
+        Err(FsError::Range) => Err(
+            ApiError::bad_request("invalid_settings", "a setting is out of range").hint(format!(
+                "daily snapshots can be locked for 0 to {} days, and a cap is 1 to 100 percent",
+                SnapshotSettings::LOCK_DAYS_MAX
+            )),
+        ),
+        set => Ok(set.map(|_| StatusCode::NO_CONTENT)?),
+    }
+}
+
+const DAY_S: i64 = 86_400;
+/// A longer lock must be confirmed.
+const UNCONFIRMED_DAYS_MAX: i64 = 366;
+
+fn invalid_lock(message: impl Into<String>) -> ApiError {
+    ApiError::bad_request("invalid_lock", message)
+}
+
+fn lock_out_of_range() -> ApiError {
+    invalid_lock(format!(
+        "a lock must end in the future, and within {LOCK_DAYS_MAX} days"
+    ))
+    .hint("check the date, and the clocks of the nodes")
+}
+
+fn end_of(lock: &NewSnapshotLock, now: Timestamp) -> Result<Timestamp, ApiError> {
+    let seconds = match (&lock.until, lock.days) {
+        (Some(text), None) => text
+            .parse::<jiff::Timestamp>()
+            .map_err(|_| invalid_lock(format!("'{text}' is not a time such as 2027-06-30T00:00:00Z")))?
+            .as_second(),
+        (None, Some(days)) => now.seconds + i64::from(days) * DAY_S,
+        _ => return Err(invalid_lock("specify either `until` or `days`")),
+    };
+    let duration_s = seconds - now.seconds;
+    if duration_s > i64::from(LOCK_DAYS_MAX) * DAY_S {
+        return Err(lock_out_of_range());
+    }
+    if duration_s > UNCONFIRMED_DAYS_MAX * DAY_S && !lock.allow_long {
+        let message = format!(
+            "this lock would last {} days, and nobody can undo it",
+            duration_s / DAY_S
+        );
+        return Err(ApiError::bad_request("long_lock", message).hint(
+            r#"if that is intended, add --allow-long to the command, or "allow_long": true to the request"#,
+        ));
+    }
+    Ok(Timestamp {
+        seconds,
+        nanoseconds: 0,
+    })
+}
+
+/// Locks a snapshot, or extends its lock. Nobody can delete a locked snapshot or shorten its lock.
+#[utoipa::path(
+    put,
+    path = "/snapshots/{name}/lock",
+    tag = "snapshots",
+    params(("name" = String, Path, description = "The name of the snapshot")),
+    request_body = NewSnapshotLock,
+    responses(
+        (status = 200, description = "The snapshot is locked", body = DetailedSnapshot),
+        errors::NoSuchSnapshot,
+        (status = 409, description = "The snapshot is locked until a later time"),
+        errors::InvalidRequest,
+        errors::Unsupported,
+        errors::NoQuorum,
+    )
+)]
+pub(crate) async fn lock(
+    caller: Caller,
+    uri: Uri,
+    body: ReceivedBody,
+) -> Result<Json<DetailedSnapshot>, ApiError> {
+    let new: NewSnapshotLock = json_body(body, r#"{"days": 30}"#)?;
+    let (name, access) = (named_in(&uri)?, caller.access_to("snapshot locks").await?);
+    // The state machine measures the lock from the leader's time, which may differ from this node's.
+    let until = end_of(&new, access.query(Query::snapshot_details()).await?.now)?;
+    let action = SnapshotAction::Lock {
+        name: name.clone(),
+        until,
+    };
+    match access.change_snapshots(action).await? {
+        Ok(_) => Ok(Json(access.detailed_snapshot(&name).await?)),
+        Err(FsError::NotFound) => Err(no_snapshot(&name)),
+        Err(FsError::Range) => Err(lock_out_of_range()),
+        Err(FsError::NotPermitted) => Err(access.locked_error(&name).await),
+        Err(other) => Err(other.into()),
     }
 }

@@ -3,11 +3,9 @@
 //! Files in snapshots need no routes of their own, because any path may contain `.snapshots/NAME`.
 
 pub(crate) mod catalog;
-pub(crate) mod lock;
 pub(crate) mod manage;
 pub(crate) mod omissions;
 pub(crate) mod restore;
-pub(crate) mod settings;
 pub(crate) mod versions;
 
 use std::sync::Arc;
@@ -26,8 +24,8 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Service>> {
         .routes(routes!(manage::list, manage::create))
         .routes(routes!(manage::show, manage::delete))
         .routes(routes!(manage::set_schedule))
-        .routes(routes!(lock::lock))
-        .routes(routes!(settings::show, settings::set))
+        .routes(routes!(manage::lock))
+        .routes(routes!(manage::settings, manage::set_settings))
         .routes(routes!(omissions::exclusions))
         .routes(routes!(omissions::purge_progress))
         .merge(with_empty_path(

@@ -1,9 +1,7 @@
 //! `/snapshot-exclusions` and `/snapshot-purge`: keeps directories out of future snapshots, and removes paths from existing ones.
 
 use axum::Json;
-use axum::extract::rejection::BytesRejection;
 use axum::http::{StatusCode, Uri};
-use bytes::Bytes;
 use quorumfs_api::errors;
 use quorumfs_api::snapshots::{ExclusionView, ExclusionsView, PurgeProgress, PurgeRequest, Purged};
 use quorumfs_api::time::rfc3339;
@@ -13,7 +11,7 @@ use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 
 use crate::files::access::{Access, Caller, fs_result};
 use crate::files::error::ApiError;
-use crate::files::json_body::json_body_or_none;
+use crate::files::json_body::{ReceivedBody, json_body_or_none};
 use crate::files::locate::{display_names, find_entry};
 use crate::files::names_of;
 use crate::files::path::{FilePath, display};
@@ -158,7 +156,7 @@ pub(crate) async fn include(caller: Caller, uri: Uri) -> Result<StatusCode, ApiE
 pub(crate) async fn purge(
     caller: Caller,
     uri: Uri,
-    body: Result<Bytes, BytesRejection>,
+    body: ReceivedBody,
 ) -> Result<(StatusCode, Json<Purged>), ApiError> {
     let PurgeRequest { dry_run, skip_locked } = json_body_or_none(body, r#"{"dry_run": true}"#)?;
     let (names, access) = (names_of(&uri)?, caller.access_to(FEATURE).await?);

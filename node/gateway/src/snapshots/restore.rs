@@ -1,13 +1,10 @@
 //! `POST /restore/{path}`: selects the version and destination. `rebuild` does the work, which continues if the client disconnects.
 
 mod rebuild;
-mod spared;
 mod survey;
 
-use axum::extract::rejection::BytesRejection;
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
-use bytes::Bytes;
 use quorumfs_api::errors;
 use quorumfs_api::snapshots::{RestoreRequest, Restored, SnapshotView};
 use quorumfs_proto::path_lock::PathUse;
@@ -15,14 +12,13 @@ use quorumfs_proto::snapshot::{Snapshot, SnapshotKind, Version};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
 use self::rebuild::{Rebuild, RestoreCommands};
-use self::spared::Spared;
-use self::survey::{Preview, QuotaForecast, Survey};
+use self::survey::{Preview, QuotaForecast, Spared, Survey};
 use super::catalog::{no_snapshot, snapshot_name};
 use super::versions::{in_no_snapshot, is_same_version, path_in};
 use crate::files::access::{Caller, fs_result};
 use crate::files::conditional::unlocked;
 use crate::files::error::{ApiError, CallError};
-use crate::files::json_body::json_body_or_none;
+use crate::files::json_body::{ReceivedBody, json_body_or_none};
 use crate::files::locate::{self, display_names, locate_directory, no_directory};
 use crate::files::names_of;
 use crate::files::omitted::Omitted;
@@ -58,7 +54,7 @@ pub(crate) async fn restore(
     caller: Caller,
     unprivileged: Option<Extension<Unprivileged>>,
     uri: Uri,
-    body: Result<Bytes, BytesRejection>,
+    body: ReceivedBody,
 ) -> Result<Json<Restored>, ApiError> {
     let request: RestoreRequest = json_body_or_none(body, r#"{"at": "2026-12-24T18:00:00+01:00"}"#)?;
     let (path, home) = (names_of(&uri)?, caller.home.clone());
