@@ -8,7 +8,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::output::{complain, say};
+use crate::output::Column::{Left, Right};
+use crate::output::{complain, print, say, table};
 use anyhow::Context as _;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _};
@@ -47,10 +48,11 @@ pub fn run(directory: &Path, time: Duration, mib: usize, json: bool) -> anyhow::
         .with_context(|| format!("the benchmark of {} failed", directory.display()))?;
     if json {
         say!("{}", serde_json::to_string(&rows)?);
-        return Ok(());
-    }
-    for row in rows {
-        say!("{:<40} {:>10.0} {}", row.workload, row.value, row.unit);
+    } else {
+        let rows = rows
+            .iter()
+            .map(|row| [row.workload.into(), format!("{:.0}", row.value), row.unit.into()]);
+        print(&table(1, [Left("", 40), Right("", 10), Left("", 0)], rows));
     }
     Ok(())
 }

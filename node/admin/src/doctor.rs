@@ -19,7 +19,8 @@ use serde::Serialize;
 
 use self::CheckResult::{Good, Notice, Problem};
 use crate::ATTENTION;
-use crate::output::{complain, say};
+use crate::output::Column::Left;
+use crate::output::{complain, print, say, table};
 use crate::settings::Settings;
 
 /// Timeout for connecting to another member.
@@ -177,14 +178,15 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
     if json {
         say!("{}", serde_json::to_string(&findings)?);
     } else {
-        for finding in &findings {
+        let rows = findings.iter().map(|finding| {
             let verdict = match finding.verdict {
                 Good => "ok",
                 Notice => "notice",
                 Problem => "PROBLEM",
             };
-            say!("{verdict:<8} {}: {}", finding.subject, finding.text);
-        }
+            [verdict.into(), format!("{}: {}", finding.subject, finding.text)]
+        });
+        print(&table(1, [Left("", 8), Left("", 0)], rows));
     }
     let has_problem = findings.iter().any(|finding| finding.verdict == Problem);
     Ok(ExitCode::from(if has_problem { ATTENTION } else { 0 }))

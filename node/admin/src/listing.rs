@@ -21,16 +21,28 @@ const NEXT: &str = "x-next-after";
 
 /// Formats the entry as a line of output, displayed as `name`.
 fn line_of(entry: &FileEntry, name: &str, long: bool) -> String {
-    let (mode, uid, gid, mtime) = (&entry.mode, entry.uid, entry.gid, &entry.mtime);
-    let slash = if entry.kind == "directory" { "/" } else { "" };
-    if long {
-        format!(
-            "{mode:>4} {uid:>6} {gid:>6} {:>10} {mtime} {name}{slash}",
-            size(entry.size)
-        )
-    } else {
-        format!("{name}{slash}")
+    let name = format!("{name}{}", if entry.kind == "directory" { "/" } else { "" });
+    if !long {
+        return name;
     }
+    // The widths are fixed, so that each line can be printed as it arrives.
+    let columns = [
+        Right("", 4),
+        Right("", 6),
+        Right("", 6),
+        Right("", 10),
+        Left("", 0),
+    ];
+    let cells = [
+        entry.mode.clone(),
+        entry.uid.to_string(),
+        entry.gid.to_string(),
+        size(entry.size),
+        format!("{} {name}", entry.mtime),
+    ];
+    let mut line = table(1, columns, [cells]);
+    line.pop();
+    line
 }
 
 /// Lists files. By default, a terminal gets one directory, and a pipe gets every path that starts with the prefix.

@@ -94,8 +94,8 @@ pub enum Column {
     Fit(&'static str, usize),
 }
 
-/// Aligns `rows` below the headings of `columns`, with `gap` spaces between columns. Two spaces separate a right-aligned column from
-/// a left-aligned one.
+/// Aligns `rows` below the headings of `columns`, with `gap` spaces between columns. Below headings, two spaces separate a
+/// right-aligned column from a left-aligned one. If all headings are empty, their line is omitted.
 pub fn table<const N: usize>(
     gap: usize,
     columns: [Column; N],
@@ -103,14 +103,16 @@ pub fn table<const N: usize>(
 ) -> String {
     use Column::{Fit, Left, Right};
 
-    let mut cells =
-        vec![columns.map(|(Left(heading, _) | Right(heading, _) | Fit(heading, _))| heading.to_string())];
+    let headings =
+        columns.map(|(Left(heading, _) | Right(heading, _) | Fit(heading, _))| heading.to_string());
+    let has_headings = !headings.iter().all(String::is_empty);
+    let mut cells = Vec::from_iter(has_headings.then_some(headings));
     cells.extend(rows);
     let mut lines = vec![String::new(); cells.len()];
     for (at, column) in columns.into_iter().enumerate() {
         let widths = cells.iter().map(|row| measure_text_width(&row[at]));
         let (width, alignment, gap) = match (column, columns.get(at + 1)) {
-            (Right(_, width), Some(Left(..) | Fit(..))) => (width, Alignment::Right, 2),
+            (Right(_, width), Some(Left(..) | Fit(..))) if has_headings => (width, Alignment::Right, 2),
             (Right(_, width), _) => (width, Alignment::Right, gap),
             (Left(_, width), _) => (width, Alignment::Left, gap),
             (Fit(_, width), _) => (widths.fold(width, usize::max), Alignment::Left, gap),
@@ -143,6 +145,12 @@ mod tests {
             table(1, columns, rows.map(|row| row.map(String::from))),
             "A      B  C\n日本   1  x \na    1234\nb\n"
         );
+    }
+
+    #[test]
+    fn empty_headings_are_omitted() {
+        let columns = [Column::Right("", 3), Column::Left("", 0)];
+        assert_eq!(table(1, columns, [["1", "a"].map(String::from)]), "  1 a\n");
     }
 
     #[test]
