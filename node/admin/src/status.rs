@@ -11,6 +11,7 @@ use quorumfs_api::health::{ClusterHealth, ClusterState, HealthReport, Survival};
 use quorumfs_api::membership::LayoutView;
 use quorumfs_api::nodes::{DiskSummary, NodeView};
 use quorumfs_api::status::{SnapshotUse, StatusReport};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::layout::rebalance_line;
@@ -71,6 +72,14 @@ fn of_older_node(
     }
 }
 
+/// Decodes a report that an older or starting node may not have sent. Adds a notice if it was sent but cannot be decoded.
+fn decode_optional<T: DeserializeOwned>(name: &str, report: &Value, notices: &mut Vec<String>) -> Option<T> {
+    decode(report).unwrap_or_else(|error| {
+        notices.push(format!("the {name} report is ignored: {error:#}"));
+        None
+    })
+}
+
 /// The reports from which the status is printed.
 pub struct Status {
     summary: ClusterHealth,
@@ -93,11 +102,11 @@ impl Status {
         let nodes = node.json("/nodes").unwrap_or_else(|_| json!([]));
         let members: Vec<NodeView> = decode(&nodes)?;
         let status = node.json("/status")?;
-        let [probes, recovery, layout] =
-            ["/health/status", "/recovery/status", "/layout"].map(|path| node.json(path).unwrap_or_default());
-        let repair = node
-            .get::<RepairStatus>("/repair/status")
-            .ok()
+        let [probes, recovery, layout, repair] =
+            ["/health/status", "/recovery/status", "/layout", "/repair/status"]
+                .map(|path| node.json(path).unwrap_or_default());
+        let mut notices = Vec::new();
+        let repair = decode_optional::<RepairStatus>("repair", &repair, &mut notices)
             .filter(|repair| repair.unrepairable_chunks != 0);
         let sent = json!({
             "nodes": nodes,
@@ -109,16 +118,22 @@ impl Status {
             "lost_files": repair.as_ref().map(|repair| &repair.unrepairable_files),
         });
         let mut own: StatusReport = decode(&status)?;
-        let recovery = decode(&recovery).ok();
-        let summary = own
-            .health
-            .take()
-            .unwrap_or_else(|| of_older_node(&own, &members, decode(&probes).ok(), recovery.as_ref()));
+        let recovery = decode_optional("recovery", &recovery, &mut notices);
+        let layout = decode_optional("layout", &layout, &mut notices);
+        let mut summary = own.health.take().unwrap_or_else(|| {
+            of_older_node(
+                &own,
+                &members,
+                decode_optional("health", &probes, &mut notices),
+                recovery.as_ref(),
+            )
+        });
+        summary.notices.extend(notices);
         Ok(Status {
             summary,
             own,
             members,
-            layout: decode(&layout).ok(),
+            layout,
             recovery,
             repair,
             sent,
@@ -378,6 +393,16 @@ mod tests {
                 assert_eq!(summary_json(&health)[1], sent);
             }
         }
+    }
+
+    #[test]
+    fn undecodable_report_causes_a_notice() {
+        let mut notices = Vec::new();
+        for (report, count) in [(Value::Null, 0), (json!({"enabled": 7}), 1)] {
+            assert!(decode_optional::<LayoutView>("layout", &report, &mut notices).is_none());
+            assert_eq!(notices.len(), count);
+        }
+        assert!(notices[0].starts_with("the layout report is ignored: cannot parse"));
     }
 
     #[test]
