@@ -71,14 +71,15 @@ pub fn write(node: &Node, config: &Path, file: &Path) -> anyhow::Result<()> {
     {
         let node = node.at(&http_address);
         for (path, name) in REPORTS {
+            let name = format!("node-{slot}/{name}");
             let said = node
                 .send(&Method::GET, path)
                 .and_then(|answer| Ok(answer.bytes()?));
             match said {
-                Ok(said) => add(&format!("node-{slot}/{name}"), &said)?,
+                Ok(said) => add(&name, &said)?,
                 // Skip the remaining reports, because an unreachable node would time out on each.
                 Err(error) => {
-                    add(&format!("node-{slot}/{name}"), format!("{error:#}\n").as_bytes())?;
+                    add(&name, format!("{error:#}\n").as_bytes())?;
                     break;
                 }
             }

@@ -296,15 +296,8 @@ fn names(found: &mut Examination, settings: &Settings) {
     }
     let Some(own) = settings.own() else { return };
     let here = resolved(own).unwrap_or_default();
-    let listened = settings
-        .listen_grpc
-        .as_deref()
-        .and_then(|address| resolved(address).ok());
-    if listened
-        .iter()
-        .flatten()
-        .any(|address| address.ip().is_unspecified())
-    {
+    let listened = settings.listen_grpc.iter().flat_map(|address| resolved(address));
+    if listened.flatten().any(|address| address.ip().is_unspecified()) {
         return;
     }
     // Debian's installer maps the host name to 127.0.1.1 in /etc/hosts.

@@ -28,7 +28,7 @@ pub fn get(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
     if path.is_empty() || path.ends_with('/') {
         return get_directory(node, path, to);
     }
-    let mut response = match node.send(&Method::GET, &format!("/download/{}", encoded(path))) {
+    let response = match node.send(&Method::GET, &format!("/download/{}", encoded(path))) {
         Err(error) if has_error_code(&error, "is_a_directory") => return get_directory(node, path, to),
         response => response?,
     };
@@ -47,9 +47,7 @@ pub fn get(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
         Some(file) => file.to_path_buf(),
     };
     let bar = progress::of_bytes(response.content_length());
-    let saved = save::save(&mut bar.wrap_read(&mut response), &to);
-    bar.finish_and_clear();
-    saved.or_cannot("write", &to)
+    save::save(&mut bar.wrap_read(response), &to).or_cannot("write", &to)
 }
 
 fn print(mut response: Response) -> anyhow::Result<()> {
@@ -73,10 +71,7 @@ fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<(
         );
         return print(response);
     };
-    let bar = progress::of_bytes(None);
-    let unpacked = unpack::unpack(bar.wrap_read(response), to);
-    bar.finish_and_clear();
-    unpacked.or_cannot("copy to", to)
+    unpack::unpack(progress::of_bytes(None).wrap_read(response), to).or_cannot("copy to", to)
 }
 
 /// Uploads the local path `from` to the cluster path `to`.

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use itertools::Itertools as _;
 use quorumfs_api::files::{DirectoryUsage, FileEntry, UsageReport};
 use reqwest::Method;
-use reqwest::header::{CACHE_CONTROL, HeaderMap};
+use reqwest::header::CACHE_CONTROL;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -78,16 +78,15 @@ pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
 /// Returns the output lines for a directory or, if no such directory exists, for the names that start with the prefix.
 fn one_directory(node: &Node, wanted: &Listing) -> anyhow::Result<Vec<String>> {
     let lines = |query: &str| -> anyhow::Result<Vec<String>> {
-        let line = |entry: anyhow::Result<FileEntry>| {
-            let entry = entry?;
-            Ok(line_of(
+        let line = |entry: FileEntry| {
+            line_of(
                 &entry,
                 &printable(entry.path.rsplit('/').next().unwrap_or_default()),
                 wanted.long,
-            ))
+            )
         };
         entries(node, format!("{query}={}", encoded(&wanted.prefix)))
-            .map(line)
+            .map_ok(line)
             .collect()
     };
     match lines("dir") {
@@ -107,16 +106,14 @@ pub fn entries<T: DeserializeOwned>(node: &Node, query: String) -> impl Iterator
             &format!("/files?kind=all&limit=10000&{query}{}", next.take()?),
         );
         Some(asked.and_then(|response| {
-            next = next_page(response.headers());
+            next = response
+                .headers()
+                .get(NEXT)
+                .and_then(|after| Some(format!("&after={}", after.to_str().ok()?)));
             response.json::<Vec<T>>().context("cannot read the file listing")
         }))
     });
     pages.flatten_ok()
-}
-
-fn next_page(headers: &HeaderMap) -> Option<String> {
-    let next = headers.get(NEXT)?.to_str().ok()?;
-    Some(format!("&after={next}"))
 }
 
 /// Prints the disk usage of `directory` and its subdirectories.

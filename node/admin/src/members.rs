@@ -49,15 +49,13 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
     let Some(action) = action else {
         return present(&node.json("/membership")?, json, show);
     };
-    match *action {
-        MembersAction::Add { ref address } => {
-            let grpc_address = address.clone();
-            present(
-                &node.post("/membership/add", &AddRequest { grpc_address })?,
-                json,
-                show,
-            )
-        }
+    let membership = match *action {
+        MembersAction::Add { ref address } => node.post(
+            "/membership/add",
+            &AddRequest {
+                grpc_address: address.clone(),
+            },
+        ),
         MembersAction::Remove {
             ref slots,
             cancel,
@@ -72,7 +70,7 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
                 cancel,
                 accept_loss: accept_loss && !cancel,
             };
-            present(&node.post("/membership/remove", &request)?, json, show)
+            node.post("/membership/remove", &request)
         }
         MembersAction::Set {
             slot,
@@ -85,28 +83,28 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
                 zone: (zone.is_some() || no_zone).then(|| zone.clone()),
                 weight_bytes: weight.as_ref().map(|weight| weight.0),
             };
-            present(&node.post("/membership/set", &request)?, json, layout::show)
+            return present(&node.post("/membership/set", &request)?, json, layout::show);
         }
         MembersAction::Maintenance { slot, seconds, end } => {
             let request = MaintenanceRequest {
                 slot,
                 seconds: if end { 0 } else { seconds },
             };
-            present(
+            return present(
                 &node.post("/membership/maintenance", &request)?,
                 json,
                 layout::show,
-            )
+            );
         }
         MembersAction::Replicas { count } => {
-            let request = ReplicasRequest { replicas: count };
-            present(&node.post("/membership/replicas", &request)?, json, show)
+            node.post("/membership/replicas", &ReplicasRequest { replicas: count })
         }
         MembersAction::TransferLeader { slot } => {
             let response = node.post("/membership/transfer-leader", &TransferRequest { slot })?;
-            present(&response, json, show_transfer)
+            return present(&response, json, show_transfer);
         }
-    }
+    };
+    present(&membership?, json, show)
 }
 
 fn show_transfer(

@@ -77,7 +77,6 @@ pub struct NoResponse(String);
 #[derive(Clone)]
 pub struct Node {
     client: Client,
-    scheme: &'static str,
     addresses: Vec<String>,
     token: Option<String>,
     /// The file with the CA certificate, if the client uses TLS.
@@ -169,14 +168,9 @@ impl Node {
             (None, Some(file)) => Some(String::from_utf8_lossy(&read(file)?).into_owned()),
             (None, None) => None,
         };
-        let scheme = if identity.tls_ca.is_some() {
-            "https"
-        } else {
-            "http"
-        };
+
         Ok(Node {
             client: client.build().context("cannot create the HTTP client")?,
-            scheme,
             addresses: addresses.to_vec(),
             ca_file: identity.tls_ca.clone(),
             token: token.map(|token| token.trim().to_string()),
@@ -210,9 +204,10 @@ impl Node {
 
     fn request(&self, method: &Method, address: &str, path: &str) -> RequestBuilder {
         Names::prepare(address);
+        let scheme = if self.ca_file.is_some() { "https" } else { "http" };
         let request = self
             .client
-            .request(method.clone(), format!("{}://{address}{path}", self.scheme));
+            .request(method.clone(), format!("{scheme}://{address}{path}"));
         match &self.token {
             Some(token) => request.bearer_auth(token),
             None => request,
@@ -269,32 +264,23 @@ impl Node {
         reject_dots(path)?;
         let address = self.reachable()?;
         let request = self.request(&Method::PUT, address, path).body(body);
-        match request.send() {
-            Ok(response) => accepted(response),
-            // If the node rejects the path before reading the body, its response may be lost. A GET of the same path fails for the
-            // same reason, so use one to obtain the error.
-            Err(error) => {
-                let asked = self.request(&Method::GET, address, path).send();
-                match asked
-                    .ok()
-                    .filter(|response| response.status() == StatusCode::CONFLICT)
-                {
-                    Some(refused) => accepted(refused),
-                    None => {
-                        // A 507 can be lost in the same way.
-                        let status: StatusReport = self.get("/status").unwrap_or_default();
-                        let advice = status
-                            .space_advice
-                            .map(|advice| format!("\nThe disks are full or nearly full: {advice}"));
-                        bail!(
-                            "cannot send to {address}: {}{}",
-                            innermost(error),
-                            advice.unwrap_or_default()
-                        )
-                    }
-                }
-            }
+        let error = match request.send() {
+            Ok(response) => return accepted(response),
+            Err(error) => innermost(error),
+        };
+        // If the node rejects the path before reading the body, its response may be lost. A GET of the same path fails for the
+        // same reason, so use one to obtain the error.
+        if let Ok(refused) = self.request(&Method::GET, address, path).send()
+            && refused.status() == StatusCode::CONFLICT
+        {
+            return accepted(refused);
         }
+        // A 507 can be lost in the same way.
+        let status: StatusReport = self.get("/status").unwrap_or_default();
+        let advice = status
+            .space_advice
+            .map(|advice| format!("\nThe disks are full or nearly full: {advice}"));
+        bail!("cannot send to {address}: {error}{}", advice.unwrap_or_default())
     }
 
     fn reachable(&self) -> anyhow::Result<&str> {

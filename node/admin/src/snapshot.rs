@@ -4,7 +4,6 @@ mod report;
 mod s3_metadata;
 
 use std::io::{self, IsTerminal as _};
-use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_api::snapshots::{
@@ -163,43 +162,33 @@ fn send(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
         .map(|since| format!("?since={}", encoded(since)))
         .unwrap_or_default();
     let url = format!("{}/stream{query}", url_of(name));
-    match transfer(node, &url, to, reuses, removal) {
+    let transfer = |reuses: bool| {
+        // An older node ignores this header and sends complete files.
+        let response = node.send_with(&Method::GET, &url, |request| {
+            if reuses {
+                request.header("accept", "application/x-tar; format=2")
+            } else {
+                request
+            }
+        })?;
+        let mut stream = progress::of_bytes(None).wrap_read(response);
+        match to {
+            Some(dir) => backup::receive(stream, dir, removal),
+            // Convert the error to text: `main` treats a broken pipe as success, but here it means that the backup failed.
+            None => io::copy(&mut stream, &mut io::stdout().lock())
+                .map(drop)
+                .map_err(|error| anyhow::Error::msg(error.to_string()))
+                .context("the stream is incomplete"),
+        }
+    };
+    match transfer(reuses) {
         Err(error) if reuses && error.is::<backup::Unusable>() => {
             complain!(
                 "the backup cannot use its earlier version of a file ({}); resending the changed files in full",
                 error.root_cause()
             );
-            transfer(node, &url, to, false, removal)
+            transfer(false)
         }
         sent => sent,
     }
-}
-
-fn transfer(
-    node: &Node,
-    url: &str,
-    to: Option<&Path>,
-    reuses: bool,
-    removal: backup::Removal,
-) -> anyhow::Result<()> {
-    // An older node ignores this header and sends complete files.
-    let response = node.send_with(&Method::GET, url, |request| {
-        if reuses {
-            request.header("accept", "application/x-tar; format=2")
-        } else {
-            request
-        }
-    })?;
-    let bar = progress::of_bytes(None);
-    let mut stream = bar.wrap_read(response);
-    let sent = match to {
-        Some(dir) => backup::receive(stream, dir, removal),
-        // Convert the error to text: `main` treats a broken pipe as success, but here it means that the backup failed.
-        None => io::copy(&mut stream, &mut io::stdout().lock())
-            .map(drop)
-            .map_err(|error| anyhow::Error::msg(error.to_string()))
-            .context("the stream is incomplete"),
-    };
-    bar.finish_and_clear();
-    sent
 }

@@ -10,7 +10,7 @@ use quorumfs_api::healing::{RecoveryStatus, RepairStatus};
 use quorumfs_api::health::{ClusterHealth, ClusterState, HealthReport, Survival};
 use quorumfs_api::membership::LayoutView;
 use quorumfs_api::nodes::{DiskSummary, NodeView};
-use quorumfs_api::status::{SnapshotUse, StatusReport};
+use quorumfs_api::status::StatusReport;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -165,8 +165,22 @@ impl Status {
                 rows.extend(disks.flatten().map(disk_row));
             }
             lines.push(table(1, COLUMNS, rows));
-            lines.extend(self.space_line());
-            lines.extend(self.snapshots_line());
+            if let (Some(space), Some(recovery)) = (self.own.cluster_space, &self.recovery) {
+                lines.push(format!(
+                    "{} used, {} free; files and directories: {}; replicas: {}",
+                    size(space.capacity_bytes.saturating_sub(space.available_bytes)),
+                    size(space.available_bytes),
+                    recovery.total_files,
+                    recovery.replica_count
+                ));
+            }
+            if let Some(used) = self.own.snapshots {
+                lines.push(format!(
+                    "snapshots: {}; space used only by snapshots: {}",
+                    used.count,
+                    size(used.kept_bytes)
+                ));
+            }
             lines.extend(self.own.s3_endpoint.iter().map(|url| format!("S3: {url}")));
             let witness_bytes = self
                 .own
@@ -200,16 +214,12 @@ impl Status {
         let Some(repair) = &self.repair else {
             return Vec::new();
         };
-        let paths = &repair.unrepairable_files;
+
         // The paths of files in snapshots begin with `.snapshots/NAME`; a file whose name is unknown is listed by inode.
         let is_present = |path: &&String| !path.starts_with("(inode ") && !path.starts_with(".snapshots/");
-        let earlier = paths.iter().filter(|path| !is_present(path)).count();
-        let mut lines = Vec::from_iter(
-            paths
-                .iter()
-                .filter(is_present)
-                .map(|path| format!("lost data in: /{}", printable(path))),
-        );
+        let present = repair.unrepairable_files.iter().filter(is_present);
+        let mut lines = Vec::from_iter(present.map(|path| format!("lost data in: /{}", printable(path))));
+        let earlier = repair.unrepairable_files.len() - lines.len();
         if earlier > 0 {
             lines.push(format!(
                 "lost data in {earlier} removed or earlier versions of files; to clear this problem, delete the \
@@ -223,27 +233,6 @@ impl Status {
             );
         }
         lines
-    }
-
-    fn snapshots_line(&self) -> Option<String> {
-        let SnapshotUse {
-            count, kept_bytes, ..
-        } = self.own.snapshots?;
-        Some(format!(
-            "snapshots: {count}; space used only by snapshots: {}",
-            size(kept_bytes)
-        ))
-    }
-
-    fn space_line(&self) -> Option<String> {
-        let (space, recovery) = (self.own.cluster_space?, self.recovery.as_ref()?);
-        Some(format!(
-            "{} used, {} free; files and directories: {}; replicas: {}",
-            size(space.capacity_bytes.saturating_sub(space.available_bytes)),
-            size(space.available_bytes),
-            recovery.total_files,
-            recovery.replica_count
-        ))
     }
 
     fn member_row(&self, member: &NodeView) -> [String; 7] {
@@ -347,7 +336,7 @@ pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
 
 /// Formats a byte count in binary units, such as `1.5 GiB`.
 pub fn size(bytes: u64) -> String {
-    ByteSize(bytes).display().iec().to_string()
+    ByteSize(bytes).to_string()
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
-use quorumfs_runtime::atomic_file;
+use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType, SubjectPublicKeyInfo,
@@ -21,8 +21,6 @@ use crate::arguments::{TlsAction, TlsArgs};
 use crate::file_errors::FileContext as _;
 use crate::output::say;
 
-/// The mode of a key, which only its owner may read.
-const PRIVATE: u32 = 0o600;
 /// The mode of a certificate, which the daemon must read too.
 const PUBLIC: u32 = 0o644;
 /// The file names of the CA's certificate and private key.
@@ -78,7 +76,12 @@ pub fn issue_for_node(dir: &Path, host: &str) -> anyhow::Result<()> {
 pub fn create_ca(dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir).or_cannot("create the directory", dir)?;
     let key = KeyPair::generate()?;
-    let certificate = ca_parameters()?.self_signed(&key)?;
+    let mut ca = CertificateParams::new(NO_HOSTS)?;
+    ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    ca.distinguished_name
+        .push(DnType::CommonName, "QuorumFS authority");
+    let certificate = ca.self_signed(&key)?;
     write(dir, CA_KEY, &key.serialize_pem(), PRIVATE)?;
     write(dir, CA_CERT, &certificate.pem(), PUBLIC)
 }
@@ -91,16 +94,6 @@ fn init(dir: &Path) -> anyhow::Result<()> {
         dir.join(CA_KEY).display()
     );
     Ok(())
-}
-
-/// Returns the parameters of the CA certificate.
-fn ca_parameters() -> anyhow::Result<CertificateParams> {
-    let mut ca = CertificateParams::new(NO_HOSTS)?;
-    ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    ca.distinguished_name
-        .push(DnType::CommonName, "QuorumFS authority");
-    Ok(ca)
 }
 
 /// Issues a certificate with a new key, or renews an existing one.

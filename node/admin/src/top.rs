@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::node::{Node, decode};
 use crate::output::Column::{Left, Right};
 use crate::output::table;
+use crate::progress::poll;
 use crate::status::{Status, size};
 
 /// Clears from the cursor to the end of the line, and to the end of the screen (ECMA-48, EL and ED).
@@ -23,7 +24,7 @@ const CTRL_C: u8 = 3;
 pub fn run(node: &Node, interval: Duration) -> anyhow::Result<()> {
     end_at_q();
     let mut output = std::io::stdout().lock();
-    loop {
+    poll(interval, || {
         let shown = match Status::fetch(node) {
             Ok(status) => format!("{}{}", status.screen(), activity(node, &status)),
             // Keep running, so that the user can watch a node restart.
@@ -35,8 +36,8 @@ pub fn run(node: &Node, interval: Duration) -> anyhow::Result<()> {
             crate::output::for_stdout(&shown).replace('\n', CLEAR_LINE)
         )?;
         output.flush()?;
-        std::thread::sleep(interval);
-    }
+        Ok(None)
+    })
 }
 
 /// Exits when `q` is pressed, even during a request. Ctrl-C is also read as a key, so that the terminal settings are restored.

@@ -28,6 +28,7 @@ use serde_json::{Value, json};
 use crate::arguments::{Arguments, VolumePluginArgs};
 use crate::node::Node;
 use crate::output::complain;
+use crate::progress::poll;
 use catalog::{Catalog, QUORUM_TIMEOUT};
 use host::Host;
 use known::{KnownVolumes, Names};
@@ -102,11 +103,11 @@ fn serve(
     });
     let refreshed = plugin.clone();
     std::thread::Builder::new().spawn(move || {
-        loop {
+        poll::<()>(REFRESH_INTERVAL, || {
             // `query` logs the start of an outage.
             let _ = refreshed.query(Duration::ZERO, Plugin::fetch_names);
-            std::thread::sleep(REFRESH_INTERVAL);
-        }
+            Ok(None)
+        })
     })?;
     let router = axum::Router::new().fallback(respond).with_state(plugin);
     sd_notify::notify(&[sd_notify::NotifyState::Ready]).context("cannot notify systemd")?;

@@ -65,16 +65,21 @@ impl FromStr for TokenText {
     fn from_str(text: &str) -> Result<TokenText, NotAToken> {
         let rest = text.trim().strip_prefix(PREFIX).ok_or(NotAToken)?;
         let (id, secret) = rest.split_once('_').ok_or(NotAToken)?;
-        let is_hexadecimal =
-            |text: &str, digits| text.len() == digits && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if !is_hexadecimal(id, ID_DIGITS) || !is_hexadecimal(secret, SECRET_DIGITS) {
+        if secret.len() != SECRET_DIGITS || !secret.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(NotAToken);
         }
         Ok(TokenText {
-            id: TokenId(u64::from_str_radix(id, 16).map_err(|_| NotAToken)?),
+            id: parse_token_id(id).ok_or(NotAToken)?,
             secret: secret.to_string(),
         })
     }
+}
+
+/// Parses a token ID, which is also the token's S3 access key.
+pub(super) fn parse_token_id(text: &str) -> Option<TokenId> {
+    let mut bytes = [0; 8];
+    hex::decode_to_slice(text, &mut bytes).ok()?;
+    Some(TokenId(u64::from_be_bytes(bytes)))
 }
 
 #[cfg(test)]

@@ -105,10 +105,6 @@ pub fn assess(mut facts: Facts) -> ClusterHealth {
 }
 
 impl Facts {
-    fn member(&self, id: &NodeId) -> Option<&NodeView> {
-        self.members.iter().find(|member| member.id == *id)
-    }
-
     fn is_layout_enabled(&self) -> bool {
         self.hardware.as_ref().is_some_and(Hardware::is_layout_enabled)
     }
@@ -120,7 +116,11 @@ impl Facts {
 
     /// Whether there is no leader because too few voters are reachable.
     fn lacks_majority(&self) -> bool {
-        let is_reachable = |id: &NodeId| self.member(id).is_some_and(|member| member.report.is_some());
+        let is_reachable = |id: &NodeId| {
+            self.members
+                .iter()
+                .any(|member| member.id == *id && member.report.is_some())
+        };
         matches!(self.obstacle, Some(Obstacle::NoLeader(_))) && !self.voters.is_quorum(is_reachable)
     }
 
@@ -318,7 +318,7 @@ fn healing(report: &NodeSummary) -> String {
     format!(
         "is healing: {} with {} to fetch{left}",
         chunks(report.chunks_missing),
-        ByteSize(report.bytes_missing).display().iec()
+        ByteSize(report.bytes_missing)
     )
 }
 

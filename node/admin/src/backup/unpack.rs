@@ -277,14 +277,13 @@ impl Tree {
         Ok(place)
     }
 
-    /// Creates a file at `path` with the data of `base`. The caller applies `metadata` afterwards.
-    fn reuse(&self, base: &Base, path: &Path, metadata: &Metadata) -> anyhow::Result<()> {
-        let place = self.find(base)?;
+    /// Creates a file at `path` with the data of the base at `place`. The caller applies `metadata` afterwards.
+    fn reuse(&self, place: &Path, path: &Path, metadata: &Metadata) -> anyhow::Result<()> {
         let found = place.metadata()?;
         // The base may be hard-linked into older generations of the backup (`cp -al`), which must not change.
-        if found.nlink() > 1 && !metadata.is_at(&place, self.is_root)? {
+        if found.nlink() > 1 && !metadata.is_at(place, self.is_root)? {
             let copy = write_file(path, 0, &mut io::empty())?;
-            copy_sparse(&open_own(&place)?, &copy)?;
+            copy_sparse(&open_own(place)?, &copy)?;
             return Ok(copy.sync_data()?);
         }
         fs::hard_link(place, path)?;
@@ -303,16 +302,15 @@ impl Tree {
         metadata: &Metadata,
         replaces: bool,
     ) -> anyhow::Result<()> {
-        let base = Base::of(member)?;
-        let unusable = |base: &Base| Unusable(String::from_utf8_lossy(&base.path).into_owned());
-        if let Some(base) = base.as_ref().filter(|base| base.kept.is_none()) {
-            return self.reuse(base, path, metadata).with_context(|| unusable(base));
+        let mut earlier = None;
+        if let Some(base) = Base::of(member)? {
+            let unusable = || Unusable(String::from_utf8_lossy(&base.path).into_owned());
+            let place = self.find(&base).with_context(unusable)?;
+            let Some(kept) = base.kept else {
+                return self.reuse(&place, path, metadata).with_context(unusable);
+            };
+            earlier = Some((open_own(&place).with_context(unusable)?, kept));
         }
-        let earlier = base.as_ref().map(|base| {
-            let opened = self.find(base).and_then(|place| Ok(open_own(&place)?));
-            opened.with_context(|| unusable(base))
-        });
-        let earlier = earlier.transpose()?;
         let file = match member.header().entry_type() {
             EntryType::GNUSparse => {
                 // Only `unpack` seeks over holes; reading the member would expand them to zeros.
@@ -322,7 +320,7 @@ impl Tree {
             }
             _ => write_file(path, member.size(), member)?,
         };
-        if let (Some(earlier), Some(kept)) = (earlier, base.and_then(|base| base.kept)) {
+        if let Some((earlier, kept)) = earlier {
             copy_ranges(&earlier, &file, &kept)?;
         }
         if replaces {

@@ -41,17 +41,12 @@ pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
     let mut directories;
     let top = if to.exists() {
         directories = unpack_into(stream, to)?;
-        to.join(&directories.first().context("the archive is empty")?.path)
+        to.join(&directories[0].path)
     } else {
         // Unpack into a temporary directory, so that the copy appears atomically.
         let beside = tempfile::tempdir_in(std::path::absolute(to)?.parent().unwrap_or(to))?;
         directories = unpack_into(stream, beside.path())?;
-        fs::rename(
-            beside
-                .path()
-                .join(&directories.first().context("the archive is empty")?.path),
-            to,
-        )?;
+        fs::rename(beside.path().join(&directories[0].path), to)?;
         to.to_path_buf()
     };
     // Set directory modes last, children first, because a mode may deny the owner access.
@@ -62,7 +57,7 @@ pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Unpacks `stream` into `dir`, and returns the archive's directories, parents first.
+/// Unpacks `stream` into `dir`, and returns the archive's directories, parents first. There is at least one.
 fn unpack_into(stream: impl Read, dir: &Path) -> anyhow::Result<Vec<Directory>> {
     let (dir, mut directories) = (dir.canonicalize()?, Vec::<Directory>::new());
     for member in TarStream::new(stream).members()? {
@@ -117,6 +112,7 @@ fn unpack_into(stream: impl Read, dir: &Path) -> anyhow::Result<Vec<Directory>> 
         let mtime = UNIX_EPOCH.checked_add(Duration::from_secs(mtime));
         directories.push(Directory { path, mode, mtime });
     }
+    ensure!(!directories.is_empty(), "the archive is empty");
     Ok(directories)
 }
 

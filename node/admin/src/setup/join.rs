@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Read as _};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_api::health::Ready;
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api::status::StatusReport;
+use quorumfs_runtime::Retry;
 use quorumfs_runtime::mount_string::MountString;
 use serde_json::json;
 
@@ -22,7 +23,6 @@ use crate::arguments::{Arguments, JoinArgs, NodeOptions};
 use crate::members;
 use crate::node::Node;
 use crate::output::{complain, say};
-use crate::progress::poll;
 
 /// How long to wait for new voters before the members are shown. With much data, they get their votes later.
 const VOTES_TIMEOUT: Duration = Duration::from_secs(20);
@@ -67,10 +67,8 @@ pub fn run(arguments: &Arguments, wanted: &JoinArgs) -> anyhow::Result<()> {
         say!("This machine is node {} of the cluster.", invitation.slot);
     }
     let node = local_node::client()?;
-    let began = Instant::now();
-    poll(POLL_INTERVAL, || {
-        Ok((began.elapsed() >= VOTES_TIMEOUT || !awaits_votes(&node)?).then_some(()))
-    })?;
+    let retry = Retry::every(POLL_INTERVAL).within(VOTES_TIMEOUT);
+    while awaits_votes(&node)? && retry.again_blocking() {}
     members::run(&node, None, arguments.json)
 }
 

@@ -22,24 +22,25 @@ use quorumfs_node_leader::metrics::kinds::Endpoint;
 
 /// Adds a layer to `router` that records its requests in the metrics of `node`.
 pub fn with_request_metrics(router: Router, node: &Node) -> Router {
-    router.layer(from_fn_with_state(node.metrics().clone(), count))
+    router.layer(from_fn_with_state((node.metrics().clone(), None), count))
 }
 
 /// Like [`with_request_metrics`], for the S3 port.
 pub fn with_s3_metrics(router: Router, node: &Node) -> Router {
-    router.layer(from_fn_with_state(node.metrics().clone(), count_s3))
+    router.layer(from_fn_with_state(
+        (node.metrics().clone(), Some(Endpoint::S3)),
+        count,
+    ))
 }
 
-async fn count_s3(State(metrics): State<Arc<Metrics>>, request: Request, next: Next) -> Response {
-    count_as(Endpoint::S3, metrics, request, next).await
-}
-
-async fn count(State(metrics): State<Arc<Metrics>>, request: Request, next: Next) -> Response {
-    let endpoint = Endpoint::of_request(request.method().as_str(), request.uri().path());
-    count_as(endpoint, metrics, request, next).await
-}
-
-async fn count_as(endpoint: Endpoint, metrics: Arc<Metrics>, request: Request, next: Next) -> Response {
+/// Records a request under the endpoint of its port or, if that has several, of its path.
+async fn count(
+    State((metrics, of_port)): State<(Arc<Metrics>, Option<Endpoint>)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let endpoint =
+        of_port.unwrap_or_else(|| Endpoint::of_request(request.method().as_str(), request.uri().path()));
     let began = Instant::now();
     let received = Arc::new(AtomicU64::new(0));
     let request = request.map(|body| {

@@ -13,6 +13,5 @@ use quorumfs_node_gateway::files::error::ApiError;
 
 /// Returns the node's components, or 503 if it is still starting.
 fn parts(node: &Node) -> Result<&Components, ApiError> {
-    node.parts()
-        .ok_or_else(|| ApiError::unavailable(node.not_ready()))
+    node.ready().map_err(ApiError::unavailable)
 }

@@ -92,11 +92,10 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     table! { families.add_histogram:
         "quorumfs_raft_flush_entries" "Entries made durable by one flush of the log." vec![entries],
     }
-    let mut text = String::new();
+
     // A family without a metric (no such event yet) cannot be encoded, and is left out.
     families.0.retain(|family| !family.get_metric().is_empty());
-    TextEncoder::new().encode_utf8(&families.0, &mut text)?;
-    Ok(text)
+    TextEncoder::new().encode_to_string(&families.0)
 }
 
 fn indicators(families: &mut Families, report: &ClusterIndicators) {

@@ -69,7 +69,7 @@ fn if_slow(link: LinkStatistics) -> Option<String> {
     let delay_s = link.queueing_delay_us as f64 / 1e6;
     Some(format!(
         "{}/s, and chunks wait {delay_s:.1} s in the queue",
-        ByteSize(bytes_per_s).display().iec()
+        ByteSize(bytes_per_s)
     ))
 }
 

@@ -4,23 +4,19 @@
 //! and the allocator's per-thread caches.
 
 use quorumfs_api::metrics::MemoryReport;
-use quorumfs_consensus::{Consensus, ConsensusMemory};
+use quorumfs_consensus::Consensus;
 use quorumfs_node_storage::Disks;
 
 /// Collects the numbers from the components and the kernel.
 pub fn gather(consensus: &Consensus, content: &Disks) -> MemoryReport {
     let (resident_bytes, threads) = of_process();
-    let ConsensusMemory {
-        log_bytes,
-        overlay_bytes,
-        cache_bytes,
-    } = consensus.memory();
+    let memory = consensus.memory();
     MemoryReport {
         resident_bytes,
         threads,
-        log_bytes,
-        metadata_overlay_bytes: overlay_bytes,
-        metadata_cache_bytes: cache_bytes,
+        log_bytes: memory.log_bytes,
+        metadata_overlay_bytes: memory.overlay_bytes,
+        metadata_cache_bytes: memory.cache_bytes,
         content_index_bytes: content.index_bytes(),
     }
 }

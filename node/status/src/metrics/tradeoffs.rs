@@ -304,36 +304,32 @@ fn changed(
 }
 
 fn commit_latency(inputs: &Inputs, now: Choice, choice: Choice) -> LatencyMeasurement {
-    let figure = measured(&inputs.commits, "commits");
-    let figure = if (choice.nodes, choice.quorum) == (now.nodes, now.quorum) {
-        figure
-    } else {
+    let mut figure = measured(&inputs.commits, "commits");
+    if (choice.nodes, choice.quorum) != (now.nodes, now.quorum) {
         let basis = format!(
             "scaled by the time to reach {} of {} nodes, relative to {} of {}",
             choice.quorum, choice.nodes, now.quorum, now.nodes
         );
-        changed(figure, &basis, |quantile, ns| {
+        figure = changed(figure, &basis, |quantile, ns| {
             let before = quorum_time(inputs, now.nodes, now.quorum, quantile)?;
             let after = quorum_time(inputs, choice.nodes, choice.quorum, quantile)?;
             Some((ns as f64 * after as f64 / before.max(1) as f64) as u64)
-        })
-    };
+        });
+    }
     without_flush(figure, choice, &inputs.log_flushes, "the log")
 }
 
 fn quorum_latency(inputs: &Inputs, now: Choice, choice: Choice) -> LatencyMeasurement {
-    let figure = measured(&inputs.to_quorum, "chunks replicated to a quorum");
-    let figure = if (choice.copies, choice.quorum) == (now.copies, now.quorum) {
-        figure
-    } else {
+    let mut figure = measured(&inputs.to_quorum, "chunks replicated to a quorum");
+    if (choice.copies, choice.quorum) != (now.copies, now.quorum) {
         let basis = format!(
             "the time until {} of {} replicas are written, derived from measured writes",
             choice.quorum, choice.copies
         );
-        changed(figure, &basis, |quantile, _| {
+        figure = changed(figure, &basis, |quantile, _| {
             quorum_time(inputs, choice.copies, choice.quorum, quantile)
-        })
-    };
+        });
+    }
     without_flush(figure, choice, &inputs.content_flushes, "the chunk store")
 }
 

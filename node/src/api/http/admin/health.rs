@@ -62,26 +62,20 @@ pub(super) async fn ready(
     State(node): State<Arc<Node>>,
     Extension(client): Extension<watch::Receiver<ClientHandle>>,
 ) -> Result<Json<Ready>, ApiError> {
-    readiness(&node, &client).await.map_err(|reason| {
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not_ready", reason)
-            .hint("`quorumfs status` and the dashboard show the cluster's health")
-    })?;
-    Ok(Json(Ready { ready: true }))
-}
-
-async fn readiness(node: &Node, client: &watch::Receiver<ClientHandle>) -> Result<(), String> {
     if let Some(parts) = node.parts() {
         parts.health.confirm_leader().await;
     }
-    if let Some(reason) = node.health().why_unavailable() {
-        return Err(reason);
-    }
-    match &*client.borrow() {
-        ClientHandle::Ready(_) => Ok(()),
-        ClientHandle::Connecting { reason } => {
-            Err(format!("this node has no session with the cluster yet: {reason}"))
+    let reason = match (node.health().why_unavailable(), &*client.borrow()) {
+        (Some(reason), _) => reason,
+        (None, ClientHandle::Ready(_)) => return Ok(Json(Ready { ready: true })),
+        (None, ClientHandle::Connecting { reason }) => {
+            format!("this node has no session with the cluster yet: {reason}")
         }
-    }
+    };
+    Err(
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not_ready", reason)
+            .hint("`quorumfs status` and the dashboard show the cluster's health"),
+    )
 }
 
 /// Returns the status of every member.

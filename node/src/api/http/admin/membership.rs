@@ -2,7 +2,6 @@
 //!
 //! Any node accepts a change and forwards it to the leader, retrying with the new leader after an election.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -149,19 +148,20 @@ pub(super) async fn remove(
             "`slots` is empty; specify at least one node ID",
         ));
     }
-    if cancel {
-        return cancel_removal(&node, &slots).await;
-    }
+
     // Unless the leader rejected the request, it may have applied the change even though its response was lost.
     let may_have_been_applied = &AtomicBool::new(false);
     let slots = &slots;
     let ask = |mut leader: Peer| async move {
-        let request = wire::RemoveMembersRequest {
-            slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
-            repeated_request: may_have_been_applied.load(Ordering::Relaxed),
-            cancel_slots: Vec::new(),
-            accept_loss,
-        };
+        let mut request = wire::RemoveMembersRequest::default();
+        let slots = slots.iter().map(|slot| u32::from(*slot)).collect();
+        if cancel {
+            request.cancel_slots = slots;
+        } else {
+            request.slots = slots;
+            request.repeated_request = may_have_been_applied.load(Ordering::Relaxed);
+            request.accept_loss = accept_loss;
+        }
 
         let began = Instant::now();
         let response = leader.remove_members(request).await;
@@ -175,12 +175,22 @@ pub(super) async fn remove(
         pending,
         out,
         warning,
+        cancelled,
         ..
     } = call_leader(&node, ask, |reply| reply.not_leader).await?;
+    if cancel && !cancelled {
+        return Err(ApiError::conflict(
+            "membership_refused",
+            "the leader runs an older release: cancel the removal by adding the node again",
+        ));
+    }
     let mut view = view(&node)?;
     view.warning = Some(warning).filter(|text| !text.is_empty());
     let mut status = StatusCode::OK;
-    view.removal = if pending.is_empty() {
+    view.removal = if cancel {
+        // This node may not have applied the cancellation yet.
+        None
+    } else if pending.is_empty() {
         view.members.retain(|member| !slots.contains(&member.slot));
         None
     } else if out {
@@ -196,31 +206,6 @@ pub(super) async fn remove(
         ))
     };
     Ok((status, Json(view)))
-}
-
-async fn cancel_removal(
-    node: &Node,
-    slots: &BTreeSet<u16>,
-) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
-    let ask = |mut leader: Peer| async move {
-        let request = wire::RemoveMembersRequest {
-            cancel_slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
-            ..wire::RemoveMembersRequest::default()
-        };
-        leader.remove_members(request).await
-    };
-    if !call_leader(node, ask, |reply| reply.not_leader).await?.cancelled {
-        return Err(ApiError::conflict(
-            "membership_refused",
-            "the leader runs an older release: cancel the removal by adding the node again",
-        ));
-    }
-    // This node may not have applied the cancellation yet.
-    let view = MembershipView {
-        removal: None,
-        ..view(node)?
-    };
-    Ok((StatusCode::OK, Json(view)))
 }
 
 /// Sets the number of replicas of each chunk.

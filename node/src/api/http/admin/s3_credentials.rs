@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::leader::key_and_view;
+use crate::api::token_text::parse_token_id;
 use crate::node::Node;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
@@ -16,7 +17,7 @@ use quorumfs_node_gateway::files::error::ApiError;
 
 use super::{Urls, parts, refusal};
 use crate::api::http::authorization::Authorizer;
-use crate::api::http::authorization::derived::{NO_SECRET, parse_token_id, s3_secret};
+use crate::api::http::authorization::derived::{NO_SECRET, s3_secret};
 
 pub(super) fn credentials_of(key: &ClusterKey, id: TokenId, token: &Token, urls: Urls) -> S3Credentials {
     S3Credentials {

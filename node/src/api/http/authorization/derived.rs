@@ -21,6 +21,7 @@ use subtle::ConstantTimeEq as _;
 use super::own_token::OwnToken;
 use super::requirement::Requirement;
 use super::{Authorizer, Permission, refused, request_token, unreadable};
+use crate::api::token_text::parse_token_id;
 
 /// These prefixes separate the uses of the cluster key. Changing one invalidates the credentials that users have stored.
 const S3_PURPOSE: &[u8] = b"quorumfs s3 secret 1";
@@ -49,13 +50,6 @@ pub(in crate::api) fn s3_secret(key: &ClusterKey, id: TokenId, digest: &Sha256) 
 pub(in crate::api) fn share_signature(key: &ClusterKey, share: &Share, digest: &Sha256) -> Signature {
     let mac = mac(key, [SHARE_PURPOSE, &digest.0, &share.signed_bytes()]);
     std::array::from_fn(|at| mac.as_ref()[at])
-}
-
-/// Parses a token ID, which is also the token's S3 access key.
-pub(in crate::api) fn parse_token_id(text: &str) -> Option<TokenId> {
-    let mut bytes = [0; 8];
-    hex::decode_to_slice(text, &mut bytes).ok()?;
-    Some(TokenId(u64::from_be_bytes(bytes)))
 }
 
 impl Authorizer {
