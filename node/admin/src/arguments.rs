@@ -1,21 +1,20 @@
 //! The command-line arguments. Clap turns the doc comments in this file into `--help` and the man pages.
+//!
+//! Setup takes no secret as an argument, because every local user could see it. The node checks zones, weights and ranges of dates.
 
 mod empty;
-mod members;
-mod setup;
-mod share;
-mod snapshot_protection;
 
 pub use empty::reject_empty_values;
-pub use members::{LayoutAction, MembersAction};
-pub use setup::{InitArgs, InviteArgs, JoinArgs, NodeOptions, host};
-pub use share::ShareArgs;
-pub use snapshot_protection::{LockArgs, SettingsChanges};
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use bytesize::ByteSize;
-use clap::{Args, Parser, Subcommand};
+use clap::builder::BoolishValueParser;
+use clap::{Args, Parser, Subcommand, value_parser};
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+use jiff::{Span, Timestamp};
 use quorumfs_proto::Durability;
 use quorumfs_proto::durability::WriteBackSettings;
 
@@ -226,7 +225,7 @@ pub enum Command {
         #[arg(long, default_value_t = 2.0, value_name = "SECONDS", value_parser = seconds)]
         time: f64,
         /// Size of the large test file, in MiB.
-        #[arg(long, default_value_t = 256, value_name = "MIB", value_parser = clap::value_parser!(u16).range(1..))]
+        #[arg(long, default_value_t = 256, value_name = "MIB", value_parser = value_parser!(u16).range(1..))]
         size: u16,
     },
     /// Collect diagnostics for a bug report.
@@ -258,7 +257,7 @@ pub struct TlsArgs {
     #[arg(long, default_value = "quorumfs-tls", value_name = "DIR", global = true)]
     pub dir: PathBuf,
     /// Validity period of the certificate, in days.
-    #[arg(long, default_value_t = crate::settings::CERTIFICATE_DAYS, global = true, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    #[arg(long, default_value_t = crate::settings::CERTIFICATE_DAYS, global = true, value_parser = value_parser!(u32).range(1..=36_500))]
     pub days: u32,
     /// Renew an existing certificate, keeping its key and host names.
     #[arg(long, global = true)]
@@ -684,6 +683,276 @@ pub struct VolumePluginArgs {
     pub state: PathBuf,
 }
 
+#[derive(Debug, Subcommand)]
+pub enum MembersAction {
+    /// Add a node that is waiting to join.
+    Add {
+        /// The node's gRPC address.
+        #[arg(value_name = "HOST:PORT")]
+        address: String,
+    },
+    /// Remove nodes, after re-replicating their data to the remaining ones.
+    Remove {
+        /// Node IDs (slots).
+        #[arg(required = true)]
+        slots: Vec<u16>,
+        /// Cancel the removal of these nodes, which has not finished yet.
+        #[arg(long)]
+        cancel: bool,
+        /// The nodes are permanently lost: remove them now, even if some data has no other replica.
+        #[arg(long, conflicts_with = "cancel")]
+        accept_loss: bool,
+        /// Do not ask for confirmation if only two nodes remain, which cannot tolerate a failure.
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Change a node's zone or weight. Data is rebalanced in the background.
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+    Set {
+        /// Node ID (slot).
+        slot: u16,
+        /// Name of the room, rack or site whose nodes may fail together.
+        #[arg(long, value_name = "NAME", group = "change")]
+        zone: Option<String>,
+        /// Take the node out of its zone.
+        #[arg(long, group = "change", conflicts_with = "zone")]
+        no_zone: bool,
+        /// The size by which the node's share is computed, such as 2TB; `auto` follows its disks, and 0 makes it a witness.
+        #[arg(long, value_name = "SIZE|auto", group = "change", value_parser = weight)]
+        weight: Option<Setting<u64>>,
+    },
+    /// Announce planned work on a node, so that its absence does not cause a rebuild of its data.
+    Maintenance {
+        /// Node ID (slot).
+        slot: u16,
+        /// How long the maintenance lasts, such as 90m, 4h or 2d.
+        #[arg(long = "for", value_name = "TIME", default_value = "24h", value_parser = whole_seconds)]
+        seconds: u32,
+        /// End the maintenance now.
+        #[arg(long, conflicts_with = "seconds")]
+        end: bool,
+    },
+    /// Set the number of replicas of file data.
+    Replicas {
+        /// Number of replicas. The effective number is at least a majority of the voters, and at most the nodes that store data.
+        #[arg(value_parser = value_parser!(u8).range(1..=9))]
+        count: u8,
+    },
+    /// Transfer leadership to another node. Automatic transfers for priority or latency then pause for an hour.
+    TransferLeader {
+        /// Node ID (slot) of the new leader; defaults to the most suitable other voter.
+        slot: Option<u16>,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum LayoutAction {
+    /// Turn on weights, zones, witnesses and automatic rebuilds in an upgraded cluster. This may move data, and cannot be undone.
+    Enable,
+    /// Set how long a node may be silent before its data is rebuilt on the other nodes.
+    RebuildAfter {
+        /// A time such as 30m, 1h or 2d, or `never`.
+        #[arg(value_parser = seconds_or_never)]
+        time: Setting<u32>,
+    },
+    /// Show the progress of a rebalance or removal, and return when it has finished.
+    Wait,
+}
+
+/// A number, or `None` for the word that the argument accepts in its place.
+#[derive(Clone, Copy, Debug)]
+pub struct Setting<T>(pub Option<T>);
+
+fn weight(text: &str) -> Result<Setting<u64>, &'static str> {
+    match (text, text.parse()) {
+        ("auto", _) => Ok(Setting(None)),
+        // A weight such as 0.5 must not be rounded down to that of a witness.
+        (_, Ok(ByteSize(bytes))) if bytes > 0 || text == "0" => Ok(Setting(Some(bytes))),
+        _ => Err("expected a size such as 500GB or 2TiB, `auto`, or 0 for a witness"),
+    }
+}
+
+fn whole_seconds(text: &str) -> Result<u32, &'static str> {
+    seconds_after(Timestamp::UNIX_EPOCH, text)
+        .ok_or("expected a time of at least one second with its unit, such as 90m, 4h or 2d")
+}
+
+fn seconds_or_never(text: &str) -> Result<Setting<u32>, String> {
+    let seconds = (text != "never").then(|| whole_seconds(text)).transpose();
+    seconds
+        .map(Setting)
+        .map_err(|expected| format!("{expected}, or `never`"))
+}
+
+/// Returns the length of a positive duration in seconds. Days and months have a length only from a given `start`.
+fn seconds_after<T: TryFrom<i64>>(start: Timestamp, text: &str) -> Option<T> {
+    let end = start
+        .to_zoned_datetime(TimeZone::UTC)
+        .checked_add(text.parse::<Span>().ok()?)
+        .ok()?;
+    let seconds = end.timestamp().as_second() - start.as_second();
+    T::try_from(seconds).ok().filter(|_| seconds > 0)
+}
+
+#[derive(Debug, Args)]
+pub struct InitArgs {
+    /// Names or IP addresses of the nodes. If this machine is not among them, it is added.
+    #[arg(value_name = "HOST", value_parser = host)]
+    pub hosts: Vec<String>,
+    /// Also invite this machine, as a node that votes but normally stores no file data.
+    #[arg(long, value_name = "HOST", value_parser = host)]
+    pub witness: Vec<String>,
+    /// The port on which all nodes serve each other and the mounts.
+    #[arg(long, value_name = "PORT", default_value_t = 3030, value_parser = value_parser!(u16).range(1024..))]
+    pub grpc_port: u16,
+    #[command(flatten)]
+    pub options: NodeOptions,
+}
+
+/// The settings that each node chooses for itself.
+#[derive(Debug, Args)]
+pub struct NodeOptions {
+    /// This node's port for the dashboard, this command and the REST API.
+    #[arg(long, value_name = "PORT", default_value_t = 8081, value_parser = value_parser!(u16).range(1024..))]
+    pub http_port: u16,
+    /// Also serve S3 on this node, on this port.
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1024..))]
+    pub s3_port: Option<u16>,
+    /// Name of this node's room, rack or site.
+    #[arg(long, value_name = "NAME")]
+    pub zone: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct InviteArgs {
+    /// The name or IP address by which others reach the new node. With --mount, any label.
+    #[arg(value_name = "HOST")]
+    pub name: String,
+    /// Invite a node that votes but normally stores no file data.
+    #[arg(long, conflicts_with = "mount")]
+    pub witness: bool,
+    /// Directory of the CA, if `quorumfs tls init` created it.
+    #[arg(long, value_name = "DIR", default_value = crate::settings::CA_DIRECTORY, conflicts_with = "mount")]
+    pub ca_dir: PathBuf,
+    /// Invite a machine that mounts the filesystem. This works on any node.
+    #[arg(long)]
+    pub mount: bool,
+    /// Confine the mount to this directory. For a mount that may write, it is created if necessary.
+    #[arg(long, requires = "mount", conflicts_with_all = ["witness", "ca_dir"])]
+    pub directory: Option<String>,
+    /// What the mount may do [default: write].
+    #[arg(long, requires = "mount", conflicts_with_all = ["witness", "ca_dir"], value_parser = ["read", "write"])]
+    pub scope: Option<String>,
+    /// The owner of everything that the mount creates.
+    #[arg(long, requires = "mount", conflicts_with_all = ["witness", "ca_dir"], value_name = "UID:GID")]
+    pub owner: Option<String>,
+    /// Number of days until the mount's token expires. By default, it never expires.
+    #[arg(long, requires = "mount", conflicts_with_all = ["witness", "ca_dir"], value_name = "DAYS")]
+    pub valid_days: Option<u32>,
+}
+
+#[derive(Debug, Args)]
+pub struct JoinArgs {
+    /// Where to mount the filesystem, if the invitation is for a mount.
+    #[arg(conflicts_with_all = ["http_port", "s3_port", "zone"])]
+    pub directory: Option<String>,
+    /// Honour setuid and setgid bits in the mount. Any client that can write to it can then become root on this machine.
+    #[arg(long, requires = "directory")]
+    pub suid: bool,
+    /// Honour device files in the mount, with the same risk.
+    #[arg(long, requires = "directory")]
+    pub dev: bool,
+    #[command(flatten)]
+    pub options: NodeOptions,
+}
+
+/// Returns the one spelling of a host name or IP address that certificates, file names and settings use.
+pub fn host(text: &str) -> Result<String, &'static str> {
+    let name = text.trim_end_matches('.').to_ascii_lowercase();
+    let is_label = |label: &str| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+        (1..64).contains(&label.len()) && label.bytes().all(is_allowed) && label.trim_matches('-') == label
+    };
+    let is_numeric = name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    match text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) if address.is_unspecified() => {
+            Err("other machines cannot connect to this address; give the machine's own")
+        }
+        Ok(address) => Ok(address.to_string()),
+        // The certificate NAME.pem would have the file name of the CA's certificate, or of a key.
+        Err(_) if name == "ca" || name.ends_with("-key") => {
+            Err("this name is reserved; give the full domain name or the IP address")
+        }
+        Err(_) if name.len() <= 240 && !is_numeric && name.split('.').all(is_label) => Ok(name),
+        Err(_) => Err("expected a host name or an IP address, without a port"),
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct ShareArgs {
+    /// File or directory, from the root of the filesystem. A directory is downloaded as a tar archive.
+    pub path: String,
+    /// Time until the link expires, such as 30m, 12h, 7d, 4w or 1y.
+    #[arg(long = "expires", value_name = "DURATION", default_value = "7d", value_parser = link_seconds)]
+    pub seconds: u64,
+}
+
+fn link_seconds(text: &str) -> Result<u64, &'static str> {
+    seconds_after(Timestamp::now(), text)
+        .ok_or("expected a positive duration with a unit, such as 30m, 12h or 7d")
+}
+
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("end").required(true))]
+pub struct LockArgs {
+    /// Snapshot name.
+    pub name: String,
+    /// Lock it for this many days from now.
+    #[arg(long, value_name = "COUNT", group = "end")]
+    pub days: Option<u32>,
+    /// Lock it until this local time, such as '2027-06-30 18:00'. A date alone means the start of that day.
+    #[arg(long, value_name = "TIME", group = "end", value_parser = date)]
+    pub until: Option<Timestamp>,
+    /// Confirm a lock of more than a year.
+    #[arg(long)]
+    pub allow_long: bool,
+}
+
+/// Changes to the snapshot settings. Omitted settings keep their values.
+#[derive(Debug, Args)]
+pub struct SettingsChanges {
+    /// Lock each daily snapshot for this many days, up to 366; 0 stops locking. Locks cannot be undone, even when the disks are full.
+    #[arg(long, value_name = "COUNT")]
+    pub lock_days: Option<u16>,
+    /// Limit the space that automatic snapshots retain to this percentage of the capacity.
+    #[arg(long, value_name = "PERCENT", value_parser = percent)]
+    pub cap: Option<u8>,
+    /// Remove the cap.
+    #[arg(long, conflicts_with = "cap")]
+    pub no_cap: bool,
+    /// Whether root on a mount may delete automatic and before-restore snapshots.
+    #[arg(long, value_name = "yes|no", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub mounts_may_delete: Option<bool>,
+}
+
+fn date(text: &str) -> Result<Timestamp, &'static str> {
+    let local = || {
+        text.parse::<DateTime>()
+            .ok()?
+            .to_zoned_datetime(TimeZone::system())
+            .ok()
+    };
+    let time = text.parse().ok().or_else(|| Some(local()?.timestamp()));
+    time.ok_or("expected a date such as 2027-06-30 or '2027-06-30 18:00'; for a duration, use --days")
+}
+
+fn percent(text: &str) -> Result<u8, &'static str> {
+    match text.trim_end_matches('%').parse() {
+        Ok(percent @ 1..=100) => Ok(percent),
+        _ => Err("expected a whole percentage from 1 to 100; --no-cap removes the cap"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory as _;
@@ -693,5 +962,50 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn a_time_needs_a_unit_and_must_be_positive() {
+        assert_eq!(["1s", "1h 30m", "2d"].map(seconds), [1, 5400, 172_800].map(Ok));
+        for text in ["", "60", "0s", "500ms", "-1h", "1h ago", "200y", "never"] {
+            assert!(whole_seconds(text).is_err(), "{text}");
+        }
+        assert_eq!(seconds_or_never("never").unwrap().0, None);
+    }
+
+    #[test]
+    fn only_zero_makes_a_witness() {
+        assert_eq!(
+            ["0", "2MB", "auto"].map(|text| weight(text).unwrap().0),
+            [Some(0), Some(2_000_000), None]
+        );
+        assert!(weight("0.5").is_err());
+    }
+
+    #[test]
+    fn a_host_has_one_spelling_and_never_names_the_files_of_the_ca() {
+        assert_eq!(host("B.example.org.").unwrap(), "b.example.org");
+        assert_eq!(host("[fd00:0::1]").unwrap(), "fd00::1");
+        for text in [
+            "",
+            "CA",
+            "ca-key",
+            "../ca",
+            "b:3030",
+            "a,b",
+            "0.0.0.0",
+            "10.0.0.256",
+        ] {
+            assert!(host(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_duration_is_positive_and_has_a_unit() {
+        assert_eq!(seconds("7d"), Ok(604_800));
+        assert_eq!(seconds("1h 30m"), Ok(5_400));
+        for text in ["", "7", "0s", "-1d", "2 days ago", "never", "19000y"] {
+            assert!(seconds(text).is_err(), "{text}");
+        }
     }
 }

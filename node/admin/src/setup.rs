@@ -14,7 +14,6 @@ pub mod invite;
 pub mod join;
 mod local_node;
 mod mount;
-mod reinstall;
 mod service;
 mod settings_file;
 mod system;

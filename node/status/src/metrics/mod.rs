@@ -3,7 +3,6 @@
 
 pub mod exposition;
 pub mod links;
-pub mod memory;
 pub mod report;
 pub mod summary;
 pub mod tradeoffs;

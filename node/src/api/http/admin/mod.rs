@@ -11,12 +11,9 @@ mod layout;
 mod leader;
 mod membership;
 mod metrics;
-mod mount_tokens;
 mod mounts;
 mod openapi;
-mod s3_credentials;
 mod shares;
-mod snapshot_space;
 mod tokens;
 mod usage;
 
@@ -99,12 +96,12 @@ fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
         .routes(routes!(healing::repair_status))
         .routes(routes!(healing::verify))
         .routes(routes!(healing::audit, healing::begin_audit))
-        .routes(routes!(s3_credentials::of_caller))
-        .routes(routes!(s3_credentials::of_token))
+        .routes(routes!(tokens::s3_keys_of_caller))
+        .routes(routes!(tokens::s3_keys_of_token))
         .routes(routes!(shares::create))
         .routes(routes!(tokens::list, tokens::create))
         .routes(routes!(tokens::revoke))
-        .routes(routes!(snapshot_space::space).layer(Extension(snapshot_space::ScanLock::default())))
+        .routes(routes!(usage::snapshot_space).layer(Extension(usage::ScanLock::default())))
         .merge(with_empty_path(usage, &["", "/"]))
         .merge(internal::routes(secret))
 }

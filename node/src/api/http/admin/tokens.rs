@@ -1,22 +1,29 @@
-//! `/tokens`: creates, lists and revokes API tokens and mount tokens.
+//! `/tokens`: creates, lists and revokes API tokens and mount tokens, and returns their S3 keys, which are computed and not stored.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
+use axum::http::header::CACHE_CONTROL;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
-use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
+use bytes::Bytes;
+use quorumfs_api::access::{NewToken, S3Credentials, Scope, TokenRequest, TokenView};
 use quorumfs_api::errors;
-use quorumfs_metadata::{MountToken, Token, TokenId, TokenScope};
-use quorumfs_proto::{Name, Timestamp, codec};
+use quorumfs_metadata::{ClusterKey, MountToken, Token, TokenId, TokenScope};
+use quorumfs_node_gateway::rest::list::no_directory;
+use quorumfs_proto::scope::{self, Owner};
+use quorumfs_proto::{FsError, InodeNumber, Name, Timestamp, codec};
+use quorumfs_runtime::mount_string::MountString;
 use quorumfs_wire as wire;
+use quorumfs_wire::administer_mounts_request::Action;
 
-use super::leader::{call_leader, confirmed_view, key_and_view};
-use super::s3_credentials::credentials_of;
-use super::{RequestBody, Urls, existing_directory, mount_tokens, parts};
-use crate::api::http::authorization::scope_name;
-use crate::api::token_text::TokenText;
+use super::leader::{administer_mounts, call_leader, confirmed_view, key_and_view, require_support};
+use super::{RequestBody, Urls, existing_directory, parts, refusal};
+use crate::api::http::authorization::derived::{NO_SECRET, s3_secret};
+use crate::api::http::authorization::{Authorizer, scope_name};
+use crate::api::token_text::{TokenText, parse_token_id};
 use crate::node::{Components, Node};
 use quorumfs_api::time::rfc3339;
 use quorumfs_consensus::transport::Peer;
@@ -142,11 +149,11 @@ pub(super) async fn create(
     }
     if request.mount {
         let parts = parts(&node)?;
-        let token = mount_tokens::from_request(token, request.owner.as_deref())?;
-        let ready = mount_tokens::create(&node, text.id, &token).await?;
+        let token = as_mount_token(token, request.owner.as_deref())?;
+        let ready = create_mount_token(&node, text.id, &token).await?;
         let created = NewToken {
-            token: mount_tokens::mount_string(parts, text.to_string()),
-            warning: mount_tokens::warning(&node, parts),
+            token: mount_string(parts, text.to_string()),
+            warning: mount_warning(&node, parts),
             s3: None,
             view: mount_token_view(text.id, &token, ready),
         };
@@ -227,7 +234,7 @@ pub(super) async fn revoke(
         is_mount_token = confirmed_view(parts).await?.mount_token(id).is_some();
     }
     if is_mount_token {
-        mount_tokens::revoke(&node, id).await?;
+        revoke_mount_token(&node, id).await?;
     } else if is_known(parts, id)? {
         set(&node, id, None).await?;
     } else {
@@ -262,4 +269,162 @@ pub(super) async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Resu
 
 fn unreadable(fault: impl std::fmt::Display) -> ApiError {
     ApiError::internal(format!("cannot read the tokens: {fault}"))
+}
+
+/// How long a request waits for the files of a new token to be counted. It is well below the timeouts of common HTTP clients.
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the mount token with the attributes of `token`. The leader fills in its root.
+fn as_mount_token(token: Token, owner: Option<&str>) -> Result<MountToken, ApiError> {
+    if token.scope == TokenScope::Admin {
+        return Err(
+            ApiError::bad_request("invalid_scope", "a mount token cannot have the scope admin")
+                .hint("use read or write"),
+        );
+    }
+    let owner = owner.map(str::parse::<Owner>).transpose();
+    Ok(MountToken {
+        secret: token.secret,
+        name: token.name,
+        directory: token.directory,
+        scope: scope::Scope {
+            root: InodeNumber::ROOT,
+            is_read_only: token.scope == TokenScope::Read,
+            owner: owner.map_err(|reason| ApiError::bad_request("invalid_owner", reason))?,
+        },
+        created: token.created,
+        expires: token.expires,
+    })
+}
+
+/// Stores `token`, and returns whether it works already. Once the leader has stored it, the request must succeed, because only
+/// its response has the secret.
+async fn create_mount_token(node: &Node, id: TokenId, token: &MountToken) -> Result<bool, ApiError> {
+    let parts = parts(node)?;
+    require_support(&confirmed_view(parts).await?, "mount tokens")?;
+    let request = wire::SetTokenRequest {
+        id: id.0,
+        token: codec::encode(token),
+    };
+    administer_mounts(node, Action::SetToken(request)).await?.map_err(|error| match error {
+        FsError::NotFound | FsError::NotDirectory | FsError::Stale => no_directory(&token.directory)
+            .hint("create it first; paths begin at the root of the filesystem, and do not include a mount point"),
+        FsError::NoSpace => ApiError::conflict("too_many_tokens", "the cluster has the maximum number of mount tokens")
+            .hint("revoke one first"),
+        other => other.into(),
+    })?;
+    let is_ready = || parts.context.view().is_mount_token_ready(id);
+    Ok(parts.context.consensus.within(READY_TIMEOUT, is_ready).await)
+}
+
+async fn revoke_mount_token(node: &Node, id: TokenId) -> Result<(), ApiError> {
+    let request = wire::SetTokenRequest {
+        id: id.0,
+        token: Bytes::new(),
+    };
+    administer_mounts(node, Action::SetToken(request)).await??;
+    // The token is revoked even if this fails; this node then only lists it a little longer.
+    let _ = parts(node)?.context.catch_up().await;
+    Ok(())
+}
+
+/// Returns all that a machine needs to mount with the secret `token`.
+fn mount_string(parts: &Components, token: String) -> String {
+    let members = parts.context.consensus.members().into_iter();
+    let mut addresses = Vec::from_iter(members.map(|member| member.addresses.grpc));
+    // While a node is being replaced, two members have its address.
+    addresses.dedup();
+    let authority = parts
+        .context
+        .transport
+        .certificates()
+        .map(|certificates| certificates.authority_pem());
+    MountString {
+        addresses,
+        authority,
+        token,
+    }
+    .encode()
+}
+
+/// Returns how a client could avoid the limits of a mount token, if it could.
+fn mount_warning(node: &Node, parts: &Components) -> Option<String> {
+    let warning = if parts.context.transport.certificates().is_none() {
+        "this cluster does not use TLS, so anybody who can reach it can mount all files without a token"
+    } else if node.is_open_until_token() {
+        "HTTP requests need no token yet, so anybody who can reach a node can access all files; to require one, create a \
+         token without --mount"
+    } else {
+        return None;
+    };
+    Some(warning.to_string())
+}
+
+fn credentials_of(key: &ClusterKey, id: TokenId, token: &Token, urls: Urls) -> S3Credentials {
+    S3Credentials {
+        access_key_id: format!("{:016x}", id.0),
+        secret_access_key: s3_secret(key, id, &token.secret),
+        endpoint: urls.s3,
+        region: "us-east-1".into(),
+    }
+}
+
+/// Returns the S3 keys of the token in the `Authorization` header.
+#[utoipa::path(
+    get,
+    path = "/s3-credentials",
+    tag = "tokens",
+    responses(
+        (status = 200, description = "The keys", body = S3Credentials),
+        (status = 401, description = "The token is missing or invalid"),
+        (status = 404, description = "The token has just been revoked"),
+        (status = 409, description = "A node's own admin token has no keys"),
+        (status = 501, description = "Not all nodes support S3"),
+        errors::NoLeader,
+    )
+)]
+pub(super) async fn s3_keys_of_caller(
+    State(node): State<Arc<Node>>,
+    Extension(authorizer): Extension<Arc<Authorizer>>,
+    Extension(urls): Extension<Urls>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    s3_keys(&node, authorizer.key_holder(headers)?, urls).await
+}
+
+/// Returns the S3 keys of any API token.
+#[utoipa::path(
+    get,
+    path = "/tokens/{id}/s3-credentials",
+    tag = "tokens",
+    params(("id" = String, Path, description = "The token ID, in hexadecimal")),
+    responses(
+        (status = 200, description = "The keys", body = S3Credentials),
+        (status = 404, description = "There is no such token, or it is a mount token"),
+        (status = 501, description = "Not all nodes support S3"),
+        errors::NoLeader,
+    )
+)]
+pub(super) async fn s3_keys_of_token(
+    State(node): State<Arc<Node>>,
+    Extension(urls): Extension<Urls>,
+    Path(id): Path<String>,
+) -> Result<Response, ApiError> {
+    s3_keys(&node, parse_token_id(&id).ok_or_else(no_s3_keys)?, urls).await
+}
+
+async fn s3_keys(node: &Node, id: TokenId, urls: Urls) -> Result<Response, ApiError> {
+    let (key, view) = key_and_view(parts(node)?).await?;
+    let token = view.token(id).map_err(refusal)?;
+    // The common token of share links must not become a way to log in.
+    let token = token
+        .filter(|token| token.secret != NO_SECRET)
+        .ok_or_else(no_s3_keys)?;
+    let credentials = credentials_of(&key, id, &token, urls);
+    Ok(([(CACHE_CONTROL, "no-store")], Json(credentials)).into_response())
+}
+
+fn no_s3_keys() -> ApiError {
+    ApiError::not_found("no_such_token", "there is no API token with this ID")
+        .hint("`quorumfs token list` shows the token IDs; mount tokens and the token of share links have no S3 keys")
 }

@@ -1,4 +1,4 @@
-//! `/usage`: disk usage per directory. It is computed from this node's local metadata, and requires no quota.
+//! `/usage` and `/snapshots/{name}/space`: space per directory. It is computed from this node's local metadata, and requires no quota.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -10,11 +10,13 @@ use axum::{Extension, Json};
 use headers::{CacheControl, HeaderMapExt as _};
 use quorumfs_api::errors;
 use quorumfs_api::files::{DirectoryUsage, UsageReport};
+use quorumfs_api::snapshots::{RetainedInDirectory, SnapshotSpaceReport};
 use quorumfs_metadata::{CountedTrees, Failure, Usage, View};
+use quorumfs_node_gateway::snapshots::{no_snapshot, snapshot_named_in};
 use quorumfs_proto::{InodeNumber, Name};
 use tokio::sync::Mutex;
 
-use super::{blocking, existing_directory, parts, refusal};
+use super::{blocking, current_view, existing_directory, parts, refusal};
 use crate::node::Node;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::names_of;
@@ -120,4 +122,59 @@ impl UsageCache {
 fn keep_largest(all: &mut Vec<DirectoryUsage>) {
     all.sort_by(|one, other| (Reverse(one.bytes), &one.name).cmp(&(Reverse(other.bytes), &other.name)));
     all.truncate(LARGEST_MAX);
+}
+
+/// The maximum number of directories in a response.
+const DIRECTORIES_MAX: usize = 50;
+
+/// Lets only one scan of a snapshot run at a time, because it can take long.
+pub(super) type ScanLock = Arc<Mutex<()>>;
+
+/// Returns the space that a snapshot retains, by directory.
+#[utoipa::path(
+    get,
+    path = "/snapshots/{name}/space",
+    tag = "snapshots",
+    params(("name" = String, Path, description = "The name of the snapshot")),
+    responses(
+        (status = 200, description = "The retained bytes", body = SnapshotSpaceReport),
+        (status = 400, description = "The name is invalid"),
+        errors::NoSuchSnapshot,
+        errors::NoLeader,
+    )
+)]
+pub(super) async fn snapshot_space(
+    State(node): State<Arc<Node>>,
+    Extension(scan_lock): Extension<ScanLock>,
+    uri: Uri,
+) -> Result<Json<SnapshotSpaceReport>, ApiError> {
+    let name = snapshot_named_in(&uri)?;
+    // Lock first, so that waiting requests do not hold a metadata view open.
+    let scanning = scan_lock.lock_owned().await;
+    let view = current_view(parts(&node)?).await?;
+    let id = view
+        .snapshots()
+        .find(|snapshot| snapshot.name == name)
+        .ok_or_else(|| no_snapshot(&name))?
+        .id;
+    let scan = blocking(move || {
+        // The scan continues if the client disconnects, and so must the lock.
+        let _scanning = scanning;
+        view.retaining_directories(id, DIRECTORIES_MAX)
+    });
+    let found = scan.await?.map_err(refusal)?;
+    let directories = Vec::from_iter(found.into_iter().map(|directory| {
+        RetainedInDirectory {
+            path: directory
+                .path
+                .map(|path| display(path.strip_prefix(b"/").unwrap_or(&path))),
+            unique_bytes: directory.bytes,
+            shared_bytes: directory.shared_bytes,
+        }
+    }));
+    Ok(Json(SnapshotSpaceReport {
+        unique_bytes: directories.iter().map(|directory| directory.unique_bytes).sum(),
+        shared_bytes: directories.iter().map(|directory| directory.shared_bytes).sum(),
+        directories,
+    }))
 }
