@@ -1,7 +1,6 @@
 //! The HTTP client: sends each request to the first reachable node, and turns error responses into messages.
 
-mod names;
-
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,13 +8,14 @@ use anyhow::{Context as _, bail};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use quorumfs_api::errors::ErrorBody;
 use quorumfs_api::status::StatusReport;
+use quorumfs_flow::RESOLVER;
 use reqwest::blocking::{Body, Client, RequestBuilder, Response};
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Certificate, Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use self::names::Names;
 use crate::arguments::{Arguments, Identity};
 use crate::output::{complain, say};
 use crate::settings::{DEFAULT_FILE, Settings};
@@ -377,4 +377,25 @@ pub fn encoded(path: impl AsRef<[u8]>) -> String {
         .to_string()
         .trim_start_matches('/')
         .to_string()
+}
+
+/// Lets the HTTP library use the resolver of this process. A name is looked up before its request starts, because the library
+/// counts lookups towards its connection timeout.
+struct Names;
+
+impl Names {
+    /// Waits for the first lookup of `address` (`host:port`). The request that follows reports a failure.
+    fn prepare(address: &str) {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        let _ = futures::executor::block_on(RESOLVER.resolve(&host.to_lowercase()));
+    }
+}
+
+impl Resolve for Names {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            let found = RESOLVER.resolve(name.as_str()).await?;
+            Ok(Box::new(found.into_iter().map(|ip| SocketAddr::new(ip, 0))) as Addrs)
+        })
+    }
 }

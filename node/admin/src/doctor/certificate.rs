@@ -3,13 +3,14 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use quorumfs_runtime::tls::{Certificates, IdentityFiles, TlsFiles, ending};
 use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
 use super::CheckResult::{self, Good, Notice, Problem};
+use crate::file_errors::FileContext as _;
 
 /// The subject alternative name (a URI) that grants the node role.
 const ROLE: &str = "quorumfs:node";
@@ -42,21 +43,19 @@ pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str
 }
 
 fn check_names(file: &Path, host: Option<&str>) -> anyhow::Result<()> {
-    let text = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let (pem, _) = Pem::read(std::io::Cursor::new(&text))
-        .with_context(|| format!("{} is not in PEM format", file.display()))?;
+    let text = fs::read(file).or_cannot("read", file)?;
+    let file = file.display();
+    let (pem, _) =
+        Pem::read(std::io::Cursor::new(&text)).with_context(|| format!("{file} is not in PEM format"))?;
     let parsed = pem
         .parse_x509()
-        .with_context(|| format!("{} is not a certificate", file.display()))?;
+        .with_context(|| format!("{file} is not a certificate"))?;
     let names = parsed.subject_alternative_name().ok().flatten();
     let names = names.map_or(&[][..], |names| &names.value.general_names);
-    has_names(names, host).with_context(|| file.display().to_string())
-}
-
-fn has_names(names: &[GeneralName<'_>], host: Option<&str>) -> anyhow::Result<()> {
-    if !names.contains(&GeneralName::URI(ROLE)) {
-        bail!("the certificate lacks the node role; create one with `quorumfs tls node HOST`");
-    }
+    ensure!(
+        names.contains(&GeneralName::URI(ROLE)),
+        "{file}: the certificate lacks the node role; create one with `quorumfs tls node HOST`"
+    );
     let Some(host) = host else { return Ok(()) };
     let is_host = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => name.eq_ignore_ascii_case(host),
@@ -69,7 +68,7 @@ fn has_names(names: &[GeneralName<'_>], host: Option<&str>) -> anyhow::Result<()
     };
     ensure!(
         names.iter().any(is_host),
-        "the certificate is not for {host}, the name by which others reach this node"
+        "{file}: the certificate is not for {host}, the name by which others reach this node"
     );
     Ok(())
 }

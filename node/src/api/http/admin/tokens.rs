@@ -148,15 +148,7 @@ pub(super) async fn create(
         );
     }
     if request.mount {
-        let parts = parts(&node)?;
-        let token = as_mount_token(token, request.owner.as_deref())?;
-        let ready = create_mount_token(&node, text.id, &token).await?;
-        let created = NewToken {
-            token: mount_string(parts, text.to_string()),
-            warning: mount_warning(&node, parts),
-            s3: None,
-            view: mount_token_view(text.id, &token, ready),
-        };
+        let created = create_mount_token(&node, text, token, request.owner.as_deref()).await?;
         return Ok((StatusCode::CREATED, Json(created)));
     }
     if request.owner.is_some() {
@@ -234,7 +226,13 @@ pub(super) async fn revoke(
         is_mount_token = confirmed_view(parts).await?.mount_token(id).is_some();
     }
     if is_mount_token {
-        revoke_mount_token(&node, id).await?;
+        let request = wire::SetTokenRequest {
+            id: id.0,
+            token: Bytes::new(),
+        };
+        administer_mounts(&node, Action::SetToken(request)).await??;
+        // The token is revoked even if this fails; this node then only lists it a little longer.
+        let _ = parts.context.catch_up().await;
     } else if is_known(parts, id)? {
         set(&node, id, None).await?;
     } else {
@@ -274,8 +272,15 @@ fn unreadable(fault: impl std::fmt::Display) -> ApiError {
 /// How long a request waits for the files of a new token to be counted. It is well below the timeouts of common HTTP clients.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the mount token with the attributes of `token`. The leader fills in its root.
-fn as_mount_token(token: Token, owner: Option<&str>) -> Result<MountToken, ApiError> {
+/// Creates a mount token with the attributes of `token`. Once the leader has stored it, the request must succeed, because only
+/// its response has the secret.
+async fn create_mount_token(
+    node: &Node,
+    text: TokenText,
+    token: Token,
+    owner: Option<&str>,
+) -> Result<NewToken, ApiError> {
+    let (parts, id) = (parts(node)?, text.id);
     if token.scope == TokenScope::Admin {
         return Err(
             ApiError::bad_request("invalid_scope", "a mount token cannot have the scope admin")
@@ -283,24 +288,19 @@ fn as_mount_token(token: Token, owner: Option<&str>) -> Result<MountToken, ApiEr
         );
     }
     let owner = owner.map(str::parse::<Owner>).transpose();
-    Ok(MountToken {
+    let token = &MountToken {
         secret: token.secret,
         name: token.name,
         directory: token.directory,
         scope: scope::Scope {
+            // The leader fills in the root.
             root: InodeNumber::ROOT,
             is_read_only: token.scope == TokenScope::Read,
             owner: owner.map_err(|reason| ApiError::bad_request("invalid_owner", reason))?,
         },
         created: token.created,
         expires: token.expires,
-    })
-}
-
-/// Stores `token`, and returns whether it works already. Once the leader has stored it, the request must succeed, because only
-/// its response has the secret.
-async fn create_mount_token(node: &Node, id: TokenId, token: &MountToken) -> Result<bool, ApiError> {
-    let parts = parts(node)?;
+    };
     require_support(&confirmed_view(parts).await?, "mount tokens")?;
     let request = wire::SetTokenRequest {
         id: id.0,
@@ -314,18 +314,13 @@ async fn create_mount_token(node: &Node, id: TokenId, token: &MountToken) -> Res
         other => other.into(),
     })?;
     let is_ready = || parts.context.view().is_mount_token_ready(id);
-    Ok(parts.context.consensus.within(READY_TIMEOUT, is_ready).await)
-}
-
-async fn revoke_mount_token(node: &Node, id: TokenId) -> Result<(), ApiError> {
-    let request = wire::SetTokenRequest {
-        id: id.0,
-        token: Bytes::new(),
-    };
-    administer_mounts(node, Action::SetToken(request)).await??;
-    // The token is revoked even if this fails; this node then only lists it a little longer.
-    let _ = parts(node)?.context.catch_up().await;
-    Ok(())
+    let ready = parts.context.consensus.within(READY_TIMEOUT, is_ready).await;
+    Ok(NewToken {
+        token: mount_string(parts, text.to_string()),
+        warning: mount_warning(node, parts),
+        s3: None,
+        view: mount_token_view(id, token, ready),
+    })
 }
 
 /// Returns all that a machine needs to mount with the secret `token`.

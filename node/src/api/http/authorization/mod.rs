@@ -80,10 +80,24 @@ impl Permission {
     /// Fails with 403 unless this permission covers `requirement`.
     fn require(&self, requirement: &Requirement) -> Result<(), ApiError> {
         if self.covers(requirement) {
-            Ok(())
-        } else {
-            Err(not_permitted(self, requirement))
+            return Ok(());
         }
+        let (needed, place) = match requirement {
+            Requirement::Nothing => (TokenScope::Read, ""),
+            Requirement::Files(scope, _) | Requirement::FilesInAnyForm(scope, _) => (*scope, ""),
+            Requirement::Cluster(scope) => (*scope, " for the whole cluster"),
+        };
+        if self.scope < needed {
+            let (needed, granted) = (scope_name(needed), scope_name(self.scope));
+            let message = format!("the request requires the scope {needed}{place}; the token has {granted}");
+            return Err(ApiError::forbidden("not_permitted", message).hint("use a token with that scope"));
+        }
+        let directory = display(&joined(&self.directory));
+        let message = format!("the request reaches outside the token's directory /{directory}/");
+        Err(ApiError::forbidden("not_permitted", message).hint(format!(
+        "the token is restricted to /{directory}/: paths and listings must begin with it, and the directory itself cannot \
+             be removed"
+    )))
     }
 
     fn everywhere(scope: TokenScope) -> Permission {
@@ -251,25 +265,6 @@ async fn check(
             .insert(PermittedDirectory(permission.directory));
     }
     Ok(next.run(request).await)
-}
-
-fn not_permitted(permission: &Permission, requirement: &Requirement) -> ApiError {
-    let (needed, place) = match requirement {
-        Requirement::Nothing => (TokenScope::Read, ""),
-        Requirement::Files(scope, _) | Requirement::FilesInAnyForm(scope, _) => (*scope, ""),
-        Requirement::Cluster(scope) => (*scope, " for the whole cluster"),
-    };
-    if permission.scope < needed {
-        let (needed, granted) = (scope_name(needed), scope_name(permission.scope));
-        let message = format!("the request requires the scope {needed}{place}; the token has {granted}");
-        return ApiError::forbidden("not_permitted", message).hint("use a token with that scope");
-    }
-    let directory = display(&joined(&permission.directory));
-    let message = format!("the request reaches outside the token's directory /{directory}/");
-    ApiError::forbidden("not_permitted", message).hint(format!(
-        "the token is restricted to /{directory}/: paths and listings must begin with it, and the directory itself cannot \
-         be removed"
-    ))
 }
 
 /// Returns the name of a scope, as in JSON.
