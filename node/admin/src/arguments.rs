@@ -966,7 +966,10 @@ mod tests {
 
     #[test]
     fn a_time_needs_a_unit_and_must_be_positive() {
-        assert_eq!(["1s", "1h 30m", "2d"].map(seconds), [1, 5400, 172_800].map(Ok));
+        assert_eq!(
+            ["1s", "1h 30m", "2d"].map(whole_seconds),
+            [1, 5400, 172_800].map(Ok)
+        );
         for text in ["", "60", "0s", "500ms", "-1h", "1h ago", "200y", "never"] {
             assert!(whole_seconds(text).is_err(), "{text}");
         }
@@ -1002,10 +1005,10 @@ mod tests {
 
     #[test]
     fn a_duration_is_positive_and_has_a_unit() {
-        assert_eq!(seconds("7d"), Ok(604_800));
-        assert_eq!(seconds("1h 30m"), Ok(5_400));
+        assert_eq!(link_seconds("7d"), Ok(604_800));
+        assert_eq!(link_seconds("1h 30m"), Ok(5_400));
         for text in ["", "7", "0s", "-1d", "2 days ago", "never", "19000y"] {
-            assert!(seconds(text).is_err(), "{text}");
+            assert!(link_seconds(text).is_err(), "{text}");
         }
     }
 }

@@ -7,6 +7,8 @@
 
 pub(crate) mod problem;
 
+use std::sync::Arc;
+
 use bytesize::ByteSize;
 use itertools::Itertools as _;
 use quorumfs_api::health::{ClusterHealth, ClusterState, Problem, Survival};
@@ -18,7 +20,6 @@ use quorumfs_planner::survival::{Working, tolerance};
 use quorumfs_proto::NodeId;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::layout::Zone;
-use std::sync::Arc;
 
 use quorumfs_consensus::VoterSets;
 

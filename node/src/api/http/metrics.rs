@@ -159,7 +159,7 @@ mod tests {
                 "/upload/x",
                 post(|body: Bytes| async move { (StatusCode::CREATED, body.len().to_string()) }),
             )
-            .layer(from_fn_with_state(metrics.clone(), count));
+            .layer(from_fn_with_state((metrics.clone(), None), count));
         let response = ask(&router, "GET", "/download/x", "").await;
         assert_eq!(
             metrics.http_requests(Endpoint::Download).0.count(),
