@@ -6,9 +6,8 @@
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::os::fd::{FromRawFd, IntoRawFd, RawFd};
 
-use nix::fcntl::OFlag;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitStatus, waitpid};
@@ -36,7 +35,7 @@ pub struct Failure {
 #[derive(Debug)]
 pub struct Waiting {
     child: Pid,
-    pipe: File,
+    pipe: io::PipeReader,
 }
 
 /// The child's end of the pipe.
@@ -65,13 +64,10 @@ const EXIT_MOUNT_FAILED: u8 = 32;
 /// # Panics
 /// If other threads are running: locks that they hold would stay locked in the child forever.
 pub fn into_background(log: Option<File>) -> io::Result<Side> {
-    let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
+    let (read, write) = io::pipe()?;
     let parent = Pid::this();
     match fork()? {
-        ForkResult::Parent { child } => Ok(Side::Parent(Waiting {
-            child,
-            pipe: File::from(read),
-        })),
+        ForkResult::Parent { child } => Ok(Side::Parent(Waiting { child, pipe: read })),
         ForkResult::Child => {
             drop(read);
             let pipe = leave_everything(parent, write, log)?;
@@ -88,7 +84,7 @@ pub(crate) fn fork() -> io::Result<ForkResult> {
     Ok(unsafe { nix::unistd::fork() }?)
 }
 
-fn leave_everything(parent: Pid, pipe: OwnedFd, log: Option<File>) -> io::Result<File> {
+fn leave_everything(parent: Pid, pipe: io::PipeWriter, log: Option<File>) -> io::Result<File> {
     let _ = set_pdeathsig(Signal::SIGTERM);
     if nix::unistd::getppid() != parent {
         // The parent died before the parent-death signal was set up.

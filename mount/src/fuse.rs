@@ -32,11 +32,10 @@ mod system_call;
 #[cfg(test)]
 pub(crate) mod tests;
 mod waiting;
-mod write_call;
-mod xattr_calls;
 
-use std::ffi::OsStr;
+use std::ffi::{CStr, OsStr};
 use std::io;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -51,12 +50,15 @@ use quorumfs_proto::command::{AttributeChanges, FileRange, NewKind, Privileges};
 use quorumfs_proto::lock::{self, LockRange};
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
-use quorumfs_proto::{Attributes, FsError, Name, SymlinkTarget};
+use quorumfs_proto::{AclKind, Attributes, FsError, Name, SymlinkTarget};
 
-use crate::statistics::Verb;
-use adapter::{AdapterSlot, Call, close, name_bytes};
+use crate::quota_text;
+use crate::statistics::{ATTRIBUTE, Verb, attribute_value};
+use crate::unmount::{LEAVING, LEAVING_UNCHECKED, SYNC};
+use adapter::{AdapterSlot, Call, Yield, close, name_bytes};
 use credentials::Credentials;
 use lock_calls::LockArguments;
+use owner_map::OwnerMap;
 use places::EntryLocation;
 
 use quorumfs_fs::{
@@ -121,20 +123,20 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         );
     }
 
-    fn getattr(&self, request: &Request, inode: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
-        self.get_attributes((request, reply), (inode, handle), reply_attr(self.view.clone()));
+    fn getattr(&self, request: &Request, inode: INodeNo, _handle: Option<FileHandle>, reply: ReplyAttr) {
+        self.get_attributes((request, reply), inode, reply_attr(self.view.clone()));
     }
 
     fn statx(
         &self,
         request: &Request,
         inode: INodeNo,
-        handle: Option<FileHandle>,
+        _handle: Option<FileHandle>,
         _flags: u32,
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
-        self.get_attributes((request, reply), (inode, handle), reply_statx(self.view.clone()));
+        self.get_attributes((request, reply), inode, reply_statx(self.view.clone()));
     }
 
     fn setattr(
@@ -333,8 +335,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         });
         let effective = self.effective_flags(flags);
         let (caller, inode) = (request.pid(), self.cluster_inode(inode));
-        self.serve_opening(
+        self.serve_yielding(
             (Verb::Open, request, reply),
+            Yield::Handle(close),
             move |fs| async move {
                 if flags & FMODE_EXEC != 0 {
                     Box::pin(fs.snapshots().require_executable(inode?)).await?;
@@ -345,7 +348,6 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 fs.open_for(caller, inode?, effective).await
             },
             |reply, opened: Opened| reply.opened(FileHandle(opened.handle), open_flags(&opened)),
-            close,
         );
     }
 
@@ -369,8 +371,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         );
         let (caller, flags) = (request.pid(), self.effective_flags(flags));
         let view = self.view.clone();
-        self.serve_opening(
+        self.serve_yielding(
             (Verb::Create, request, reply),
+            Yield::Handle(|fs, (_, opened)| close(fs, opened)),
             move |fs| async move { fs.create_for(caller, parent?, &name, new, flags).await },
             move |reply, (attributes, opened): (Attributes, Opened)| {
                 let replying = view.caches.begin_reply();
@@ -379,7 +382,6 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 let (keep, handle) = (Duration::ZERO, FileHandle(opened.handle));
                 reply.created(&keep, &attr, GENERATION, handle, open_flags(&opened));
             },
-            |fs, (_, opened)| close(fs, opened),
         );
     }
 
@@ -397,8 +399,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let new = self.new_file(mode, umask, owner);
         let (parent, flags) = (self.cluster_inode(parent), self.effective_flags(flags));
         let view = self.view.clone();
-        self.serve_opening(
+        self.serve_yielding(
             (Verb::Create, request, reply),
+            Yield::Handle(|fs, (_, opened)| close(fs, opened)),
             move |fs| async move { fs.tmpfile(parent?, new, flags).await },
             move |reply, (attributes, opened): (Attributes, Opened)| {
                 let (mut attr, handle) = (view.attr(&attributes), FileHandle(opened.handle));
@@ -406,7 +409,6 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 attr.nlink = 1;
                 reply.created(&Duration::ZERO, &attr, GENERATION, handle, open_flags(&opened));
             },
-            |fs, (_, opened)| close(fs, opened),
         );
     }
 
@@ -422,9 +424,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyData,
     ) {
         let (order, reader) = (Order(request.request_id().0), Reader(request.pid()));
-        self.serve_moving(
+        self.serve_yielding(
             (Verb::Read, request, reply),
-            |bytes: &Bytes| bytes.len() as u64,
+            Yield::Data(|bytes: &Bytes| bytes.len() as u64),
             move |fs| async move { fs.read(handle.0, offset, size, order, reader).await },
             |reply, bytes: Bytes| reply.data(&bytes),
         );
@@ -452,7 +454,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let (position, privileges) = convert::write_terms(offset, flags.0, write_flags);
         let caller = self.caller(request);
         self.serve_write(request, reply, data, move |fs, data| async move {
-            let position = write_call::with_rest(position, thread, data.len()).await;
+            let position = system_call::with_rest(position, thread, data.len()).await;
             let written = fs.write(handle.0, position, data, privileges, order).await?;
             fs.sync_after_write(handle.0, position, flags.0.into()).await?;
             fs.written_by(handle.0, |gid| caller.keeps_setgid(gid)).await?;
@@ -494,7 +496,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         process: u32,
         reply: ReplyLock,
     ) {
-        let lock = LockArguments::fcntl(handle, owner, (first, last), kind, process);
+        let lock = LockArguments::new(handle, Some(owner), (first, last), kind, process);
         self.get_lock(request, lock, reply);
     }
 
@@ -511,7 +513,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        let lock = LockArguments::fcntl(handle, owner, (first, last), kind, process);
+        let lock = LockArguments::new(handle, Some(owner), (first, last), kind, process);
         self.set_lock(request, lock, waits, reply);
     }
 
@@ -526,7 +528,12 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        self.set_lock(request, LockArguments::flock(handle, kind, process), waits, reply);
+        self.set_lock(
+            request,
+            LockArguments::new(handle, None, (0, u64::MAX), kind, process),
+            waits,
+            reply,
+        );
     }
 
     // So far, Linux sends SYNCFS only to `fuseblk` mounts. QuorumFS does not use that type, which needs root and a block device.
@@ -579,13 +586,13 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
 
     fn opendir(&self, request: &Request, inode: INodeNo, _flags: fuser::OpenFlags, reply: ReplyOpen) {
         let inode = self.cluster_inode(inode);
-        self.serve_opening(
+        self.serve_yielding(
             (Verb::OpenDirectory, request, reply),
+            Yield::Handle(|fs, handle| {
+                let _ = fs.directories().release_directory(handle);
+            }),
             move |fs| async move { fs.directories().open_directory(inode?).await },
             |reply, handle: u64| reply.opened(FileHandle(handle), FopenFlags::empty()),
-            |fs, handle| {
-                let _ = fs.directories().release_directory(handle);
-            },
         );
     }
 
@@ -672,11 +679,73 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        self.set_attribute(request, inode, (name, value), flags, reply);
+        let (call, inode) = ((Verb::SetXattr, request, reply), self.cluster_inode(inode));
+        let caller = self.caller(request);
+        if name == quota_text::ATTRIBUTE {
+            let limits = require_root(caller).and_then(|()| {
+                quota_text::parse(value).map_err(|reason| {
+                    tracing::warn!(target: "quorumfs_mount::fuse::xattr_calls", "rejected a quota: {reason}");
+                    FsError::InvalidArgument
+                })
+            });
+            return self.serve(
+                call,
+                move |fs| async move { fs.set_quota(inode?, Some(limits?)).await },
+                reply_ok,
+            );
+        }
+        let (name, value) = (
+            convert::xattr_name(name.as_bytes()),
+            Bytes::copy_from_slice(value),
+        );
+        self.serve(
+            call,
+            move |fs| async move {
+                let (inode, name, mode) = (inode?, name?, convert::xattr_mode(flags)?);
+                fs.set_xattr(inode, name.as_bytes(), value, mode).await?;
+                if AclKind::of(&name) == Some(AclKind::Access) && !caller.is_root() {
+                    fs.changed_by(inode, |gid| caller.is_in(gid)).await?;
+                }
+                Ok(())
+            },
+            reply_ok,
+        );
     }
 
+    /// Also serves the virtual attributes for statistics, quotas, syncing and unmounting.
     fn getxattr(&self, request: &Request, inode: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        self.get_attribute(request, inode, name, size, reply);
+        if inode == INodeNo::ROOT && name == ATTRIBUTE {
+            let fs = &self.filesystem;
+            let report = self.statistics.report(fs.cache_statistics(), fs.dirty_bytes());
+            return reply_xattr(size)(reply, attribute_value(&report).into());
+        }
+        let (is_root, name) = (inode == INodeNo::ROOT, name.as_bytes());
+        let is_leaving = is_root && [LEAVING, LEAVING_UNCHECKED].map(CStr::to_bytes).contains(&name);
+        let caller = Credentials::of(request, OwnerMap::default());
+        let (inode, checked_name) = (self.cluster_inode(inode), convert::xattr_name(name));
+        self.serve(
+            (Verb::GetXattr, request, reply),
+            move |fs| async move {
+                if is_leaving {
+                    let may_unmount =
+                        caller.is_root() || caller.uid() == Some(nix::unistd::geteuid().as_raw());
+                    fs.write_back().prepare_to_leave(may_unmount).await?;
+                    return Ok(Bytes::new());
+                }
+                let (inode, name) = (inode?, checked_name?);
+                match name.as_bytes() {
+                    name if is_root && name == SYNC.to_bytes() => {
+                        spawn_commit(async move { fs.commit_all().await }).await?
+                    }
+                    name if name == quota_text::ATTRIBUTE.as_bytes() => {
+                        return Ok(quota_text::format(&fs.quota(inode).await?).into());
+                    }
+                    name => return fs.get_xattr(inode, name).await,
+                }
+                Ok(Bytes::new())
+            },
+            reply_xattr(size),
+        );
     }
 
     fn listxattr(&self, request: &Request, inode: INodeNo, size: u32, reply: ReplyXattr) {
@@ -692,7 +761,22 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 
     fn removexattr(&self, request: &Request, inode: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.remove_attribute(request, inode, name, reply);
+        let (caller, inode) = (self.caller(request), self.cluster_inode(inode));
+        let (is_quota, name) = (
+            name == quota_text::ATTRIBUTE,
+            convert::xattr_name(name.as_bytes()),
+        );
+        self.serve(
+            (Verb::RemoveXattr, request, reply),
+            move |fs| async move {
+                if is_quota {
+                    require_root(caller)?;
+                    return fs.set_quota(inode?, None).await;
+                }
+                fs.remove_xattr(inode?, name?.as_bytes()).await
+            },
+            reply_ok,
+        );
     }
 
     fn lseek(
@@ -760,16 +844,15 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     ) {
         let caller = self.caller(request);
         let privileges = privileges_of(caller);
-        self.serve_moving(
+        self.serve_yielding(
             (Verb::CopyRange, request, reply),
-            |copied| *copied,
+            Yield::Data(|copied| *copied),
             move |fs| async move {
                 let length = length.min(COPY_BYTES_MAX);
                 let range = FileRange { offset, length };
                 let copied = fs
                     .copy_range((handle_in.0, range), (handle_out.0, offset_out), privileges)
                     .await?;
-                fs.sync_after_copy(handle_out.0).await?;
                 fs.written_by(handle_out.0, |gid| caller.keeps_setgid(gid))
                     .await?;
                 Ok(copied)
@@ -866,4 +949,9 @@ fn privileges_of(caller: Credentials) -> Privileges {
     } else {
         Privileges::Drop
     }
+}
+
+/// Only root may change quotas.
+fn require_root(caller: Credentials) -> Result<(), FsError> {
+    caller.is_root().then_some(()).ok_or(FsError::NotPermitted)
 }

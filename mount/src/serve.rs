@@ -39,9 +39,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of the final lazy unmount. It waits only for write-back, which ends with this process anyway.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout for closing the session after a signal or a failure. A session that is not closed expires.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Maximum number of inodes that a log message about lost data lists.
 const NAMED_FILES_MAX: usize = 16;
 
@@ -78,29 +75,20 @@ pub fn serve(
     let serving = async {
         let is_stopping = CancellationToken::new();
         let mut stop = stop_requests(&is_stopping)?;
-        let started = match startup::start(request, mount_point, contact, &guard, readiness, &mut stop).await
-        {
-            Ok(Some(started)) => started,
-            ended => {
-                guard.end();
-                return ended.map(drop);
-            }
-        };
-        let client = started.filesystem.cluster().clone();
-        let mut service = Service {
-            filesystem: started.filesystem,
-            mounted: started.mounted,
-            ended: started.ended,
-            guard: Some(guard),
-            failure: None,
-        };
+        let mut service =
+            match startup::start(request, mount_point, contact, &guard, readiness, &mut stop).await {
+                Ok(Some(service)) => service,
+                ended => {
+                    guard.end();
+                    return ended.map(drop);
+                }
+            };
+        service.guard = Some(guard);
         let flushed = service.run(&mut stop, STOP_TIMEOUT).await;
-        let mut closing = std::pin::pin!(client.close());
-        let is_closed =
-            service.failure.is_none() && is_stopping.run_until_cancelled(&mut closing).await.is_some();
-        if !is_closed && tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
-            tracing::info!("the session was not closed in time; it will expire");
+        if service.failure.is_some() {
+            is_stopping.cancel();
         }
+        service.filesystem.cluster().close_before_exit(&is_stopping).await;
         let directory = mount_point.path().display();
         if service.failure.is_none() {
             tracing::info!(%directory, "unmounted");

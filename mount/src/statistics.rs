@@ -26,17 +26,8 @@ macro_rules! verbs {
             $(#[doc = $name] $verb,)*
         }
 
-        impl Verb {
-            /// All verbs, by index.
-            pub const ALL: [Verb; [$($name),*].len()] = [$(Verb::$verb),*];
-
-            /// Returns the name in reports.
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(Verb::$verb => $name,)*
-                }
-            }
-        }
+        /// The names of the verbs in reports, by index.
+        const NAMES: &[&str] = &[$($name),*];
     };
 }
 
@@ -89,7 +80,7 @@ impl Statistics {
     pub fn new(tasks: Arc<Tasks>) -> Statistics {
         Statistics {
             began: Instant::now(),
-            verbs: Verb::ALL.iter().map(|_| CallCounter::default()).collect(),
+            verbs: NAMES.iter().map(|_| CallCounter::default()).collect(),
             tasks,
         }
     }
@@ -112,12 +103,11 @@ impl Statistics {
 
     /// Returns the current statistics, omitting verbs without any requests.
     pub fn report(&self, cache: CacheStatistics, dirty_bytes: u64) -> ClientStatistics {
-        let row = |verb: &Verb| {
-            let counter = &self.verbs[*verb as usize];
+        let row = |(name, counter): (&&str, &CallCounter)| {
             (counter.count() > 0).then(|| {
                 let snapshot = counter.snapshot();
                 VerbStatistics {
-                    verb: verb.name().to_string(),
+                    verb: name.to_string(),
                     count: snapshot.durations.count(),
                     failures: snapshot.failures,
                     bytes: snapshot.bytes,
@@ -127,7 +117,7 @@ impl Statistics {
         };
         ClientStatistics {
             uptime_s: self.began.elapsed().as_secs(),
-            verbs: Verb::ALL.iter().filter_map(row).collect(),
+            verbs: NAMES.iter().zip(&self.verbs).filter_map(row).collect(),
             cache,
             dirty_bytes,
             uploads: None,
@@ -154,9 +144,9 @@ mod tests {
     #[test]
     fn the_attribute_is_json_of_the_counters() {
         let statistics = Statistics::new(Arc::default());
-        for (index, verb) in Verb::ALL.into_iter().enumerate() {
-            assert_eq!(verb as usize, index);
-            statistics.record(verb, Ending::Done, 0, Duration::from_secs(1000));
+        assert_eq!(NAMES[Verb::Syncfs as usize], "syncfs");
+        for counter in &statistics.verbs {
+            counter.record(Ending::Done, 0, Duration::from_secs(1000));
         }
         statistics.record(Verb::Read, Ending::Done, 4096, Duration::from_micros(3));
         statistics.record(Verb::Read, Ending::Failed, 0, Duration::from_micros(3));

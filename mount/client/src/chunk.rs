@@ -17,6 +17,7 @@ use quorumfs_proto::{Chunk, ChunkBody, ChunkId, NewChunk, SessionId, Sha256};
 use quorumfs_wire as wire;
 
 use crate::balance::Balance;
+use crate::interface::FreshContent;
 
 /// The chunks of one session.
 #[derive(Debug)]
@@ -212,17 +213,6 @@ impl FreshChunk {
         })
     }
 
-    /// Returns the reference to use in a command after [`crate::Cluster::put_chunk`] has returned.
-    pub fn stored(&self) -> NewChunk {
-        self.named(ChunkBody::Stored)
-    }
-
-    /// Returns the chunk in inline form, which needs no put. An inline chunk has at most
-    /// [`quorumfs_proto::limits::INLINE_BYTES_MAX`] bytes.
-    pub fn inline(&self) -> NewChunk {
-        self.named(ChunkBody::Inline(self.payload().clone()))
-    }
-
     fn named(&self, body: ChunkBody) -> NewChunk {
         NewChunk {
             id: self.id(),
@@ -252,6 +242,23 @@ impl FreshChunk {
             report: Some(wire::StandInReport { length, holders }),
             ..self.request()
         }
+    }
+}
+
+impl FreshContent for FreshChunk {
+    fn id(&self) -> ChunkId {
+        self.fresh.id
+    }
+
+    /// Returns the reference to use in a command after [`crate::Cluster::put_chunk`] has returned.
+    fn stored(&self) -> NewChunk {
+        self.named(ChunkBody::Stored)
+    }
+
+    /// Returns the chunk in inline form, which needs no put. An inline chunk has at most
+    /// [`quorumfs_proto::limits::INLINE_BYTES_MAX`] bytes.
+    fn inline(&self) -> NewChunk {
+        self.named(ChunkBody::Inline(self.payload().clone()))
     }
 }
 

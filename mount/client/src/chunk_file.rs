@@ -47,13 +47,13 @@ impl ChunkFiles {
         }
     }
 
-    /// Reads `length` bytes at `offset`, if the chunk's location is cached and still valid.
-    pub(crate) async fn read(&self, id: ChunkId, offset: u32, length: u32) -> Option<Bytes> {
-        let file = self.places.get(&id)?;
-        let read = file.read(offset, length).await;
+    /// Reads `part`, if the chunk's location is cached and still valid.
+    pub(crate) async fn read(&self, part: ChunkPart) -> Option<Bytes> {
+        let file = self.places.get(&part.chunk)?;
+        let read = file.read(part).await;
         if let Err(error) = &read {
-            tracing::debug!(chunk = %id, %error, "a chunk is no longer where it was");
-            self.places.remove(&id);
+            tracing::debug!(chunk = %part.chunk, %error, "a chunk is no longer where it was");
+            self.places.remove(&part.chunk);
         }
         read.ok()
     }
@@ -101,16 +101,10 @@ impl ChunkFiles {
     ///
     /// # Errors
     /// The file is on another machine, is inaccessible, or does not match the checksums.
-    pub(crate) async fn read_new(
-        &self,
-        id: ChunkId,
-        answer: GetChunkResponse,
-        offset: u32,
-        length: u32,
-    ) -> io::Result<Bytes> {
+    pub(crate) async fn read_new(&self, answer: GetChunkResponse, part: ChunkPart) -> io::Result<Bytes> {
         let file = Arc::new(ChunkFile::from_reply(answer)?);
-        let bytes = file.read(offset, length).await?;
-        self.places.insert(id, file);
+        let bytes = file.read(part).await?;
+        self.places.insert(part.chunk, file);
         Ok(bytes)
     }
 }
@@ -181,8 +175,8 @@ impl ChunkFile {
 
     /// Reads and verifies the blocks that contain the range. Data in the page cache is read on the current thread, which is
     /// cheaper than switching threads.
-    async fn read(&self, offset: u32, length: u32) -> io::Result<Bytes> {
-        let (position, bytes) = self.blocks(offset, length)?;
+    async fn read(&self, part: ChunkPart) -> io::Result<Bytes> {
+        let (position, bytes) = self.blocks(part)?;
         let file = self.open()?;
         let mut payload = Vec::with_capacity(bytes);
         match fill(&file, &mut payload, bytes, position, MayWait::None) {
@@ -194,12 +188,12 @@ impl ChunkFile {
             }
             read => read?,
         }
-        self.verified(payload, offset, length)
+        self.verified(payload, part)
     }
 
     /// Reads `part` from `file`, which is the file at this location. A read that may not wait leaves the disk working on it.
     fn read_from(&self, file: &File, part: ChunkPart, may_wait: MayWait) -> io::Result<Bytes> {
-        let (position, bytes) = self.blocks(part.offset, part.length)?;
+        let (position, bytes) = self.blocks(part)?;
         let mut payload = Vec::with_capacity(bytes);
         fill(file, &mut payload, bytes, position, may_wait).inspect_err(|_| {
             // SAFETY: the call touches no memory.
@@ -212,11 +206,11 @@ impl ChunkFile {
                 )
             };
         })?;
-        self.verified(payload, part.offset, part.length)
+        self.verified(payload, part)
     }
 
     /// Returns the position in the file and the size of the blocks that contain a range.
-    fn blocks(&self, offset: u32, length: u32) -> io::Result<(u64, usize)> {
+    fn blocks(&self, ChunkPart { offset, length, .. }: ChunkPart) -> io::Result<(u64, usize)> {
         let (from, end) = (offset - offset % BLOCK_BYTES, offset.saturating_add(length));
         if end > self.length {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -226,7 +220,7 @@ impl ChunkFile {
     }
 
     /// Verifies `payload`, the blocks that contain a range, and returns the range.
-    fn verified(&self, payload: Vec<u8>, offset: u32, length: u32) -> io::Result<Bytes> {
+    fn verified(&self, payload: Vec<u8>, ChunkPart { offset, length, .. }: ChunkPart) -> io::Result<Bytes> {
         let blocks = (offset / BLOCK_BYTES) as usize..(offset + length).div_ceil(BLOCK_BYTES) as usize;
         if !self
             .block_crcs
@@ -295,6 +289,14 @@ mod tests {
         counter: 1,
     };
 
+    fn part(offset: u32, length: u32) -> ChunkPart {
+        ChunkPart {
+            chunk: ID,
+            offset,
+            length,
+        }
+    }
+
     fn payload(length: usize) -> Vec<u8> {
         (0..length).map(|at| (at / 5) as u8).collect()
     }
@@ -318,20 +320,20 @@ mod tests {
     async fn exactly_the_range_is_read_and_the_place_remembered() {
         let folder = tempfile::tempdir().unwrap();
         let (files, content) = (ChunkFiles::new(), payload(10_000));
-        assert_eq!(files.read(ID, 0, 1).await, None);
+        assert_eq!(files.read(part(0, 1)).await, None);
         let answer = placed(folder.path(), "segment-1", &content);
         assert_eq!(
-            files.read_new(ID, answer, 5000, 3000).await.unwrap(),
+            files.read_new(answer, part(5000, 3000)).await.unwrap(),
             content[5000..8000]
         );
         for (offset, length) in [(0, 10_000), (4095, 2), (4096, 4096), (9999, 1)] {
-            let read = files.read(ID, offset, length).await;
+            let read = files.read(part(offset, length)).await;
             assert_eq!(
                 read.unwrap(),
                 content[offset as usize..(offset + length) as usize]
             );
         }
-        assert_eq!(files.read(ID, 9999, 2).await, None, "beyond the end");
+        assert_eq!(files.read(part(9999, 2)).await, None, "beyond the end");
     }
 
     #[tokio::test]
@@ -339,24 +341,24 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let files = ChunkFiles::new();
         let answer = placed(folder.path(), "segment-1", &payload(10_000));
-        files.read_new(ID, answer.clone(), 0, 1).await.unwrap();
+        files.read_new(answer.clone(), part(0, 1)).await.unwrap();
         let path = folder.path().join("segment-1");
         let mut changed = std::fs::read(&path).unwrap();
         changed[100 + 5000] ^= 1;
         std::fs::write(&path, &changed).unwrap();
         assert_eq!(
-            files.read(ID, 0, 4096).await.unwrap(),
+            files.read(part(0, 4096)).await.unwrap(),
             payload(4096),
             "this block is whole"
         );
-        assert_eq!(files.read(ID, 4096, 10).await, None);
-        assert_eq!(files.read(ID, 0, 4096).await, None, "the place is forgotten");
-        assert!(files.read_new(ID, answer.clone(), 4096, 10).await.is_err());
+        assert_eq!(files.read(part(4096, 10)).await, None);
+        assert_eq!(files.read(part(0, 4096)).await, None, "the place is forgotten");
+        assert!(files.read_new(answer.clone(), part(4096, 10)).await.is_err());
         changed.truncate(6000);
         std::fs::write(&path, &changed).unwrap();
-        assert!(files.read_new(ID, answer.clone(), 8192, 10).await.is_err());
+        assert!(files.read_new(answer.clone(), part(8192, 10)).await.is_err());
         std::fs::remove_file(&path).unwrap();
-        assert!(files.read_new(ID, answer, 0, 10).await.is_err());
+        assert!(files.read_new(answer, part(0, 10)).await.is_err());
     }
 
     #[tokio::test]
@@ -364,10 +366,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let files = ChunkFiles::new();
         let other = placed(folder.path(), "shadow", &payload(10));
-        assert!(files.read_new(ID, other, 0, 10).await.is_err());
+        assert!(files.read_new(other, part(0, 10)).await.is_err());
         let link = placed(folder.path(), "segment-1", &payload(10));
         std::fs::rename(folder.path().join("segment-1"), folder.path().join("other")).unwrap();
         std::os::unix::fs::symlink("other", folder.path().join("segment-1")).unwrap();
-        assert!(files.read_new(ID, link, 0, 10).await.is_err());
+        assert!(files.read_new(link, part(0, 10)).await.is_err());
     }
 }

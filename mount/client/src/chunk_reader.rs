@@ -37,7 +37,7 @@ use crate::cluster::Cluster;
 use crate::connector::{Backoff, Connector, Purpose, check_every};
 use crate::disk_cache::{DiskCache, entry_for};
 use crate::interface::ChunkPart;
-use crate::sources::{self, Health};
+use crate::sources::Health;
 
 /// Maximum time without data from a node before the next node is tried. With one of three nodes stopped, one read is delayed by this
 /// time.
@@ -56,7 +56,7 @@ const SMALL_BYTES_MAX: u32 = 64 << 10;
 const PACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The smallest window: a chunk for each of three replicas, and one that waits.
 const WINDOW_BYTES_MIN: usize = 4 << 20;
-/// A read whose stream ended is sent to the next node immediately; [`sources`] decides when the failed node is used again.
+/// A read whose stream ended is sent to the next node immediately; [`crate::sources`] decides when the failed node is used again.
 const LIMITS: NodeLimits = NodeLimits {
     queue_max: Window::TRANSFERS_MAX,
     streams_max: 1,
@@ -156,21 +156,17 @@ impl ChunkReader {
     }
 
     async fn read(&self, part: ChunkPart) -> Result<Bytes, FsError> {
-        let ChunkPart {
-            chunk: id,
-            offset,
-            length,
-        } = part;
+        let id = part.chunk;
         let session = self.cluster.lease().session();
-        if let Some(bytes) = self.files.read(id, offset, length).await {
+        if let Some(bytes) = self.files.read(part).await {
             return Ok(bytes);
         }
         if let Some(disk) = &self.disk
-            && let Some(bytes) = disk.read(id, offset, length).await
+            && let Some(bytes) = disk.read(part).await
         {
             return Ok(bytes);
         }
-        let (began, transfer) = (Instant::now(), self.cluster.downloads.begin(length as usize));
+        let (began, transfer) = (Instant::now(), self.cluster.downloads.begin(part.length as usize));
         let ticket = self.cluster.ticket(part);
         let mut backoff = Backoff::new();
         let mut has_left_slow_node = false;
@@ -205,7 +201,7 @@ impl ChunkReader {
                         tracing::warn!(chunk = %id, node = reader.address, reason, "a node returned a corrupt replica of a chunk; trying the next node");
                     }
                     Err(ReadError::Invalid(reason)) => {
-                        tracing::error!(chunk = %id, offset, length, reason, "a node refused a read as invalid");
+                        tracing::error!(chunk = %id, offset = part.offset, length = part.length, reason, "a node refused a read as invalid");
                         return Err(FsError::InvalidArgument);
                     }
                     Err(ReadError::Failed(reason)) => {
@@ -263,7 +259,7 @@ impl ChunkReader {
         let now = Instant::now();
         let mut known = self.readers.lock();
         known.retain(|address, _| addresses.contains(address));
-        let readers: Vec<Arc<NodeReader>> = addresses
+        let mut readers: Vec<Arc<NodeReader>> = addresses
             .into_iter()
             .map(|address| {
                 known
@@ -282,12 +278,8 @@ impl ChunkReader {
             }
             reader.probe_if_due(now);
         }
-        let healths: Vec<Health> = readers
-            .iter()
-            .map(|reader| reader.health.lock().clone())
-            .collect();
-        let order = sources::order(&healths, now);
-        order.into_iter().map(|index| readers[index].clone()).collect()
+        readers.sort_by_cached_key(|reader| reader.health.lock().rank(now));
+        readers
     }
 }
 
@@ -339,7 +331,7 @@ impl ChunkReader {
         self.files.read_parts(batch).await;
         if let Some(disk) = &self.disk {
             for (part, bytes) in missing(batch) {
-                *bytes = disk.read(part.chunk, part.offset, part.length).await;
+                *bytes = disk.read(*part).await;
             }
         }
         let Some(first) = missing(batch).first().map(|(part, _)| part.chunk) else {
@@ -458,13 +450,11 @@ impl ChunkReader {
     }
 
     fn request_for(&self, wanted: &[&mut Wanted], accepts_places: bool) -> GetChunkRequest {
-        let parts = Vec::from_iter(wanted.iter().map(|(part, _)| quorumfs_wire::ChunkPart {
-            chunk: Some(part.chunk.into()),
-            offset: part.offset,
-            length: part.length,
-            accepts_place: accepts_places && is_worth_locating(part.offset, part.length),
-            ticket: self.cluster.ticket(*part),
-        }));
+        let parts = Vec::from_iter(
+            wanted
+                .iter()
+                .map(|(part, _)| wire_part(*part, self.cluster.ticket(*part), accepts_places)),
+        );
         // An older node ignores `parts`. Requesting one valid byte as well keeps it from counting the request as failed.
         let first_byte = quorumfs_wire::ChunkPart {
             length: 1,
@@ -537,34 +527,23 @@ impl NodeReader {
         ticket: Option<Ticket>,
         files: &ChunkFiles,
     ) -> Result<(Bytes, Option<ChunkRange>), ReadError> {
-        let ChunkPart {
-            chunk: id,
-            offset,
-            length,
-        } = part;
         let mut request = GetChunkRequest {
-            call_id: 0,
-            chunk: Some(id.into()),
-            offset,
-            length,
             session,
-            accepts_place: self.may_have_files() && is_worth_locating(offset, length),
-            parts: Vec::new(),
-            ticket,
+            ..wire_part(part, ticket, self.may_have_files()).into()
         };
         let answer = self.ask(request.clone()).await?;
         if answer.place.is_none() {
-            return requested_range(answer, offset, length);
+            return requested_range(answer, part.offset, part.length);
         }
-        match files.read_new(id, answer, offset, length).await {
+        match files.read_new(answer, part).await {
             Ok(bytes) => return Ok((bytes, None)),
             Err(error) => {
-                tracing::debug!(chunk = %id, node = self.address, %error, "cannot read a chunk from the node's files; fetching it over the network");
+                tracing::debug!(chunk = %part.chunk, node = self.address, %error, "cannot read a chunk from the node's files; fetching it over the network");
                 *self.without_files.lock() = Some(Instant::now());
             }
         }
         request.accepts_place = false;
-        requested_range(self.ask(request).await?, offset, length)
+        requested_range(self.ask(request).await?, part.offset, part.length)
     }
 
     fn has_failed(&self) -> bool {
@@ -655,8 +634,15 @@ impl NodeReader {
     }
 }
 
-fn is_worth_locating(offset: u32, length: u32) -> bool {
-    offset > 0 || length > SMALL_BYTES_MAX
+/// Returns the request for `part`. It accepts a location only if `accepts_place` is set and the chunk is worth locating.
+fn wire_part(part: ChunkPart, ticket: Option<Ticket>, accepts_place: bool) -> quorumfs_wire::ChunkPart {
+    quorumfs_wire::ChunkPart {
+        chunk: Some(part.chunk.into()),
+        offset: part.offset,
+        length: part.length,
+        accepts_place: accepts_place && (part.offset > 0 || part.length > SMALL_BYTES_MAX),
+        ticket,
+    }
 }
 
 /// Converts the status of a response.

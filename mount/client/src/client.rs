@@ -26,7 +26,7 @@ use crate::chunk_writer::ChunkWriter;
 use crate::cluster::Cluster;
 use crate::connector::{Connector, Purpose};
 use crate::interface::{
-    ChunkPart, Cluster as _, Covered, LeaseHolder, LockHandler, LockHolder, UnlinkedHandler, WriteBackHolder,
+    ChunkPart, Covered, LeaseHolder, LockHandler, LockHolder, UnlinkedHandler, WriteBackHolder,
 };
 use crate::keep_alive::KeepAlive;
 use crate::leader_link::LeaderLink;
@@ -45,6 +45,8 @@ const ASK_FOR_TLS_AFTER_MS: u64 = 250;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same while the session has write leases, for which other mounts would wait until its eviction. It covers a reboot of the nodes.
 const LEASED_CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The most that remains of either time once the process must exit soon.
+const HURRIED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client of a cluster: one session, its calls and its chunks. Clones share it. It ends with [`Client::close`], or
 /// when the last clone is dropped; the session then expires in the cluster. Once its mount token is revoked or has expired, all calls
@@ -205,45 +207,6 @@ impl Client {
             .map(|address| address.to_string())
     }
 
-    /// Applies `command` once, however often it is sent. `stored` are the chunks that it references as already stored; they are
-    /// put again if a new leader requests them. Waits for a lane, and for a leader.
-    ///
-    /// Dropping the future has the same effect as a timeout.
-    ///
-    /// # Errors
-    /// The error returned by the cluster, or one of these:
-    /// - [`FsError::TimedOut`]: the outcome is unknown. The mutation is voided in the background before a later one of this
-    ///   client is sent.
-    /// - [`FsError::Io`]: the client is closed, or the cluster no longer knows the session, so the outcome is unknown. (The
-    ///   cluster remembers an ended session for a day: it reports what the session decided, and what it did not decide is sent
-    ///   again under the next session.)
-    /// - [`FsError::ChunkDead`]: nothing was changed, because the chunks belong to an earlier session; create them again.
-    pub async fn mutate(&self, command: Command, stored: &[FreshChunk]) -> Result<Outcome, FsError> {
-        self.mutate_covered(command, stored).await.value
-    }
-
-    /// Reads metadata that includes every change acknowledged before (P5).
-    ///
-    /// # Errors
-    /// The error returned by the cluster; [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
-    pub async fn query(&self, query: Query) -> Result<Reply, FsError> {
-        self.query_covered(query).await.value
-    }
-
-    /// Assigns a chunk id to `payload`, of 1 to [`quorumfs_proto::limits::CHUNK_BYTES_MAX`] bytes. Its checksums are computed
-    /// when it is first needed. `place` is the file and offset of the data, if known; a full disk still accepts data for a range
-    /// that `fallocate` has reserved.
-    ///
-    /// # Panics
-    /// If `payload` is empty or longer than [`quorumfs_proto::limits::CHUNK_BYTES_MAX`].
-    pub fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> FreshChunk {
-        let layout = (payload.len() >= quorumfs_flow::BULK_BYTES_MIN)
-            .then(|| self.inner.cluster.nodes(|nodes| nodes.spread_layout().cloned()));
-        let chunk = FreshChunk::new(&self.epoch().chunks, payload, place, layout.flatten().as_ref());
-        self.inner.mutator.chunk_writer.checksums.expect(&chunk);
-        chunk
-    }
-
     /// Returns the record of when the puts of this client last made progress.
     pub fn put_progress(&self) -> &Activity {
         &self.inner.cluster.put_progress
@@ -255,9 +218,9 @@ impl Client {
     }
 
     /// Sets the source of this client's statistics, which are sent with every keep-alive for the metrics of the
-    /// cluster. It must not block.
+    /// cluster. It must not block. Only the first call has an effect.
     pub fn set_statistics_source(&self, source: impl Fn() -> ClientStatistics + Send + Sync + 'static) {
-        self.inner.keep_alive.set_statistics_source(Arc::new(source));
+        self.inner.keep_alive.set_statistics_source(Box::new(source));
     }
 
     /// Returns the current session and its secret, with which a later process can end it
@@ -285,10 +248,15 @@ impl Client {
 
     /// Ends the session, so that what it held is released immediately. Pending and later calls fail with [`FsError::Io`].
     pub async fn close(&self) {
+        self.close_before_exit(&CancellationToken::new()).await;
+    }
+
+    /// Like [`Client::close`], but gives up shortly after `must_exit` is cancelled.
+    pub async fn close_before_exit(&self, must_exit: &CancellationToken) {
         let session = self.session();
         self.inner.mutator.sessions.begin_close();
         // The leader does not wait for the leases of a closed session, so stop using them first.
-        let lease = self.inner.mutator.calls.cluster().lease();
+        let lease = self.inner.cluster.lease();
         lease.give_up();
         let limit = if lease.owes_writes() {
             LEASED_CLOSE_TIMEOUT
@@ -296,10 +264,20 @@ impl Client {
             CLOSE_TIMEOUT
         };
         let call = ClientRequest::CloseSession { session };
-        let ask = self.inner.mutator.calls.execute(&call);
-        match timeout(limit, ask).await {
-            Ok(_) => tracing::info!(%session, "closed the session"),
-            Err(_) => tracing::warn!(%session, "cannot reach a leader to close the session; it will expire"),
+        let mut ask = std::pin::pin!(timeout(limit, self.inner.mutator.calls.execute(&call)));
+        let closed = match must_exit.run_until_cancelled(&mut ask).await {
+            Some(closed) => Ok(closed),
+            None => timeout(HURRIED_CLOSE_TIMEOUT, ask).await,
+        };
+        match closed {
+            Err(_) => {
+                tracing::info!(target: "quorumfs_mount::serve", "the session was not closed in time; it will expire");
+                return;
+            }
+            Ok(Ok(_)) => tracing::info!(%session, "closed the session"),
+            Ok(Err(_)) => {
+                tracing::warn!(%session, "cannot reach a leader to close the session; it will expire")
+            }
         }
         self.inner.closing.cancel();
         self.inner.chunk_reader.close();
@@ -333,6 +311,19 @@ impl Client {
 impl crate::interface::Cluster for Client {
     type Chunk = FreshChunk;
 
+    /// Applies `command` once, however often it is sent. `stored` are the chunks that it references as already stored; they are
+    /// put again if a new leader requests them. Waits for a lane, and for a leader.
+    ///
+    /// Dropping the future has the same effect as a timeout.
+    ///
+    /// # Errors
+    /// The error returned by the cluster, or one of these:
+    /// - [`FsError::TimedOut`]: the outcome is unknown. The mutation is voided in the background before a later one of this
+    ///   client is sent.
+    /// - [`FsError::Io`]: the client is closed, or the cluster no longer knows the session, so the outcome is unknown. (The
+    ///   cluster remembers an ended session for a day: it reports what the session decided, and what it did not decide is sent
+    ///   again under the next session.)
+    /// - [`FsError::ChunkDead`]: nothing was changed, because the chunks belong to an earlier session; create them again.
     async fn mutate_covered(
         &self,
         command: Command,
@@ -346,6 +337,10 @@ impl crate::interface::Cluster for Client {
         covered(decided.await)
     }
 
+    /// Reads metadata that includes every change acknowledged before (P5).
+    ///
+    /// # Errors
+    /// The error returned by the cluster; [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
     async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
         let answered = Box::pin(self.bounded_by_silence(&self.inner.no_progress, async {
             let _permit = match has_reserve() {
@@ -372,8 +367,18 @@ impl crate::interface::Cluster for Client {
         covered(answered.await)
     }
 
+    /// Assigns a chunk id to `payload`, of 1 to [`quorumfs_proto::limits::CHUNK_BYTES_MAX`] bytes. Its checksums are computed
+    /// when it is first needed. `place` is the file and offset of the data, if known; a full disk still accepts data for a range
+    /// that `fallocate` has reserved.
+    ///
+    /// # Panics
+    /// If `payload` is empty or longer than [`quorumfs_proto::limits::CHUNK_BYTES_MAX`].
     fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> FreshChunk {
-        Client::new_chunk(self, payload, place)
+        let layout = (payload.len() >= quorumfs_flow::BULK_BYTES_MIN)
+            .then(|| self.inner.cluster.nodes(|nodes| nodes.spread_layout().cloned()));
+        let chunk = FreshChunk::new(&self.epoch().chunks, payload, place, layout.flatten().as_ref());
+        self.inner.mutator.chunk_writer.checksums.expect(&chunk);
+        chunk
     }
 
     /// Stores `chunk` in the cluster; returns when f + 1 members have it on disk.

@@ -87,21 +87,11 @@ pub(crate) struct Cluster {
     closing: CancellationToken,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Phase {
-    /// There is a leader, and no problem was reported.
-    Stable,
-    /// The leader does not respond; the other nodes are queried for another leader while calls still wait for it.
-    Suspected,
-    /// There is no leader, or users reported that it is lost.
-    #[default]
-    Searching,
-}
-
 #[derive(Default)]
 struct State {
     nodes: NodeAddresses,
-    phase: Phase,
+    /// `None` while there is a leader, and no problem was reported. Calls still wait for a leader that is only suspected.
+    search: Option<Search>,
     /// The leader according to the node that caused the search.
     hint: Option<String>,
     suspect: Suspect,
@@ -128,6 +118,7 @@ impl Cluster {
     ) -> Arc<Cluster> {
         let state = State {
             nodes: NodeAddresses::new(addresses),
+            search: Some(Search::AnyLeader),
             ..State::default()
         };
         Arc::new(Cluster {
@@ -279,7 +270,7 @@ impl Cluster {
     /// Locks the state for a report about the leader of `version`, unless that report is outdated.
     fn state_at(&self, version: u64) -> Option<MutexGuard<'_, State>> {
         let state = self.state.lock();
-        (version == self.leader.borrow().version && state.phase != Phase::Searching).then_some(state)
+        (version == self.leader.borrow().version && state.search != Some(Search::AnyLeader)).then_some(state)
     }
 
     fn publish(&self, address: Option<&str>) {
@@ -297,7 +288,7 @@ impl Cluster {
         };
         state.begin_pause(since);
         state.failures = state.failures.saturating_add(1);
-        state.phase = Phase::Searching;
+        state.search = Some(Search::AnyLeader);
         state.hint = hint;
         self.publish(None);
         drop(state);
@@ -311,9 +302,9 @@ impl Cluster {
             return;
         };
         reason.clone_into(state.suspicion.get_or_insert_default());
-        if state.phase == Phase::Stable {
+        if state.search.is_none() {
             state.begin_pause(since);
-            state.phase = Phase::Suspected;
+            state.search = Some(Search::OtherLeader);
             drop(state);
             self.search_wanted.notify_one();
         }
@@ -323,9 +314,9 @@ impl Cluster {
     /// kept until the leader responds to a call.
     pub(crate) fn clear_suspicion(&self, version: u64) {
         if let Some(mut state) = self.state_at(version)
-            && state.phase == Phase::Suspected
+            && state.search == Some(Search::OtherLeader)
         {
-            state.phase = Phase::Stable;
+            state.search = None;
             state.pause_began = None;
         }
     }
@@ -335,7 +326,7 @@ impl Cluster {
         let Some(mut state) = self.state_at(version) else {
             return;
         };
-        state.phase = Phase::Stable;
+        state.search = None;
         state.failures = 0;
         state.suspicion = None;
         let pause = state.pause_began.take();
@@ -361,7 +352,7 @@ impl Cluster {
         loop {
             let (search, failures, hint) = {
                 let mut state = self.state.lock();
-                (state.search(), state.failures, state.hint.take())
+                (state.search, state.failures, state.hint.take())
             };
             let Some(search) = search else {
                 questions.withdraw();
@@ -420,10 +411,10 @@ impl Cluster {
 
     fn adopt(&self, search: Search, id: Option<NodeId>, address: String) {
         let mut state = self.state.lock();
-        if state.search() != Some(search) {
+        if state.search != Some(search) {
             return;
         }
-        state.phase = Phase::Stable;
+        state.search = None;
         // A leader that was found again stays suspected until it responds, so that errors of calls that time out meanwhile
         // contain the reason.
         if state.suspect.address.as_ref() != Some(&address) {
@@ -526,14 +517,6 @@ impl Cluster {
 }
 
 impl State {
-    fn search(&self) -> Option<Search> {
-        match self.phase {
-            Phase::Stable => None,
-            Phase::Suspected => Some(Search::OtherLeader),
-            Phase::Searching => Some(Search::AnyLeader),
-        }
-    }
-
     fn begin_pause(&mut self, since: Instant) {
         let began = self.pause_began.get_or_insert(since);
         *began = since.min(*began);

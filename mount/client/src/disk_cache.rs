@@ -21,7 +21,7 @@ use bytes::Bytes;
 use nix::fcntl::{Flock, FlockArg};
 use quick_cache::sync::Cache;
 use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
-use quorumfs_proto::chunk::{block_crcs, blocks_match};
+use quorumfs_proto::chunk::block_crcs;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_proto::{ChunkId, ChunkRange, SessionId, Sha256};
 use quorumfs_wire::Ticket;
@@ -105,10 +105,10 @@ impl DiskCache {
         Ok(cache)
     }
 
-    /// Reads `length` bytes of the chunk at `offset`, if all of them are cached.
-    pub(crate) async fn read(&self, id: ChunkId, offset: u32, length: u32) -> Option<Bytes> {
-        match self.read_file(id, offset, length).await {
-            None => self.read_file(id_of_range(id, offset, length), 0, length).await,
+    /// Reads `part`, if all of it is cached.
+    pub(crate) async fn read(&self, part: ChunkPart) -> Option<Bytes> {
+        match self.read_file(part.chunk, part.offset, part.length).await {
+            None => self.read_file(id_of_range(part), 0, part.length).await,
             found => found,
         }
     }
@@ -172,11 +172,17 @@ pub(crate) fn entry_for(
     let bytes = blocks.exactly(part.offset, part.length)?;
     let crcs = block_crcs(&bytes);
     let range = ChunkRange::checked(0, bytes, crcs).ok()?;
-    Some((id_of_range(part.chunk, part.offset, part.length), range))
+    Some((id_of_range(part), range))
 }
 
 /// Returns the ID under which a range is stored on its own. It is a 128-bit hash, so it equals no other ID.
-fn id_of_range(chunk: ChunkId, offset: u32, length: u32) -> ChunkId {
+fn id_of_range(
+    ChunkPart {
+        chunk,
+        offset,
+        length,
+    }: ChunkPart,
+) -> ChunkId {
     let words = [chunk.session.0, chunk.counter, offset.into(), length.into()].map(u64::to_le_bytes);
     let digest = Sha256::of(words.as_flattened());
     let (words, _) = digest.0.as_chunks::<8>();
@@ -294,11 +300,10 @@ fn read(path: &Path, id: ChunkId, offset: u32, length: u32) -> io::Result<Bytes>
     let to = (blocks.end as u32 * BLOCK_BYTES).min(header.length());
     let mut payload = vec![0; (to - from) as usize];
     file.read_exact_at(&mut payload, HEADER_BYTES + u64::from(from))?;
-    if blocks_match(&payload, &crcs) {
-        Ok(Bytes::from(payload).slice((offset - from) as usize..(end - from) as usize))
-    } else {
-        Err(ErrorKind::InvalidData.into())
-    }
+    let blocks = ChunkRange::checked(from, payload.into(), crcs).ok();
+    blocks
+        .and_then(|blocks| blocks.exactly(offset, length))
+        .ok_or(ErrorKind::InvalidData.into())
 }
 
 /// Adds blocks to the file of a chunk; returns the space that it takes then.
@@ -345,6 +350,14 @@ mod tests {
         counter: 0x1234,
     };
 
+    fn part(offset: u32, length: u32) -> ChunkPart {
+        ChunkPart {
+            chunk: ID,
+            offset,
+            length,
+        }
+    }
+
     fn range(offset: u32, length: usize) -> ChunkRange {
         let payload: Vec<u8> = (0..length).map(|at| (at * 7 + offset as usize) as u8).collect();
         let crcs = block_crcs(&payload);
@@ -362,7 +375,7 @@ mod tests {
         let (first, last) = (range(0, 8192), range(16384, 5000));
         {
             let cache = Arc::new(DiskCache::open(&place, 1 << 30).unwrap());
-            assert_eq!(cache.read(ID, 0, 10).await, None);
+            assert_eq!(cache.read(part(0, 10)).await, None);
             cache.keep(vec![(ID, first.clone())]);
             written(&cache).await;
             cache.keep(vec![(ID, last.clone())]);
@@ -370,11 +383,11 @@ mod tests {
             assert!(DiskCache::open(&place, 1).is_err(), "two processes");
         }
         let cache = DiskCache::open(&place, 1 << 30).unwrap();
-        assert_eq!(cache.read(ID, 100, 8000).await, first.exactly(100, 8000));
-        assert_eq!(cache.read(ID, 16384, 5000).await, last.exactly(16384, 5000));
-        assert_eq!(cache.read(ID, 20480, 904).await, last.exactly(20480, 904));
+        assert_eq!(cache.read(part(100, 8000)).await, first.exactly(100, 8000));
+        assert_eq!(cache.read(part(16384, 5000)).await, last.exactly(16384, 5000));
+        assert_eq!(cache.read(part(20480, 904)).await, last.exactly(20480, 904));
         for (offset, length) in [(8000, 200), (8192, 4096), (16384, 5001), (1 << 19, 1)] {
-            assert_eq!(cache.read(ID, offset, length).await, None, "{offset}, {length}");
+            assert_eq!(cache.read(part(offset, length)).await, None, "{offset}, {length}");
         }
     }
 
@@ -383,23 +396,22 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let cache = Arc::new(DiskCache::open(folder.path(), 1 << 30).unwrap());
         let (blocks, offset, length) = (range(0, 8192), 100, 5000);
-        let part = ChunkPart {
-            chunk: ID,
-            offset,
-            length,
-        };
         let ticket = Ticket {
             offset,
             length,
             ..Ticket::default()
         };
-        cache.keep(Vec::from_iter(entry_for(part, blocks.clone(), Some(ticket))));
+        cache.keep(Vec::from_iter(entry_for(
+            part(offset, length),
+            blocks.clone(),
+            Some(ticket),
+        )));
         written(&cache).await;
         assert_eq!(
-            cache.read(ID, offset, length).await,
+            cache.read(part(offset, length)).await,
             blocks.exactly(offset, length)
         );
-        assert_eq!(cache.read(ID, 0, length).await, None);
+        assert_eq!(cache.read(part(0, length)).await, None);
     }
 
     #[tokio::test]
@@ -411,7 +423,7 @@ mod tests {
         let path = path_of(folder.path(), ID);
         let file = File::options().write(true).open(&path).unwrap();
         file.write_all_at(b"x", HEADER_BYTES + 5000).unwrap();
-        assert_eq!(cache.read(ID, 0, 8192).await, None);
+        assert_eq!(cache.read(part(0, 8192)).await, None);
         assert!(!path.exists(), "it is asked for again as a whole");
     }
 

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorumfs_flow::Activity;
 
-use crate::chunk::FreshChunk;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::lease::{ChangedInode, WriteLease, WriteTerms};
 use quorumfs_proto::query::{Reply, TakeReply, TypedQuery};
@@ -279,18 +278,4 @@ pub fn take_reply<A>(take: TakeReply<A>, answer: Reply) -> Result<A, FsError> {
         tracing::error!("the cluster responded to a different query than the one that was sent");
         FsError::Io
     })
-}
-
-impl FreshContent for FreshChunk {
-    fn id(&self) -> ChunkId {
-        FreshChunk::id(self)
-    }
-
-    fn stored(&self) -> NewChunk {
-        FreshChunk::stored(self)
-    }
-
-    fn inline(&self) -> NewChunk {
-        FreshChunk::inline(self)
-    }
 }

@@ -27,7 +27,7 @@ type StatisticsSource = dyn Fn() -> ClientStatistics + Send + Sync;
 pub(crate) struct KeepAlive {
     mutator: Arc<Mutator>,
     unlinked: Mutex<Option<Arc<UnlinkedHandler>>>,
-    statistics: Mutex<Option<Arc<StatisticsSource>>>,
+    statistics: OnceLock<Box<StatisticsSource>>,
     locks: OnceLock<Box<dyn LockHolder>>,
 }
 
@@ -36,7 +36,7 @@ impl KeepAlive {
         KeepAlive {
             mutator,
             unlinked: Mutex::new(None),
-            statistics: Mutex::new(None),
+            statistics: OnceLock::new(),
             locks: OnceLock::new(),
         }
     }
@@ -53,8 +53,8 @@ impl KeepAlive {
         *self.unlinked.lock() = Some(Arc::new(handler));
     }
 
-    pub(crate) fn set_statistics_source(&self, source: Arc<StatisticsSource>) {
-        *self.statistics.lock() = Some(source);
+    pub(crate) fn set_statistics_source(&self, source: Box<StatisticsSource>) {
+        let _ = self.statistics.set(source);
     }
 
     /// Runs until the client is closed.
@@ -96,9 +96,8 @@ impl KeepAlive {
         // Releases of unlinked inodes wait until this exchange has been committed.
         let _answering = self.mutator.unlinked_reply.lock().await;
         loop {
-            let source = self.statistics.lock().clone();
             let cluster = self.cluster();
-            let statistics = source.map(|source| ClientStatistics {
+            let statistics = self.statistics.get().map(|source| ClientStatistics {
                 uploads: Some(cluster.uploads.reading()),
                 downloads: Some(cluster.downloads.reading()),
                 ..source()

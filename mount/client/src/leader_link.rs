@@ -246,7 +246,7 @@ impl<P: Protocol> LeaderLink<P> {
                 backoff = Backoff::new();
             }
             let since = waiting_since.unwrap_or_else(Instant::now);
-            match end {
+            let hint = match end {
                 End::Moved => continue,
                 End::Broken(reason) => {
                     if failed_streams == 0 && waiting_since.is_some() {
@@ -254,13 +254,14 @@ impl<P: Protocol> LeaderLink<P> {
                     } else {
                         tracing::debug!(link = P::NAME, node = %address, reason, "no stream to the leader");
                     }
-                    self.cluster.report_lost(version, None, since);
+                    None
                 }
                 End::NotLeader { hint } => {
                     tracing::debug!(link = P::NAME, node = %address, hint, "the node is not the leader");
-                    self.cluster.report_lost(version, hint, since);
+                    hint
                 }
-            }
+            };
+            self.cluster.report_lost(version, hint, since);
             failed_streams += 1;
             if failed_streams > 1 {
                 backoff.pause().await;

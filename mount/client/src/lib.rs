@@ -3,17 +3,17 @@
 //!
 //! A write:
 //!
-//! 1. [`Client::new_chunk`] assigns the data a chunk ID of this session. From then on the low-water mark of the session's
+//! 1. [`Cluster::new_chunk`] assigns the data a chunk ID of this session. From then on the low-water mark of the session's
 //!    mutations stays at or below the chunk.
 //! 2. [`Cluster::put_chunk`] sends the chunk to the leader or a stand-in, and waits until the leader knows that f + 1 members hold
 //!    it (P2).
-//! 3. [`Client::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it over the stream of calls
+//! 3. [`Cluster::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it over the stream of calls
 //!    to the current leader. It retries with the same ID until there is a result (P4, P6). A new leader that does not know
 //!    whether the chunks are durable first has the client put them again. If the caller stops waiting, the mutation is voided in
 //!    the background: a no-op is sent under the same ID. No other mutation is sent until one of the two is applied, so the
 //!    abandoned mutation cannot take effect after a later change.
 //!
-//! A read: [`Client::query`] queries the leader for extents. [`Cluster::get_chunk`] reads the bytes from the holder with the lowest
+//! A read: [`Cluster::query`] queries the leader for extents. [`Cluster::get_chunk`] reads the bytes from the holder with the lowest
 //! expected latency, or from the next one if that fails, and verifies them (P3).
 //!
 //! The main modules, from the top down:

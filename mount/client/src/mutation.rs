@@ -62,7 +62,7 @@ impl Mutator {
     /// Applies `command`; `stored` are the chunks that it references and that have already been put.
     ///
     /// # Errors
-    /// As [`crate::Client::mutate`].
+    /// As `mutate_covered` of [`crate::Client`].
     pub(crate) async fn mutate(
         self: &Arc<Self>,
         command: Command,

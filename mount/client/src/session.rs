@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorumfs_proto::{ClientRequest, ClientResponse, Refusal, SessionId, SessionSecret};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{SetOnce, watch};
 
 use crate::calls::{Calls, describe_reply, is_unknown_call};
 use crate::chunk::SessionChunks;
@@ -26,12 +26,12 @@ pub(crate) struct Epoch {
     pub(crate) generation: u64,
     pub(crate) lanes: Arc<Lanes>,
     pub(crate) chunks: Arc<SessionChunks>,
-    lost: AtomicBool,
+    lost: SetOnce<()>,
 }
 
 impl Epoch {
     pub(crate) fn is_lost(&self) -> bool {
-        self.lost.load(Ordering::Acquire)
+        self.lost.initialized()
     }
 }
 
@@ -40,7 +40,6 @@ impl Epoch {
 pub(crate) struct Sessions {
     description: String,
     current: watch::Sender<Arc<Epoch>>,
-    lost: Notify,
     /// Whether the last session is being ended on purpose.
     is_closing: AtomicBool,
 }
@@ -59,7 +58,6 @@ impl Sessions {
         Ok(Sessions {
             description,
             current: watch::Sender::new(epoch),
-            lost: Notify::new(),
             is_closing: AtomicBool::new(false),
         })
     }
@@ -82,20 +80,17 @@ impl Sessions {
 
     /// Marks `epoch` as lost, because the cluster does not know its session or one of its mutations ended without a result.
     pub(crate) fn mark_lost(&self, epoch: &Epoch, reason: &str) {
-        if !epoch.lost.swap(true, Ordering::AcqRel) {
+        if epoch.lost.set(()).is_ok() {
             if !self.is_closing.load(Ordering::Acquire) {
                 tracing::warn!(session = %epoch.session, reason, "the session was lost; unlinked files and chunks that it held are released");
             }
             epoch.lanes.close();
-            self.lost.notify_one();
         }
     }
 
     /// Waits until the current session is lost. Returns immediately if it is already lost and has not been replaced yet.
     pub(crate) async fn wait_for_loss(&self) {
-        while !self.current.borrow().is_lost() {
-            self.lost.notified().await;
-        }
+        self.current().lost.wait().await;
     }
 
     /// Opens the session that will replace the lost one. Other calls go on waiting until [`Sessions::begin`].
@@ -147,7 +142,7 @@ async fn open_new(
                     generation,
                     lanes: Lanes::new(session),
                     chunks: SessionChunks::new(session),
-                    lost: AtomicBool::new(false),
+                    lost: SetOnce::new(),
                 }))
             }
             // An earlier attempt opened the session, and it expired while this machine was unreachable.

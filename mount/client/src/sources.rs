@@ -5,7 +5,6 @@
 //!
 //! This module does no I/O: the time is an argument.
 
-use std::cmp::Ordering;
 use std::time::{Duration, Instant};
 
 /// Weight of one sample in the exponentially weighted mean latency.
@@ -82,22 +81,22 @@ impl Health {
         faded.max(1.0) * (f64::from(self.in_flight) + 1.0)
     }
 
-    fn compare(&self, other: &Health, now: Instant) -> Ordering {
-        let failed = self.has_failed().cmp(&other.has_failed());
-        failed.then(self.expected_us(now).total_cmp(&other.expected_us(now)))
+    /// Returns the key that sorts the best node first. Positive floats sort like their bits.
+    pub(crate) fn rank(&self, now: Instant) -> (bool, u64) {
+        (self.has_failed(), self.expected_us(now).to_bits())
     }
-}
-
-/// Returns the indices of the nodes, best first; equal nodes keep their order.
-pub(crate) fn order(nodes: &[Health], now: Instant) -> Vec<usize> {
-    let mut order: Vec<usize> = (0..nodes.len()).collect();
-    order.sort_by(|a, b| nodes[*a].compare(&nodes[*b], now));
-    order
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use itertools::Itertools as _;
+
+    fn order(nodes: &[Health], now: Instant) -> Vec<usize> {
+        (0..nodes.len())
+            .sorted_by_key(|at| nodes[*at].rank(now))
+            .collect()
+    }
 
     const MS: Duration = Duration::from_millis(1);
 

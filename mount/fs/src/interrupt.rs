@@ -13,12 +13,11 @@
 
 mod caller;
 
-use std::cell::Cell;
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -129,24 +128,14 @@ impl Callers {
     }
 }
 
-thread_local! {
-    /// Whether the work that this thread polls belongs to an interrupted request.
-    static INTERRUPTED: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Polls `work` with [`INTERRUPTED`] set to `interrupted`.
-fn poll_with<Work: Future>(
-    interrupted: bool,
-    work: Pin<&mut Work>,
-    context: &mut Context<'_>,
-) -> Poll<Work::Output> {
-    let _restore = scopeguard::guard(INTERRUPTED.replace(interrupted), |before| INTERRUPTED.set(before));
-    work.poll(context)
+tokio::task_local! {
+    /// Whether the work that is being polled belongs to an interrupted request.
+    static INTERRUPTED: bool;
 }
 
 /// Runs `work`, whose caller was interrupted, to completion. Its [`interruptible`] parts end soon.
-pub async fn run_interrupted<Work: Future>(mut work: Pin<&mut Work>) -> Work::Output {
-    poll_fn(|context| poll_with(true, work.as_mut(), context)).await
+pub async fn run_interrupted<Work: Future>(work: Pin<&mut Work>) -> Work::Output {
+    INTERRUPTED.scope(true, work).await
 }
 
 /// Runs `work`, which must be safe to drop at any point. Fails with [`FsError::TimedOut`] when the caller is interrupted, and
@@ -157,7 +146,7 @@ pub async fn interruptible<T>(work: impl Future<Output = Result<T, FsError>>) ->
     check_interrupted()?;
     let mut work = pin!(work);
     poll_fn(|context| match work.as_mut().poll(context) {
-        Poll::Pending if INTERRUPTED.get() => Poll::Ready(Err(FsError::TimedOut)),
+        Poll::Pending if check_interrupted().is_err() => Poll::Ready(Err(FsError::TimedOut)),
         polled => polled,
     })
     .await
@@ -165,7 +154,7 @@ pub async fn interruptible<T>(work: impl Future<Output = Result<T, FsError>>) ->
 
 /// Fails with [`FsError::TimedOut`] if the caller was interrupted.
 pub fn check_interrupted() -> Result<(), FsError> {
-    if INTERRUPTED.get() {
+    if INTERRUPTED.try_get() == Ok(true) {
         Err(FsError::TimedOut)
     } else {
         Ok(())
@@ -174,8 +163,7 @@ pub fn check_interrupted() -> Result<(), FsError> {
 
 /// Runs `work` without interruption, because other callers need its result.
 pub async fn uninterruptible<Work: Future>(work: Work) -> Work::Output {
-    let mut work = pin!(work);
-    poll_fn(|context| poll_with(false, work.as_mut(), context)).await
+    INTERRUPTED.scope(false, pin!(work)).await
 }
 
 #[cfg(test)]
@@ -183,6 +171,7 @@ mod tests {
     use std::process::{Child, Command, Stdio};
 
     use super::*;
+    use std::cell::Cell;
 
     fn caller(thread: u32, interrupted_by: InterruptedBy) -> Caller {
         Caller {
@@ -273,7 +262,7 @@ mod tests {
         gate.notify_one();
         assert_eq!(run_interrupted(work).await, Err(FsError::TimedOut));
         assert!(committed.get(), "an uninterruptible part was interrupted");
-        assert!(!INTERRUPTED.get());
+        assert!(check_interrupted().is_ok());
     }
 
     #[tokio::test]

@@ -45,7 +45,6 @@ mod at_risk;
 pub mod caches;
 mod call_time;
 mod commit;
-mod commit_lock;
 mod counted;
 mod directory;
 mod dirty;

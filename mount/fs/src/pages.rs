@@ -73,16 +73,9 @@ impl<C: Cluster> KernelPages<C> {
 
     /// Returns `attributes`, just received from the cluster, adjusted for uncommitted writes. Waits until the result can safely be
     /// reported to the kernel.
-    pub(crate) async fn present(&self, mut attributes: Attributes) -> Attributes {
-        self.mount.access_times.complete(&mut attributes);
-        let Some(node) = self.mount.open.find(attributes.inode) else {
-            return attributes;
-        };
-        let seen = {
-            let mut state = node.state.lock();
-            state.update_attributes(&attributes);
-            state.attributes().unwrap_or(attributes)
-        };
+    pub(crate) async fn present(&self, attributes: Attributes) -> Attributes {
+        let (seen, node) = self.present_now(attributes, |_, _| ());
+        let Some(node) = node else { return seen };
         self.drop_outdated(&node, seen.content_version).await;
         if !node.state.lock().tail.try_report_attributes(seen.size) {
             self.drop_and_report(&node, seen.size, PageTail::try_report_attributes)
@@ -128,7 +121,7 @@ impl<C: Cluster> KernelPages<C> {
     /// Like [`Self::present`], but reports the previous size instead of waiting. Also returns whether the size is the newest.
     pub(crate) fn present_in_listing(&self, attributes: Attributes) -> (Attributes, bool) {
         let mut is_newest = true;
-        let seen = self.present_now(attributes, |tail, seen| {
+        let (seen, _) = self.present_now(attributes, |tail, seen| {
             is_newest = tail.try_report_attributes(seen.size);
             if !is_newest {
                 seen.size = tail.reported_size().unwrap_or(seen.size);
@@ -141,22 +134,25 @@ impl<C: Cluster> KernelPages<C> {
     /// delays writes until the reply, so waiting for a drop here could deadlock.
     pub(crate) fn present_resized(&self, attributes: Attributes) -> Attributes {
         self.present_now(attributes, |tail, seen| tail.report(seen.size))
+            .0
     }
 
+    /// Adjusts `attributes` for uncommitted writes. If their file is open, calls `report` under its lock and returns the file too.
     fn present_now(
         &self,
         mut attributes: Attributes,
         report: impl FnOnce(&mut PageTail, &mut Attributes),
-    ) -> Attributes {
+    ) -> (Attributes, Option<OpenInode<C>>) {
         self.mount.access_times.complete(&mut attributes);
         let Some(node) = self.mount.open.find(attributes.inode) else {
-            return attributes;
+            return (attributes, None);
         };
         let mut state = node.state.lock();
         state.update_attributes(&attributes);
         let mut seen = state.attributes().unwrap_or(attributes);
         report(&mut state.tail, &mut seen);
-        seen
+        drop(state);
+        (seen, Some(node))
     }
 
     /// Waits until `size` may be reported for `node`. The caller holds neither the commit lock nor anything that a read waits for.

@@ -74,9 +74,11 @@ impl RecentSet {
         self.newer.contains(&inode) || self.older.contains(&inode)
     }
 
-    fn remove(&mut self, inode: InodeNumber) {
-        self.newer.remove(&inode);
-        self.older.remove(&inode);
+    fn remove(&mut self, inodes: &[InodeNumber]) {
+        for inode in inodes {
+            self.newer.remove(inode);
+            self.older.remove(inode);
+        }
     }
 }
 
@@ -190,10 +192,7 @@ impl RecentLookups {
 
     /// Undoes [`RecentLookups::revoke`].
     pub(crate) fn restore(&self, inodes: &[InodeNumber]) {
-        let mut state = self.state.lock();
-        for inode in inodes {
-            state.revoked.remove(*inode);
-        }
+        self.state.lock().revoked.remove(inodes);
     }
 
     /// Records that opens of `files` must first ask the leader whether they still exist.
@@ -204,8 +203,7 @@ impl RecentLookups {
 
     /// Undoes [`RecentLookups::doubt`].
     pub(crate) fn trust(&self, files: &[InodeNumber]) {
-        let mut state = self.state.lock();
-        files.iter().for_each(|file| state.doubted.remove(*file));
+        self.state.lock().doubted.remove(files);
     }
 
     pub(crate) fn is_doubted(&self, file: InodeNumber) -> bool {

@@ -69,13 +69,8 @@ impl<C: Cluster> Reclaimer<C> {
     fn revoke_closed(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         // Revoke before checking: an open acquires the inode first and checks for a revocation second.
         self.mount.recent_lookups.revoke(inodes);
-        let not_open = self.mount.open.not_open(inodes.to_vec());
-        if not_open.len() < inodes.len() {
-            let closed: HashSet<InodeNumber> = not_open.iter().copied().collect();
-            let mut open = inodes.to_vec();
-            open.retain(|inode| !closed.contains(inode));
-            self.mount.recent_lookups.restore(&open);
-        }
+        let (open, not_open) = self.mount.open.partition(inodes);
+        self.mount.recent_lookups.restore(&open);
         not_open
     }
 
@@ -101,14 +96,12 @@ impl<C: Cluster> Reclaimer<C> {
         let (by_this_mount, by_others) = self.mount.unlinked.all();
         // Check our tables first, because the kernel knows of any file that is opened in between. It also knows of every lookup of
         // an inode that this mount unlinked, except for the lookup that follows a failed creation.
+        let not_open = |inodes: Vec<_>| self.mount.open.partition(&inodes).1;
         let mut own = self
             .mount
             .recent_lookups
-            .without_existing(self.mount.open.not_open(by_this_mount));
-        let mut others = self
-            .mount
-            .recent_lookups
-            .not_recent(&self.mount.open.not_open(by_others));
+            .without_existing(not_open(by_this_mount));
+        let mut others = self.mount.recent_lookups.not_recent(&not_open(by_others));
         if let Some(kernel) = self.kernel.get().cloned() {
             // The check waits for a last user that is just releasing the inode. After a panic nothing is released.
             let checked = quorumfs_runtime::blocking(move || {

@@ -11,34 +11,22 @@ pub enum Sought {
     Hole,
 }
 
-/// The result of searching one page of extents.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Found {
-    At(u64),
-    /// Nothing up to this offset.
-    Beyond(u64),
-}
-
-pub(crate) fn find(page: &ExtentsPage, from: u64, sought: Sought) -> Found {
+/// Returns the first offset at or after `from` that may be what is `sought`. It is certain if it is below `page.known_to`.
+pub(crate) fn find(page: &ExtentsPage, from: u64, sought: Sought) -> u64 {
     let mut extents = page.extents.iter().filter(|extent| extent.file_end() > from);
     if sought == Sought::Data {
-        let first = extents.next();
-        return first.map_or(Found::Beyond(page.known_to), |first| {
-            Found::At(first.file_offset.max(from))
-        });
+        return extents
+            .next()
+            .map_or(page.known_to, |first| first.file_offset.max(from));
     }
     let mut end = from;
     for extent in extents {
         if extent.file_offset > end {
-            return Found::At(end);
+            break;
         }
         end = extent.file_end();
     }
-    if end < page.known_to {
-        Found::At(end)
-    } else {
-        Found::Beyond(end)
-    }
+    end
 }
 
 #[cfg(test)]

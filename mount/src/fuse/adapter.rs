@@ -141,17 +141,25 @@ impl<C: Cluster> LeaseHolder for KernelHolder<C> {
 /// A request being served: its verb, its header, and its reply.
 pub(super) type Call<'a, Reply> = (Verb, &'a Request, Reply);
 
+/// What the result of a request stands for.
+pub(super) enum Yield<C: Cluster, Value> {
+    /// Transferred data. The function returns the number of bytes, for the statistics.
+    Data(fn(&Value) -> u64),
+    /// A new handle. The kernel never learns of the handle of an interrupted request, so the function releases it.
+    Handle(fn(Arc<Filesystem<C>>, Value)),
+    Other,
+}
+
 impl<C: Cluster> FuseAdapter<C> {
-    /// Creates an adapter that shows the cluster's directory `root` as the root of the mount. The kernel may cache names and
+    /// Creates an adapter that shows the root of `filesystem` as the root of the mount. The kernel may cache names and
     /// attributes while leases cover them, and for at least `cache`. The statistics include the failures of `tasks`.
     pub fn new(
         filesystem: Arc<Filesystem<C>>,
-        root: InodeNumber,
         cache: Duration,
         tasks: Arc<Tasks>,
         runtime: tokio::runtime::Handle,
     ) -> FuseAdapter<C> {
-        let inodes = InodeMap::new(root);
+        let inodes = InodeMap::new(filesystem.root());
         let leases = Box::new(Arc::downgrade(&filesystem));
         let places = Arc::new(Places::new(filesystem.write_back().diverted().clone()));
         FuseAdapter {
@@ -214,39 +222,16 @@ impl<C: Cluster> FuseAdapter<C> {
         work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
         respond: impl FnOnce(Reply, Value) + Send + 'static,
     ) {
-        self.run(call, |_| 0, work, respond, |_, _| ());
+        self.serve_yielding(call, Yield::Other, work, respond);
     }
 
-    /// Like [`FuseAdapter::serve`], for requests that transfer data. `moved` returns the number of bytes, for the statistics.
-    pub(super) fn serve_moving<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
-        &self,
-        call: Call<'_, Reply>,
-        moved: fn(&Value) -> u64,
-        work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
-        respond: impl FnOnce(Reply, Value) + Send + 'static,
-    ) {
-        self.run(call, moved, work, respond, |_, _| ());
-    }
-
-    /// Like [`FuseAdapter::serve`], for requests that open a handle. The kernel never learns of the handle of an interrupted
-    /// request, so `close` releases it.
-    pub(super) fn serve_opening<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
-        &self,
-        call: Call<'_, Reply>,
-        work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
-        respond: impl FnOnce(Reply, Value) + Send + 'static,
-        close: fn(Arc<Filesystem<C>>, Value),
-    ) {
-        self.run(call, |_| 0, work, respond, close);
-    }
-
-    fn run<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
+    /// Like [`FuseAdapter::serve`], for requests that may transfer data or open a handle.
+    pub(super) fn serve_yielding<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
         (verb, request, reply): Call<'_, Reply>,
-        moved: fn(&Value) -> u64,
+        yields: Yield<C, Value>,
         work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
         respond: impl FnOnce(Reply, Value) + Send + 'static,
-        close: fn(Arc<Filesystem<C>>, Value),
     ) {
         let began = Instant::now();
         let running = work(Arc::clone(&self.filesystem));
@@ -261,7 +246,10 @@ impl<C: Cluster> FuseAdapter<C> {
             let mut running = std::pin::pin!(running);
             let done = callers.serve(caller, began, running.as_mut()).await;
             let ending = done.as_ref().map_or(Ending::Failed, Ending::of);
-            let bytes = done.as_ref().and_then(|done| done.as_ref().ok()).map_or(0, moved);
+            let bytes = match (&done, &yields) {
+                (Some(Ok(value)), Yield::Data(bytes_of)) => bytes_of(value),
+                _ => 0,
+            };
             statistics.record(verb, ending, bytes, began.elapsed());
             match done {
                 Some(Ok(value)) => respond(reply, value),
@@ -275,7 +263,9 @@ impl<C: Cluster> FuseAdapter<C> {
                 None => {
                     reply.refuse(Errno::EINTR);
                     // The caller is gone. A failed write is reported later, like any other write-back failure.
-                    if let Ok(value) = run_interrupted(running).await {
+                    if let Ok(value) = run_interrupted(running).await
+                        && let Yield::Handle(close) = yields
+                    {
                         close(filesystem, value);
                     }
                 }
@@ -292,9 +282,9 @@ impl<C: Cluster> FuseAdapter<C> {
         work: impl FnOnce(Arc<Filesystem<C>>, Bytes) -> Work + Send + 'static,
     ) {
         let payload = self.payloads.take(data);
-        self.serve_moving(
+        self.serve_yielding(
             (Verb::Write, request, reply),
-            |written: &u32| u64::from(*written),
+            Yield::Data(|written: &u32| u64::from(*written)),
             move |fs| async move {
                 let (data, _permit) = payload.bytes().await?;
                 work(fs, data).await

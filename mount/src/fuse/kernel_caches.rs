@@ -154,9 +154,12 @@ impl KernelCaches {
             }
         });
         // Wait for the invalidation or the expiry, whichever comes first. After a panic, only the expiry is left.
-        if let Ok(Err(_panic)) = tokio::time::timeout_at(expiry, forgotten).await {
-            tokio::time::sleep_until(expiry).await;
-        }
+        let invalidated = async {
+            if forgotten.await.is_err() {
+                std::future::pending().await
+            }
+        };
+        let _ = tokio::time::timeout_at(expiry, invalidated).await;
         released
     }
 

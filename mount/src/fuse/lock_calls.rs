@@ -29,25 +29,17 @@ pub(super) struct LockArguments {
 }
 
 impl LockArguments {
-    pub(super) fn fcntl(
+    pub(super) fn new(
         handle: FileHandle,
-        owner: KernelOwner,
+        owner: Option<KernelOwner>,
         range: (u64, u64),
         kind: i32,
         process: u32,
     ) -> Self {
         LockArguments {
-            owner: Some(owner),
-            range,
-            ..Self::flock(handle, kind, process)
-        }
-    }
-
-    pub(super) fn flock(handle: FileHandle, kind: i32, process: u32) -> Self {
-        LockArguments {
             handle,
-            owner: None,
-            range: (0, FILE_END),
+            owner,
+            range,
             kind,
             process,
         }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use fuser::{FileHandle, INodeNo, ReplyStatfs, Request};
+use fuser::{INodeNo, ReplyStatfs, Request};
 use quorumfs_fs::Cluster;
 use quorumfs_proto::{Attributes, FsError};
 
@@ -23,18 +23,18 @@ impl<C: Cluster> FuseAdapter<C> {
     pub(super) fn get_attributes<Reply: Refuse>(
         &self,
         (request, reply): (&Request, Reply),
-        (inode, handle): (INodeNo, Option<FileHandle>),
+        inode: INodeNo,
         respond: impl FnOnce(Reply, Attributes) + Send + 'static,
     ) {
         let (is_root, thread) = (inode == INodeNo::ROOT, request.pid());
-        let (inode, handle) = (self.cluster_inode(inode), handle.map(u64::from));
+        let inode = self.cluster_inode(inode);
         self.serve(
             (Verb::GetAttributes, request, reply),
             move |fs| async move {
                 if is_root {
-                    unless_umount_waits(thread, Box::pin(fs.attributes(inode?, handle))).await
+                    unless_umount_waits(thread, Box::pin(fs.attributes(inode?, None))).await
                 } else {
-                    fs.attributes(inode?, handle).await
+                    fs.attributes(inode?, None).await
                 }
             },
             respond,

@@ -104,7 +104,6 @@ fn mount_for(
     let directory = tempfile::tempdir().unwrap();
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let root = options.root;
     let tasks = Arc::new(Tasks::default());
     let filesystem = {
         let _inside = runtime.enter();
@@ -112,7 +111,6 @@ fn mount_for(
     };
     let adapter = FuseAdapter::new(
         Arc::clone(&filesystem),
-        root,
         Duration::ZERO,
         tasks,
         runtime.handle().clone(),

@@ -8,7 +8,6 @@ use anyhow::{Context as _, anyhow, bail};
 use quorumfs_client::{Client, ClientOptions, DiskCache};
 use quorumfs_fs::{AtRisk, Cluster as _, Durability, Filesystem, FsOptions, Synchronous};
 use quorumfs_proto::command::AttributeChanges;
-use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 
@@ -79,7 +78,6 @@ pub(super) async fn connect(
 
     let mut adapter = FuseAdapter::new(
         Arc::clone(&filesystem),
-        root,
         request.options.kernel_cache,
         tasks,
         tokio::runtime::Handle::current(),
@@ -110,16 +108,8 @@ pub(super) async fn connect(
 /// Gives the root directory to this user if it is empty and owned by root. Otherwise only root could use a new filesystem.
 /// This grants nothing new: the cluster trusts every mount to check permissions itself.
 pub(super) async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsError> {
-    let handle = fs.directories().open_directory(InodeNumber::ROOT).await?;
-    let entries = fs
-        .directories()
-        .read_directory(handle, 0, EntryDetail::Name, 4096)
-        .await?;
-    fs.directories().release_directory(handle)?;
-    let is_empty = entries
-        .iter()
-        .all(|entry| entry.name == "." || entry.name == "..");
-    if is_empty && fs.attributes(InodeNumber::ROOT, None).await?.uid == 0 {
+    let listing = fs.directories().list_directory(InodeNumber::ROOT, 0).await?;
+    if listing.entries.is_empty() && fs.attributes(InodeNumber::ROOT, None).await?.uid == 0 {
         let changes = AttributeChanges {
             uid: Some(nix::unistd::geteuid().into()),
             gid: Some(nix::unistd::getegid().into()),

@@ -6,7 +6,6 @@
 //! Invariant: a failure removes the mount only if the command reports that failure and the directory was bare before. Otherwise the
 //! mount stays and fails every call.
 
-use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +14,10 @@ use anyhow::Context as _;
 use futures::TryFutureExt as _;
 use nix::mount::MsFlags;
 use quorumfs_client::{Client, ClientOptions};
-use quorumfs_fs::{AccessTime, Filesystem};
-use tokio::sync::{mpsc, oneshot};
+use quorumfs_fs::AccessTime;
+use tokio::sync::mpsc;
 
+use super::Service;
 use super::connect::{Connected, claim_root, connect, description, open_disk_cache};
 use crate::contact::Contact;
 use crate::daemon::Readiness;
@@ -33,14 +33,6 @@ const FOREGROUND_WAIT: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted before the mount was ready")]
 struct Interrupted;
-
-/// A mount whose requests reach the filesystem.
-pub(super) struct Started {
-    pub(super) filesystem: Arc<Filesystem<Client>>,
-    pub(super) mounted: Mounted,
-    /// Resolves when the kernel has released the mount.
-    pub(super) ended: oneshot::Receiver<io::Result<()>>,
-}
 
 struct Startup<'a> {
     request: &'a MountRequest,
@@ -59,7 +51,7 @@ pub(super) async fn start(
     guard: &Guard,
     readiness: &mut Readiness,
     stop: &mut mpsc::Receiver<()>,
-) -> anyhow::Result<Option<Started>> {
+) -> anyhow::Result<Option<Service<Client>>> {
     let mut startup = Startup {
         request,
         mount_point,
@@ -118,7 +110,7 @@ impl Startup<'_> {
         &mut self,
         contact: Contact,
         waits: mpsc::UnboundedSender<String>,
-    ) -> anyhow::Result<Started> {
+    ) -> anyhow::Result<Service<Client>> {
         let (request, mount_point) = (self.request, self.mount_point);
         let is_permanent = request.mount_timeout == NO_TIMEOUT;
         // These three access the local disk, which must happen before the mount can be in the way.
@@ -205,7 +197,7 @@ impl Startup<'_> {
         connected: Connected,
         mounted: Mounted,
         session: KernelSession<Client>,
-    ) -> anyhow::Result<Started> {
+    ) -> anyhow::Result<Service<Client>> {
         let (flags, access_time) = (self.flags(&connected), Arc::clone(&connected.adapter.access_time));
         if flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME) {
             *access_time.lock() = AccessTime::Never;
@@ -222,10 +214,12 @@ impl Startup<'_> {
         if let Err(error) = mounted.raise_read_ahead() {
             tracing::info!(%error, "cannot raise the kernel's readahead; using its default");
         }
-        Ok(Started {
+        Ok(Service {
             filesystem: connected.filesystem,
             mounted,
             ended,
+            guard: None,
+            failure: None,
         })
     }
 }

@@ -5,7 +5,7 @@
 //! end. If that offset is wrong, so is its file size, and it drops the pages when it learns the correct size.
 //!
 //! With `sync`, O_SYNC or O_DSYNC, the kernel sends an fsync after each write through its page cache. It sends none after other
-//! writes or after copy_file_range(2), so the `sync_after_` functions commit those.
+//! writes or after copy_file_range(2), so `sync_after_write` and `copy_range` commit those.
 //!
 //! Futures that contact the cluster are boxed, because moving them would take longer than a buffered write.
 
@@ -22,7 +22,7 @@ use crate::handles::{Handle, OpenFile};
 use crate::interrupt::check_interrupted;
 use crate::open_flags::{AccessTime, OpenFlags};
 use crate::readahead::ReadaheadLimits;
-use crate::seek::{Found, Sought, find};
+use crate::seek::{Sought, find};
 use crate::write_buffer::Scope;
 use crate::{Cluster, Durability, OpenInode, Put, Synchronous};
 
@@ -243,14 +243,6 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// On a mount with `sync`, commits the data that was copied to the file of `handle`.
-    pub async fn sync_after_copy(&self, handle: Handle) -> Result<(), FsError> {
-        if self.mount.options.synchronous == Synchronous::Everything {
-            self.fsync(handle).await?;
-        }
-        Ok(())
-    }
-
     /// Implements fallocate(2). Unless the range is cleared, space is reserved for it, up to the end of the file.
     ///
     /// # Errors
@@ -327,6 +319,9 @@ impl<C: Cluster> Filesystem<C> {
         };
         let bytes = self.process(&copy.node, share).await?;
         self.pages.prepare_size(&copy.node, to_offset + bytes).await;
+        if self.mount.options.synchronous == Synchronous::Everything {
+            self.fsync(to).await?;
+        }
         Ok(bytes)
     }
 
@@ -372,11 +367,12 @@ impl<C: Cluster> Filesystem<C> {
             if from >= size {
                 return Err(FsError::BeyondEnd);
             }
-            match (find(&page, at, sought), sought) {
-                (Found::At(found), _) if found < size => return Ok(found),
-                (Found::Beyond(next), _) if next < size => at = next,
-                (_, Sought::Hole) => return Ok(size),
-                (_, Sought::Data) => return Err(FsError::BeyondEnd),
+            at = find(&page, at, sought);
+            match sought {
+                Sought::Hole if at >= size => return Ok(size),
+                Sought::Data if at >= size => return Err(FsError::BeyondEnd),
+                _ if at < page.known_to => return Ok(at),
+                _ => {}
             }
         }
     }

@@ -3,17 +3,16 @@
 use quorumfs_api::statistics::ClientStatistics;
 
 use super::*;
-use crate::statistics::Verb;
 
 /// Returns how many requests of this kind `mount` has handled, and how many of them with an error.
-fn requests(mount: &TestMount, verb: Verb) -> (u64, u64) {
+fn requests(mount: &TestMount, verb: &str) -> (u64, u64) {
     let mut value = vec![0u8; 64 << 10];
     let (path, room) = (c_path(&mount.path("")), value.len());
     let name = c"user.quorumfs.statistics";
     let length = unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), room) };
     value.truncate(usize::try_from(length).unwrap());
     let statistics: ClientStatistics = serde_json::from_slice(&value).unwrap();
-    let of_verb = statistics.verbs.iter().find(|row| row.verb == verb.name());
+    let of_verb = statistics.verbs.iter().find(|row| row.verb == verb);
     of_verb.map_or((0, 0), |row| (row.count, row.failures))
 }
 
@@ -53,7 +52,7 @@ fn own_writes_do_not_cost_the_kernel_its_pages() {
         .open(mount.path("file"))
         .unwrap();
     assert_eq!(whole(&file).len(), 1 << 20);
-    let before = requests(&mount, Verb::Read);
+    let before = requests(&mount, "read");
     // Extend the file by whole pages, so that the kernel need not read any page first.
     for round in 0..10u64 {
         file.write_all_at(&pattern(4096), (1 << 20) + round * 4096)
@@ -64,7 +63,7 @@ fn own_writes_do_not_cost_the_kernel_its_pages() {
         file.read_exact_at(&mut page, 8192).unwrap();
         assert_eq!(page[..], pattern(1 << 20)[8192..12_288]);
     }
-    assert_eq!(requests(&mount, Verb::Read), before);
+    assert_eq!(requests(&mount, "read"), before);
     drop(file);
     mount.unmount();
 }
@@ -159,7 +158,7 @@ fn a_file_that_another_mount_makes_meanwhile_is_opened() {
         }
     });
     let raced: u64 = [&one, &other]
-        .map(|mount| requests(mount, Verb::Create).1)
+        .map(|mount| requests(mount, "create").1)
         .iter()
         .sum();
     eprintln!("{raced} of {rounds} creations found a file");
@@ -174,7 +173,7 @@ fn a_file_that_another_mount_makes_meanwhile_is_opened() {
 fn attributes_that_a_change_returned_are_asked_for_before_they_are_used() {
     let cluster = MemoryCluster::new();
     let mount = mount(&cluster, 1);
-    let asked = || requests(&mount, Verb::GetAttributes).0 + requests(&mount, Verb::Lookup).0;
+    let asked = || requests(&mount, "getattr").0 + requests(&mount, "lookup").0;
     let (file, linked, folder) = (mount.path("file"), mount.path("linked"), mount.path("folder"));
     let changes: [&dyn Fn(); 4] = [
         &|| drop(File::create(&file).unwrap()),

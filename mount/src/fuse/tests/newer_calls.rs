@@ -96,13 +96,7 @@ fn syncfs_and_the_sync_attribute_commit_open_files() {
     shell(&format!("losetup --detach {disk}"));
     mounted.unwrap();
     let (filesystem, runtime) = (mount.filesystem.clone(), mount.runtime.handle().clone());
-    let adapter = FuseAdapter::new(
-        filesystem,
-        InodeNumber::ROOT,
-        Duration::ZERO,
-        Arc::default(),
-        runtime,
-    );
+    let adapter = FuseAdapter::new(filesystem, Duration::ZERO, Arc::default(), runtime);
     let ended = KernelSession::open(device.into(), Access::Everyone)
         .unwrap()
         .serve(adapter)

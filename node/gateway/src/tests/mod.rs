@@ -16,7 +16,7 @@ use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderName, Request, Response, StatusCode};
 use bytes::Bytes;
-use quorumfs_client::Client;
+use quorumfs_client::{Client, Cluster as _, FreshContent as _};
 use quorumfs_fs::Filesystem;
 use quorumfs_proto::command::{IfExists, NewInode, NewKind, Operation, Privileges, Target};
 use quorumfs_proto::{Command, Extent, InodeNumber, Name, OperationResult, SymlinkTarget};
