@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use quorumfs_flow::Window;
 use quorumfs_node_storage::pacer::RateLimit;
 use quorumfs_planner::gate::Whereabouts;
-use quorumfs_proto::{ChunkId, Member};
+use quorumfs_proto::{ChunkId, Member, NodeId};
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::Semaphore;
 use tracing::{debug, warn};
@@ -45,8 +45,8 @@ enum FetchOutcome {
     NotNeeded,
     /// The chunk is assigned to other nodes.
     Elsewhere,
-    /// No node has provided an intact replica.
-    NotFound(Whereabouts),
+    /// None of these members has provided an intact replica.
+    NotFound(Whereabouts, BTreeSet<NodeId>),
     /// No node responded, or this node cannot store the chunk now.
     Failed,
 }
@@ -86,11 +86,10 @@ impl Recovery {
         });
         if std::mem::take(has_delayed) {
             self.remove_arrived(ARRIVALS_CHECKED_MAX);
-            self.note_members();
         }
         loop {
             let now = Instant::now();
-            let (id, length) = match self.ledger.lock().next(now) {
+            let (id, length) = match self.ledger_for_members().next(now) {
                 Ok(next) => next,
                 Err(None) => return Ok(Step::Idle),
                 Err(Some(due)) => {
@@ -156,8 +155,12 @@ impl Recovery {
                 ledger.defer(id, Instant::now())
             }
             FetchOutcome::Stored | FetchOutcome::NotNeeded | FetchOutcome::Elsewhere => ledger.remove(id),
-            FetchOutcome::NotFound(whereabouts) => ledger.postpone(id, Instant::now(), *whereabouts),
-            FetchOutcome::Failed => ledger.postpone(id, Instant::now(), Whereabouts::Unknown),
+            FetchOutcome::NotFound(whereabouts, asked) => {
+                ledger.postpone(id, Instant::now(), *whereabouts, asked.clone())
+            }
+            FetchOutcome::Failed => {
+                ledger.postpone(id, Instant::now(), Whereabouts::Unknown, BTreeSet::new())
+            }
         }
         // An idle fetcher has no timer for the retry.
         if ledger.contains(id) {
@@ -184,7 +187,9 @@ impl Recovery {
         debug_assert_eq!(record.length, length, "a chunk never changes");
         let mut reasons = Vec::new();
         let mut responses = BTreeSet::new();
+        let mut asked = BTreeSet::from([self.context.consensus.id()]);
         for member in self.fetch_order(id) {
+            asked.insert(member.id);
             match self
                 .context
                 .peers
@@ -211,7 +216,7 @@ impl Recovery {
         if responses.first() == Some(&Whereabouts::Unknown) {
             return FetchOutcome::Failed;
         }
-        FetchOutcome::NotFound(responses.pop_last().unwrap_or(Whereabouts::Nowhere))
+        FetchOutcome::NotFound(responses.pop_last().unwrap_or(Whereabouts::Nowhere), asked)
     }
 
     async fn store(&self, chunk: quorumfs_proto::Chunk) -> FetchOutcome {

@@ -122,7 +122,6 @@ impl Recovery {
         snapshot: &PlacementSnapshot,
         through_index: u64,
     ) -> Option<MutexGuard<'_, Ledger>> {
-        self.note_members();
         if *self.compared_under.lock() != Some(snapshot.share_version)
             || self.context.consensus.effects_through() < through_index
         {
@@ -132,7 +131,7 @@ impl Recovery {
         if self.effects_handled.load(Ordering::Acquire) < sent {
             return None;
         }
-        let mut ledger = self.ledger.lock();
+        let mut ledger = self.ledger_for_members();
         ledger.note_dropped_effects(dropped);
         if ledger.walk_requested().is_some() {
             self.pass_wakeup.notify_one();

@@ -4,6 +4,7 @@
 //! - Every known missing chunk is in `missing`, and is in one of the queues or being fetched. Chunks beyond [`MISSING_CHUNKS_MAX`]
 //!   are counted in `overflow`, and are found by the next walk. Chunks that no node has do not count against
 //!   that limit, because they would keep all others from being fetched.
+//! - That no node has a chunk holds only for the members that were asked.
 //! - A walk of all referenced chunks is requested if and only if something may have been missed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use quorumfs_api::healing::WalkReason;
 use quorumfs_planner::gate::Whereabouts;
-use quorumfs_proto::ChunkId;
+use quorumfs_proto::{ChunkId, NodeId};
 
 use quorumfs_metadata::NamedChange;
 
@@ -88,6 +89,8 @@ pub struct Ledger {
     missing_totals: Totals,
     /// The number of missing chunks that no node has.
     nowhere_count: usize,
+    /// The members that were asked for all of these chunks.
+    asked: BTreeSet<NodeId>,
     /// The missing chunks that are not tracked.
     overflow: Option<Totals>,
     ready: VecDeque<ChunkId>,
@@ -207,8 +210,14 @@ impl Ledger {
         Err(self.delayed.first().map(|(due, _)| *due))
     }
 
-    /// Schedules another fetch of `id` after a failure.
-    pub fn postpone(&mut self, id: ChunkId, now: Instant, whereabouts: Whereabouts) {
+    /// Schedules another fetch of `id`, which the members in `asked` have failed to provide.
+    pub fn postpone(
+        &mut self,
+        id: ChunkId,
+        now: Instant,
+        whereabouts: Whereabouts,
+        mut asked: BTreeSet<NodeId>,
+    ) {
         let all_answered = whereabouts != Whereabouts::Unknown;
         let Some(missing) = self.missing.get_mut(&id) else {
             return;
@@ -223,7 +232,11 @@ impl Ledger {
         missing.failures += 1;
         self.nowhere_count -= usize::from(missing.is_nowhere());
         missing.whereabouts = whereabouts;
-        self.nowhere_count += usize::from(all_answered);
+        if all_answered {
+            asked.retain(|node| self.nowhere_count == 0 || self.asked.contains(node));
+            self.asked = asked;
+            self.nowhere_count += 1;
+        }
         if !all_answered {
             self.lost.remove(&id);
         } else if self.lost.len() < LOST_CHUNKS_MAX {
@@ -239,6 +252,11 @@ impl Ledger {
             missing.fetching = false;
             self.delayed.insert((due, id));
         }
+    }
+
+    /// Whether one of `members` may have a chunk that counts as being nowhere.
+    pub fn has_not_asked(&self, members: &BTreeSet<NodeId>) -> bool {
+        self.nowhere_count > 0 && !members.is_subset(&self.asked)
     }
 
     /// Makes all delayed chunks due now, because conditions have improved.
@@ -368,7 +386,7 @@ mod tests {
         ledger.remove(id(3));
         assert_eq!(ledger.next(now), Ok((id(2), 20)));
         assert_eq!(ledger.next(now), Err(Some(later)));
-        ledger.postpone(id(2), now, Whereabouts::Nowhere);
+        ledger.postpone(id(2), now, Whereabouts::Nowhere, BTreeSet::new());
         assert!(ledger.lost().contains(&id(2)));
         assert_eq!(ledger.next(later), Ok((id(1), 10)));
         assert_eq!(ledger.next(later), Ok((id(2), 20)));
@@ -384,7 +402,7 @@ mod tests {
         let (now, mut ledger) = (Instant::now(), Ledger::new());
         for (counter, whereabouts) in [(1, Whereabouts::Nowhere), (2, Whereabouts::Unknown)] {
             ledger.add(id(counter), 10, FetchTime::Normal);
-            ledger.postpone(id(counter), now, whereabouts);
+            ledger.postpone(id(counter), now, whereabouts, BTreeSet::new());
         }
         assert_eq!(ledger.obtainable(), Some(vec![(id(2), 10)]));
         ledger.retry_now();
@@ -398,11 +416,34 @@ mod tests {
         ledger.begin_walk();
         (0..=last).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
         while let Ok((chunk, _)) = ledger.next(now) {
-            ledger.postpone(chunk, now, Whereabouts::Nowhere);
+            ledger.postpone(chunk, now, Whereabouts::Nowhere, BTreeSet::new());
         }
         assert_eq!(ledger.begin_walk(), Some(WalkReason::MoreMissing));
         (0..=last).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
         assert_eq!(ledger.next(now), Ok((id(last), 1)));
+    }
+
+    #[test]
+    fn loss_holds_only_for_asked_members() {
+        let members = |count| {
+            BTreeSet::from_iter((1..=count).map(|slot| NodeId {
+                slot,
+                ..NodeId::default()
+            }))
+        };
+        // A fetch that began before node 2 joined may end before or after one that asked it.
+        for counts in [&[1][..], &[1, 2], &[2, 1]] {
+            let (now, mut ledger) = (Instant::now(), Ledger::new());
+            for (counter, count) in (0..).zip(counts) {
+                ledger.add(id(counter), 10, FetchTime::Normal);
+                ledger.postpone(id(counter), now, Whereabouts::Nowhere, members(*count));
+            }
+            assert!(!ledger.has_not_asked(&members(1)));
+            assert!(ledger.has_not_asked(&members(2)));
+            ledger.retry_now();
+            ledger.postpone(id(0), now, Whereabouts::Nowhere, members(2));
+            assert!(!ledger.has_not_asked(&members(2)));
+        }
     }
 
     #[test]
@@ -416,7 +457,7 @@ mod tests {
             [ledger.next(now), ledger.next(now)],
             [Ok((id(2), 20)), Ok((id(1), 10))]
         );
-        ledger.postpone(id(2), now, Whereabouts::Unknown);
+        ledger.postpone(id(2), now, Whereabouts::Unknown, BTreeSet::new());
         assert!(!ledger.queues_only_moves());
     }
 

@@ -26,9 +26,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use quorumfs_api::healing::{PassKind, PassReport, SyncReport, WalkReason};
-use quorumfs_proto::{Chunk, ChunkId, NodeId};
+use quorumfs_proto::{Chunk, ChunkId};
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
@@ -73,8 +73,6 @@ pub struct Recovery {
     /// The `share_version` of the placement at the last walk, if it did not change during the walk.
     compared_under: Mutex<Option<u64>>,
     names: FileNameCache,
-    /// The members at the last call of [`Recovery::note_members`].
-    members: Mutex<BTreeSet<NodeId>>,
 }
 
 /// What recovery has done, for the status.
@@ -104,7 +102,6 @@ impl Recovery {
             progressed: Notify::new(),
             effects_handled: AtomicU64::new(0),
             compared_under: Mutex::new(None),
-            members: Mutex::default(),
         });
         context
             .tasks
@@ -258,14 +255,15 @@ impl Recovery {
         self.ledger.lock().lost().clone()
     }
 
-    /// Retries the missing chunks if a node has joined since the last call: it may have those that nobody else has.
-    fn note_members(&self) {
+    /// Locks the ledger, and retries its chunks if a node has joined: it may have those that nobody else has.
+    fn ledger_for_members(&self) -> MutexGuard<'_, Ledger> {
         let members = self.context.member_ids();
-        let mut known = self.members.lock();
-        if !known.is_empty() && !members.is_subset(&known) {
-            self.retry_now();
+        let mut ledger = self.ledger.lock();
+        if ledger.has_not_asked(&members) {
+            ledger.retry_now();
+            self.fetch_wakeup.notify_one();
         }
-        *known = members;
+        ledger
     }
 
     /// Requests a complete pass whenever the placement assigns other chunks to this node, or a disk leaves or enters service.
@@ -273,13 +271,9 @@ impl Recovery {
         while changes.changed().await.is_ok() {
             self.request_comparison(reason);
             // A new disk may have missing chunks, or the space for them. Chunks that are no longer needed are dropped when their turn comes.
-            self.retry_now();
+            self.ledger.lock().retry_now();
+            self.fetch_wakeup.notify_one();
         }
-    }
-
-    fn retry_now(&self) {
-        self.ledger.lock().retry_now();
-        self.fetch_wakeup.notify_one();
     }
 
     /// Waits until `check` succeeds, or returns its error after `patience`. It may depend on the applied entries and the walks.
