@@ -42,7 +42,7 @@ pub const MEMBERS_MAX: usize = 64;
 pub const LEADER_PRIORITY_DEFAULT: u32 = 50;
 /// Highest slot number.
 const SLOT_MAX: u16 = 255;
-/// Default log filter. It hides election details and the ten failed heartbeats per second to a dead node, which the health monitor
+/// Default log filter. It hides election details and the failed heartbeats to a dead node, which the health monitor
 /// reports once.
 const LOG_DEFAULT: &str = "info,openraft=warn,openraft::core::heartbeat=error";
 const DAY_S: u64 = 86_400;
