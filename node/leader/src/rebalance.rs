@@ -168,7 +168,7 @@ impl Rebalancer {
         // The estimate needs samples even while nobody asks for it.
         let progress = self.progress();
         let is_calm = progress.is_none() && reports.values().all(Option::is_some);
-        // A step that is under way keeps its own pace.
+        // A step in progress keeps its own pace.
         if progress.is_none_or(|progress| progress.groups_moving == 0) {
             self.wakeup.notify_one();
         }

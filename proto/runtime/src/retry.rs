@@ -14,7 +14,7 @@ pub struct Retry {
 }
 
 impl Retry {
-    /// Allows an attempt after each `pause`, for ever.
+    /// Allows an attempt after each `pause`, without a deadline.
     pub fn every(pause: Duration) -> Self {
         Self {
             pause,
