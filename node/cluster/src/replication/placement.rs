@@ -17,7 +17,7 @@ use itertools::Itertools as _;
 use parking_lot::Mutex;
 use quorumfs_planner::quorum::ContentQuorum;
 pub use quorumfs_proto::layout::Layout;
-use quorumfs_proto::layout::{GROUP_COUNT, Group, GroupId, LayoutTable, Slot};
+use quorumfs_proto::layout::{GROUP_COUNT, Group, GroupId, LayoutTable, Participation, Slot};
 use quorumfs_proto::{ChunkId, Member, NodeId};
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::{Step, StepResult};
@@ -86,6 +86,12 @@ impl PlacementSnapshot {
             .is_some_and(|current| current != node)
     }
 
+    /// Whether the table marks `node` as leaving.
+    pub fn is_leaving(&self, node: NodeId) -> bool {
+        let record = self.table().and_then(|table| table.members.get(&node.slot));
+        record.is_some_and(|record| record.participation == Participation::Leaving)
+    }
+
     /// Whether only the table's plan assigns `chunk` to `node`.
     pub fn is_moving_to(&self, chunk: ChunkId, node: NodeId) -> bool {
         let groups = self.table().into_iter().flat_map(|table| table.groups_of(chunk));
@@ -101,6 +107,7 @@ impl PlacementSnapshot {
         };
         let has_node = |layout: &Layout| layout.nodes().contains(&node);
         self.active.iter().any(has_node) == other.active.iter().any(has_node)
+            && self.is_leaving(node) == other.is_leaving(node)
             && (0..GROUP_COUNT as GroupId)
                 .all(|id| share_of(ours, id, node.slot) == share_of(theirs, id, node.slot))
     }

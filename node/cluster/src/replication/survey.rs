@@ -217,6 +217,7 @@ impl Surveyor {
             bytes: answer.missing_bytes,
             groups,
             on_absent_disks: answer.on_absent_disks,
+            has_excess: answer.has_excess,
         })
     }
 }

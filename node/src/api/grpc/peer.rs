@@ -397,6 +397,7 @@ impl Peer for PeerService {
             missing: lack.chunks,
             missing_bytes: lack.bytes,
             on_absent_disks: lack.on_absent_disks,
+            has_excess: lack.has_excess,
             incomplete_groups: lack.groups.into_iter().map(u32::from).collect(),
         }))
     }

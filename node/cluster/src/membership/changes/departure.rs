@@ -148,6 +148,7 @@ impl MembershipChanges {
         if voters.len() == 1 {
             self.require_second_replica(table, &drained).await?;
         }
+        self.require_handed_over(table, drained.clone()).await?;
         let secured = self.surveyor.secure(&voters).await.map_err(unavailable)?;
         let release = gate::release_drained(drained, secured.on_absent_disks).ok_or_else(|| {
             unavailable("a missing or failed disk may have the only replica of some data: bring it back, or give it up with \
@@ -164,6 +165,26 @@ impl MembershipChanges {
         self.release(&release).await?;
         for slot in release.slots {
             self.change_record(slot, |_| None).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that others have verified every chunk of the running members in `drained`, which may have its only intact replica.
+    async fn require_handed_over(
+        &self,
+        table: &LayoutTable,
+        mut drained: BTreeSet<Slot>,
+    ) -> Result<(), ChangeError> {
+        drained.retain(|slot| !self.is_unreachable(*slot));
+        for (slot, answer) in self.surveyor.survey(table, drained).await.answers {
+            let reason = match answer {
+                Ok(lack) if !lack.has_excess => continue,
+                Ok(_) => "the other nodes have yet to verify their replicas".to_string(),
+                Err(reason) => format!("{reason}; if it is broken, stop it"),
+            };
+            return Err(unavailable(format!(
+                "node {slot} may have the only intact replica of some data: {reason}"
+            )));
         }
         Ok(())
     }
@@ -194,6 +215,16 @@ impl MembershipChanges {
     /// disaster recovery are only out: their data is rebuilt where possible, but they are awaited.
     async fn forget_lost(&self, table: &LayoutTable) -> Result<(), ChangeError> {
         let _turn = self.turn().await;
+        // A member that has returned is not lost, even if it misses a later request for its status.
+        let returned = BTreeSet::from_iter(
+            self.member_slots()
+                .into_iter()
+                .filter(|slot| self.responds(*slot)),
+        );
+        self.departures
+            .lock()
+            .lost
+            .retain(|slot| !returned.contains(slot));
         let lost = &self.departures.lock().lost & &leaving_in(table);
         self.release_lost(lost).await?;
         let (members, latest) = (self.member_slots(), self.context.metadata.layout());

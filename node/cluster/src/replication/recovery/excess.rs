@@ -2,6 +2,9 @@
 //! assigned node is unreachable, when data arrives inline in a log entry, or when the placement changes. An excess replica is deleted
 //! when every assigned node confirms that it has the chunk on disk under the same placement, has verified its checksum, and
 //! the [`gate`] finds these replicas enough.
+//!
+//! A leaving member is released only when it has no excess replica left. So that one dead holder does not keep it, it stops counting
+//! a replica once a quorum of the holders has verified the chunk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +20,7 @@ use tracing::{debug, info, warn};
 
 use super::{PAGE_CHUNKS, Recovery};
 use crate::replication::peers::{ReplicaCheck, VERIFY_IDS_MAX, confirmed};
-use crate::replication::placement::{Layout, PlacementSnapshot};
+use crate::replication::placement::PlacementSnapshot;
 use quorumfs_metadata::Failure;
 
 /// Maximum number of excess chunks that are tracked; a scan of the metadata finds the others.
@@ -54,7 +57,8 @@ pub(super) struct ExcessReplicas {
 #[derive(Default)]
 struct State {
     chunks: BTreeSet<ChunkId>,
-    overflowed: bool,
+    /// The number of chunks that did not fit, and that no finished scan has covered.
+    untracked: u64,
 }
 
 impl ExcessReplicas {
@@ -64,7 +68,7 @@ impl ExcessReplicas {
         if state.chunks.len() < EXCESS_CHUNKS_MAX {
             state.chunks.insert(id);
         } else {
-            state.overflowed = true;
+            state.untracked += 1;
         }
         drop(state);
         self.added.notify_one();
@@ -97,14 +101,9 @@ impl ExcessReplicas {
     }
 
     /// Whether there are no excess chunks, tracked or not.
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         let state = self.state.lock();
-        state.chunks.is_empty() && !state.overflowed
-    }
-
-    /// Sets whether there are untracked excess chunks, and returns the previous value.
-    fn set_overflowed(&self, overflowed: bool) -> bool {
-        std::mem::replace(&mut self.state.lock().overflowed, overflowed)
+        state.chunks.is_empty() && state.untracked == 0
     }
 }
 
@@ -118,14 +117,15 @@ impl Recovery {
         // Tracked replicas that must be kept, for example while their holder is down, must not hold up the untracked ones.
         let began = Instant::now();
         let is_stuck = self.excess.count() > EXCESS_CHUNKS_MAX as u64 / 2;
+        let untracked = self.excess.state.lock().untracked;
         if let Ok(tracked) = dropped
             && (!is_stuck || Some(began) >= *next_scan)
-            && self.excess.set_overflowed(false)
+            && untracked > 0
         {
-            dropped = self.drop_untracked().await.map(|untracked| tracked + untracked);
+            dropped = self.drop_untracked().await.map(|more| tracked + more);
             *next_scan = Some(Instant::now() + SCAN_REST_FACTOR * began.elapsed());
-            if dropped.is_err() {
-                self.excess.set_overflowed(true);
+            if dropped.is_ok() {
+                self.excess.state.lock().untracked -= untracked;
             }
         }
         match dropped {
@@ -148,10 +148,10 @@ impl Recovery {
         let (mut after, mut freed, mut silent) = (None, 0, BTreeSet::new());
         // New chunks must not prolong the round forever.
         for _ in 0..EXCESS_CHUNKS_MAX / BATCH_CHUNKS {
-            let batch = self.excess.after(after);
+            let mut batch = self.excess.after(after);
             let Some(last) = batch.last() else { break };
             after = Some(*last);
-            freed += self.drop_batch(batch, &mut silent).await?;
+            freed += self.drop_batch(&mut batch, &mut silent).await?;
         }
         Ok(freed)
     }
@@ -172,66 +172,78 @@ impl Recovery {
             let is_excess =
                 |id: &ChunkId| !snapshot.should_hold(*id, own) && self.context.content.contains(*id);
             let excess = Vec::from_iter(page.iter().map(|(id, _)| *id).filter(is_excess));
-            for batch in excess.chunks(BATCH_CHUNKS) {
-                freed += self.drop_batch(batch.to_vec(), &mut silent).await?;
+            for mut batch in excess.chunks(BATCH_CHUNKS).map(Vec::from) {
+                freed += self.drop_batch(&mut batch, &mut silent).await?;
+                batch.into_iter().for_each(|id| self.excess.add(id));
             }
-            excess
-                .into_iter()
-                .filter(is_excess)
-                .for_each(|id| self.excess.add(id));
         }
     }
 
-    /// Deletes the chunks in `batch` that their holders confirm; returns their number.
+    /// Deletes the chunks in `batch` that their holders confirm, and returns their number. Those to try again stay in `batch`.
     async fn drop_batch(
         self: &Arc<Self>,
-        batch: Vec<ChunkId>,
+        batch: &mut Vec<ChunkId>,
         silent: &mut BTreeSet<NodeId>,
     ) -> anyhow::Result<u64> {
-        let snapshot = self.context.placement.snapshot();
-        let excess = self.still_excess(batch, &snapshot)?;
+        let placement = &self.context.placement;
+        let snapshot = placement.snapshot();
+        *batch = self.still_excess(batch, &snapshot)?;
         // Without a table, all replicas are kept while voters change, and on a node that is not a voter.
-        let own = self.context.consensus.id();
+        let (own, epoch) = (self.context.consensus.id(), snapshot.epoch);
         let Some(layout) = snapshot.stable().filter(|layout| layout.nodes().contains(&own)) else {
             anyhow::bail!("the members are changing");
         };
-        let permits = self.permits(excess, layout, snapshot.epoch, silent).await;
-        let confirmed = Vec::from_iter(permits.into_iter().map(|ReplicaDrop { chunk, holders, .. }| {
+        let permit = |id, holders: &BTreeSet<NodeId>| {
+            gate::drop_replica(&placement.quorum(), placement.replicas(), id, holders.clone())
+                .filter(|_| holders.len() >= layout.copies() && *holders == layout.holders(id))
+        };
+        let is_leaving = snapshot.is_leaving(own);
+        let are_enough = |id, holders: &BTreeSet<NodeId>| {
+            permit(id, holders).is_some()
+                || (is_leaving && placement.quorum().is_enough(|node| holders.contains(node)))
+        };
+        let candidates = batch
+            .iter()
+            .map(|id| (*id, &layout.holders(*id) - silent))
+            .collect();
+        let verified = self.verified(candidates, epoch, silent, are_enough).await;
+        let permits = verified.iter().filter_map(|(id, holders)| permit(*id, holders));
+        let confirmed = Vec::from_iter(permits.map(|ReplicaDrop { chunk, holders, .. }| {
             debug!(target: "chunks", %chunk, ?holders, "the holders have verified the chunk of an excess replica");
-            chunk
-        }));
-        let (recovery, epoch) = (Arc::clone(self), snapshot.epoch);
+chunk
+}));
+        let recovery = Arc::clone(self);
         let dropping = quorumfs_runtime::blocking(move || {
-            let dropped = recovery
-                .context
-                .placement
-                .drop_replicas_at(epoch, || recovery.context.content.discard(&confirmed));
-            match dropped {
-                Some(Ok(_)) => {
-                    recovery.excess.remove(&confirmed);
-                    confirmed.len() as u64
-                }
-                Some(Err(error)) => {
-                    warn!(%error, "cannot delete excess replicas; trying again");
-                    0
-                }
-                None => 0,
-            }
+            recovery.context.placement.drop_replicas_at(epoch, || {
+                let dropped = match recovery.context.content.discard(&confirmed) {
+                    Ok(_) => confirmed,
+                    Err(error) => {
+                        warn!(%error, "cannot delete excess replicas; trying again");
+                        Vec::new()
+                    }
+                };
+                let count = dropped.len() as u64;
+                let settled = if is_leaving {
+                    verified.into_keys().collect()
+                } else {
+                    dropped
+                };
+                recovery.excess.remove(&settled);
+                (count, settled)
+            })
         });
-        Ok(dropping.await?)
+        let (count, settled) = dropping.await?.unwrap_or_default();
+        batch.retain(|id| !settled.contains(id));
+        Ok(count)
     }
 
     /// Returns the chunks in `batch` that are still excess: held, referenced and assigned to other nodes. Stops tracking the others.
     /// Unreferenced chunks are left to the sweeper.
-    fn still_excess(
-        &self,
-        batch: Vec<ChunkId>,
-        snapshot: &PlacementSnapshot,
-    ) -> Result<Vec<ChunkId>, Failure> {
+    fn still_excess(&self, batch: &[ChunkId], snapshot: &PlacementSnapshot) -> Result<Vec<ChunkId>, Failure> {
         let own = self.context.consensus.id();
         let view = self.context.view();
         let (mut excess, mut settled) = (Vec::new(), Vec::new());
-        for id in batch {
+        for &id in batch {
             let is_excess = !snapshot.should_hold(id, own)
                 && self.context.content.contains(id)
                 && view.chunk(id)?.is_some();
@@ -241,25 +253,17 @@ impl Recovery {
         Ok(excess)
     }
 
-    /// Returns the permits for the chunks in `ids` that all their holders confirm under `epoch`.
-    async fn permits(
+    /// Reduces the holders of `chunks` to those that confirm and verify them under `epoch`. Returns the chunks for which these
+    /// `are_enough`.
+    async fn verified(
         &self,
-        ids: Vec<ChunkId>,
-        layout: &Layout,
+        mut chunks: Holders,
         epoch: u64,
         silent: &mut BTreeSet<NodeId>,
-    ) -> Vec<ReplicaDrop> {
-        let permitted = |chunks: Holders| {
-            let (quorum, replicas) = (self.context.placement.quorum(), self.context.placement.replicas());
-            chunks
-                .into_iter()
-                .filter_map(move |(id, holders)| gate::drop_replica(&quorum, replicas, id, holders))
-        };
-        let with_holders = |id| (id, layout.holders(id));
+        are_enough: impl Fn(ChunkId, &BTreeSet<NodeId>) -> bool,
+    ) -> Holders {
         // Nobody is asked about a replica that must stay in any case.
-        let worth_asking = permitted(ids.into_iter().map(with_holders).collect());
-        let mut chunks = Holders::from_iter(worth_asking.map(|permit| with_holders(permit.chunk)));
-        chunks.retain(|_, holders| holders.len() >= layout.copies() && holders.is_disjoint(silent));
+        chunks.retain(|id, holders| are_enough(*id, holders));
         // The cheap check comes first, because a chunk that one holder lacks is tried again every few seconds.
         for check in [Check::HeldUnder(epoch), Check::Intact] {
             let (members, asked) = (self.context.consensus.members(), &chunks);
@@ -271,9 +275,12 @@ impl Recovery {
             // The timeouts of these nodes must not delay the chunks of other holders.
             silent.extend(responses.keys().filter(|node| responses[node].is_none()));
             let confirms = |node: &NodeId, id: &ChunkId| matches!(responses.get(node), Some(Some(ids)) if ids.contains(id));
-            chunks.retain(|id, holders| holders.iter().all(|node| confirms(node, id)));
+            chunks.retain(|id, holders| {
+                holders.retain(|node| confirms(node, id));
+                are_enough(*id, holders)
+            });
         }
-        permitted(chunks).collect()
+        chunks
     }
 
     /// Returns the `ids` that pass `check` on `member`; `None` if it does not respond.

@@ -33,6 +33,8 @@ pub struct Lack {
     pub groups: BTreeSet<GroupId>,
     /// The number of excused chunks that an absent disk of another member may have.
     pub on_absent_disks: u64,
+    /// Whether the member has replicas of other groups that their holders have yet to verify.
+    pub has_excess: bool,
 }
 
 impl Recovery {
@@ -77,6 +79,7 @@ impl Recovery {
                 bytes,
                 groups,
                 on_absent_disks,
+                has_excess: !self.excess.is_empty(),
             });
         };
         // A long move must not hide that the other groups lack only chunks in transit.
@@ -97,6 +100,7 @@ impl Recovery {
             bytes: missing.iter().map(|(_, length)| u64::from(*length)).sum(),
             groups: missing.iter().map(|(id, _)| group_of(*id)).collect(),
             on_absent_disks,
+            has_excess: !self.excess.is_empty(),
         })
     }
 

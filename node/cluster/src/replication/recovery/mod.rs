@@ -179,6 +179,8 @@ impl Recovery {
                     let wanted = snapshot.should_hold(*id, self.context.consensus.id());
                     match (self.context.content.contains(*id), wanted) {
                         (true, true) | (false, false) => {}
+                        // New inline data does not rely on a leaving member, and would keep it for as long as somebody writes.
+                        (true, false) if snapshot.is_leaving(self.context.consensus.id()) => {}
                         (true, false) => self.excess.add(*id),
                         (false, true) => {
                             self.schedule_fetch(*id, FetchTime::NotBefore(due), WalkReason::EffectsDropped)
