@@ -222,6 +222,63 @@ fn last_intact_replica_is_not_excess() {
 }
 
 #[test]
+fn last_intact_replica_does_not_leave() {
+    let sandbox = stage("deletion-handover");
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(2)
+        .founders(1)
+        .arguments(&["--scrub-interval-s", "3600"])
+        .build();
+    cluster.start_all();
+    cluster.wait_ready();
+    cluster.wait_members(&[1], &[2], LIMIT);
+    let files = some_files(&cluster);
+    wait_slowly("node 2 has all files", || {
+        ask(&cluster, 2, "/recovery/status")["held_chunks"] == files.len()
+    });
+    damage(&cluster, 1, &files[0], 5000);
+    cluster
+        .http(1)
+        .post("/membership/remove", r#"{"slots": [2]}"#)
+        .expect(&[200, 202]);
+    cluster.wait_members(&[1], &[], LIMIT);
+    cluster.kill(2);
+    assert_served(&cluster, 1, &files);
+}
+
+#[test]
+fn member_leaves_beside_dead_holder() {
+    let sandbox = stage("deletion-dead-holder");
+    let cluster = Cluster::builder(&sandbox)
+        .variable(4, "QUORUMFS_WITNESS", "true")
+        .nodes(4)
+        .founders(3)
+        .for_faults()
+        .build();
+    (1..=3).for_each(|slot| cluster.start_node(slot));
+    cluster.wait_ready();
+    let files = some_files(&cluster);
+
+    cluster.start_node(4);
+    wait_slowly("node 4 has joined", || {
+        ask(&cluster, 1, "/layout")["members"][3].is_object()
+    });
+
+    cluster.wait_at_rest();
+    cluster.kill(3);
+    // Every member stores inline data, and node 4 cannot drop it while a holder is down.
+    let mount = Mount::new(&cluster);
+    mount.write("small", "inline").expect("write");
+    cluster
+        .http(1)
+        .post("/membership/remove", r#"{"slots": [4]}"#)
+        .expect(&[200]);
+    cluster.kill(4);
+    assert_served(&cluster, 1, &files);
+    assert_eq!(mount.read("small").expect("read"), b"inline");
+}
+
+#[test]
 fn enable_refuses_two_witnesses() {
     let sandbox = stage("deletion-enable");
     let cluster = Cluster::builder(&sandbox).hashed().start();

@@ -138,7 +138,7 @@ impl ConsensusOptions {
     /// Sets the election timeout to between `ms` and twice `ms`, and adjusts the heartbeat interval and `slow_flush_ms` if
     /// necessary.
     pub fn set_elections_after(&mut self, ms: u64) {
-        self.timings.heartbeat_ms = self.timings.heartbeat_ms.min(ms / 2);
+        self.timings.heartbeat_ms = self.timings.heartbeat_ms.min(ms * 3 / 4);
         self.timings.election_ms_min = ms;
         self.timings.election_ms_max = 2 * ms;
         // A leadership transfer is worthwhile only if a flush takes longer than the election.

@@ -26,6 +26,8 @@ pub(super) struct Departures {
     pub requested: BTreeSet<Slot>,
     /// The members that are removed without waiting for their data.
     pub lost: BTreeSet<Slot>,
+    /// The leaving members that last reported replicas that others had yet to verify. Their silence does not release them.
+    pub unverified: BTreeSet<Slot>,
     /// Why the last round could not proceed.
     pub obstacle: Option<String>,
 }
@@ -148,7 +150,7 @@ impl MembershipChanges {
         if voters.len() == 1 {
             self.require_second_replica(table, &drained).await?;
         }
-        self.require_handed_over(table, drained.clone()).await?;
+        self.require_handed_over(table, &drained).await?;
         let secured = self.surveyor.secure(&voters).await.map_err(unavailable)?;
         let release = gate::release_drained(drained, secured.on_absent_disks).ok_or_else(|| {
             unavailable("a missing or failed disk may have the only replica of some data: bring it back, or give it up with \
@@ -173,20 +175,30 @@ impl MembershipChanges {
     async fn require_handed_over(
         &self,
         table: &LayoutTable,
-        mut drained: BTreeSet<Slot>,
+        drained: &BTreeSet<Slot>,
     ) -> Result<(), ChangeError> {
-        drained.retain(|slot| !self.is_unreachable(*slot));
-        for (slot, answer) in self.surveyor.survey(table, drained).await.answers {
-            let reason = match answer {
-                Ok(lack) if !lack.has_excess => continue,
-                Ok(_) => "the other nodes have yet to verify their replicas".to_string(),
-                Err(reason) => format!("{reason}; if it is broken, stop it"),
+        let running = Vec::from_iter(drained.iter().copied().filter(|slot| !self.is_unreachable(*slot)));
+        let survey = self.surveyor.survey(table, running).await;
+        let unverified = &mut self.departures.lock().unverified;
+        let mut result = Ok(());
+        for slot in drained {
+            let reason = match survey.answers.get(slot) {
+                Some(Ok(lack)) if lack.has_excess => {
+                    unverified.insert(*slot);
+                    "the other nodes have yet to verify their replicas"
+                }
+                Some(Err(reason)) => reason,
+                None if unverified.contains(slot) => "start it",
+                Some(Ok(_)) | None => {
+                    unverified.remove(slot);
+                    continue;
+                }
             };
-            return Err(unavailable(format!(
+            result = Err(unavailable(format!(
                 "node {slot} may have the only intact replica of some data: {reason}"
             )));
         }
-        Ok(())
+        result
     }
 
     /// A sole voter's replica is enough for a write, but running members in `drained` must not take the only other one with them.
@@ -262,6 +274,7 @@ impl MembershipChanges {
     pub(super) async fn keep(&self, slot: Slot) -> Result<(), ChangeError> {
         self.departures.lock().requested.remove(&slot);
         self.departures.lock().lost.remove(&slot);
+        self.departures.lock().unverified.remove(&slot);
         let staying = |record: Option<MemberRecord>| {
             let mut record = record?;
             if record.participation == Participation::Leaving {

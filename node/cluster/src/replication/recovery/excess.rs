@@ -210,8 +210,8 @@ impl Recovery {
         let permits = verified.iter().filter_map(|(id, holders)| permit(*id, holders));
         let confirmed = Vec::from_iter(permits.map(|ReplicaDrop { chunk, holders, .. }| {
             debug!(target: "chunks", %chunk, ?holders, "the holders have verified the chunk of an excess replica");
-chunk
-}));
+            chunk
+        }));
         let recovery = Arc::clone(self);
         let dropping = quorumfs_runtime::blocking(move || {
             recovery.context.placement.drop_replicas_at(epoch, || {

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::MutexGuard;
+use quorumfs_planner::departure::has_groups;
 use quorumfs_proto::layout::{GROUP_COUNT, GroupId, group_of};
 use quorumfs_proto::{ChunkId, NodeId};
 
@@ -44,7 +45,17 @@ impl Recovery {
     /// # Errors
     /// The reason why this node cannot tell.
     pub async fn lack(&self, epoch: u64, voters: &[NodeId], through_index: u64) -> Result<Lack, String> {
-        let (own, through_index) = (self.context.consensus.id(), through_index.max(epoch));
+        let (own, placement) = (self.context.consensus.id(), self.context.placement.snapshot());
+        // Nothing new relies on a drained member, which may be leaving because it cannot flush or keep up with the log.
+        let is_drained = placement.is_leaving(own)
+            && placement
+                .table()
+                .is_some_and(|table| table.epoch == epoch && !has_groups(table, own.slot));
+        let through_index = if is_drained {
+            epoch
+        } else {
+            through_index.max(epoch)
+        };
         let listed = self.until(PATIENCE, || {
             if self.context.metadata.position().index < through_index {
                 return Err("it is still catching up with the log");
@@ -89,10 +100,12 @@ impl Recovery {
         awaited.retain(|(id, _)| snapshot.should_hold(*id, own));
         missing.extend(self.wait_for_arrival(awaited).await);
         let content = self.context.content.clone();
-        if !matches!(
-            quorumfs_runtime::blocking(move || content.sync()).await,
-            Ok(Ok(()))
-        ) {
+        if !is_drained
+            && !matches!(
+                quorumfs_runtime::blocking(move || content.sync()).await,
+                Ok(Ok(()))
+            )
+        {
             return Err("it cannot flush its chunks".into());
         }
         Ok(Lack {
