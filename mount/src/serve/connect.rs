@@ -108,14 +108,16 @@ pub(super) async fn connect(
 /// Gives the root directory to this user if it is empty and owned by root. Otherwise only root could use a new filesystem.
 /// This grants nothing new: the cluster trusts every mount to check permissions itself.
 pub(super) async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsError> {
-    let listing = fs.directories().list_directory(InodeNumber::ROOT, 0).await?;
-    if listing.entries.is_empty() && fs.attributes(InodeNumber::ROOT, None).await?.uid == 0 {
+    let root = InodeNumber::ROOT;
+    if fs.attributes(root, None).await?.uid == 0
+        && fs.directories().list_directory(root, 0).await?.entries.is_empty()
+    {
         let changes = AttributeChanges {
             uid: Some(nix::unistd::geteuid().into()),
             gid: Some(nix::unistd::getegid().into()),
             ..AttributeChanges::default()
         };
-        fs.set_attributes(InodeNumber::ROOT, None, changes).await?;
+        fs.set_attributes(root, None, changes).await?;
     }
     Ok(())
 }

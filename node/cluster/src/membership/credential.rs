@@ -29,8 +29,8 @@ pub fn start(tasks: &Arc<Tasks>, directory: &Path, client: Client) {
 }
 
 /// `kept` is the generation of the session in the file, once this process has written it.
-async fn keep((file, client): (PathBuf, Client), kept: &mut Option<u64>) -> StepResult {
-    if kept.is_none()
+async fn keep((file, client): (PathBuf, Client), (has_begun, kept): &mut (bool, Option<u64>)) -> StepResult {
+    if !std::mem::replace(has_begun, true)
         && let Ok(bytes) = std::fs::read(&file)
     {
         match codec::decode(&bytes) {

@@ -50,10 +50,11 @@ async fn step((context, space): (Arc<Context>, Arc<SpaceMonitor>)) -> StepResult
     if now < level::NEWEST
         && let Some(level) = space.common_feature_level().await.filter(|level| *level > now)
     {
-        context
-            .propose(LogBody::RaiseFeatureLevel { level })
-            .await
-            .context("cannot raise the feature level")?;
+        let raised = context.propose(LogBody::RaiseFeatureLevel { level }).await;
+        if raised.is_err() && now == level::FIRST {
+            return Ok(Step::Rest(FIRST_POLL_INTERVAL));
+        }
+        raised.context("cannot raise the feature level")?;
         info!(level, "the feature level was raised: all members support it");
         return Ok(Step::Busy);
     }

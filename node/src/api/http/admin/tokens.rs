@@ -1,4 +1,4 @@
-//! `/tokens`: creates, lists and revokes API tokens and mount tokens, and returns their S3 keys, which are computed and not stored.
+//! `/tokens`: creates, lists and revokes API tokens and mount tokens, and returns the S3 keys of API tokens, which are computed and not stored.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
