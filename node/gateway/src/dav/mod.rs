@@ -10,11 +10,13 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `resource` | resolves URLs to files, in either Unicode normalization form |
-//! | `properties` | PROPFIND, PROPPATCH, and HTML indexes for browsers |
+//! | `listing` | PROPFIND, and HTML indexes for browsers |
+//! | `properties` | live and dead properties, and PROPPATCH |
 //! | `locks` | LOCK, UNLOCK and the `If` header |
 //! | `changes` | MKCOL, DELETE, MOVE and COPY |
 
 mod changes;
+mod listing;
 mod locks;
 mod properties;
 mod resource;

@@ -9,7 +9,7 @@
 //!
 //! Entries that are created or removed during the walk may be listed or not; every other entry is listed exactly once.
 //!
-//! Where the order does not matter, [`Descendants`] reads each directory only once.
+//! Where the order does not matter, [`Descendants`] reads each directory only once, but keeps the path of every pending directory.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

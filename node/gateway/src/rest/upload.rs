@@ -1,6 +1,4 @@
-//! `POST` and `PUT /upload/{path}`: decodes the request, stores the body, encodes the response.
-//!
-//! `DELETE /upload/{path}`: removes a file, a link or an empty directory.
+//! `/upload/{path}`: POST and PUT store a file, and DELETE removes a file, a link or an empty directory.
 
 use axum::Json;
 use axum::extract::Request;

@@ -2,25 +2,21 @@
 //!
 //! One query returns the attributes, the record and the first extents, so the headers and all bytes of a response belong to the
 //! same version. If a write in place makes that version unreadable, the response ends short, as for REST.
-//!
-//! Clients also read the settings of unsupported features, such as ACLs and tags, in the course of ordinary work.
-//! The responses are fixed ([`unsupported`]), but only a bucket or an object that exists has them.
 
 use axum::http::header::{CONTENT_TYPE, ETAG, LAST_MODIFIED, RANGE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use quorumfs_proto::FileKind;
 use quorumfs_proto::object::{Object, ObjectDetail};
 
 use super::conditions;
 use super::lookup::{self, Found};
 use super::request::{self, S3Request};
 use super::syntax::error::{Code, S3Error};
-use super::syntax::multipart::{self, write_object_parts};
+use super::syntax::multipart::write_object_parts;
 use super::syntax::operation::Operation;
 use super::syntax::xml::Xml;
-use super::syntax::{checksums, object_headers, unsupported};
-use crate::files::access::{changed_each_time, if_exists};
+use super::syntax::{checksums, multipart, object_headers};
+use crate::files::access::changed_each_time;
 use crate::files::conditional::{PreconditionResult, ascii};
 use crate::files::range::Selected;
 use crate::files::times;
@@ -158,24 +154,4 @@ pub(super) async fn attributes(request: S3Request) -> Result<Response, S3Error> 
     let mut response = xml.into_response();
     add_last_modified(response.headers_mut(), &object);
     Ok(response)
-}
-
-pub(super) async fn setting(request: S3Request) -> Result<Response, S3Error> {
-    let setting = if let Some(object) = &request.object {
-        let kind = if object.key.is_folder() {
-            FileKind::Directory
-        } else {
-            FileKind::File
-        };
-        let found = if_exists(request.access.resolve(object.path.names()).await)?;
-        if found.is_none_or(|found| found.kind != kind) {
-            return Err(object.missing(&request.access).await);
-        }
-        unsupported::object_setting(&request.parameters)
-    } else {
-        request.find_bucket().await?;
-        unsupported::bucket_setting(&request.parameters)
-    };
-    let setting = setting.ok_or_else(|| Code::InternalError.because("the request names no setting"))?;
-    Ok(setting?.into_response())
 }

@@ -17,6 +17,7 @@ mod lookup;
 mod multipart;
 mod request;
 mod serve;
+mod settings;
 pub mod syntax;
 mod write;
 

@@ -28,7 +28,7 @@ use super::syntax::head::{self, Head};
 use super::syntax::listing::ListVersion;
 use super::syntax::operation::Operation;
 use super::syntax::{signature, unsupported};
-use super::{buckets, copy, delete, get, keep_alive, list, multipart, write};
+use super::{buckets, copy, delete, get, keep_alive, list, multipart, settings, write};
 use crate::connections::{ClientProgress, lingering};
 use crate::files::access::Caller;
 use crate::files::error::ApiError;
@@ -192,7 +192,7 @@ fn handle(request: S3Request) -> BoxFuture<'static, Result<Response, S3Error>> {
         Operation::HeadBucket => buckets::head(request).boxed(),
         Operation::DeleteBucket => buckets::delete(request).boxed(),
         Operation::GetBucketLocation => buckets::location(request).boxed(),
-        Operation::GetBucketSetting | Operation::GetObjectSetting => get::setting(request).boxed(),
+        Operation::GetBucketSetting | Operation::GetObjectSetting => settings::get(request).boxed(),
         Operation::ListObjects => list::list(request, ListVersion::V1).boxed(),
         Operation::ListObjectsV2 => list::list(request, ListVersion::V2).boxed(),
         Operation::PutObject => write::put(request).boxed(),

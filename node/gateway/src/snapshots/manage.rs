@@ -1,3 +1,5 @@
+//! The routes that manage snapshots.
+//!
 //! `/snapshots` and `/snapshot-schedule`: lists, creates and deletes snapshots, and sets their retention schedule.
 //!
 //! `/snapshot-settings`: daily locks, the cap on space, and the rights of mounts.

@@ -1,6 +1,7 @@
 //! `POST /restore/{path}`: selects the version and destination. `rebuild` does the work, which continues if the client disconnects.
 
 mod rebuild;
+mod spared;
 mod survey;
 
 use axum::http::{StatusCode, Uri};
@@ -12,7 +13,8 @@ use quorumfs_proto::snapshot::{Snapshot, SnapshotKind, Version};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
 use self::rebuild::{Rebuild, RestoreCommands};
-use self::survey::{Preview, QuotaForecast, Spared, Survey};
+use self::spared::Spared;
+use self::survey::{Preview, QuotaForecast, Survey};
 use super::catalog::{no_snapshot, snapshot_name};
 use super::versions::{in_no_snapshot, is_same_version, path_in};
 use crate::files::access::{Caller, fs_result};

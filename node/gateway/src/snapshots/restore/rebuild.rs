@@ -24,7 +24,7 @@ use quorumfs_proto::{
 use quorumfs_runtime::Retry;
 use tokio::sync::Mutex;
 
-use super::survey::Spared;
+use super::spared::Spared;
 use crate::files::access::{Access, Xattrs, if_present};
 use crate::files::copying::{
     COMMAND_BYTES_MAX, Copier, CopyProgress, Directory, OPERATIONS_MAX, is_unprivileged_xattr,

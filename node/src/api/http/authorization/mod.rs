@@ -94,10 +94,11 @@ impl Permission {
         }
         let directory = display(&joined(&self.directory));
         let message = format!("the request reaches outside the token's directory /{directory}/");
-        Err(ApiError::forbidden("not_permitted", message).hint(format!(
-        "the token is restricted to /{directory}/: paths and listings must begin with it, and the directory itself cannot \
-             be removed"
-    )))
+        let hint = format!(
+            "the token is restricted to /{directory}/: paths and listings must begin with it, and the directory itself \
+             cannot be removed"
+        );
+        Err(ApiError::forbidden("not_permitted", message).hint(hint))
     }
 
     fn everywhere(scope: TokenScope) -> Permission {
