@@ -532,9 +532,6 @@ mod tests {
             if reason.contains("must rejoin before it votes") && at == ["127.0.0.1:3031"]));
         // A node with data from an earlier incarnation does not bootstrap a cluster, even if all others would.
         let all_empty = [empty(1), empty(2), empty(3)];
-        assert!(matches!(
-            decide(&all_empty, &member(1, 11), &config(), false),
-            Err(_)
-        ));
+        assert!(decide(&all_empty, &member(1, 11), &config(), false).is_err());
     }
 }
