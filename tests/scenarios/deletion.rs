@@ -237,10 +237,21 @@ fn last_intact_replica_does_not_leave() {
         ask(&cluster, 2, "/recovery/status")["held_chunks"] == files.len()
     });
     damage(&cluster, 1, &files[0], 5000);
-    cluster
-        .http(1)
-        .post("/membership/remove", r#"{"slots": [2]}"#)
-        .expect(&[200, 202]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            cluster
+                .http(1)
+                .post("/membership/remove", r#"{"slots": [2]}"#)
+                .expect(&[200, 202])
+        });
+        // A restart must not count as death.
+        wait_for("node 2 is leaving", LIMIT, || {
+            ask(&cluster, 1, "/layout")["members"][1]["state"] == "leaving"
+        });
+        cluster.kill(2);
+        sleep(Duration::from_secs(10));
+        cluster.start_node(2);
+    });
     cluster.wait_members(&[1], &[], LIMIT);
     cluster.kill(2);
     assert_served(&cluster, 1, &files);

@@ -180,7 +180,8 @@ impl Surveyor {
         slots.into_iter().map(ask).collect()
     }
 
-    async fn ask(&self, slot: Slot, table_epoch: u64) -> Result<Lack, String> {
+    /// Asks one member what it lacks under the table with `table_epoch`.
+    pub(crate) async fn ask(&self, slot: Slot, table_epoch: u64) -> Result<Lack, String> {
         let snapshot = self.context.placement.snapshot();
         let layout = snapshot.newest().ok_or("the cluster has no members yet")?;
         let node = layout.node_in(slot);

@@ -17,7 +17,7 @@ use quorumfs_planner::voters;
 use quorumfs_proto::layout::{LayoutChange, LayoutTable, MemberRecord, Participation, Slot};
 use tracing::info;
 
-use super::{ChangeError, MembershipChanges, slots_of, takes_groups, unavailable};
+use super::{ChangeError, MembershipChanges, SLOT_KEPT, slots_of, takes_groups, unavailable};
 
 /// What the leader knows about removals beyond the table.
 #[derive(Default)]
@@ -26,8 +26,8 @@ pub(super) struct Departures {
     pub requested: BTreeSet<Slot>,
     /// The members that are removed without waiting for their data.
     pub lost: BTreeSet<Slot>,
-    /// The leaving members that last reported replicas that others had yet to verify. Their silence does not release them.
-    pub unverified: BTreeSet<Slot>,
+    /// The members that did not respond when their removal was requested, or since. Other silent members may just be restarting.
+    pub dead: BTreeSet<Slot>,
     /// Why the last round could not proceed.
     pub obstacle: Option<String>,
 }
@@ -171,34 +171,33 @@ impl MembershipChanges {
         Ok(())
     }
 
-    /// Checks that others have verified every chunk of the running members in `drained`, which may have its only intact replica.
+    /// Checks that others have verified every chunk of the members in `drained`, which may have its only intact replica. A dead
+    /// member cannot take part in that.
     async fn require_handed_over(
         &self,
         table: &LayoutTable,
         drained: &BTreeSet<Slot>,
     ) -> Result<(), ChangeError> {
-        let running = Vec::from_iter(drained.iter().copied().filter(|slot| !self.is_unreachable(*slot)));
-        let survey = self.surveyor.survey(table, running).await;
-        let unverified = &mut self.departures.lock().unverified;
-        let mut result = Ok(());
-        for slot in drained {
-            let reason = match survey.answers.get(slot) {
-                Some(Ok(lack)) if lack.has_excess => {
-                    unverified.insert(*slot);
-                    "the other nodes have yet to verify their replicas"
-                }
-                Some(Err(reason)) => reason,
-                None if unverified.contains(slot) => "start it",
-                Some(Ok(_)) | None => {
-                    unverified.remove(slot);
-                    continue;
+        let awaited = drained - &self.departures.lock().dead;
+        let mut members = self.context.member_ids();
+        members.retain(|node| {
+            awaited.contains(&node.slot) && self.context.placement.view.silence_of(*node) < Some(SLOT_KEPT)
+        });
+        for slot in slots_of(&members) {
+            let reason = if self.is_unreachable(slot) {
+                "start it, or repeat the request if it is dead".to_string()
+            } else {
+                match self.surveyor.ask(slot, table.epoch).await {
+                    Ok(lack) if !lack.has_excess => continue,
+                    Ok(_) => "the other nodes have yet to verify their replicas".to_string(),
+                    Err(reason) => reason,
                 }
             };
-            result = Err(unavailable(format!(
+            return Err(unavailable(format!(
                 "node {slot} may have the only intact replica of some data: {reason}"
             )));
         }
-        result
+        Ok(())
     }
 
     /// A sole voter's replica is enough for a write, but running members in `drained` must not take the only other one with them.
@@ -227,16 +226,12 @@ impl MembershipChanges {
     /// disaster recovery are only out: their data is rebuilt where possible, but they are awaited.
     async fn forget_lost(&self, table: &LayoutTable) -> Result<(), ChangeError> {
         let _turn = self.turn().await;
-        // A member that has returned is not lost, even if it misses a later request for its status.
-        let returned = BTreeSet::from_iter(
-            self.member_slots()
-                .into_iter()
-                .filter(|slot| self.responds(*slot)),
-        );
-        self.departures
-            .lock()
-            .lost
-            .retain(|slot| !returned.contains(slot));
+        // A member that has returned is neither lost nor dead, even if it misses a later request for its status.
+        for slot in self.member_slots().iter().filter(|slot| self.responds(**slot)) {
+            let mut departures = self.departures.lock();
+            departures.lost.remove(slot);
+            departures.dead.remove(slot);
+        }
         let lost = &self.departures.lock().lost & &leaving_in(table);
         self.release_lost(lost).await?;
         let (members, latest) = (self.member_slots(), self.context.metadata.layout());
@@ -274,7 +269,7 @@ impl MembershipChanges {
     pub(super) async fn keep(&self, slot: Slot) -> Result<(), ChangeError> {
         self.departures.lock().requested.remove(&slot);
         self.departures.lock().lost.remove(&slot);
-        self.departures.lock().unverified.remove(&slot);
+        self.departures.lock().dead.remove(&slot);
         let staying = |record: Option<MemberRecord>| {
             let mut record = record?;
             if record.participation == Participation::Leaving {

@@ -167,6 +167,9 @@ impl MembershipChanges {
                 departures.obstacle = None;
             }
         }
+        self.health.refresh().await;
+        let dead = Vec::from_iter(slots.iter().filter(|slot| self.is_unreachable(**slot)));
+        self.departures.lock().dead.extend(dead);
         let consensus = &self.context.consensus;
         let is_over = || {
             let departing = self.departing();
