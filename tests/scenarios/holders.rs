@@ -137,6 +137,24 @@ fn a_read_outlasts_a_restart_of_all_holders_and_fails_if_they_stay_down() {
 }
 
 #[test]
+fn read_waits_for_maintenance() {
+    let sandbox = stage("holders-maintenance");
+    let cluster = Cluster::builder(&sandbox).nodes(8).start();
+    let lan = Lan::new(&cluster, 1);
+    let (name, holders) = write_to_spare_holders(&cluster, &lan);
+    let request = format!(r#"{{"slot": {}, "seconds": 600}}"#, holders[0]);
+    cluster
+        .http(1)
+        .post("/membership/maintenance", request)
+        .expect(&[200]);
+    holders.iter().for_each(|slot| cluster.kill(*slot));
+    let reading = lan.read(0, &name, 1);
+    sleep(Duration::from_secs(20));
+    cluster.start_node(holders[0]);
+    reading.wait();
+}
+
+#[test]
 fn p6_members_without_a_vote_do_not_keep_a_mount_with_a_deposed_leader() {
     let sandbox = stage("holders-deposed");
     let cluster = Cluster::builder(&sandbox).nodes(10).start();

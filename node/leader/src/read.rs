@@ -9,7 +9,7 @@
 //!
 //! - `NOT_FOUND`: no file references the chunk, or every member denies having it. The client queries the extents again once most of
 //!   the nodes that it asked agree.
-//! - `UNAVAILABLE`: this node cannot reach a majority of the voters. The client retries, as for any call without a quorum.
+//! - `UNAVAILABLE`: this node cannot reach a majority of the voters, or a member in maintenance. The client retries without a limit.
 //! - `CORRUPT`: a replica is corrupt or, with `holders_unreachable`, some members cannot be reached. The client retries for 5 s, and
 //!   then fails with EIO.
 
@@ -172,8 +172,10 @@ impl ReadPath {
                 .map(|node| node.slot),
         );
         let detail = format!("the chunk may be on the nodes {unreached:?}, which cannot be reached");
-        if !voters.is_quorum(is_reached) {
-            // Without a quorum, calls wait instead of failing (P6).
+        let table = self.context.placement.table()?;
+        let mut records = unreached.iter().filter_map(|slot| table.members.get(slot));
+        // Without a quorum, calls wait instead of failing (P6). They also wait for a member whose return has been announced.
+        if !voters.is_quorum(is_reached) || records.any(|record| record.maintenance_until_s.is_some()) {
             return Some(get_error(ChunkStatus::Unavailable, detail));
         }
         if let Some((_, error)) = responded
