@@ -36,7 +36,7 @@ impl Images {
             .await
     }
 
-    async fn check(&self, mount: &Mount, path: &str) -> Outcome {
+    pub async fn check(&self, mount: &Mount, path: &str) -> Outcome {
         let bytes = mount
             .with_file(path, libc::O_RDONLY, async |file| file.bytes().await)
             .await?;

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 use quorumfs_proto::{FileKind, FsError};
 
+use super::images::{self, Images};
 use crate::files::{Mount, Outcome};
 use crate::risk::Receipt;
 
@@ -29,6 +30,8 @@ pub async fn values_in_trees(mount: &Mount, mut pending: Vec<String>) -> Outcome
                 let names = mount.list(&path).await?;
                 pending.extend(names.iter().map(|name| format!("{path}/{name}")));
             }
+            // An image has no values. Its rejected writes are completed from the current version, so it must equal the original.
+            Ok(_) if path.contains(images::PATH) => Images::new().check(mount, &path).await?,
             Ok(_) => values.extend(mount.read(&path).await?),
             Err(FsError::NotFound) if path == RECOVERED => {}
             Err(error) => return Err(error),
