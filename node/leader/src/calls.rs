@@ -183,10 +183,10 @@ impl LeaderCalls {
         };
         let (quotas, growth) = footprint::growth_below_quotas(&self.context.view(), command);
         let claim = (!quotas.is_empty()).then(|| leases.claim(quotas.clone(), growth));
+        let spaces = || footprint::spaces(&self.context.view(), &quotas);
         if growth != Allowance::default() {
             self.regain_quota(&quotas, growth).await;
-            let spaces = footprint::spaces(&self.context.view(), &quotas);
-            leases.wait_until_covered(&spaces).await;
+            leases.wait_until_covered(spaces).await;
         }
 
         let late = leases.begin_late_removal(&self.context.view(), session, command);
@@ -206,7 +206,7 @@ impl LeaderCalls {
         work.has_succeeded = matches!(reply, ClientResponse::Outcome(Ok(_)));
         drop((claim, all_needed, late));
         if !quotas.is_empty() {
-            leases.recall_uncovered(&footprint::spaces(&self.context.view(), &quotas));
+            leases.recall_uncovered(spaces);
         }
 
         let (shown, as_of) = match &reply {

@@ -437,13 +437,14 @@ impl Leases {
     }
 
     /// Recalls the write leases whose allowances exceed the remaining quota in `spaces`, without waiting.
-    pub fn recall_uncovered(&self, spaces: &[QuotaSpace]) {
-        self.state.lock().recall_uncovered(spaces, self.now());
+    pub fn recall_uncovered(&self, spaces: impl Fn() -> Vec<QuotaSpace>) {
+        self.state.lock().recall_uncovered(&spaces(), self.now());
     }
 
-    /// Like [`Leases::recall_uncovered`], but waits until those leases have ended.
-    pub async fn wait_until_covered(&self, spaces: &[QuotaSpace]) {
-        self.wait(|state| state.recall_uncovered(spaces, self.now()))
+    /// Like [`Leases::recall_uncovered`], but waits until those leases have ended. It reads the `spaces` for each check, while the
+    /// table is locked, because a claim or an allowance that has ended meanwhile has turned into usage.
+    pub async fn wait_until_covered(&self, spaces: impl Fn() -> Vec<QuotaSpace>) {
+        self.wait(|state| state.recall_uncovered(&spaces(), self.now()))
             .await;
     }
 
@@ -684,5 +685,46 @@ impl Drop for Work<'_> {
         if let Some((leases, session)) = self.holder {
             leases.state.lock().table.end_work(session, self.has_succeeded);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn waiting_command_sees_quota_shrink() {
+        let (leases, holder, directory) = (Leases::default(), SessionId(1), InodeNumber(2));
+        let growth = Allowance {
+            bytes: 100,
+            inodes: 0,
+        };
+        let left = Cell::new(Allowance::MAX.with(growth, u64::saturating_add));
+        let spaces = || {
+            vec![QuotaSpace {
+                directory,
+                left: left.get(),
+            }]
+        };
+        {
+            let table = &mut leases.state.lock().table;
+            table.inherit_writes(holder, &[directory]);
+            table.inherit_allowance(holder, &spaces(), leases.now());
+        }
+        let first = leases.claim(vec![directory], growth);
+        assert!(leases.wait_until_covered(spaces).now_or_never().is_some());
+        let _second = leases.claim(vec![directory], growth);
+        let mut waiting = Box::pin(leases.wait_until_covered(spaces));
+        assert!((&mut waiting).now_or_never().is_none());
+
+        // The first command commits, which leaves room only for the holder's allowance.
+        left.set(Allowance::MAX);
+        drop(first);
+        leases.returned.notify_waiters();
+        assert!(waiting.now_or_never().is_none());
     }
 }
