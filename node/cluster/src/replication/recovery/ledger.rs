@@ -236,11 +236,11 @@ impl Ledger {
             asked.retain(|node| self.nowhere_count == 0 || self.asked.contains(node));
             self.asked = asked;
             self.nowhere_count += 1;
-        }
-        if !all_answered {
+            if self.lost.len() < LOST_CHUNKS_MAX {
+                self.lost.insert(id);
+            }
+        } else {
             self.lost.remove(&id);
-        } else if self.lost.len() < LOST_CHUNKS_MAX {
-            self.lost.insert(id);
         }
         self.delayed.insert((now + Duration::from_millis(delay_ms), id));
         self.walk_if_there_is_space();
