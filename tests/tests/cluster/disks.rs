@@ -93,6 +93,21 @@ fn follower_with_frozen_log_counts_as_failed() {
     });
     disk.run("fsfreeze --unfreeze $disk");
     cluster.wait_status(2, "can lose 1 node");
+
+    // If the majority depends on node 3, nothing is committed that it could fall behind.
+    cluster.kill(2);
+    disk.run("fsfreeze --freeze $disk");
+    run(
+        &cluster,
+        &sandbox,
+        "! curl -sf --max-time 1 -d x $QUORUMFS_NODE/upload/second",
+    );
+    wait_for("the status reports the outage and its cause", SILENCE, || {
+        let health = &ask(&cluster, 1, "/status")["health"];
+        health["state"] == "unavailable" && health["reasons"].to_string().contains("node 3: its log")
+    });
+    disk.run("fsfreeze --unfreeze $disk");
+    cluster.wait_status(1, "cannot lose a node");
 }
 
 /// Uploads files until each of `disks` has a chunk.

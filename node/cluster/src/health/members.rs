@@ -2,7 +2,8 @@
 //!
 //! Reports are requested about every two seconds, more often while there is a problem, and on demand. A follower cannot tell that its
 //! leader has lost the other nodes, because heartbeats keep arriving. So whenever the reports do not show a leader with a majority,
-//! the leader must confirm its leadership with a quorum.
+//! the leader must confirm its leadership with a quorum. A node whose disk hangs still takes part in that, so the commit index must
+//! advance too.
 //!
 //! `node/status` interprets the results.
 
@@ -19,6 +20,7 @@ use super::{HealthMonitor, REQUEST_TIMEOUT};
 use crate::config::Profile;
 use crate::replication::lost::LostChunks;
 use crate::replication::rpc;
+use crate::replication::view::IndexProgress;
 use quorumfs_consensus::transport::Purpose;
 
 /// Pause between rounds of status requests while there is a leader, every member participates, and none has just begun to catch up.
@@ -65,6 +67,7 @@ fn catches_up_since(previous: Option<&NodeSummary>, status: &wire::NodeStatusRes
 pub(super) struct Committed {
     due: Option<u64>,
     next: Option<(Instant, Option<u64>)>,
+    progress: IndexProgress,
 }
 
 /// The latest leadership confirmation. A failure holds only until a new term or commit shows that there is a majority again.
@@ -108,7 +111,7 @@ impl HealthMonitor {
         let is_sound = |id: &NodeId| sound.iter().any(|member| member.id == *id);
         let looks_led = sound.iter().any(|member| member.leader)
             && self.context.consensus.voter_sets().is_quorum(is_sound);
-        if !looks_led || self.why_no_leader().is_some() {
+        if self.are_commits_stuck() || !looks_led || self.why_no_leader().is_some() {
             self.confirm_leader().await;
         }
     }
@@ -134,11 +137,47 @@ impl HealthMonitor {
         committed.due
     }
 
+    /// Returns the last index in this node's log, committed or not, if this node follows the leader.
+    fn last_logged(&self) -> Option<u64> {
+        let consensus = &self.context.consensus;
+        consensus
+            .status()
+            .last_log
+            .filter(|_| consensus.why_not_participating().is_none())
+    }
+
+    /// Records the commit index, and returns whether entries have waited for a majority for too long.
+    fn are_commits_stuck(&self) -> bool {
+        let reached = self.context.consensus.status().committed.unwrap_or(0);
+        // The time without a leader does not count.
+        let due = self.last_logged().unwrap_or(0);
+        let progress = &mut self.committed.lock().progress;
+        progress.note(reached, Some(due));
+        progress.stuck_for() >= STUCK_AFTER
+    }
+
+    /// Returns why a confirmed leader commits nothing. Full disks have their own message.
+    fn why_no_commits(&self) -> Option<String> {
+        (self.are_commits_stuck() && self.space.quorum_has_space()).then(|| {
+            let mut reason = "too few voters write the log".to_string();
+            for NodeView { slot, report, .. } in self.members() {
+                if let Some(why) = report.and_then(|report| report.not_participating) {
+                    reason += &format!("; node {slot}: {why}");
+                }
+            }
+            reason
+        })
+    }
+
     /// Asks the leader to confirm its leadership with a quorum, within 2 s. [`Self::why_no_leader`] returns the result.
     pub async fn confirm_leader(&self) {
         let (began, term) = (Instant::now(), self.context.consensus.term());
         let failure = match self.context.consensus.why_not_participating() {
-            None => self.request_confirmation().await.err(),
+            None => self
+                .request_confirmation()
+                .await
+                .err()
+                .or_else(|| self.why_no_commits()),
             not_participating => not_participating,
         };
         let committed = self.context.consensus.status().committed;
@@ -215,12 +254,15 @@ impl HealthMonitor {
                 .update(member.id, |known| known.unanswered_at = Some(asked))
         })?;
         let catches_up_since = catches_up_since(previous.as_ref(), &status);
-        let reached = status.applied_index.min(status.flushed_index.unwrap_or(u64::MAX));
-        let stuck_for = self
-            .context
-            .placement
-            .view
-            .update(member.id, |known| known.note_progress(reached, index_due));
+        let (reached, due) = match status.flushed_index {
+            // If the majority depends on this member, the entries that it fails to flush are never committed.
+            Some(flushed) if Some(status.applied_index) >= index_due => (flushed, self.last_logged()),
+            flushed => (status.applied_index.min(flushed.unwrap_or(u64::MAX)), index_due),
+        };
+        let stuck_for = self.context.placement.view.update(member.id, |known| {
+            known.log.note(reached, due);
+            known.log.stuck_for()
+        });
         let is_bulk_blocked = status.bulk_blocked_term == self.context.consensus.term().max(1);
         let not_participating = match status.aside {
             Some(reason) if !reason.is_empty() => Some(reason),

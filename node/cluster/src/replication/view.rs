@@ -39,8 +39,8 @@ pub struct Observed {
     troubles: [Option<Instant>; 3],
     /// When the latest failed request for a report was sent.
     pub unanswered_at: Option<Instant>,
-    /// The log index that it has flushed and applied, and since when it has stood there although more is committed.
-    behind: Option<(u64, Instant)>,
+    /// The progress of its log.
+    pub log: IndexProgress,
 }
 
 impl Observed {
@@ -48,11 +48,28 @@ impl Observed {
     pub fn has_report(&self, age_max: Duration) -> bool {
         self.space.is_some_and(|(at, _)| at.elapsed() < age_max)
     }
+}
 
-    /// Records that the member has `reached` an index while `due` is committed. Returns for how long it has been stuck there.
-    pub fn note_progress(&mut self, reached: u64, due: Option<u64>) -> Duration {
+/// Measures for how long a log index has stood still although it should advance.
+#[derive(Clone, Copy, Default)]
+pub struct IndexProgress {
+    behind: Option<(u64, Instant)>,
+}
+
+impl IndexProgress {
+    /// Records that the index has `reached` a value, and should reach `due` if that is known.
+    pub fn note(&mut self, reached: u64, due: Option<u64>) {
         let unmoved = self.behind.filter(|(index, _)| *index == reached);
-        self.behind = unmoved.or_else(|| (Some(reached) < due).then(|| (reached, Instant::now())));
+        self.behind = match due {
+            None => unmoved,
+            // An uncommitted entry that was due may have been truncated.
+            Some(due) if reached >= due => None,
+            Some(_) => unmoved.or_else(|| Some((reached, Instant::now()))),
+        };
+    }
+
+    /// Returns for how long the index has been behind without advancing.
+    pub fn stuck_for(&self) -> Duration {
         self.behind.map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 }
