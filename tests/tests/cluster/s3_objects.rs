@@ -285,3 +285,18 @@ fn only_implicit_directories_come_and_go_with_their_keys() {
     });
     assert!(!exists("busy"));
 }
+
+#[test]
+fn plus_in_copy_source_means_space() {
+    let sandbox = Sandbox::light("s3-copy-plus");
+    let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
+    let s3 = cluster.s3(1);
+    s3.put("/bucket", "").expect(&[200]);
+    s3.put("/bucket/a%20b", "space").expect(&[200]);
+    s3.put("/bucket/a%2Bb", "plus").expect(&[200]);
+    for (source, content) in [("/bucket/a+b", "space"), ("/bucket/a%2Bb", "plus")] {
+        s3.ask("PUT", "/bucket/copy", &[("x-amz-copy-source", source)], "")
+            .expect(&[200]);
+        assert_eq!(s3.get("/bucket/copy").text(), content);
+    }
+}
