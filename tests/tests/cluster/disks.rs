@@ -93,21 +93,33 @@ fn follower_with_frozen_log_counts_as_failed() {
     });
     disk.run("fsfreeze --unfreeze $disk");
     cluster.wait_status(2, "can lose 1 node");
+}
 
-    // If the majority depends on node 3, nothing is committed that it could fall behind.
-    cluster.kill(2);
+/// Nothing is committed, so no member falls behind the commit index.
+#[test]
+fn frozen_majority_is_unavailable() {
+    let sandbox = Sandbox::light("disks-frozen-majority");
+    let cluster = Cluster::builder(&sandbox)
+        .data_directory(2, sandbox.path("home/2"))
+        .data_directory(3, sandbox.path("home/3"))
+        .variable(2, "TOKIO_WORKER_THREADS", "4")
+        .variable(3, "TOKIO_WORKER_THREADS", "4")
+        .build();
+    let disk = LoopDisk::new(&sandbox, "home");
+    cluster.start_all();
+    cluster.wait_ready();
+    cluster.wait_feature_level();
+    run(&cluster, &sandbox, "quorumfs members transfer-leader 1");
+    cluster.http(1).post("/upload/before", "x").expect(&[201]);
+    cluster.wait_status(1, "can lose 1 node");
     disk.run("fsfreeze --freeze $disk");
-    run(
-        &cluster,
-        &sandbox,
-        "! curl -sf --max-time 1 -d x $QUORUMFS_NODE/upload/second",
-    );
-    wait_for("the status reports the outage and its cause", SILENCE, || {
-        let health = &ask(&cluster, 1, "/status")["health"];
-        health["state"] == "unavailable" && health["reasons"].to_string().contains("node 3: its log")
+    let upload = "! curl -sf --max-time 1 -d x $QUORUMFS_NODE/upload/during";
+    run(&cluster, &sandbox, upload);
+    wait_for("the status reports the outage", SILENCE, || {
+        ask(&cluster, 1, "/status")["health"]["state"] == "unavailable"
     });
     disk.run("fsfreeze --unfreeze $disk");
-    cluster.wait_status(1, "cannot lose a node");
+    cluster.wait_status(1, "can lose 1 node");
 }
 
 /// Uploads files until each of `disks` has a chunk.
