@@ -187,6 +187,17 @@ impl Mount {
         .await
     }
 
+    pub async fn chmod(&self, path: &str, mode: u16) -> Outcome {
+        let changes = AttributeChanges {
+            mode: Some(mode),
+            ..AttributeChanges::default()
+        };
+        self.on(&format!("chmod {mode}"), path, async |inode| {
+            self.fs.set_attributes(inode, None, changes).await.map(drop)
+        })
+        .await
+    }
+
     /// The kernel looks up a name before creating it, and a mount defers a creation only if it knows that the name is free.
     async fn require_free(&self, parent: InodeNumber, name: &[u8]) -> Outcome {
         match self.fs.lookup(parent, name).await {

@@ -2,6 +2,7 @@
 //! them.
 
 mod appends;
+mod change;
 mod counter;
 mod crowd;
 mod diaries;
@@ -9,11 +10,14 @@ mod flood;
 mod images;
 mod links;
 mod moves;
+mod names;
 mod quota;
 mod races;
 mod register;
 mod saves;
 mod survivors;
+mod turns;
+mod walks;
 
 use futures::future::LocalBoxFuture;
 use rand::seq::SliceRandom as _;
@@ -79,6 +83,8 @@ pub fn draw(plan: &Plan, count: usize) -> Vec<Box<dyn Program>> {
         Box::new(images::Images::new()),
         Box::new(links::Links::default()),
         Box::new(quota::Quota::new()),
+        Box::new(turns::Turns::new()),
+        Box::new(walks::Walks::new()),
         Box::new(saves::Saves { has_large_files }),
     ];
     all.shuffle(&mut rand::rng());

@@ -10,7 +10,7 @@ use futures::{FutureExt as _, TryFutureExt as _};
 use quorumfs_fs::{Handle, Order, Reader, WantedLock, WritePosition};
 use quorumfs_machines::elapsed;
 use quorumfs_proto::InodeNumber;
-use quorumfs_proto::command::{FileRange, Privileges};
+use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges};
 use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
 
 use super::{Mount, Mounted, Outcome};
@@ -26,7 +26,7 @@ pub struct File<'a> {
     risk: &'static Risk,
     path: String,
     inode: InodeNumber,
-    pub(super) handle: Handle,
+    pub(crate) handle: Handle,
     /// The end of the data that was written at an offset since the last `fsync`.
     written_to: Cell<u64>,
 }
@@ -150,6 +150,25 @@ impl<'a> File<'a> {
                 return Ok(bytes);
             }
         }
+    }
+
+    /// Truncates the file to zero. The kernel passes a handle for ftruncate(2), but not for O_TRUNC.
+    pub async fn empty(&self, handle: Option<Handle>) -> Outcome {
+        let changes = AttributeChanges {
+            size: Some(0),
+            ..AttributeChanges::default()
+        };
+        self.allow_truncation();
+        self.call(
+            "truncate",
+            self.fs.set_attributes(self.inode, handle, changes).map_ok(drop),
+        )
+        .await
+    }
+
+    /// Keeps the next `fsync` from expecting the data written so far, which a truncation may have removed.
+    pub fn allow_truncation(&self) {
+        self.written_to.set(0);
     }
 
     pub async fn reserve(&self, length: u64) -> Outcome {
