@@ -444,6 +444,19 @@ pub enum Operation {
         /// At most [`limits::RECLAIMED_FILES_MAX`] distinct files.
         inodes: Vec<InodeNumber>,
     },
+    /// Like [`Operation::Write`], but first truncates the file to zero. The content version increases by exactly 1. Returns `Entry`.
+    ReplaceContent {
+        /// The file.
+        inode: Target,
+        /// The new content, which may be empty. Where extents overlap, the later one wins.
+        extents: Vec<Extent>,
+        /// The new mtime; `None` keeps it.
+        mtime: Option<Timestamp>,
+        /// Whether setuid and setgid are cleared.
+        privileges: Privileges,
+    },
+    /// Sets whether mounts may defer the truncation of a file that is being rewritten. Returns `Done`.
+    SetDefersRewrites(bool),
 }
 
 impl Operation {
@@ -460,7 +473,9 @@ impl Operation {
     /// Returns the extents that the operation writes.
     pub fn extents(&self) -> &[Extent] {
         match self {
-            Operation::Write { extents, .. } | Operation::Append { extents, .. } => extents,
+            Operation::Write { extents, .. }
+            | Operation::Append { extents, .. }
+            | Operation::ReplaceContent { extents, .. } => extents,
             _ => &[],
         }
     }

@@ -83,6 +83,8 @@ pub struct WriteTerms {
     pub allowance: Allowance,
     /// Whether O_APPEND writes may be deferred.
     pub defers_appends: bool,
+    /// Whether the truncation of a file that is being rewritten may be deferred.
+    pub defers_rewrites: bool,
 }
 
 /// A granted write lease.

@@ -72,5 +72,7 @@ pub const ABSENCES: u32 = 20;
 pub const UNNAMED_QUOTAS: u32 = 21;
 /// A layout table whose planner is paused (`LayoutChange::BeginPaused`, `LayoutChange::Resume`). Every cluster gets a table.
 pub const PAUSED_LAYOUT: u32 = 22;
+/// `Operation::ReplaceContent`, `Operation::SetDefersRewrites` and the row `defers_rewrites`. A new cluster allows deferred rewrites.
+pub const REWRITES: u32 = 23;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = PAUSED_LAYOUT;
+pub const NEWEST: u32 = REWRITES;

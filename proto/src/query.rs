@@ -119,6 +119,8 @@ pub enum Query {
         /// The inode number.
         inode: InodeNumber,
     },
+    /// Requests whether mounts may defer rewrites: [`Reply::DefersRewrites`].
+    DefersRewrites,
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -197,6 +199,8 @@ pub enum Reply {
     Object(Box<ObjectLookup>),
     /// S3 keys in order.
     Keys(KeyPage),
+    /// Whether mounts may defer rewrites.
+    DefersRewrites(bool),
 }
 
 impl Reply {
@@ -295,6 +299,11 @@ impl Query {
     /// Requests the settings for deferred changes.
     pub fn write_back() -> TypedQuery<WriteBackSettings> {
         typed!(WriteBack, Query::WriteBack)
+    }
+
+    /// Requests whether mounts may defer rewrites.
+    pub fn defers_rewrites() -> TypedQuery<bool> {
+        typed!(DefersRewrites, Query::DefersRewrites)
     }
 
     /// Requests an explanation of ENOSPC.

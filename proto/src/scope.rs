@@ -95,6 +95,7 @@ impl Scope {
             | Operation::SetDurability(_)
             | Operation::SortNames(_)
             | Operation::SetWriteBack { .. }
+            | Operation::SetDefersRewrites(_)
             | Operation::RecordWriteLeases { .. } => return Err(FsError::NotPermitted),
             Operation::Create { inode, .. }
             | Operation::CreateUnlinked { inode }
@@ -117,6 +118,7 @@ impl Scope {
             | Operation::Unlink { .. }
             | Operation::RemoveDirectory { .. }
             | Operation::Write { .. }
+            | Operation::ReplaceContent { .. }
             | Operation::Append { .. }
             | Operation::Allocate { .. }
             | Operation::CopyRange { .. }
@@ -156,7 +158,7 @@ impl Scope {
             | Query::Extents { inode, .. }
             | Query::Locks { inode }
             | Query::Quotas { inode } => Ok(Some(*inode)),
-            Query::Space | Query::Durability | Query::WriteBack => Ok(None),
+            Query::Space | Query::Durability | Query::WriteBack | Query::DefersRewrites => Ok(None),
             Query::PathLocks { .. }
             | Query::Past(_)
             | Query::SpaceAdvice

@@ -159,6 +159,7 @@ impl Lease {
                     inodes: grant.allowance_inodes,
                 },
                 defers_appends: grant.defers_appends,
+                defers_rewrites: grant.defers_rewrites,
             };
             state
                 .writes

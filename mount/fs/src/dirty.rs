@@ -131,12 +131,28 @@ impl<C: Cluster> DirtyData<C> {
         privileges: Privileges,
     ) {
         let full = state.buffer.write(offset, data);
+        self.start_puts(node, state, &full);
+        self.note_change(node, state, privileges);
+    }
+
+    /// Adds a truncation to the buffer of `node`, whose locked state is `state`, and returns its sequence.
+    pub(crate) fn truncate(
+        &self,
+        node: &OpenInode<C>,
+        state: &mut InodeState<Put<C>>,
+        privileges: Privileges,
+    ) -> u64 {
+        let sequence = state.buffer.truncate();
+        self.note_change(node, state, privileges);
+        sequence
+    }
+
+    fn note_change(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, privileges: Privileges) {
         state.mtime = Some(self.cluster.now());
         state.dirty_since.get_or_insert_with(Instant::now);
         if privileges == Privileges::Drop {
             state.privileges = Privileges::Drop;
         }
-        self.start_puts(node, state, &full);
         self.update(node, state);
     }
 

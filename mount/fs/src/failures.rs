@@ -89,6 +89,10 @@ impl Failures {
         self.0.lock().losses.is_empty()
     }
 
+    pub(crate) fn contains(&self, inode: InodeNumber) -> bool {
+        self.0.lock().losses.contains_key(&inode)
+    }
+
     /// Returns the loss of `inode`, unless an `fsync` has reported it.
     pub(crate) fn unsynced(&self, inode: InodeNumber) -> Option<Loss> {
         let loss = self.0.lock().losses.get(&inode).copied();

@@ -176,7 +176,7 @@ pub struct InodeState<Put> {
 pub struct Queued {
     /// The sequence of the last queued pack, or [`Queued::UNSEALED`].
     pub through: u64,
-    /// The sequence of the last pack whose close or append has returned. Callers are still waiting for later packs.
+    /// The sequence of the last pack whose close, append or truncation has returned. Callers are still waiting for later packs.
     pub acknowledged: u64,
     /// The tenure in which the oldest data was queued.
     pub tenure: Tenure,
@@ -313,7 +313,7 @@ impl<Put> InodeState<Put> {
         }
     }
 
-    /// Whether the close or append call that queued `pack` has returned to the application.
+    /// Whether the call that queued `pack` has returned to the application.
     pub fn is_acknowledged(&self, pack: &Pack) -> bool {
         self.queued
             .is_some_and(|queued| pack.sequence <= queued.acknowledged)
@@ -347,13 +347,28 @@ impl<Put> InodeState<Put> {
         Some(self.committed.as_ref()?.content_version)
     }
 
+    /// Size of the committed data that is still part of the file: 0 while a truncation is deferred.
     pub fn committed_size(&self) -> u64 {
-        self.committed.as_ref().map_or(0, |committed| committed.size)
+        match (&self.committed, self.buffer.truncation()) {
+            (Some(committed), None) => committed.size,
+            _ => 0,
+        }
+    }
+
+    /// Whether a truncation is committed or queued without any data after it.
+    pub fn is_left_empty(&self) -> bool {
+        match self.buffer.truncation() {
+            Some(sequence) => sequence == self.queued_through,
+            None => self.committed_size() == 0 && !self.is_unwritten(),
+        }
     }
 
     /// Attributes with the effect of uncommitted writes of this mount.
     pub fn attributes(&self) -> Option<Attributes> {
         let mut attributes = self.committed.clone()?;
+        if self.buffer.truncation().is_some() {
+            (attributes.size, attributes.allocated_bytes) = (0, 0);
+        }
         if !self.is_clean() {
             let held_bytes = self.held_bytes();
             attributes.size = (attributes.size + held_bytes).max(self.buffer.end());

@@ -287,7 +287,9 @@ fn spawn_drop<C: Cluster>(
         if let DropScope::FromZeros { last: Some(last) } = &scope {
             let is_newest = {
                 let state = node.state.lock();
-                state.page_writers == 0 && state.committed_version() == Some(last.version)
+                state.page_writers == 0
+                    && state.buffer.truncation().is_none()
+                    && state.committed_version() == Some(last.version)
             };
             if is_newest {
                 page_cache.store_last_byte(node.inode, last.at, last.byte);

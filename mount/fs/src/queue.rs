@@ -46,6 +46,14 @@ pub(crate) enum Deferral {
     UntilClose,
 }
 
+/// A file with a deferred truncation that is not an entry yet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Rewrite {
+    pub(crate) inode: InodeNumber,
+    /// Whether the mount owns the file through the write lease of a directory above it.
+    pub(crate) is_private: bool,
+}
+
 /// A new file before its first close.
 #[derive(Clone, Copy, Debug)]
 struct Unclosed {
@@ -90,6 +98,8 @@ pub(crate) struct WriteBackQueue<File> {
     /// Files with deferred appends that are not entries yet, with their byte counts. One entry per append would turn every line of
     /// a log file into a separate chunk.
     appending: HashMap<InodeNumber, (File, u64)>,
+    /// The file in `appending` whose truncation waits for the new content. It is then the only file there.
+    rewrite: Option<Rewrite>,
     /// Bytes of the entries and of the deferred appends.
     content_bytes: u64,
 
@@ -117,6 +127,7 @@ impl<File> WriteBackQueue<File> {
             unclosed: HashMap::new(),
             versions: HashMap::new(),
             appending: HashMap::new(),
+            rewrite: None,
             content_bytes: 0,
 
             last_at: Timestamp::default(),
@@ -282,6 +293,8 @@ impl<File> WriteBackQueue<File> {
     }
 
     pub(crate) fn append_content(&mut self, file: File, last: u64, bytes: u64) {
+        // No other entry is added before that of a rewrite.
+        self.rewrite = None;
         self.content_bytes += bytes;
         self.entries
             .push_back((Instant::now(), Entry::Content { file, last, bytes }));
@@ -291,6 +304,17 @@ impl<File> WriteBackQueue<File> {
     pub(crate) fn add_appending(&mut self, inode: InodeNumber, file: File, bytes: u64) {
         self.content_bytes += bytes;
         self.appending.insert(inode, (file, bytes));
+    }
+
+    pub(crate) fn rewrite(&self) -> Option<Rewrite> {
+        self.rewrite
+    }
+
+    /// Records a deferred truncation. All earlier changes must be entries.
+    pub(crate) fn begin_rewrite(&mut self, inode: InodeNumber, file: File) {
+        let is_private = self.is_private(inode);
+        self.rewrite = Some(Rewrite { inode, is_private });
+        self.add_appending(inode, file, 0);
     }
 
     /// Removes a file from the set of files with deferred appends that are not entries yet.

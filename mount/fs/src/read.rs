@@ -637,7 +637,7 @@ fn extents_of<Put>(state: &InodeState<Put>, range: &Range<u64>) -> Result<Vec<(E
     let Some(committed) = &state.committed else {
         return Ok(Vec::new());
     };
-    let range = range.start..range.end.min(committed.size).max(range.start);
+    let range = range.start..range.end.min(state.committed_size()).max(range.start);
     let extents = state.extents.lookup(committed.content_version, range)?;
     let used = |extent| (extent, state.extents.chunk_end(&extent));
     Ok(extents.into_iter().map(used).collect())

@@ -11,14 +11,14 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorumfs_client::has_time_limit;
 use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::command::{Privileges, Signature, Target};
-use quorumfs_proto::limits::INLINE_BYTES_MAX;
+use quorumfs_proto::limits::{FILE_BYTES_MAX, INLINE_BYTES_MAX};
 use quorumfs_proto::{
     Attributes, Command, FsError, Operation, OperationResult, Outcome, SessionId, Timestamp,
 };
 
 use crate::handles::LastByte;
 use crate::mount::Mount;
-use crate::write_buffer::Pack;
+use crate::write_buffer::{Pack, after_truncation};
 use crate::{Cluster, FreshContent as _, OpenInode};
 
 /// Maximum number of times that a command replaces chunks which the cluster declared dead although their session is alive. Chunks of
@@ -52,6 +52,15 @@ struct WriteAttributes {
 }
 
 impl<C: Cluster> Part<'_, C> {
+    /// Returns the packs that become chunks. Data that the same command would truncate is not sent.
+    fn data(&self) -> &[Arc<Pack>] {
+        after_truncation(self.packs).unwrap_or(self.packs)
+    }
+
+    fn truncates(&self) -> bool {
+        after_truncation(self.packs).is_some()
+    }
+
     /// Takes the attribute changes of the writes so far. Later writes affect the next commit.
     fn take_attributes(&self) -> WriteAttributes {
         let mut state = self.node.state.lock();
@@ -150,13 +159,13 @@ impl<C: Cluster> Mount<C> {
             let mut stored = Vec::new();
             let mut extents = Vec::with_capacity(parts.len());
             for ((part, chunks), attributes) in parts.iter().zip(&chunks).zip(attributes) {
-                let written = part.packs.iter().zip(chunks);
+                let written = part.data().iter().zip(chunks);
                 let written = written.flat_map(|(pack, chunk)| pack.extents(chunk.id()));
                 extents.push(written.collect::<Vec<Extent>>());
                 if part.packs.is_empty() {
                     continue;
                 }
-                for (pack, chunk) in part.packs.iter().zip(chunks) {
+                for (pack, chunk) in part.data().iter().zip(chunks) {
                     add_chunk::<C>(&mut command, &mut stored, pack, chunk);
                     tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.node.inode, "committing the chunk");
                 }
@@ -169,15 +178,30 @@ impl<C: Cluster> Mount<C> {
                         is_named: queued.is_named && !self.unlinked.holds(part.node.inode),
                     });
                 }
-                command.operations.push(Operation::Write {
-                    inode: Target::Inode(part.node.inode),
-                    extents: extents.last().cloned().unwrap_or_default(),
-                    mtime: attributes.mtime,
-                    privileges: attributes.privileges,
+                let (inode, extents) = (
+                    Target::Inode(part.node.inode),
+                    extents.last().cloned().unwrap_or_default(),
+                );
+                let WriteAttributes { mtime, privileges } = *attributes;
+                command.operations.push(if part.truncates() {
+                    Operation::ReplaceContent {
+                        inode,
+                        extents,
+                        mtime,
+                        privileges,
+                    }
+                } else {
+                    Operation::Write {
+                        inode,
+                        extents,
+                        mtime,
+                        privileges,
+                    }
                 });
             }
+            let writes = command.operations.len();
             add(&mut command.operations);
-            let resizes = command.signatures().any(Signature::reshapes);
+            let resizes = command.signatures().skip(writes).any(Signature::reshapes);
             match self.leases.send_command(command, &stored, before.through).await {
                 Ok(outcome) => {
                     for (part, extents) in parts.iter().zip(&extents) {
@@ -224,7 +248,7 @@ impl<C: Cluster> Mount<C> {
         let mut puts = Vec::new();
         for part in parts {
             puts.extend(
-                part.packs
+                part.data()
                     .iter()
                     .map(|pack| self.chunk_of(part.node, pack, which)),
             );
@@ -234,7 +258,7 @@ impl<C: Cluster> Mount<C> {
             .try_collect()
             .await?;
         let mut chunks = chunks.into_iter();
-        let of_part = |part: &Part<'_, C>| chunks.by_ref().take(part.packs.len()).collect();
+        let of_part = |part: &Part<'_, C>| chunks.by_ref().take(part.data().len()).collect();
         Ok(parts.iter().map(of_part).collect())
     }
 
@@ -314,6 +338,10 @@ impl<C: Cluster> Mount<C> {
                 if resizes {
                     state.extents.clear();
                 } else if !packs.is_empty() {
+                    if part.truncates() {
+                        // The patch turns this empty file into the complete new version, before the lock is released.
+                        state.extents.store(after - 1, 0..FILE_BYTES_MAX, Vec::new());
+                    }
                     state.extents.patch(after, extents);
                 }
                 // A command with extents created this version, even if another reply reported it first. After a command that changed

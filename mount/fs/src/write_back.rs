@@ -108,7 +108,11 @@ impl<C: Cluster> WriteBackHolder for Holder<C> {
         let committing = self.0.upgrade().map(|write_back| {
             let last = {
                 let Leased { view, queue, .. } = &mut *write_back.mount.leases.lock();
-                write_back.queue_other_appends(queue, None);
+                // Returning the leases of other inodes is no reason to split a rewrite.
+                let kept = queue
+                    .rewrite()
+                    .filter(|file| !file.is_private && !idle.contains(&file.inode));
+                write_back.queue_other_appends(queue, kept.map(|file| file.inode));
                 queue.expose_below(view, idle);
                 (!queue.is_empty()).then(|| queue.last())
             };
@@ -275,19 +279,18 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Commits the queue if it has an entry from before `time`.
     pub(crate) async fn commit_old_entries(self: &Arc<Self>, time: Instant) {
-        let is_old = |(at, _): &(Instant, _)| *at < time;
-        if self
-            .mount
-            .leases
-            .lock()
-            .queue
-            .entries()
-            .front()
-            .is_some_and(is_old)
-        {
-            // Entries that remain are retried at the next tick.
-            let _ = self.commit_queue().await;
-        }
+        let last = {
+            let queue = &mut self.mount.leases.lock().queue;
+            if queue.entries().front().is_none_or(|(at, _)| *at >= time) {
+                return;
+            }
+            // A rewrite is dirty data, which is committed when it is old itself.
+            let kept = queue.rewrite().map(|file| file.inode);
+            self.queue_other_appends(queue, kept);
+            queue.last()
+        };
+        // Entries that remain are retried at the next tick.
+        let _ = self.wait_for_commit(last, self.start_commits(last)).await;
     }
 
     /// Returns the result for a sync of `inode`: [`FsError::Io`] if a deferred change of it was rejected.
@@ -419,11 +422,14 @@ impl<C: Cluster> WriteBack<C> {
                     let state = file.state.lock();
                     let packs = state.buffer.next_batch(*last);
                     let new = &packs[earlier.map_or(0, |at| content[at].1.len()).min(packs.len())..];
-                    chunks += new.len();
+                    chunks += new.iter().filter(|pack| !pack.is_truncation()).count();
+                    // A chunk that was put is committed before it is truncated, so that it is freed at once and leaves no orphan.
+                    let mut truncated = packs.iter().rev().skip_while(|pack| !pack.is_truncation());
                     let inline = new.iter().filter(|pack| pack.is_inline());
                     inline_bytes += inline.map(|pack| pack.payload.len()).sum::<usize>();
                     if state.held_append.is_some()
                         || packs.last().is_some_and(|youngest| youngest.sequence < *last)
+                        || truncated.any(|pack| !pack.is_inline())
                         || chunks > CHUNKS_TOGETHER_MAX
                         || inline_bytes > COMMAND_INLINE_BYTES_MAX
                     {
@@ -518,7 +524,16 @@ impl<C: Cluster> WriteBack<C> {
         incident: &mut Incident,
     ) -> Result<(), FsError> {
         loop {
-            let packs = file.state.lock().buffer.next_batch(last);
+            let mut packs = file.state.lock().buffer.next_batch(last);
+            let acknowledged = packs.partition_point(|pack| file.state.lock().is_acknowledged(pack));
+            let part = Part {
+                node: file,
+                packs: &packs,
+            };
+            if acknowledged > 0 && self.mount.may_commit(&part).is_err() {
+                // A truncation or append that preceded a lost lock is still committed.
+                packs.truncate(acknowledged);
+            }
             let Some(oldest) = packs.first() else {
                 return Ok(());
             };

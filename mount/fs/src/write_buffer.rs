@@ -8,7 +8,7 @@
 //! chunk, with the file ranges of its bytes.
 //!
 //! Invariants: packs are committed in the order in which they were sealed; a later pack overrides an earlier one, active segments
-//! override all packs.
+//! override all packs. An empty pack is a *truncation* to zero, which hides the committed data and all earlier packs.
 //!
 //! This module uses no I/O, clock or randomness, and must not know chunk ids, commands or the cluster.
 
@@ -57,18 +57,23 @@ impl PackRange {
     }
 }
 
-/// The sealed data of one future chunk.
+/// The sealed data of one future chunk, or a truncation.
 #[derive(Debug)]
 pub struct Pack {
     /// Increases by 1 with each pack of the buffer.
     pub sequence: u64,
-    /// From 1 to [`CHUNK_BYTES_MAX`] bytes.
+    /// From 1 to [`CHUNK_BYTES_MAX`] bytes; empty for a truncation.
     pub payload: Bytes,
     /// Disjoint and sorted by file offset; together they cover the payload without gaps.
     pub ranges: Vec<PackRange>,
 }
 
 impl Pack {
+    /// Whether it empties the file.
+    pub fn is_truncation(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
     /// Whether its bytes are sent inside the command.
     pub fn is_inline(&self) -> bool {
         self.payload.len() <= INLINE_BYTES_MAX as usize
@@ -104,8 +109,14 @@ impl Pack {
     }
 
     fn footprint_bytes(&self) -> u64 {
-        self.payload.len() as u64 + self.ranges.len() as u64 * RANGE_OVERHEAD_BYTES
+        self.payload.len() as u64 + self.ranges.len().max(1) as u64 * RANGE_OVERHEAD_BYTES
     }
+}
+
+/// Returns the packs that follow the last truncation, or `None` if there is no truncation among them.
+pub fn after_truncation(packs: &[Arc<Pack>]) -> Option<&[Arc<Pack>]> {
+    let at = packs.iter().rposition(|pack| pack.is_truncation())?;
+    Some(&packs[at + 1..])
 }
 
 /// A dirty part of a file.
@@ -136,6 +147,7 @@ pub struct WriteBuffer {
     sealed: VecDeque<Arc<Pack>>,
     sealed_footprint_bytes: u64,
     last_sequence: u64,
+    truncation: Option<u64>,
 }
 
 impl WriteBuffer {
@@ -149,12 +161,12 @@ impl WriteBuffer {
         self.active_bytes + self.active.len() as u64 * RANGE_OVERHEAD_BYTES + self.sealed_footprint_bytes
     }
 
-    /// Uncommitted bytes; bytes written again while their pack is sealed count twice.
+    /// Uncommitted bytes since the last truncation; bytes written again while their pack is sealed count twice.
     pub fn bytes(&self) -> u64 {
-        self.bytes_after(0)
+        self.bytes_after(self.truncation.unwrap_or(0))
     }
 
-    /// Like [`WriteBuffer::bytes`], without the packs up to `sequence`.
+    /// Uncommitted bytes, without the packs up to `sequence`.
     pub fn bytes_after(&self, sequence: u64) -> u64 {
         let later = self
             .sealed
@@ -162,6 +174,31 @@ impl WriteBuffer {
             .rev()
             .take_while(|pack| pack.sequence > sequence);
         self.active_bytes + later.map(|pack| pack.payload.len() as u64).sum::<u64>()
+    }
+
+    /// The sequence of the last uncommitted truncation.
+    pub fn truncation(&self) -> Option<u64> {
+        self.truncation
+    }
+
+    /// Whether the last change is an uncommitted truncation.
+    pub fn ends_with_truncation(&self) -> bool {
+        self.is_sealed() && self.truncation == Some(self.last_sequence)
+    }
+
+    /// Empties the file, and returns the sequence of the truncation. All earlier bytes must be sealed.
+    pub fn truncate(&mut self) -> u64 {
+        debug_assert!(self.is_sealed());
+        let sequence = self.seal(Bytes::new(), Vec::new()).sequence;
+        *self.truncation.insert(sequence)
+    }
+
+    /// Returns the packs that no truncation hides, oldest first.
+    fn visible(&self) -> impl ExactSizeIterator<Item = &Arc<Pack>> {
+        let hidden = self
+            .sealed
+            .partition_point(|pack| Some(pack.sequence) <= self.truncation);
+        self.sealed.range(hidden..)
     }
 
     /// Whether all uncommitted bytes are in packs.
@@ -181,7 +218,7 @@ impl WriteBuffer {
             .active
             .last_key_value()
             .map(|(offset, bytes)| offset + bytes.len() as u64);
-        let sealed = self.sealed.iter().filter_map(|pack| pack.ranges.last());
+        let sealed = self.visible().filter_map(|pack| pack.ranges.last());
         sealed.map(PackRange::file_end).chain(active).max().unwrap_or(0)
     }
 
@@ -194,7 +231,7 @@ impl WriteBuffer {
     pub fn due(&self) -> Option<Scope> {
         if self.active.len() > ACTIVE_RANGES_MAX || self.active_bytes > ACTIVE_BYTES_MAX {
             Some(Scope::Everything)
-        } else if self.sealed.len() >= SEALED_PACKS_MAX {
+        } else if self.visible().len() >= SEALED_PACKS_MAX {
             Some(Scope::Sealed)
         } else {
             None
@@ -380,6 +417,7 @@ impl WriteBuffer {
 
     /// Removes the packs up to `last_sequence`, which are committed or lost.
     pub fn remove_through(&mut self, last_sequence: u64) {
+        self.truncation.take_if(|sequence| *sequence <= last_sequence);
         while let Some(pack) = self.sealed.pop_front_if(|pack| pack.sequence <= last_sequence) {
             self.sealed_footprint_bytes -= pack.footprint_bytes();
         }
@@ -388,7 +426,7 @@ impl WriteBuffer {
     /// Returns the dirty parts of `range`; later ones override earlier ones.
     pub fn overlay(&self, range: Range<u64>) -> Vec<DirtyPart> {
         let mut parts = Vec::new();
-        for pack in &self.sealed {
+        for pack in self.visible() {
             let first = pack.ranges.partition_point(|r| r.file_end() <= range.start);
             for part in pack.ranges[first..]
                 .iter()

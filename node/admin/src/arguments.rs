@@ -525,6 +525,9 @@ pub struct DurabilityArgs {
     /// Whether mounts in `fsync` mode may defer small O_APPEND writes, which makes logging much faster.
     #[arg(long, value_name = "yes|no", value_parser = parse_yes_or_no)]
     pub defer_appends: Option<bool>,
+    /// Whether mounts in `fsync` mode may defer O_TRUNC together with the new content, which makes overwriting small files much faster.
+    #[arg(long, value_name = "yes|no", value_parser = parse_yes_or_no)]
+    pub defer_rewrites: Option<bool>,
 }
 
 fn parse_eviction_time(text: &str) -> Result<u32, String> {

@@ -14,6 +14,7 @@ pub fn run(node: &Node, change: &DurabilityArgs, json: bool) -> anyhow::Result<(
         durability: change.durability,
         eviction_s: change.eviction_s.map(i64::from),
         defer_appends: change.defer_appends,
+        defer_rewrites: change.defer_rewrites,
     };
     if body != DurabilityChange::default() {
         node.put("/durability", &body)?;
@@ -41,6 +42,13 @@ pub fn run(node: &Node, change: &DurabilityArgs, json: bool) -> anyhow::Result<(
             "defer appends: yes (with durability fsync, small O_APPEND writes are deferred like other writes)"
         ),
         Some(false) => say!("defer appends: no (an O_APPEND write is durable when it returns)"),
+        None => {}
+    }
+    match settings.defer_rewrites {
+        Some(true) => {
+            say!("defer rewrites: yes (with durability fsync, O_TRUNC is deferred with the new content)")
+        }
+        Some(false) => say!("defer rewrites: no (O_TRUNC and the next close are durable when they return)"),
         None => {}
     }
     Ok(())

@@ -340,6 +340,7 @@ impl LeaderCalls {
             as_of: view.index(),
             evictions: view.tenure(session).ok()?.evictions,
             defers_appends: holding == Holding::Appends,
+            defers_rewrites: view.defers_rewrites().ok()?,
         })
     }
 

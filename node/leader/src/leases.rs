@@ -629,6 +629,8 @@ pub struct WriteOffer {
     pub evictions: u64,
     /// Whether the session may defer appends.
     pub defers_appends: bool,
+    /// Whether the session may defer rewrites.
+    pub defers_rewrites: bool,
 }
 
 impl WriteOffer {
@@ -654,6 +656,7 @@ impl WriteOffer {
         let allowance = table.allowance(session);
         (grant.allowance_bytes, grant.allowance_inodes) = (allowance.bytes, allowance.inodes);
         (grant.evictions, grant.defers_appends) = (self.evictions, self.defers_appends);
+        grant.defers_rewrites = self.defers_rewrites;
         grant.next_recall = table.next_recall();
     }
 }

@@ -41,6 +41,7 @@ impl View {
             | Query::PathLocks { .. }
             | Query::Durability
             | Query::WriteBack
+            | Query::DefersRewrites
             | Query::Space
             | Query::SpaceAdvice => false,
         }

@@ -240,6 +240,8 @@ rows_of_meta! {
     /// The settings for deferred changes. Absent in an upgraded cluster that has not changed them, which means an eviction
     /// time of 15 s and no deferred appends.
     WriteBack(b"write_back", (), quorumfs_proto::durability::WriteBackSettings),
+    /// Whether mounts may defer rewrites. Absent in an upgraded cluster that has not changed the setting, which means that they may not.
+    DefersRewrites(b"defers_rewrites", (), bool),
     /// The total bytes reserved by fallocate. Absent if space was never reserved.
     ReservedBytes(b"set_aside", (), u64),
     /// The log index of the last purge, until its data has been freed.

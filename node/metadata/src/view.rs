@@ -82,6 +82,7 @@ impl View {
             Query::ListKeys(query) => self.list_keys(query).map(Reply::Keys),
             Query::Durability => Ok(Reply::Durability(self.durability()?)),
             Query::WriteBack => Ok(Reply::WriteBack(self.write_back()?)),
+            Query::DefersRewrites => Ok(Reply::DefersRewrites(self.defers_rewrites()?)),
         }
     }
 

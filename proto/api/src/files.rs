@@ -55,6 +55,10 @@ pub struct DurabilityView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = bool, required)]
     pub defer_appends: Option<bool>,
+    /// Whether mounts in `fsync` mode may defer O_TRUNC together with the new content, which makes overwriting small files much faster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = bool, required)]
+    pub defer_rewrites: Option<bool>,
 }
 
 /// The body of `PUT /durability`. It rejects `null`, which could mean either "reset" or "keep".
@@ -82,6 +86,13 @@ pub struct DurabilityChange {
         skip_serializing_if = "Option::is_none"
     )]
     pub defer_appends: Option<bool>,
+    /// See [`DurabilityView::defer_rewrites`].
+    #[serde(
+        default,
+        deserialize_with = "present",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub defer_rewrites: Option<bool>,
 }
 
 // Built from the schema of [`DurabilityView`], so that both have the same field descriptions and bounds.

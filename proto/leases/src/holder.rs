@@ -213,6 +213,7 @@ mod tests {
             },
             allowance: Allowance { bytes, inodes: 9 },
             defers_appends: false,
+            defers_rewrites: false,
         };
         let granted = Vec::from_iter(inodes.iter().map(lease));
         writes.granted(1, (&granted, terms), next_recall, now);

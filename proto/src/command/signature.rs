@@ -50,6 +50,11 @@ impl Operation {
             Operation::SetXattr { inode, .. } => it.on(inode).grows(),
             Operation::Write { inode, .. } => it.content(inode, Content::Written).grows(),
             Operation::Append { inode, .. } => it.content(inode, Content::Appended).grows(),
+            Operation::ReplaceContent { inode, extents, .. } => {
+                let it = it.content(inode, Content::Reshaped).since(level::REWRITES);
+                // Emptying a file must work on full disks.
+                if extents.is_empty() { it } else { it.grows() }
+            }
             Operation::Allocate { inode, .. } => it.content(inode, Content::Reshaped).since(level::RANGES),
             Operation::CopyRange { from, to, .. } => {
                 let it = it.on(from).content(to, Content::Reshaped);
@@ -94,6 +99,7 @@ impl Operation {
             Operation::ReserveInodes { .. } => it.since(level::WRITE_BACK),
             Operation::SortNames(_) => it.grows().since(level::OBJECTS),
             Operation::SetDurability(_) => it.since(level::DURABILITY),
+            Operation::SetDefersRewrites(_) => it.since(level::REWRITES),
             Operation::RecordWriteLeases { .. } | Operation::SetWriteBack { .. } => {
                 it.since(level::WRITE_LEASES)
             }

@@ -119,7 +119,7 @@ impl Leases {
     }
 
     /// Grants a write lease outside quotas. There is no other leader, so it need not be recorded.
-    pub(crate) fn grant_write(&self, tenure: Tenure, inode: InodeNumber, as_of: u64) {
+    pub(crate) fn grant_write(&self, tenure: Tenure, inode: InodeNumber, as_of: u64, defers_rewrites: bool) {
         let (now, session) = (self.began.elapsed(), tenure.session);
         // Hold both locks, so that no recall can intervene.
         let (mut writes, mut table) = (self.writes.lock(), self.table.lock());
@@ -130,6 +130,7 @@ impl Leases {
                 tenure,
                 allowance: table.allowance(session),
                 defers_appends: true,
+                defers_rewrites,
             };
             let granted = [WriteLease { inode, quota: None }];
             own.granted(LEASE_NUMBER, (&granted, terms), table.next_recall(), now);

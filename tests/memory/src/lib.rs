@@ -418,7 +418,10 @@ impl Connection {
         let view = self.cluster.state.lock().view();
         if !view.has_quotas() {
             let tenure = view.tenure(self.session()).expect("readable");
-            self.cluster.leases.grant_write(tenure, inode, as_of);
+            let defers_rewrites = view.defers_rewrites().expect("readable");
+            self.cluster
+                .leases
+                .grant_write(tenure, inode, as_of, defers_rewrites);
         }
     }
 

@@ -310,7 +310,12 @@ impl Clients {
     fn try_queries(&mut self) {
         let allowed = [
             self.reads(self.a),
-            vec![Query::Space, Query::Durability, Query::WriteBack],
+            vec![
+                Query::Space,
+                Query::Durability,
+                Query::WriteBack,
+                Query::DefersRewrites,
+            ],
         ]
         .concat();
         let outside = [

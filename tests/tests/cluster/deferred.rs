@@ -49,7 +49,7 @@ fn each_durability_setting_is_changed_alone_and_validated() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let http = cluster.http(1);
     let shown = || http.get("/durability").expect(&[200]).json::<Value>();
-    let settings = |durability: &str, eviction_s: u32, defer_appends: bool| json!({"durability": durability, "eviction_s": eviction_s, "defer_appends": defer_appends});
+    let settings = |durability: &str, eviction_s: u32, defer_appends: bool| json!({"durability": durability, "eviction_s": eviction_s, "defer_appends": defer_appends, "defer_rewrites": true});
     wait_for("the settings of a new cluster", HANG, || {
         shown() == settings("fsync", 15, true)
     });
@@ -100,6 +100,11 @@ fn each_durability_setting_is_changed_alone_and_validated() {
     let printed = admin("quorumfs --json durability close --defer-appends no");
     let printed: Value = serde_json::from_str(&printed).expect("JSON");
     assert_eq!(printed, settings("close", 30, false));
+    let text = admin("quorumfs durability --defer-rewrites no");
+    assert!(text.contains("defer rewrites: no"), "{text}");
+    let mut expected = printed;
+    expected["defer_rewrites"] = json!(false);
+    assert_eq!(shown(), expected);
 }
 
 #[test]

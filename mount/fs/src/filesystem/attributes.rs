@@ -1,7 +1,7 @@
 //! Attributes, extended attributes and quotas. A change of attributes is ordered after the earlier writes to its file.
 
 use bytes::Bytes;
-use quorumfs_proto::command::{AttributeChanges, Target, XattrMode};
+use quorumfs_proto::command::{AttributeChanges, Privileges, SetTime, Target, XattrMode};
 use quorumfs_proto::quota::{Quota, QuotaLimits};
 use quorumfs_proto::{Acl, AclKind, Attributes, Command, FsError, InodeNumber, Operation, Query, XattrName};
 
@@ -46,6 +46,16 @@ impl<C: Cluster> Filesystem<C> {
         if changes.atime.is_some() {
             self.mount.access_times.forget(inode);
         }
+        if handle.is_none()
+            && only_empties(&changes)
+            && let Some(node) = self.mount.open.find(inode)
+            && let Some(committed) = self
+                .write_back
+                .defer_truncation(&node, changes.privileges.unwrap_or(Privileges::Keep))
+        {
+            return Ok(self.pages.present_resized(committed));
+        }
+        self.write_back.queue_rewrite(inode);
         let empties = changes.size == Some(0);
         let set = Operation::SetAttributes {
             inode: Target::Inode(inode),
@@ -258,4 +268,20 @@ impl<C: Cluster> Filesystem<C> {
         quotas.iter().for_each(|quota| room.limit(quota));
         Ok(room)
     }
+}
+
+/// Whether `changes` may stem from `open(O_TRUNC)`. The kernel sends that like truncate(2), without a handle, after the open.
+fn only_empties(changes: &AttributeChanges) -> bool {
+    matches!(
+        changes,
+        AttributeChanges {
+            size: Some(0),
+            mode: None,
+            uid: None,
+            gid: None,
+            atime: None,
+            mtime: None | Some(SetTime::Now),
+            privileges: _
+        }
+    )
 }

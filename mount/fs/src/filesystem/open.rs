@@ -336,7 +336,9 @@ impl<C: Cluster> Filesystem<C> {
         self.locks.release_locks_of(handle, file.node.inode).await;
         let (is_dirty, is_unlinked) = {
             let state = file.node.state.lock();
-            (!state.is_clean(), state.is_unlinked())
+            // The release of another handle must not queue half of a rewrite.
+            let is_rewritten = state.buffer.truncation().is_some() && state.page_writers > 0;
+            (!state.is_clean() && !is_rewritten, state.is_unlinked())
         };
         // Bytes written through a mapping may arrive after the close.
         if is_dirty && !self.write_back.defer_content(&file.node) {

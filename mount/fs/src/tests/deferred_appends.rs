@@ -9,13 +9,13 @@ use super::held::{Mount, close, create};
 use super::support::ROOT;
 use crate::{Handle, Order, WritePosition};
 
-async fn open_for_appends(mount: &Mount, file: InodeNumber, more_flags: i32) -> Handle {
+pub(super) async fn open_for_appends(mount: &Mount, file: InodeNumber, more_flags: i32) -> Handle {
     let flags = libc::O_WRONLY | libc::O_APPEND | more_flags;
     mount.open(file, flags.into()).await.unwrap().handle
 }
 
 /// Returns whether the append was deferred.
-async fn append(mount: &Mount, handle: Handle, data: &'static str) -> bool {
+pub(super) async fn append(mount: &Mount, handle: Handle, data: &'static str) -> bool {
     let end = WritePosition::End {
         offset: 0,
         more_bytes: None,

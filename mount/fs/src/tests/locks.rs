@@ -16,7 +16,7 @@ use quorumfs_memory::{Connection, MemoryCluster};
 
 type Mount = std::sync::Arc<Filesystem<Connection>>;
 
-fn exclusive(owner: LockOwner) -> WantedLock {
+pub(super) fn exclusive(owner: LockOwner) -> WantedLock {
     WantedLock {
         owner,
         range: LockRange::WHOLE,

@@ -15,6 +15,7 @@ mod order;
 mod random;
 mod ranges;
 mod rejections;
+mod rewrites;
 mod scattered;
 mod slow_links;
 pub(crate) mod support;

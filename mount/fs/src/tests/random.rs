@@ -404,9 +404,7 @@ impl World {
                 Ok(found) => {
                     let handle = fs.open(found.inode, open_flags).await.unwrap().handle;
                     if flags & libc::O_TRUNC != 0 {
-                        fs.set_attributes(found.inode, Some(handle), sized(0))
-                            .await
-                            .unwrap();
+                        fs.set_attributes(found.inode, None, sized(0)).await.unwrap();
                     }
                     handle
                 }

@@ -37,7 +37,7 @@ async fn find(mount: &Mount, path: &str) -> Result<Attributes, FsError> {
     mount.resolve(&Vec::from_iter(names)).await
 }
 
-async fn text_at(mount: &Mount, path: &str) -> String {
+pub(super) async fn text_at(mount: &Mount, path: &str) -> String {
     let file = find(mount, path)
         .await
         .unwrap_or_else(|error| panic!("{path}: {error}"));
@@ -45,7 +45,7 @@ async fn text_at(mount: &Mount, path: &str) -> String {
 }
 
 /// Returns the path of the only incident.
-async fn incident(mount: &Mount) -> String {
+pub(super) async fn incident(mount: &Mount) -> String {
     let recovered = find(mount, RECOVERY_DIRECTORY).await.unwrap();
     let entries = mount
         .directories()

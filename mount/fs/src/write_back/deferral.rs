@@ -14,6 +14,12 @@
 //! - Queued packs are committed only by the queue, and the queue accepts no data of a file with a pending [`DirectCommit`]. Thus
 //!   neither overtakes the other, and neither waits for the other's commit lock while the cluster is waiting for it.
 //! - A deferred append becomes an entry before any later change does, and before any write lease is returned.
+//!
+//! # Rewrites
+//!
+//! The truncation of `open(O_TRUNC)` is a pack in the write buffer. Like a deferred append, it becomes an entry only when something
+//! must follow it, when it is old, or when the file's lease ends. If the file is closed first, the truncation and the new content
+//! are one entry and one operation, so a crash leaves the old content or the new. Otherwise the close waits for its commit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -25,7 +31,10 @@ use quorumfs_proto::command::{NameUse, Privileges, Signature, Target};
 use quorumfs_proto::lease::{Allowance, Tenure, WriteTerms};
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, FILE_BYTES_MAX, REMOVING_MS, RESERVED_INODES_MAX};
 use quorumfs_proto::query::{DirectoryPage, EntryDetail};
-use quorumfs_proto::{Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Outcome, Query};
+use quorumfs_proto::rules::attributes::without_privileges;
+use quorumfs_proto::{
+    Attributes, Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Outcome, Query,
+};
 
 use super::WriteBack;
 use super::prediction::{Known, predict};
@@ -289,8 +298,12 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Queues the dirty data of `node`, if any. Returns false if the queue does not accept it.
     pub(crate) fn append_content(self: &Arc<Self>, node: &OpenInode<C>, waiting: Waiting) -> bool {
-        if node.state.lock().is_clean() {
-            return true;
+        {
+            let state = node.state.lock();
+            // A shell closes one descriptor of a redirection before anything is written, so a truncation keeps waiting for data.
+            if state.is_clean() || (waiting == Waiting::Nobody && state.buffer.ends_with_truncation()) {
+                return true;
+            }
         }
         let lease = self.mount.leases.lease_number();
         let leased = &mut *self.mount.leases.lock();
@@ -311,11 +324,7 @@ impl<C: Cluster> WriteBack<C> {
             return false;
         };
         // If a file was truncated in order to be rewritten, a crash must not leave it empty.
-        if state.committed_size() == 0
-            && !state.is_unwritten()
-            && waiting == Waiting::Nobody
-            && !leased.queue.is_private(node.inode)
-        {
+        if state.is_left_empty() && waiting == Waiting::Nobody && !leased.queue.is_private(node.inode) {
             return false;
         }
         let are_appends = state
@@ -354,6 +363,9 @@ impl<C: Cluster> WriteBack<C> {
             return false;
         };
         let leased = &mut *self.mount.leases.lock();
+        if let Some(other) = leased.queue.rewrite().filter(|file| file.inode != node.inode) {
+            self.add_appends(&mut leased.queue, other.inode);
+        }
         let state = &mut *node.state.lock();
         let length = data.len() as u64;
         let Some(tenure) = self.admit(leased, lease, node, state, length, Waiting::Nobody) else {
@@ -385,6 +397,46 @@ impl<C: Cluster> WriteBack<C> {
             queue.add_appending(node.inode, Arc::clone(node), bytes);
         }
         true
+    }
+
+    /// Empties `node` without a commit, if it is open for writing and both the settings and the queue allow it. Returns the file's
+    /// committed attributes if the truncation was deferred.
+    pub(crate) fn defer_truncation(&self, node: &OpenInode<C>, privileges: Privileges) -> Option<Attributes> {
+        // Only a committed truncation makes the loss of earlier data irrelevant.
+        if self.mount.options.durability != Durability::Fsync
+            || !self.mount.cluster.write_terms()?.defers_rewrites
+            || self.mount.open.failures.contains(node.inode)
+        {
+            return None;
+        }
+        let lease = self.mount.leases.lease_number()?;
+        let leased = &mut *self.mount.leases.lock();
+        self.queue_other_appends(&mut leased.queue, None);
+        let state = &mut *node.state.lock();
+        if state.page_writers == 0 || state.buffer.bytes_after(state.queued_through) > 0 {
+            return None;
+        }
+        let tenure = self.admit(leased, lease, node, state, 0, Waiting::Nobody)?;
+        // Later changes are predicted from the cache, which would still show the privileges.
+        let is_plain = |file: &Attributes| file.mode == without_privileges(file.mode) && !file.has_capability;
+        let committed = state.committed.clone().filter(is_plain)?;
+        let sequence = self.mount.dirty.truncate(node, state, privileges);
+        state.queue(tenure, sequence, true, false);
+        leased.queue.based_on(&leased.view);
+        leased.queue.begin_rewrite(node.inode, Arc::clone(node));
+        Some(committed)
+    }
+
+    /// If `inode` is being rewritten, queues its truncation together with the data so far. `cp -p` sets attributes before it closes
+    /// the file, and that change would otherwise come between the two.
+    pub(crate) fn queue_rewrite(self: &Arc<Self>, inode: InodeNumber) {
+        let rewrite = self.mount.leases.lock().queue.rewrite();
+        if rewrite.is_some_and(|file| file.inode == inode)
+            && let Some(node) = self.mount.open.find(inode)
+            && !self.defer_content(&node)
+        {
+            node.state.lock().commit_later();
+        }
     }
 
     /// Returns the current tenure if the queue can accept the file's unqueued data plus `more` bytes.
@@ -458,7 +510,13 @@ impl<C: Cluster> WriteBack<C> {
     fn add_appends(&self, queue: &mut WriteBackQueue<OpenInode<C>>, inode: InodeNumber) -> Option<u64> {
         let file = &queue.take_appending(inode)?;
         let state = &mut *file.state.lock();
-        self.mount.dirty.seal_locked(file, state);
+        // Later writes stay unsealed, so that they are still committed by age.
+        if state
+            .queued
+            .is_some_and(|queued| queued.through == Queued::UNSEALED)
+        {
+            self.mount.dirty.seal_locked(file, state);
+        }
         if let Some(queued) = state.queued {
             add_entry(queue, file, state, queued.through);
         }

@@ -25,6 +25,7 @@ use quorumfs_proto::{
 use crate::mount::Mount;
 use crate::queue::Change;
 use crate::send::{ChunkRetries, entry_of};
+use crate::write_buffer::after_truncation;
 use crate::{Cluster, OpenInode};
 
 /// Maximum number of files whose names are remembered. The names take about 3 MiB of memory.
@@ -129,6 +130,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
             let state = file.state.lock();
             (state.buffer.packs_through(u64::MAX), state.queued_attributes())
         });
+        let rewritten = after_truncation(&packs);
         let (parent, name) = match place {
             Some(place) => place,
             None => (self.top(), name_by_number("file", inode)?),
@@ -146,9 +148,10 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 let (copy, path) = self.create_copy(seen, (parent, &name), recovery).await?;
                 let shared_bytes = original
                     .as_ref()
+                    .filter(|_| rewritten.is_none())
                     .map_or(0, |original| original.size.min(seen.size));
                 self.share_content(inode, copy, shared_bytes).await?;
-                for pack in &packs {
+                for pack in rewritten.unwrap_or(&packs) {
                     let mut write = Command::of(Vec::new());
                     let stored = self
                         .mount

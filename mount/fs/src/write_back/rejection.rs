@@ -20,7 +20,7 @@ use super::WriteBack;
 use super::recovery::{Recovery, unless_rejected};
 use crate::failures::ReportedBy;
 use crate::queue::Change;
-use crate::write_buffer::Pack;
+use crate::write_buffer::{Pack, after_truncation};
 use crate::{Cluster, Durability, OpenInode};
 
 /// The state from the first rejection until the entries that followed it are decided.
@@ -46,13 +46,13 @@ impl Incident {
         }
     }
 
-    /// Whether `packs` must not be written to `file`, because they would overwrite committed data during an incident.
+    /// Whether `packs` must not be written to `file`, because they would destroy committed data during an incident.
     pub(super) fn forbids<Put>(&self, file: &crate::handles::SharedInode<Put>, packs: &[Arc<Pack>]) -> bool {
         self.is_open() && !self.diverted.contains(&file.inode) && {
             let state = file.state.lock();
-            let size = state.committed_size();
+            let size = state.committed.as_ref().map_or(0, |committed| committed.size);
             let mut ranges = packs.iter().flat_map(|pack| &pack.ranges);
-            ranges.any(|range| range.file_offset < size)
+            ranges.any(|range| range.file_offset < size) || (size > 0 && after_truncation(packs).is_some())
         }
     }
 }

@@ -16,7 +16,8 @@ const EVICTION_S_MAX: u32 = *WriteBackSettings::EVICTION_S.end();
 // The schema of `DurabilityView` accepts only literals as bounds.
 const _: () = assert!(EVICTION_S_MIN == 3 && EVICTION_S_MAX == 60);
 
-const EXAMPLE: &str = r#"{"durability": "fsync", "eviction_s": 15, "defer_appends": true}"#;
+const EXAMPLE: &str =
+    r#"{"durability": "fsync", "eviction_s": 15, "defer_appends": true, "defer_rewrites": true}"#;
 
 /// Returns only the operations that are needed, so that a cluster without the newer settings still accepts a change of the
 /// durability mode.
@@ -28,6 +29,7 @@ fn operations_of(change: DurabilityChange) -> Result<Vec<Operation>, ApiError> {
             defers_appends: change.defer_appends,
         });
     }
+    operations.extend(change.defer_rewrites.map(Operation::SetDefersRewrites));
     if operations.is_empty() {
         return Err(
             ApiError::bad_request("invalid_setting", "the body has no setting")
@@ -71,10 +73,15 @@ pub(crate) async fn show(caller: Caller) -> Result<Json<DurabilityView>, ApiErro
         Err(FsError::NotSupported) => WriteBackSettings::UPGRADED,
         answer => answer?,
     };
+    let defers_rewrites = match fs_result(access.query(Query::defers_rewrites()).await)? {
+        Err(FsError::NotSupported) => false,
+        answer => answer?,
+    };
     Ok(Json(DurabilityView {
         durability,
         eviction_s: Some(write_back.eviction_s),
         defer_appends: Some(write_back.defers_appends),
+        defer_rewrites: Some(defers_rewrites),
     }))
 }
 

@@ -129,7 +129,7 @@ impl OperationKind {
             Operation::RemoveDirectory { .. } => OperationKind::Rmdir,
             Operation::Rename { .. } => OperationKind::Rename,
             Operation::SetAttributes { .. } => OperationKind::SetAttributes,
-            Operation::Write { .. } => OperationKind::Write,
+            Operation::Write { .. } | Operation::ReplaceContent { .. } => OperationKind::Write,
             Operation::Append { .. } => OperationKind::Append,
             Operation::SetXattr { .. } | Operation::SetObject { .. } => OperationKind::SetXattr,
             Operation::RemoveXattr { .. } => OperationKind::RemoveXattr,
@@ -142,7 +142,9 @@ impl OperationKind {
             Operation::Accessed { .. } => OperationKind::Accessed,
             Operation::SortNames(_) => OperationKind::List,
             Operation::SetQuota { .. } => OperationKind::SetQuota,
-            Operation::SetDurability(_) | Operation::SetWriteBack { .. } => OperationKind::Setting,
+            Operation::SetDurability(_)
+            | Operation::SetWriteBack { .. }
+            | Operation::SetDefersRewrites(_) => OperationKind::Setting,
             Operation::Snapshot(_) | Operation::AdministerSnapshots(_) => OperationKind::Snapshot,
             Operation::Deferred { .. }
             | Operation::DeferredWriteV1 { .. }
@@ -166,7 +168,7 @@ impl OperationKind {
             Query::GetXattr { .. } => OperationKind::GetXattr,
             Query::ListXattrs { .. } => OperationKind::ListXattrs,
             Query::Extents { .. } => OperationKind::Extents,
-            Query::Durability | Query::WriteBack => OperationKind::Setting,
+            Query::Durability | Query::WriteBack | Query::DefersRewrites => OperationKind::Setting,
             Query::Past(_) => OperationKind::Versions,
             Query::Space | Query::SpaceAdvice | Query::Quotas { .. } => OperationKind::Space,
             Query::Locks { .. } | Query::PathLocks { .. } => OperationKind::GetLocks,

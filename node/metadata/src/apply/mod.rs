@@ -28,7 +28,8 @@ use super::command::{Applied, ApplyResult, LogBody, LogCommand};
 use super::fault::{Failure, StorageFault};
 use super::limits::{check_feature_level, level};
 use super::tables::{
-    DefaultDurability, Inodes, LaneRecord, Lanes, LayoutRow, OpenUntilToken, Replicas, Sessions, WriteBack,
+    DefaultDurability, DefersRewrites, Inodes, LaneRecord, Lanes, LayoutRow, OpenUntilToken, Replicas,
+    Sessions, WriteBack,
 };
 use crate::apply::operations::run;
 use crate::compaction::apply::{relocate, rewrite, step_with_chunk};
@@ -183,6 +184,9 @@ impl RowWriter {
         }
         if before == level::FIRST && level >= level::WRITE_LEASES {
             self.put::<WriteBack>(&(), &WriteBackSettings::NEW);
+        }
+        if before == level::FIRST && level >= level::REWRITES {
+            self.put::<DefersRewrites>(&(), &true);
         }
         if before == level::FIRST && level >= level::SPACE {
             self.put_snapshot_settings(SnapshotSettings::NEW);

@@ -7,7 +7,7 @@ use quorumfs_proto::{FsError, Operation, OperationResult, Outcome, Timestamp};
 
 use super::transaction::{Deferred, Transaction};
 use super::writer::RowWriter;
-use crate::content::apply::{allocate, append, copy_range, write};
+use crate::content::apply::{allocate, append, copy_range, replace_content, write};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{COMMAND_FREED_EXTENTS_MAX, level};
 use crate::locks::files::{change_locks, reclaim_locks};
@@ -23,7 +23,7 @@ use crate::sessions::apply::deferred::{
     require_content_version, require_unchanged, require_unwritten, reserve_inodes,
 };
 use crate::sessions::apply::write_leases::record_write_leases;
-use crate::tables::DefaultDurability;
+use crate::tables::{DefaultDurability, DefersRewrites};
 use crate::tokens::apply::confinement::{require_permitted, restrict_privileges};
 use crate::unlinked::apply::release_unlinked;
 
@@ -93,6 +93,12 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
             mtime,
             privileges,
         } => write(transaction, *inode, extents, *mtime, *privileges),
+        Operation::ReplaceContent {
+            inode,
+            extents,
+            mtime,
+            privileges,
+        } => replace_content(transaction, *inode, extents, *mtime, *privileges),
         Operation::Append {
             inode,
             extents,
@@ -145,6 +151,10 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
             defers_appends,
         } => {
             transaction.writer.set_write_back(*eviction_s, *defers_appends)?;
+            Ok(OperationResult::Done)
+        }
+        Operation::SetDefersRewrites(defers) => {
+            transaction.writer.put::<DefersRewrites>(&(), defers);
             Ok(OperationResult::Done)
         }
         Operation::ReserveInodes { count } => reserve_inodes(transaction, *count),

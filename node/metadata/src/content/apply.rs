@@ -59,6 +59,27 @@ pub(crate) fn write(
     Ok(OperationResult::found(inode))
 }
 
+/// Applies [`quorumfs_proto::Operation::ReplaceContent`].
+pub(crate) fn replace_content(
+    transaction: &mut Transaction,
+    target: Target,
+    extents: &[Extent],
+    mtime: Option<Timestamp>,
+    privileges: Privileges,
+) -> Result<OperationResult, Failure> {
+    let inode = regular_file(transaction, target)?;
+    let version = transaction.inode(inode)?.attributes.content_version;
+    truncate(transaction, inode, 0)?;
+    // Both steps share one version, because a mount takes a gap for the write of another session. A cut hides only older versions.
+    transaction.inode_mut(inode)?.attributes.content_version = version;
+    let result = write(transaction, target, extents, mtime, privileges)?;
+    // A write without extents changes neither the version nor ctime. As in `write`, ctime must not become the time of the commit.
+    let now = std::mem::take(&mut transaction.now);
+    transaction.change(inode)?.content_version = version + 1;
+    transaction.now = now;
+    Ok(result)
+}
+
 pub(crate) fn append(
     transaction: &mut Transaction,
     target: Target,

@@ -5,7 +5,7 @@ use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{InodeNumber, SessionId};
 
 use crate::fault::StorageFault;
-use crate::tables::{Evictions, WriteBack, WriteLeases};
+use crate::tables::{DefersRewrites, Evictions, WriteBack, WriteLeases};
 use crate::view::View;
 
 /// Inodes on which a session may hold write leases.
@@ -36,5 +36,10 @@ impl View {
     /// Returns the settings for deferred changes.
     pub fn write_back(&self) -> Result<WriteBackSettings, StorageFault> {
         Ok(self.get::<WriteBack>(&())?.unwrap_or(WriteBackSettings::UPGRADED))
+    }
+
+    /// Whether mounts may defer the truncation of a file that is being rewritten.
+    pub fn defers_rewrites(&self) -> Result<bool, StorageFault> {
+        Ok(self.get::<DefersRewrites>(&())?.unwrap_or(false))
     }
 }

@@ -65,7 +65,7 @@ single_layout! {
     quorumfs_proto::layout::LayoutTable,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
     OmissionRecord, WalkRecord, ClusterKey, MountToken, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>,
-    (), u32, u64, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
+    (), bool, u32, u64, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
     MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget, Token,
     quorumfs_proto::Durability, quorumfs_proto::durability::WriteBackSettings, SnapshotLock, SnapshotSettings,
 }

@@ -309,3 +309,42 @@ fn names_of_extended_attributes_have_a_namespace() {
         node.operate(set_xattr(text)).unwrap();
     }
 }
+
+#[test]
+fn replaced_content_is_one_version() {
+    for (old_extents, offsets, size) in [
+        (0, &[][..], 0),
+        (0, &[0], 2),
+        (2, &[], 0),
+        (2, &[0], 2),
+        (40, &[], 0),
+        (40, &[0, 20], 22),
+    ] {
+        let mut node = Node::at_newest_level(1);
+        let file = fragmented(&mut node, old_extents);
+        let before = node.attributes(file);
+        let mut command = write_chunks(Target::Inode(file), 1, 1000, offsets, 2);
+        let written = command.operations[0].extents().to_vec();
+        command.operations[0] = Operation::ReplaceContent {
+            inode: Target::Inode(file),
+            extents: written.clone(),
+            mtime: None,
+            privileges: Privileges::Keep,
+        };
+        node.call(1, command).0.unwrap();
+        let after = node.attributes(file);
+        assert_eq!(
+            (after.size, after.content_version),
+            (size, before.content_version + 1)
+        );
+        assert_eq!(
+            (after.mtime, after.ctime),
+            (before.mtime, before.ctime.plus_nanoseconds(1))
+        );
+        let visible = |node: &Node| node.view().extents(file, 0, u64::MAX, 8192).unwrap().extents;
+        assert_eq!(visible(&node), written);
+        reclaim_steps(&mut node, file);
+        assert_eq!(visible(&node), written);
+        check_invariants(&node.view());
+    }
+}

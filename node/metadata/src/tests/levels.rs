@@ -152,3 +152,18 @@ fn the_layout_table_needs_its_level_and_its_epoch_and_is_in_the_digest() {
     assert_eq!(digest_with_holder(1), digest_with_holder(1));
     assert_ne!(digest_with_holder(1), digest_with_holder(2));
 }
+
+#[test]
+fn only_new_clusters_defer_rewrites() {
+    assert!(Node::at_newest_level(1).view().defers_rewrites().unwrap());
+    let mut old = Node::with_sessions(1);
+    old.apply(LogBody::RaiseFeatureLevel {
+        level: level::REWRITES - 1,
+    });
+    let allow = || Operation::SetDefersRewrites(true);
+    assert_eq!(old.operate(allow()), Err(FsError::NotSupported));
+    old.apply(LogBody::RaiseFeatureLevel { level: level::NEWEST });
+    assert!(!old.view().defers_rewrites().unwrap());
+    old.operate(allow()).unwrap();
+    assert!(old.view().defers_rewrites().unwrap());
+}

@@ -250,6 +250,12 @@ pub fn changes(session: SessionId, tree: Tree, content_version: u64) -> Vec<Comm
             .chain(transfers(tree, tree))
             .map(|operation| vec![operation]),
     );
+    commands.push(vec![Operation::ReplaceContent {
+        inode,
+        extents: Vec::new(),
+        mtime: None,
+        privileges,
+    }]);
     commands.push(vec![
         Operation::DeferredRemoval {
             at,
@@ -316,6 +322,7 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
         }),
         Operation::SetDurability(Durability::Close),
         Operation::SortNames(tree.root),
+        Operation::SetDefersRewrites(false),
         Operation::SetWriteBack {
             eviction_s: Some(60),
             defers_appends: None,
