@@ -16,7 +16,7 @@ packages=(fio:fio git:git python3:python3)
 if [ "${1:-}" = report ]; then
   shift
   driver=tests/bench/report.py
-  packages+=(tc:iproute2 vde_switch:vde-switch wirefilter:vde-wirefilter)
+  packages+=(tc:iproute2)
   # These options measure nothing, so they need neither root nor a build.
   case " $* " in *" --render "* | *" --help "* | *" -h "*) exec python3 -B "$driver" "$@" ;; esac
 fi

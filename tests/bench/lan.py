@@ -14,7 +14,6 @@ and the speed of the mounts as a share of their earlier speed. Both measure only
 
 Needs root, curl and iproute2. MooseFS needs the Debian packages moosefs-master, moosefs-chunkserver and moosefs-client,
 and CephFS needs ceph-mon, ceph-osd, ceph-mds and ceph-fuse.
---round-trip-ms needs vde-switch and vde-wirefilter, which delay the packets in user space.
 """
 
 import argparse
@@ -119,25 +118,15 @@ class Lan:
     def add_delay(self, number: int, delay_ms: float) -> str:
         """Returns a new bridge, from which packets take `delay_ms` to the switch and as long back."""
         bridge, near, far = f"bridge{number}", f"near{number}", f"far{number}"
-        hub = self.directory / f"hub-{number}"
         run("ip", "-n", self.switch, "link", "add", bridge, "up", "type", "bridge")
         for tap, master in ((near, bridge), (far, "br0")):
             run("ip", "-n", self.switch, "tuntap", "add", tap, "mode", "tap")
             run("ip", "-n", self.switch, "link", "set", tap, "master", master, "up")
-        self.start_tool("vde_switch", "--hub", "--tap", near, "--sock", hub)
-        self.wait_for("the hub", (hub / "ctl").exists)
-        # wirefilter drops fractions of a millisecond, so one direction rounds down and the other makes up for it.
-        delays = ("-d", f"LR{int(delay_ms)}", "-d", f"RL{round(2 * delay_ms) - int(delay_ms)}")
-        self.start_tool("wirefilter", "-v", f"{hub}:tap://{far}", *delays)
+        # With normal priority, busy nodes would lengthen the delay.
+        cable = ("nice", "-n", "-15", sys.executable, Path(__file__).with_name("delay.py"), near, far, delay_ms)
+        spawn(self.cleanup, self.directory / "switch.log", "nsenter", f"--net=/run/netns/{self.switch}", *cable)
+        self.wait_for("the cable", lambda: "state UP" in output(self.switch, "ip", "link", "show", far))
         return bridge
-
-    def start_tool(self, *words: object) -> None:
-        """Runs a part of the switch, which ends when its standard input does."""
-        command = ["nsenter", f"--net=/run/netns/{self.switch}", *map(str, words)]
-        with open(self.directory / "switch.log", "a") as log:
-            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log)
-        self.cleanup.enter_context(process)
-        self.cleanup.callback(process.kill)
 
     def start(self, host: str, *words: object) -> None:
         log = self.directory / f"{len(self.processes)}.log"
@@ -151,7 +140,9 @@ class Lan:
         hide = 'mount --make-private "$0" && mount -t tmpfs none "$0" && exec "$@"'
         self.start(host, "unshare", "-m", "--propagation", "unchanged", "sh", "-c", hide, self.data, *words, point)
         self.wait_for("the mount", point.is_mount)
-        self.cleanup.callback(run, "umount", "--internal-only", "--lazy", point)
+        # The caller may already have unmounted it.
+        unmount = ["umount", "--internal-only", "--lazy", str(point)]
+        self.cleanup.callback(subprocess.run, unmount, capture_output=True, check=False)
         self.mounts.append(point)
         return host
 
