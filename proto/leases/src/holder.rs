@@ -6,10 +6,12 @@
 //! Invariant: if [`SessionLease::held`] returns the same number twice, the lease was held continuously in between, from one
 //! leader.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::lease::{WriteLease, WriteTerms};
+use quorumfs_proto::limits::WRITE_LEASES_MAX;
 
 use crate::{Map, Time};
 
@@ -87,6 +89,8 @@ impl SessionLease {
 
 /// A write lease that was not used for this time is returned when the leader checks for idle leases.
 const IDLE: Duration = Duration::from_millis(600);
+/// The same for a directory whose siblings are in use. It is limited because the lease blocks other mounts if its holder vanishes.
+const IDLE_IN_BUSY_TREE: Duration = Duration::from_secs(10);
 
 /// The write leases of a session: the inodes whose changes it may defer. The leader bounds their number.
 ///
@@ -148,6 +152,31 @@ impl WriteLeases {
         for inode in inodes {
             self.inodes.remove(inode);
         }
+    }
+
+    /// Returns `inodes` without the directories that have a sibling in use, because an application that spreads its files over them
+    /// will soon be back. `parents` pairs directories with their parents.
+    pub fn without_busy_trees(
+        &self,
+        inodes: &[InodeNumber],
+        parents: &[(InodeNumber, InodeNumber)],
+        now: Time,
+    ) -> Vec<InodeNumber> {
+        let used_within = |time: Duration| {
+            parents.iter().filter(move |(inode, parent)| {
+                inode != parent && self.inodes.get(inode).is_some_and(|(_, used)| now < *used + time)
+            })
+        };
+        let busy = BTreeSet::from_iter(used_within(IDLE).map(|(_, parent)| parent));
+        let kept = used_within(IDLE_IN_BUSY_TREE).filter(|(_, parent)| busy.contains(parent));
+        // Leaves room for the leases that are really in use.
+        let has_room = self.inodes.len() < WRITE_LEASES_MAX / 4;
+        let kept = BTreeSet::from_iter(kept.filter(|_| has_room).map(|(inode, _)| inode));
+        inodes
+            .iter()
+            .filter(|inode| !kept.contains(inode))
+            .copied()
+            .collect()
     }
 
     /// Gives up those of `inodes` that are not in use, in response to the recall `number`, and returns these inodes.

@@ -40,7 +40,8 @@ pub struct LeaseOptions {
     pub contended_recalls: u32,
     /// See [`LeaseOptions::contended_recalls`].
     pub contended_for: Duration,
-    /// For this time after another session has used a directory, no write lease is granted on it.
+    /// For this time after another session has used a directory, no write lease is granted on it. An isolated use counts only
+    /// for [`LeaseOptions::idle_check`].
     pub shared_for: Duration,
     /// The interval at which the leader checks whether a holder still uses a write lease.
     pub idle_check: Duration,
@@ -53,6 +54,8 @@ struct Grant {
     epoch: u64,
     /// The value of `next_recall` when the lease was last granted. Recalls with lower numbers predate this grant.
     before_recall: u64,
+    /// Whether the session has only guessed that it will need the inode ([`guesses`]).
+    is_guess: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -95,6 +98,8 @@ struct Pending {
     session: SessionId,
     number: u64,
     index: u64,
+    /// The session that made the change, if it changed names in the inode.
+    names_changed_by: Option<SessionId>,
 }
 
 /// The leader's record of granted leases and open recalls.
@@ -251,6 +256,17 @@ impl LeaseTable {
 
     /// Grants `session` leases on `inodes`, for a response with the state at index `as_of`. Returns true if all were granted.
     pub fn grant(&mut self, session: SessionId, inodes: &[InodeNumber], as_of: u64, now: Time) -> bool {
+        self.add_grants(session, inodes, as_of, false, now)
+    }
+
+    fn add_grants(
+        &mut self,
+        session: SessionId,
+        inodes: &[InodeNumber],
+        as_of: u64,
+        is_guess: bool,
+        now: Time,
+    ) -> bool {
         self.end_if_expired(session, now);
         if !self.has_room(session, inodes.len()) {
             if now < self.swept_at + self.options.length {
@@ -268,11 +284,11 @@ impl LeaseTable {
             session,
             epoch: holder.epoch,
             before_recall: self.next_recall,
+            is_guess,
         };
         let (mut all, valid_from) = (true, holder.valid_from);
         for inode in inodes {
-            let is_contended = self.contention.is_contended(&self.options, *inode, now);
-            if is_contended
+            if self.contention.denies_lease(&self.options, *inode, session, now)
                 || !self.changes.is_current(*inode, as_of)
                 || self.writes.holder(*inode).is_some_and(|holder| holder != session)
             {
@@ -283,7 +299,8 @@ impl LeaseTable {
             match grants.iter_mut().find(|known| known.session == session) {
                 Some(known) => {
                     holder.grants += usize::from(known.epoch < valid_from);
-                    *known = grant;
+                    let is_guess = is_guess && (known.is_guess || known.epoch < valid_from);
+                    *known = Grant { is_guess, ..grant };
                 }
                 None => {
                     grants.push(grant);
@@ -332,9 +349,21 @@ impl LeaseTable {
             self.recall_inode(by, change, now, &mut recalled);
             self.contention.note_change(&self.options, change.inode, by, now);
         }
+        self.open_recalls_of(recalled, index, by, now)
+    }
+
+    fn open_recalls_of(
+        &mut self,
+        recalled: BTreeMap<SessionId, Vec<ChangedInode>>,
+        index: u64,
+        by: SessionId,
+        now: Time,
+    ) -> Vec<(SessionId, Recall)> {
         let recalls = recalled.into_iter();
         recalls
-            .filter_map(|(session, inodes)| Some((session, self.open_recall(session, index, inodes, now)?)))
+            .filter_map(|(session, inodes)| {
+                Some((session, self.open_recall(session, index, by, inodes, now)?))
+            })
             .collect()
     }
 
@@ -352,7 +381,7 @@ impl LeaseTable {
         let before = grants.len();
         grants.retain(|grant| is_valid(&self.sessions, grant, now));
         if grants.iter().any(|grant| grant.session != by) {
-            self.contention.count_recall(&self.options, change.inode, by, now);
+            self.contention.count_change(&self.options, change.inode, by, now);
             for grant in grants.iter().filter(|grant| grant.session != by) {
                 recalled.entry(grant.session).or_default().push(change.clone());
             }
@@ -371,6 +400,7 @@ impl LeaseTable {
         &mut self,
         session: SessionId,
         index: u64,
+        by: SessionId,
         inodes: Vec<ChangedInode>,
         now: Time,
     ) -> Option<Recall> {
@@ -382,6 +412,7 @@ impl LeaseTable {
                 session,
                 number,
                 index,
+                names_changed_by: (!recalled.names.is_empty()).then_some(by),
             });
         }
         Some(holder.open(number, index, RecallScope::Inodes(inodes), now))
@@ -548,6 +579,7 @@ fn remove_ended<T>(
 }
 
 mod contention;
+mod guesses;
 mod reserves;
 mod sharing;
 mod writes;

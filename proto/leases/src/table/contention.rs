@@ -3,11 +3,17 @@
 //! Such an inode is not leased for a while: its calls then cost one round trip each, and wait for no other session.
 //!
 //! By default, eight recalls in a second suspend leases for the next second.
+//!
+//! In two cases the lease still pays. A session that alone causes the recalls keeps it. So do two sessions that take turns at a
+//! directory, because each gets the new attributes with the recall ([`LeaseTable::take_turn`]).
 
 use quorumfs_proto::{InodeNumber, SessionId};
 
-use super::LeaseOptions;
+use super::{LeaseOptions, LeaseTable};
 use crate::{Map, Time};
+
+/// After this many changes in a row by one session, its partner is assumed to have left the directory.
+const STREAK_MAX: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Conflicts {
@@ -16,6 +22,11 @@ struct Conflicts {
     count: u32,
     /// The session that caused the last conflict.
     by: SessionId,
+    /// The number of consecutive conflicts that were changes by that session.
+    streak: u32,
+    /// The session that changed the directory before `by`, and the time until which a third one's change counts.
+    partner: Option<SessionId>,
+    crowded_until: Time,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -30,7 +41,19 @@ impl Contention {
         })
     }
 
-    /// Counts a recall of the leases on `inode`, which a call of the session `by` has caused.
+    /// Whether `session` gets no read lease on `inode` because it is contended.
+    pub(super) fn denies_lease(
+        &self,
+        options: &LeaseOptions,
+        inode: InodeNumber,
+        session: SessionId,
+        now: Time,
+    ) -> bool {
+        self.is_contended(options, inode, now)
+            && !(self.0[&inode].streak > options.contended_recalls / 2 && self.0[&inode].by == session)
+    }
+
+    /// Counts a recall of the write lease on `inode`, which a call of the session `by` has caused.
     pub(super) fn count_recall(
         &mut self,
         options: &LeaseOptions,
@@ -38,6 +61,27 @@ impl Contention {
         by: SessionId,
         now: Time,
     ) {
+        self.count(options, inode, by, now).streak = 0;
+    }
+
+    /// Counts a recall of the read leases on `inode`, which a change by the session `by` has caused.
+    pub(super) fn count_change(
+        &mut self,
+        options: &LeaseOptions,
+        inode: InodeNumber,
+        by: SessionId,
+        now: Time,
+    ) {
+        self.count(options, inode, by, now);
+    }
+
+    fn count(
+        &mut self,
+        options: &LeaseOptions,
+        inode: InodeNumber,
+        by: SessionId,
+        now: Time,
+    ) -> &mut Conflicts {
         let is_over = |counted: &Conflicts| now >= counted.since + options.contended_for;
         if self.0.len() > options.changes_max {
             self.0.retain(|_, counted| !is_over(counted));
@@ -46,15 +90,24 @@ impl Contention {
             since: now,
             count: 0,
             by,
+            streak: 0,
+            partner: None,
+            crowded_until: Time::ZERO,
         };
         let counted = self.0.entry(inode).or_insert(new);
         if is_over(counted) {
             *counted = new;
         }
+        counted.streak = if counted.by == by {
+            counted.streak.saturating_add(1)
+        } else {
+            1
+        };
         (counted.count, counted.by) = (counted.count.saturating_add(1), by);
         if counted.count.is_multiple_of(options.contended_recalls) {
             counted.since = now;
         }
+        counted
     }
 
     /// Records a change of `inode` by the session `by`. While sessions take turns at a contended inode, it stays contended,
@@ -67,7 +120,58 @@ impl Contention {
         now: Time,
     ) {
         if self.is_contended(options, inode, now) && self.0[&inode].by != by {
-            self.count_recall(options, inode, by, now);
+            self.count_change(options, inode, by, now);
         }
+    }
+}
+
+impl LeaseTable {
+    /// Call this before [`LeaseTable::changed`], if the session `by` changes names in `directory` at `index`. If it takes turns with
+    /// one other session that `is_near`, the directory is not contended. Returns that session if its recall may carry the new attributes.
+    ///
+    /// The recall then reveals the change, so nobody else may serve an older state (P5). No third session has a lease or an open recall.
+    /// Neither of the two serves the attributes, or a name that it changes, until the response to its own change has arrived.
+    pub fn take_turn(
+        &mut self,
+        directory: InodeNumber,
+        (index, by): (u64, SessionId),
+        is_near: impl FnOnce(SessionId) -> bool,
+        now: Time,
+    ) -> Option<SessionId> {
+        let conflicts = self.contention.0.get_mut(&directory)?;
+        let is_turn = conflicts.by != by;
+        if is_turn
+            && conflicts
+                .partner
+                .replace(conflicts.by)
+                .is_some_and(|earlier| earlier != by)
+        {
+            conflicts.crowded_until = now + self.options.contended_for;
+        }
+        let is_active = is_turn || conflicts.streak < STREAK_MAX;
+        let partner = conflicts
+            .partner
+            .filter(|_| is_active && conflicts.crowded_until <= now)?;
+        if !is_near(partner)
+            || self
+                .readers(directory, now)
+                .any(|reader| reader != by && reader != partner)
+        {
+            return None;
+        }
+        if is_turn {
+            let conflicts = self.contention.0.get_mut(&directory)?;
+            (conflicts.since, conflicts.count, conflicts.by, conflicts.streak) = (now, 0, by, 0);
+        }
+        let mut pending = self.pending.get(&directory).into_iter().flatten();
+        let is_safe = pending.all(|pending| {
+            pending.session == partner || (pending.session == by && pending.names_changed_by == Some(partner))
+        });
+        if !is_safe || self.wait_for_inherited(partner, now).is_some() {
+            return None;
+        }
+        // The recall leaves before queries can see the change, so a query that reads an earlier state must be repeated.
+        self.writes.ended(index);
+        Some(partner)
     }
 }

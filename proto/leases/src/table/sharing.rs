@@ -3,18 +3,26 @@
 //! Such a directory gets no write lease. A lease there would bounce between the mounts, and a holder that vanishes would block a
 //! path that the others need.
 //!
-//! A use counts for 10 s by default. A new file in such a directory does get a write lease.
+//! By default an isolated use counts for half a second, and a repeated one for 10 s.
+//! A new file in such a directory does get a write lease.
 
 use quorumfs_proto::{InodeNumber, SessionId};
 
 use super::LeaseTable;
 use crate::{Map, Time};
 
-/// Maximum number of directories whose use is remembered, about 16 MiB. Further uses are ignored, which costs only speed.
+/// Maximum number of directories whose use is remembered, about 24 MiB. Further uses are ignored, which costs only speed.
 const DIRECTORIES_MAX: usize = 256 << 10;
 
-/// A session, and the time until which its use of a directory counts.
-type Use = (SessionId, Time);
+/// The recent uses of a directory by one session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Use {
+    session: SessionId,
+    /// The time until which the uses count.
+    counts_until: Time,
+    /// The time until which a further use is a repetition.
+    known_until: Time,
+}
 
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
@@ -26,19 +34,19 @@ pub(super) struct Sharing {
 impl Sharing {
     pub(super) fn is_used_by_others(&self, directory: InodeNumber, session: SessionId, now: Time) -> bool {
         let mut uses = self.uses.get(&directory).into_iter().flatten().flatten();
-        uses.any(|(user, until)| *user != session && *until > now)
+        uses.any(|used| used.session != session && used.counts_until > now)
     }
 
     /// Forgets the uses by a session that was closed, so that a new mount on the same machine is not slowed down by them.
     pub(super) fn forget(&mut self, session: SessionId) {
         for used in self.uses.values_mut().flatten() {
-            used.take_if(|(user, _)| *user == session);
+            used.take_if(|used| used.session == session);
         }
     }
 
     pub(super) fn expire(&mut self, now: Time) {
         self.uses
-            .retain(|_, uses| uses.iter().flatten().any(|(_, until)| *until > now));
+            .retain(|_, uses| uses.iter().flatten().any(|used| used.known_until > now));
     }
 }
 
@@ -52,9 +60,25 @@ impl LeaseTable {
             return;
         }
         let [last, before] = uses.entry(directory).or_default();
-        if last.is_some_and(|(user, _)| user != session) {
+        let known_until = now + self.options.shared_for;
+        let earlier = [*last, *before]
+            .into_iter()
+            .flatten()
+            .filter(|used| used.known_until > now);
+        let counts_until = match earlier.clone().find(|used| used.session == session) {
+            // The calls of one `ls` are one use.
+            Some(own) if now < own.counts_until && own.counts_until < own.known_until => own.counts_until,
+            // With two other users, this session's earlier use may have been forgotten.
+            None if earlier.count() < 2 => now + self.options.idle_check,
+            _ => known_until,
+        };
+        if last.is_some_and(|used| used.session != session) {
             *before = *last;
         }
-        *last = Some((session, now + self.options.shared_for));
+        *last = Some(Use {
+            session,
+            counts_until,
+            known_until,
+        });
     }
 }

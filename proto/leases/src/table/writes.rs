@@ -97,7 +97,7 @@ impl Writes {
         self.ended_at = through;
     }
 
-    fn is_needed_by_others(&self, inode: InodeNumber, session: SessionId) -> bool {
+    pub(super) fn is_needed_by_others(&self, inode: InodeNumber, session: SessionId) -> bool {
         let needs = |inode| self.needed.get(&inode);
         let others = |sessions: &SmallVec<[SessionId; 1]>| sessions.iter().any(|other| *other != session);
         [inode, ANY_DIRECTORY].into_iter().filter_map(needs).any(others)
@@ -167,7 +167,7 @@ impl LeaseTable {
     }
 
     /// Returns the sessions that have a valid read lease on `inode`.
-    fn readers(&self, inode: InodeNumber, now: Time) -> impl Iterator<Item = SessionId> {
+    pub(super) fn readers(&self, inode: InodeNumber, now: Time) -> impl Iterator<Item = SessionId> {
         let grants = self.grants.get(&inode).into_iter().flatten();
         let valid = grants.filter(move |grant| is_valid(&self.sessions, grant, now));
         valid.map(|grant| grant.session)
