@@ -122,6 +122,7 @@ impl Statistics {
             dirty_bytes,
             uploads: None,
             downloads: None,
+            requests: None,
             failed_tasks: self.failed_tasks(),
         }
     }

@@ -121,6 +121,8 @@ pub enum Query {
     },
     /// Requests whether mounts may defer rewrites: [`Reply::DefersRewrites`].
     DefersRewrites,
+    /// Requests up to [`GUESSES_MAX`] things ahead of their use, from a leader that has announced this query: [`Reply::Prefetched`].
+    Prefetch(Vec<Guess>),
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -201,9 +203,26 @@ pub enum Reply {
     Keys(KeyPage),
     /// Whether mounts may defer rewrites.
     DefersRewrites(bool),
+    /// The reply to each guess, in order; `None` for a refusal.
+    Prefetched(Vec<Option<Guessed>>),
 }
 
 impl Reply {
+    /// Returns all extents in the reply, in order.
+    pub fn extents(&self) -> Vec<Extent> {
+        match self {
+            Reply::Extents(page) => page.extents.clone(),
+            Reply::Prefetched(replies) => {
+                let extents = replies.iter().flat_map(|reply| match reply {
+                    Some(Guessed::Extents(page)) => &page.extents[..],
+                    _ => &[],
+                });
+                extents.copied().collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns the attributes contained in a lookup reply or a directory listing.
     pub fn found(&self) -> impl Iterator<Item = &Attributes> {
         let (one, entries) = match self {
@@ -462,4 +481,57 @@ pub struct Space {
     pub available_bytes: u64,
     /// Inodes in use.
     pub inodes: u64,
+}
+
+/// Maximum number of guesses in one query.
+pub const GUESSES_MAX: usize = 512;
+
+/// A request for something that an application will probably need next. The leader refuses it instead of waiting for another session's
+/// deferred changes or reporting an error, and a lease covers everything that it returns.
+///
+/// The order of the variants is part of the encoding: append, never reorder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Guess {
+    /// Requests a page of entries with their attributes: [`Guessed::Listing`].
+    Listing {
+        /// Inode number of the directory.
+        inode: InodeNumber,
+        /// Entries after this cookie; 0 for the first.
+        after: u64,
+        /// Approximate size of the page.
+        bytes_max: u32,
+    },
+    /// Requests the first extents of a file: [`Guessed::Extents`].
+    Extents(InodeNumber),
+    /// Requests a write lease, which comes with the response's other leases if it is granted: [`Guessed::Attributes`].
+    WriteLease(InodeNumber),
+}
+
+impl Guess {
+    /// Returns the inode that the guess is about.
+    pub fn inode(self) -> InodeNumber {
+        let (Guess::Listing { inode, .. } | Guess::Extents(inode) | Guess::WriteLease(inode)) = self;
+        inode
+    }
+}
+
+/// The reply to a [`Guess`] that was not refused.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Guessed {
+    /// A directory and its entries. An entry that cannot be leased has no attributes.
+    Listing(Attributes, DirectoryPage),
+    /// The first extents of a file.
+    Extents(ExtentsPage),
+    /// The attributes of an inode.
+    Attributes(Attributes),
+}
+
+impl Guessed {
+    /// Returns the attributes of the inode that the guess was about.
+    pub fn attributes(&self) -> &Attributes {
+        let (Guessed::Listing(attributes, _)
+        | Guessed::Extents(ExtentsPage { attributes, .. })
+        | Guessed::Attributes(attributes)) = self;
+        attributes
+    }
 }

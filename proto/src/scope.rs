@@ -159,7 +159,9 @@ impl Scope {
             | Query::Locks { inode }
             | Query::Quotas { inode } => Ok(Some(*inode)),
             Query::Space | Query::Durability | Query::WriteBack | Query::DefersRewrites => Ok(None),
-            Query::PathLocks { .. }
+            // A prefetch is executed as ordinary queries, each of which is checked.
+            Query::Prefetch(_)
+            | Query::PathLocks { .. }
             | Query::Past(_)
             | Query::SpaceAdvice
             | Query::Object { .. }

@@ -14,9 +14,7 @@ use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use quorumfs_proto::codec;
 use quorumfs_proto::lease::{Recall, RecallScope};
-use quorumfs_proto::{
-    ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, Reply, SessionId, limits,
-};
+use quorumfs_proto::{ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, limits};
 use quorumfs_wire::calls::with_notices;
 use quorumfs_wire::{CallRequest, CallResponse, ClientStatistics, UnlinkedQuestion};
 use tokio_stream::wrappers::ReceiverStream;
@@ -68,6 +66,7 @@ impl Protocol for Calls {
     fn prepare(request: &mut CallRequest, cluster: &Cluster, announced: &mut u64) {
         let lease = cluster.lease();
         lease.describe(request);
+        request.round_trip_us = u32::try_from(cluster.clock().round_trip().as_micros()).unwrap_or(u32::MAX);
         request.takes_leases = lease.holder().is_some();
         request.accepts_partial_listings = request.takes_leases;
         request.takes_write_leases = lease.queue().is_some();
@@ -89,6 +88,9 @@ impl Protocol for Calls {
             cluster
                 .checks_allocations
                 .store(view.checks_allocations, Ordering::Relaxed);
+            cluster
+                .serves_prefetches
+                .store(view.serves_prefetches, Ordering::Relaxed);
         } else if let Some(update) = &response.groups {
             cluster.nodes(|nodes| nodes.learn_groups(update));
         } else if response.keep_alive_now {
@@ -120,6 +122,8 @@ impl Protocol for Calls {
     fn ended(cluster: &Arc<Cluster>) {
         cluster.nodes(NodeAddresses::forbid_stand_ins);
         cluster.checks_allocations.store(false, Ordering::Relaxed);
+        cluster.serves_prefetches.store(false, Ordering::Relaxed);
+        cluster.clock().forget_round_trip();
         let lease = cluster.lease();
         let Some(holder) = lease.holder() else {
             return;
@@ -212,10 +216,10 @@ impl LeaderLink<Calls> {
             // The response to a resent call may reflect an earlier state.
             lease: lease.filter(|_| sends == 1),
         };
-        if let ClientResponse::Reply(Ok(Reply::Extents(page))) = &reply.value
+        if let ClientResponse::Reply(Ok(answer)) = &reply.value
             && !response.tickets.is_empty()
         {
-            self.cluster().tickets.keep(&page.extents, &response.tickets);
+            self.cluster().tickets.keep(&answer.extents(), &response.tickets);
         }
         Some((reply, sends))
     }
@@ -248,14 +252,18 @@ impl LeaderLink<Calls> {
                 let files = inode_numbers(&notice.removed_late);
                 std::future::ready(holder.in_use(&files)).boxed()
             }
-            RecallScope::Inodes(recalled) => holder.recall(recall.index, recalled),
+            RecallScope::Inodes(recalled) => {
+                let updated: Vec<_> = codec::decode(&notice.updated).unwrap_or_default();
+                holder.recall_updating(recall.index, recalled, &updated)
+            }
             RecallScope::Writes(none) if none.is_empty() => holder.commit_all().map(|()| Vec::new()).boxed(),
             RecallScope::Writes(inodes) => {
                 lease.give_up_writes(number, inodes);
                 commit().map(|_| Vec::new()).boxed()
             }
             RecallScope::IdleWrites(inodes) => {
-                let idle = lease.give_up_idle_writes(number, inodes);
+                let parents = holder.parents(inodes);
+                let idle = lease.give_up_idle_writes(number, inodes, &parents);
                 // An idle directory may still contain new inodes whose changes are deferred.
                 let queue = lease.queue().filter(|_| !idle.is_empty());
                 let committed = OptionFuture::from(queue.map(|queue| queue.commit_for_idle(&idle)));

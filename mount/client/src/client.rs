@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorumfs_api::statistics::ClientStatistics;
+use parking_lot::Mutex;
+use quorumfs_api::statistics::{ClientStatistics, RequestStatistics};
 use quorumfs_flow::Activity;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::lease::{WriteLease, WriteTerms};
@@ -63,6 +64,7 @@ struct Inner {
     chunk_reader: ChunkReader,
     keep_alive: Arc<KeepAlive>,
     queries: Semaphore,
+    requests: Mutex<RequestStatistics>,
     call_timeout: Option<Duration>,
     /// Never advances: the timeout of a query is a fixed time.
     no_progress: Activity,
@@ -173,6 +175,7 @@ impl Client {
                 cluster,
                 mutator,
                 keep_alive,
+                requests: Mutex::default(),
                 queries: Semaphore::new(QUERIES_MAX),
                 call_timeout: options.call_timeout,
                 no_progress: Activity::default(),
@@ -329,6 +332,7 @@ impl crate::interface::Cluster for Client {
         command: Command,
         stored: &[FreshChunk],
     ) -> Covered<Result<Outcome, FsError>> {
+        self.inner.requests.lock().commands += 1;
         let decided = Box::pin(
             self.bounded_by_silence(&self.inner.cluster.space_progress, async {
                 Ok(self.inner.mutator.mutate(command, stored).await)
@@ -342,6 +346,10 @@ impl crate::interface::Cluster for Client {
     /// # Errors
     /// The error returned by the cluster; [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
     async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
+        match query {
+            Query::Prefetch(_) => self.inner.requests.lock().prefetches += 1,
+            _ => self.inner.requests.lock().queries += 1,
+        }
         let answered = Box::pin(self.bounded_by_silence(&self.inner.no_progress, async {
             let _permit = match has_reserve() {
                 true => None,
@@ -418,6 +426,21 @@ impl crate::interface::Cluster for Client {
             .load(std::sync::atomic::Ordering::Relaxed)
     }
 
+    fn serves_prefetches(&self) -> bool {
+        self.inner
+            .cluster
+            .serves_prefetches
+            .load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    fn round_trip(&self) -> Duration {
+        self.inner.cluster.clock().round_trip()
+    }
+
+    fn request_statistics(&self) -> RequestStatistics {
+        *self.inner.requests.lock()
+    }
+
     fn put_progress(&self) -> Activity {
         Client::put_progress(self).clone()
     }
@@ -428,6 +451,7 @@ impl crate::interface::Cluster for Client {
     /// [`FsError::Stale`] if the nodes do not have the chunk (any more): look up the extents again. [`FsError::Io`] if all
     /// replicas are corrupt. [`FsError::InvalidArgument`] if the range is out of bounds. [`FsError::TimedOut`].
     async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
+        self.inner.requests.lock().reads += 1;
         Box::pin(self.bounded_by_silence(
             self.read_progress(),
             self.inner.chunk_reader.get(ChunkPart {
@@ -440,6 +464,7 @@ impl crate::interface::Cluster for Client {
     }
 
     async fn get_parts(&self, parts: &[ChunkPart]) -> Result<Vec<Bytes>, FsError> {
+        self.inner.requests.lock().reads += 1;
         let reading = self.inner.chunk_reader.get_parts(parts);
         Box::pin(self.bounded_by_silence(self.read_progress(), reading)).await
     }

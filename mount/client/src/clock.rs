@@ -8,7 +8,7 @@
 //! timestamp of any acknowledged change; the time never decreases ([`SteadyTime`]), unless the cluster returns from a wrong date;
 //! the wall clock of this machine is not used after the leader has sent its time.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use quorumfs_proto::{SteadyTime, Timestamp};
@@ -26,10 +26,14 @@ struct State {
     /// Offset of the leader's clock (nanoseconds since 1970) from this machine's uptime.
     ahead_ns: Option<i64>,
     time: SteadyTime,
+    /// The shortest time from a request to its response.
+    round_trip: Option<Duration>,
 }
 
 impl State {
     fn update(&mut self, sent_at: BootTime, received_at: BootTime, clock_ns: i64) {
+        let took = received_at.saturating_sub(sent_at);
+        self.round_trip = Some(self.round_trip.map_or(took, |shortest| shortest.min(took)));
         let least = clock_ns.saturating_sub(in_ns(received_at));
         let most = clock_ns.saturating_sub(in_ns(sent_at)).max(least);
         self.ahead_ns = Some(self.ahead_ns.map_or(least, |ahead| ahead.clamp(least, most)));
@@ -51,6 +55,16 @@ impl LeaderClock {
             let mut state = self.state.lock();
             state.update(sent_at, boot_time(), clock_ns);
         }
+    }
+
+    /// Returns the shortest round trip to the leader, or zero if none was measured.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.state.lock().round_trip.unwrap_or_default()
+    }
+
+    /// Forgets the round trip, because the next stream may take another path.
+    pub(crate) fn forget_round_trip(&self) {
+        self.state.lock().round_trip = None;
     }
 
     /// Returns the time; before a leader has sent its time (older versions do not), that of this machine.

@@ -78,6 +78,8 @@ pub(crate) struct Cluster {
     pub(crate) space_progress: Activity,
     /// Whether the leader has announced that it checks the space for allocations.
     pub(crate) checks_allocations: AtomicBool,
+    /// Whether the leader has announced that it answers guesses.
+    pub(crate) serves_prefetches: AtomicBool,
     /// With a mount token, this is set before the first leader is known.
     grant: OnceLock<Grant>,
     pub(crate) tickets: Tickets,

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use quorumfs_api::statistics::RequestStatistics;
 use quorumfs_flow::Activity;
 
 use quorumfs_proto::chunk::FilePlace;
@@ -12,7 +13,7 @@ use quorumfs_proto::lease::{ChangedInode, WriteLease, WriteTerms};
 use quorumfs_proto::query::{Reply, TakeReply, TypedQuery};
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{
-    ChunkId, Command, FsError, InodeNumber, NewChunk, Outcome, Query, SessionId, Timestamp,
+    Attributes, ChunkId, Command, FsError, InodeNumber, NewChunk, Outcome, Query, SessionId, Timestamp,
 };
 
 /// A range of a chunk.
@@ -34,6 +35,21 @@ pub trait LeaseHolder: Send + Sync + 'static {
     /// Immediately invalidates the state that the change at `index` has made stale. The future resolves once the kernel has
     /// dropped that state too, and returns the inodes for which no other name is cached.
     fn recall(&self, index: u64, inodes: &[ChangedInode]) -> BoxFuture<'static, Vec<InodeNumber>>;
+
+    /// Like [`LeaseHolder::recall`], but the `updated` attributes of recalled directories may take the place of the stale ones.
+    fn recall_updating(
+        &self,
+        index: u64,
+        inodes: &[ChangedInode],
+        _updated: &[Attributes],
+    ) -> BoxFuture<'static, Vec<InodeNumber>> {
+        self.recall(index, inodes)
+    }
+
+    /// Returns the cached directories among `inodes`, each with its parent.
+    fn parents(&self, _inodes: &[InodeNumber]) -> Vec<(InodeNumber, InodeNumber)> {
+        Vec::new()
+    }
 
     /// Immediately invalidates everything. The future resolves to true once the kernel has done so too, or to false if that is
     /// not possible before the leases expire.
@@ -180,6 +196,21 @@ pub trait Cluster: Send + Sync + 'static {
     /// Whether the leader checks that an allocation fits on the disks, and waits for space that is being freed.
     fn checks_allocations(&self) -> bool {
         false
+    }
+
+    /// Whether the leader answers [`Query::Prefetch`].
+    fn serves_prefetches(&self) -> bool {
+        false
+    }
+
+    /// Returns the shortest round trip to the leader, or zero if it is unknown.
+    fn round_trip(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Returns the numbers of requests so far, without those of guesses and their hits.
+    fn request_statistics(&self) -> RequestStatistics {
+        RequestStatistics::default()
     }
 
     /// Returns the record of when puts last made progress.

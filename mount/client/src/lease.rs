@@ -127,9 +127,16 @@ impl Lease {
     }
 
     /// Gives up those write leases on `inodes` that are not in use, in response to recall `number`, and returns them.
-    pub(crate) fn give_up_idle_writes(&self, number: u64, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
+    pub(crate) fn give_up_idle_writes(
+        &self,
+        number: u64,
+        inodes: &[InodeNumber],
+        parents: &[(InodeNumber, InodeNumber)],
+    ) -> Vec<InodeNumber> {
         let mut state = self.state.lock();
-        let idle = state.writes.give_up_idle(number, inodes, boot_time());
+        let now = boot_time();
+        let inodes = state.writes.without_busy_trees(inodes, parents, now);
+        let idle = state.writes.give_up_idle(number, &inodes, now);
         state.owes_writes = !state.writes.is_empty();
         idle
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use openraft::{Config, SnapshotPolicy};
 use quorumfs_blocks::disk::reserve::{LOG_FILE_BYTES_MAX, log_unit_bytes};
 use quorumfs_proto::lease::ChangedInode;
-use quorumfs_proto::{ClusterId, InodeNumber, NodeId, SessionId};
+use quorumfs_proto::{Attributes, ClusterId, InodeNumber, NodeId, SessionId};
 
 use super::wal::{WalOptions, WriterContext};
 use quorumfs_metadata::Position;
@@ -49,8 +49,8 @@ impl Default for Timings {
 /// Receives notifications of applied changes. Must not block.
 pub trait Observer: fmt::Debug + Send + Sync {
     /// Reports that an entry has changed these inodes, before readers can see the change. The session `by` learns of the change
-    /// from its command's outcome.
-    fn changed(&self, index: u64, by: Option<SessionId>, inodes: &[ChangedInode]);
+    /// from its command's outcome, which has the `touched` attributes.
+    fn changed(&self, index: u64, by: Option<SessionId>, inodes: &[ChangedInode], touched: &[Attributes]);
 
     /// The locks on these files have changed, and these sessions must recheck them.
     fn locks_changed(&self, news: &[(SessionId, InodeNumber)]);
@@ -61,7 +61,14 @@ pub trait Observer: fmt::Debug + Send + Sync {
 pub struct NoObserver;
 
 impl Observer for NoObserver {
-    fn changed(&self, _index: u64, _by: Option<SessionId>, _inodes: &[ChangedInode]) {}
+    fn changed(
+        &self,
+        _index: u64,
+        _by: Option<SessionId>,
+        _inodes: &[ChangedInode],
+        _touched: &[Attributes],
+    ) {
+    }
 
     fn locks_changed(&self, _news: &[(SessionId, InodeNumber)]) {}
 }

@@ -164,7 +164,11 @@ impl StateMachine {
                     consequences.dead.extend(applied.effects.dead);
                     let (by, changed) = (applied.effects.changed_by, &applied.effects.changed);
                     if !changed.is_empty() {
-                        self.outlets.observer.changed(log_id.index, by, changed);
+                        let touched = match &applied.result {
+                            ApplyResult::Outcome(Ok(outcome)) => &outcome.touched[..],
+                            _ => &[],
+                        };
+                        self.outlets.observer.changed(log_id.index, by, changed, touched);
                     }
                     applied.result
                 }

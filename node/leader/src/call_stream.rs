@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use quorumfs_proto::lease::Recall;
-use quorumfs_proto::{InodeNumber, Refusal, SessionId, SessionSecret, Sha256};
+use quorumfs_proto::{Attributes, InodeNumber, Refusal, SessionId, SessionSecret, Sha256};
 use quorumfs_wire as wire;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -53,8 +53,8 @@ pub struct CallStream {
 /// An unsolicited message from the leader to a client.
 #[derive(Debug)]
 pub enum Notice {
-    /// Leases are recalled.
-    Recall(Recall),
+    /// Leases are recalled. The client may cache these new attributes of recalled directories.
+    Recall(Recall, Vec<Attributes>),
     /// A request to commit, with an occasion that newer clients act on.
     Request(Recall, Occasion),
     /// The locks on a file have changed.

@@ -9,6 +9,8 @@
 //! requires the directory of a multipart upload, removes it and names the object; if a later command would not fit its quota, the
 //! leader frees the parts first.
 
+mod prefetch;
+
 use std::sync::Arc;
 
 use futures::FutureExt as _;
@@ -16,16 +18,14 @@ use futures::future::OptionFuture;
 use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
-use quorumfs_metadata::{ApplyResult, Failure, LeaseRecordChange, LogBody, TokenId, View, level};
+use quorumfs_metadata::{Failure, LogBody, TokenId, View, level};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
-use quorumfs_proto::query::DirectoryPage;
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
-    Attributes, ClientResponse, Command, FsError, InodeNumber, Name, Operation, Query, Refusal, Reply,
-    SessionId,
+    ClientResponse, Command, FsError, InodeNumber, Name, Operation, Query, Refusal, Reply, SessionId,
 };
 use quorumfs_wire::{CallRequest, LeaseGrant};
 use tracing::{debug, info, instrument};
@@ -34,7 +34,6 @@ use super::footprint;
 use super::leases::{Admission, LeaseCall, Leases, WriteOffer};
 use super::names::NamesInUse;
 use super::read::ReadPath;
-use super::removals::{self, Removers};
 use super::rewrite::Rewriter;
 use super::sessions::{RECLAIM_WORK_MAX, SessionTracker};
 use super::snapshots::SnapshotKeeper;
@@ -56,8 +55,6 @@ pub struct LeaderCalls {
     pub leases: Arc<Leases>,
     /// Locks on the names that running commands use.
     pub names: NamesInUse,
-    /// The sessions that have removed a name recently.
-    pub removing: Removers,
     /// Commits commands, compacting extents first if necessary.
     pub rewriter: Arc<Rewriter>,
     /// Commits all other changes.
@@ -300,9 +297,6 @@ impl LeaderCalls {
         command: &mut Command,
         holding: Holding,
     ) -> Option<WantedWrites> {
-        if holding >= Holding::AllChanges {
-            self.removing.note(session, command);
-        }
         let mut wanted = WantedWrites::by(command, holding);
         let inodes = self.leases.select_writes(session, &mut wanted);
         let new_kinds = wanted.new_kinds();
@@ -364,6 +358,9 @@ impl LeaderCalls {
             self.snapshots.note_read(query);
         }
         match query {
+            Query::Prefetch(guesses) => {
+                return Box::pin(self.prefetch(session, guesses, token, call, request)).await;
+            }
             Query::Attributes { inode } => self.leases.wait_for_late_removal(*inode).await,
             Query::Identify { .. } => Box::pin(self.recall_reachable(session, token)).await,
             _ => {}
@@ -419,20 +416,8 @@ impl LeaderCalls {
             // notice.
             self.leases.locks_changed(&[(decider, *inode)]);
         }
-        let (mut offer, mut _offered) = (None, None);
-        if let (Query::ReadDirectory { inode, .. }, Ok(Reply::Entries(page))) = (query, &answer)
-            && !inode.is_past()
-            && let Some(removed) = self.removing.directories(session)
-        {
-            let directories = self.directories_to_empty(session, removed, *inode, page).await;
-            // Keep other sessions from recording leases on these directories meanwhile, because a new leader trusts the later record.
-            _offered = Some(
-                self.leases
-                    .need(session, &ShownInodes::These(directories.clone())),
-            );
-            offer = self.offer_for_listing(session, directories, request).await;
-        }
-        let grant = call.map(|call| self.leases.grant(&call, &shown, as_of, offer));
+
+        let grant = call.map(|call| self.leases.grant(&call, &shown, as_of, None));
         Ok((ClientResponse::Reply(answer), grant))
     }
 
@@ -450,61 +435,6 @@ impl LeaderCalls {
             .leases
             .admit(session, Admission::InTurn, || reachable.clone());
         drop(recalling.await);
-    }
-
-    /// Returns the directories that `session` will probably empty after listing `directory`. `removed` is the number of directories
-    /// that it has removed recently.
-    async fn directories_to_empty(
-        &self,
-        session: SessionId,
-        removed: usize,
-        directory: InodeNumber,
-        page: &DirectoryPage,
-    ) -> Vec<InodeNumber> {
-        let mut directories = removals::listed(directory, page);
-        let is_held = |inode| self.leases.writer(inode) == Some(session);
-        if removed > 1
-            && !directories.iter().copied().all(is_held)
-            && let view = self.context.view()
-            && let Ok(Attributes { parent, .. }) = view.attributes(directory)
-            && is_held(parent)
-        {
-            let walking = self
-                .read_path
-                .query_reads
-                .run(move || removals::following(&view, parent, directory, removed));
-            directories.extend(walking.await.unwrap_or_default());
-            directories.sort_unstable();
-            directories.dedup();
-        }
-        directories
-    }
-
-    /// Records write leases on a listed directory and on those that follow it, whose own listings then need no log entry.
-    async fn offer_for_listing(
-        &self,
-        session: SessionId,
-        directories: Vec<InodeNumber>,
-        request: &CallRequest,
-    ) -> Option<WriteOffer> {
-        let holding =
-            Some(self.holding(&self.context.view(), request)).filter(|it| *it >= Holding::AllChanges)?;
-        let mut wanted = WantedWrites {
-            directories,
-            ..WantedWrites::default()
-        };
-        let inodes = self.leases.select_writes(session, &mut wanted);
-        let mut recorded_at = None;
-        if !inodes.is_empty() {
-            let change = LeaseRecordChange::Add(inodes);
-            let recording = self
-                .write_path
-                .housekeep(LogBody::WriteLeases { session, change });
-            if let Ok(ApplyResult::Outcome(Ok(outcome))) = recording.await {
-                recorded_at = Some(outcome.index);
-            }
-        }
-        self.offer(session, &wanted, recorded_at, holding)
     }
 }
 

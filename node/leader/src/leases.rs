@@ -25,8 +25,8 @@ use quorumfs_leases::wanted::WantedWrites;
 use quorumfs_metadata::{Failure, RecordedLeases, View};
 use quorumfs_proto::lease::{Allowance, ChangedInode, Recall};
 use quorumfs_proto::limits::LEASE_MS;
-use quorumfs_proto::query::DirectoryPage;
-use quorumfs_proto::{InodeNumber, SessionId};
+use quorumfs_proto::query::{DirectoryPage, Guessed};
+use quorumfs_proto::{Attributes, InodeNumber, SessionId};
 use quorumfs_wire::{CallRequest, LeaseGrant};
 use tokio::sync::{Notify, mpsc};
 use tracing::{debug, warn};
@@ -57,6 +57,9 @@ const COMMIT_TIME_MAX: Duration = Duration::from_millis(2 * LEASE_MS as u64);
 /// If a session's lease has less time left than this, its query is confirmed by a quorum, which renews the lease.
 const UNCONFIRMED_LEASE_MIN: Duration = Duration::from_millis(LEASE_MS as u64 * 3 / 4);
 
+/// The queries that a new file costs in a directory without a lease. A recall pays if it is quicker than these.
+const QUERIES_PER_FILE: u32 = 4;
+
 /// The leases that this node has granted as leader.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Leases {
@@ -70,6 +73,8 @@ struct State {
     table: LeaseTable,
     /// The most recent stream of each session that takes leases.
     streams: HashMap<SessionId, mpsc::WeakSender<Notice>>,
+    /// The round trip that each of these sessions has reported, in microseconds; 0 if it has reported none.
+    round_trips: HashMap<SessionId, u32>,
     /// The number of attempts to send a recall, including repeated and failed ones.
     recalls: u64,
     /// The sequence numbers of unacknowledged commit requests.
@@ -107,6 +112,7 @@ impl Default for Leases {
             state: Mutex::new(State {
                 table: LeaseTable::new(OPTIONS),
                 streams: HashMap::new(),
+                round_trips: HashMap::new(),
                 recalls: 0,
                 committing: HashSet::new(),
                 removing: Vec::new(),
@@ -155,6 +161,7 @@ impl Leases {
                 state.table.inherit_allowance(*session, spaces, now);
             }
             state.streams.clear();
+            state.round_trips.clear();
         }
         Ok(())
     }
@@ -174,9 +181,16 @@ impl Leases {
     }
 
     /// Records a call of `session` on `stream`.
-    pub fn begin_call(&self, session: SessionId, stream: &CallStream, term: u64) -> LeaseCall {
+    pub fn begin_call(
+        &self,
+        session: SessionId,
+        stream: &CallStream,
+        term: u64,
+        round_trip_us: u32,
+    ) -> LeaseCall {
         let arrived = self.now();
         let mut state = self.state.lock();
+        state.round_trips.insert(session, round_trip_us);
         if !state
             .streams
             .get(&session)
@@ -287,6 +301,62 @@ impl Leases {
         as_of: u64,
         offer: Option<WriteOffer>,
     ) -> LeaseGrant {
+        self.grant_with(call, as_of, offer, |table, now| matches!(shown, ShownInodes::These(inodes) if table.grant(call.session, inodes, as_of, now)))
+    }
+
+    /// Like [`Leases::grant`], for the `replies` to guesses. Removes from them whatever cannot be leased immediately.
+    pub fn grant_guesses(
+        &self,
+        call: &LeaseCall,
+        replies: &mut Vec<Option<Guessed>>,
+        as_of: u64,
+        offer: Option<WriteOffer>,
+    ) -> LeaseGrant {
+        let mut grant = self.grant_with(call, as_of, offer, |table, now| {
+            let mut is_granted = |inode| table.grant_guess(call.session, inode, as_of, now);
+            for reply in replies.iter_mut() {
+                reply.take_if(|reply| !is_granted(reply.attributes().inode));
+                if let Some(Guessed::Listing(_, page)) = reply {
+                    for entry in &mut page.entries {
+                        entry
+                            .attributes
+                            .take_if(|attributes| !is_granted(attributes.inode));
+                    }
+                }
+            }
+            // A refused inode must not get its write lease.
+            false
+        });
+        grant.covers = grant.lease_ms > 0;
+        if !grant.covers {
+            replies.clear();
+        }
+        grant
+    }
+
+    /// Whether `session` could get a write lease on `inode` before it changes it.
+    pub fn may_write_ahead(&self, session: SessionId, inode: InodeNumber) -> bool {
+        self.state
+            .lock()
+            .table
+            .may_write_ahead(session, inode, self.now())
+    }
+
+    /// See [`LeaseTable::recall_guesses`].
+    pub fn recall_guesses(&self, session: SessionId, inodes: &[ChangedInode], index: u64) {
+        let mut state = self.state.lock();
+        let recalls = state.table.recall_guesses(session, inodes, index, self.now());
+        state.send_all(recalls);
+    }
+
+    /// Builds the grant for a response. `cover` grants its read leases, and returns whether they cover all that the call concerns.
+    fn grant_with(
+        &self,
+        call: &LeaseCall,
+        as_of: u64,
+        offer: Option<WriteOffer>,
+        cover: impl FnOnce(&mut LeaseTable, Time) -> bool,
+    ) -> LeaseGrant {
         let now = self.now();
         let mut state = self.state.lock();
         let leads = state.table.term() == call.term;
@@ -298,10 +368,7 @@ impl Leases {
             Duration::ZERO
         };
         let has_lease = !length.is_zero();
-        let covers = match shown {
-            ShownInodes::These(inodes) if has_lease => state.table.grant(call.session, inodes, as_of, now),
-            _ => false,
-        };
+        let covers = has_lease && cover(&mut state.table, now);
         if !covers
             && has_lease
             && let Some(recall) = state.table.recall_all_if_full(call.session, now)
@@ -516,12 +583,26 @@ impl Leases {
 
 impl Observer for Leases {
     /// Recalls the leases that an entry invalidates.
-    fn changed(&self, index: u64, by: Option<SessionId>, inodes: &[ChangedInode]) {
-        let mut state = self.state.lock();
-        let recalls = state
-            .table
-            .changed(index, by.unwrap_or(SessionId(0)), inodes, self.now());
-        state.send_all(recalls);
+    fn changed(&self, index: u64, by: Option<SessionId>, inodes: &[ChangedInode], touched: &[Attributes]) {
+        let state = &mut *self.state.lock();
+        let (by, now) = (by.unwrap_or(SessionId(0)), self.now());
+        let round_trip = |session| state.round_trips.get(&session).copied().unwrap_or(0);
+        let is_near = |partner| {
+            let (own, other) = (round_trip(by), round_trip(partner));
+            own.max(other) < own.min(other).saturating_mul(QUERIES_PER_FILE)
+        };
+        let directories = inodes.iter().filter(|changed| !changed.names.is_empty());
+        let updates = Vec::from_iter(directories.filter_map(|changed| {
+            let partner = state.table.take_turn(changed.inode, (index, by), is_near, now)?;
+            Some((
+                partner,
+                touched.iter().find(|after| after.inode == changed.inode)?,
+            ))
+        }));
+        for (session, recall) in state.table.changed(index, by, inodes, now) {
+            let own = updates.iter().filter(|(partner, _)| *partner == session);
+            state.send_updating(session, recall, own.map(|(_, after)| (*after).clone()).collect());
+        }
     }
 
     /// Notifies the sessions. A session that misses a notice learns of the change when it, or a session waiting for it, polls.
@@ -569,8 +650,12 @@ impl State {
 
     /// Sends a recall. If that fails, it is sent again on the next stream, or the session's leases expire.
     fn send(&mut self, session: SessionId, recall: Recall) {
+        self.send_updating(session, recall, Vec::new());
+    }
+
+    fn send_updating(&mut self, session: SessionId, recall: Recall, updated: Vec<Attributes>) {
         self.recalls += 1;
-        self.tell(session, Notice::Recall(recall));
+        self.tell(session, Notice::Recall(recall, updated));
     }
 
     /// Returns whether the notice was sent.

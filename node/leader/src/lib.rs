@@ -19,7 +19,6 @@ mod numbered;
 pub mod omissions;
 pub mod read;
 pub mod rebalance;
-pub mod removals;
 mod retention;
 pub mod rewrite;
 pub mod sessions;

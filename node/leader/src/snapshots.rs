@@ -22,7 +22,7 @@ use quorumfs_metadata::{ApplyResult, ClockReading, LogBody, SnapshotSpace, View}
 use quorumfs_planner::gate::{self, SnapshotDeletion};
 use quorumfs_planner::space::SpaceView;
 use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, SnapshotAction, SnapshotDetails, SnapshotId, SnapshotKind};
-use quorumfs_proto::{Name, Query};
+use quorumfs_proto::{InodeNumber, Name, Query};
 use quorumfs_runtime::{Leader as _, blocking};
 use quorumfs_runtime::{Step, StepResult};
 
@@ -164,6 +164,11 @@ impl SnapshotKeeper {
             Query::ListKeys(keys) => keys.from,
             _ => return,
         };
+        self.note_read_of(inode);
+    }
+
+    /// Marks the snapshot that contains `inode`, if any, as in use.
+    pub fn note_read_of(&self, inode: InodeNumber) {
         if let Some(id) = inode.snapshot() {
             let mut read_at = self.read_at.lock();
             read_at.insert(id, uptime());

@@ -40,8 +40,8 @@ pub struct View {
 }
 
 impl View {
-    /// Executes a query. [`Query::Space`] and [`Query::SpaceAdvice`] depend on the disks, so they fail here with
-    /// [`FsError::NotSupported`].
+    /// Executes a query. [`Query::Space`] and [`Query::SpaceAdvice`] depend on the disks, and [`Query::Prefetch`] on the leases, so
+    /// they fail here with [`FsError::NotSupported`].
     pub fn answer(&self, query: &Query) -> Result<Reply, Failure> {
         match query {
             Query::Lookup { parent, name } => self.lookup(*parent, name).map(Reply::Attributes),
@@ -69,7 +69,7 @@ impl View {
                 to,
                 extents_max,
             } => self.extents(*inode, *from, *to, *extents_max).map(Reply::Extents),
-            Query::Space | Query::SpaceAdvice => Err(FsError::NotSupported.into()),
+            Query::Space | Query::SpaceAdvice | Query::Prefetch(_) => Err(FsError::NotSupported.into()),
             Query::Locks { inode } => Ok(Reply::Locks(self.locks(*inode)?)),
             Query::Quotas { inode } if inode.is_past() => Ok(Reply::Quotas(Vec::new())),
             Query::Quotas { inode } => {

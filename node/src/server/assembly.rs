@@ -100,7 +100,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
         sessions: sessions.clone(),
         leases: leases.clone(),
         names: Default::default(),
-        removing: Default::default(),
+
         rewriter,
         write_path: write_path.clone(),
         read_path: read_path.clone(),

@@ -26,6 +26,26 @@ pub struct ClientStatistics {
     /// The transfers of chunks from the cluster; only in the reports that the leader receives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub downloads: Option<LinkStatistics>,
+    /// The requests that the client has sent to the cluster; absent if its version does not count them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests: Option<RequestStatistics>,
+}
+
+/// The requests of a client to the cluster. Each takes at least one round trip.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RequestStatistics {
+    /// Queries of metadata, other than prefetches.
+    pub queries: u64,
+    /// Commands. One may carry many deferred changes.
+    pub commands: u64,
+    /// Fetches of file data that was not in memory, including those ahead of a reader.
+    pub reads: u64,
+    /// Queries that carried guesses.
+    pub prefetches: u64,
+    /// The listings, files and write leases that were requested ahead of their use.
+    pub guesses: u64,
+    /// The guesses that an application then used.
+    pub prefetch_hits: u64,
 }
 
 /// The transfers of chunks over one link.

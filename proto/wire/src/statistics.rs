@@ -1,7 +1,7 @@
 //! Conversions of the statistics of a client to and from messages.
 
 use quorumfs_api::statistics::{
-    CacheStatistics, ClientStatistics, FailedTask, Latency, LinkStatistics, VerbStatistics,
+    CacheStatistics, ClientStatistics, FailedTask, Latency, LinkStatistics, RequestStatistics, VerbStatistics,
 };
 
 use crate::messages;
@@ -34,6 +34,14 @@ impl From<&ClientStatistics> for messages::ClientStatistics {
                     max_us: row.latency.max_us,
                 })
                 .collect(),
+            requests: statistics.requests.map(|requests| messages::RequestStatistics {
+                queries: requests.queries,
+                commands: requests.commands,
+                reads: requests.reads,
+                prefetches: requests.prefetches,
+                guesses: requests.guesses,
+                prefetch_hits: requests.prefetch_hits,
+            }),
             cache_hits: statistics.cache.hits,
             cache_misses: statistics.cache.misses,
             cache_bytes: statistics.cache.bytes,
@@ -104,6 +112,14 @@ impl From<messages::ClientStatistics> for ClientStatistics {
                     },
                 })
                 .collect(),
+            requests: statistics.requests.map(|requests| RequestStatistics {
+                queries: requests.queries,
+                commands: requests.commands,
+                reads: requests.reads,
+                prefetches: requests.prefetches,
+                guesses: requests.guesses,
+                prefetch_hits: requests.prefetch_hits,
+            }),
             cache: CacheStatistics {
                 hits: statistics.cache_hits,
                 misses: statistics.cache_misses,
@@ -155,6 +171,14 @@ mod tests {
                 bytes: 1 << 20,
             },
             dirty_bytes: 77,
+            requests: Some(RequestStatistics {
+                queries: 1,
+                commands: 2,
+                reads: 3,
+                prefetches: 4,
+                guesses: 5,
+                prefetch_hits: 6,
+            }),
             uploads: Some(LinkStatistics {
                 transferred_bytes: 1,
                 bytes_per_s: Some(2),

@@ -114,6 +114,17 @@ impl View {
         }
     }
 
+    /// Removes what lies outside the token's scope from the attributes of `directory`. Returns false if they must not be shown at all.
+    pub fn confine(&self, token: TokenId, directory: &mut Attributes) -> bool {
+        self.summary.scopes.confinement(token).is_ok_and(|confinement| {
+            confinement.hide_parent(directory);
+            // The attributes may be newer than this view, and show that the directory has been moved out.
+            [directory.inode, directory.parent]
+                .iter()
+                .all(|inode| self.is_inside(&confinement, *inode).unwrap_or(false))
+        })
+    }
+
     /// Checks a command before the leader recalls leases for it, so that it cannot disturb mounts outside the scope. `apply` makes
     /// the final decision. Inodes that do not exist pass, because this command or one in flight may create them.
     pub fn check_command(&self, token: TokenId, command: &Command) -> Result<(), Failure> {

@@ -11,8 +11,7 @@ use quorumfs_metadata::{Failure, SessionKey, TokenId, UnlinkedReply, View, level
 use quorumfs_proto::call::SessionState;
 use quorumfs_proto::command::Signature;
 use quorumfs_proto::{
-    ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Refusal, Reply, SessionId, Timestamp,
-    codec,
+    ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Refusal, SessionId, Timestamp, codec,
 };
 use quorumfs_wire as wire;
 use tracing::error;
@@ -86,10 +85,8 @@ pub(super) async fn answer(
         execution.run(call, &mut response).await
     }
     .await;
-    if let (Some(confinement), Ok(ClientResponse::Reply(Ok(Reply::Extents(page))))) =
-        (&caller.confinement, &executed)
-    {
-        response.tickets = confinement.tickets.issue_for(&page.extents);
+    if let (Some(confinement), Ok(ClientResponse::Reply(Ok(reply)))) = (&caller.confinement, &executed) {
+        response.tickets = confinement.tickets.issue_for(&reply.extents());
     }
     let (reply, took) = (&executed.unwrap_or_else(ClientResponse::from), began.elapsed());
     response.reply = codec::encode(reply);
@@ -356,9 +353,11 @@ impl Execution<'_> {
         parts
             .leases
             .report(self.session, Duration::from_millis(lapse_in_ms.into()));
-        Ok(request
-            .takes_leases
-            .then(|| parts.leases.begin_call(self.session, self.stream, term)))
+        Ok(request.takes_leases.then(|| {
+            parts
+                .leases
+                .begin_call(self.session, self.stream, term, request.round_trip_us)
+        }))
     }
 
     async fn open_session(

@@ -73,6 +73,7 @@ impl ClientState {
             voters: holders.map(|holder| (*holder).into()).collect(),
             replicas: placement.newest().map_or(0, Layout::copies) as u32,
             checks_allocations: true,
+            serves_prefetches: true,
             uses_groups: table.is_some() && self.digest.is_some(),
             allows_stand_ins: allows_stand_ins
                 && (is_spread || leader_holds_nothing)

@@ -194,9 +194,13 @@ impl FileSystem for FileSystemService {
 fn encode_notice(caller: &Caller, notice: Notice) -> wire::CallResponse {
     let mut response = wire::CallResponse::default();
     match notice {
-        Notice::Recall(mut recall) => {
+        Notice::Recall(mut recall, mut updated) => {
             if let (Some(confinement), Some(parts)) = (&caller.confinement, caller.node.parts()) {
                 confinement.hide_names(parts, &mut recall);
+                updated.retain_mut(|directory| parts.context.view().confine(confinement.id, directory));
+            }
+            if !updated.is_empty() {
+                response.updated = codec::encode(&updated);
             }
             response.recall = codec::encode(&recall);
         }

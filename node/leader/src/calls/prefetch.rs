@@ -1,0 +1,159 @@
+//! Answers a batch of guesses ([`Query::Prefetch`]), and records all its write leases with one log entry.
+//!
+//! Invariants: each guess passes the checks of the ordinary query that it stands for. None recalls a write lease, waits for deferred
+//! changes, or counts as the use of a directory.
+
+use std::time::Duration;
+
+use quorumfs_leases::shown::ShownInodes;
+use quorumfs_leases::wanted::{Holding, WantedWrites};
+use quorumfs_metadata::{ApplyResult, LeaseRecordChange, LogBody, TokenId, View};
+use quorumfs_proto::lease::{ChangedInode, OtherNames};
+use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, FILE_BYTES_MAX};
+use quorumfs_proto::query::{EntryDetail, GUESSES_MAX, Guess, Guessed, TypedQuery};
+use quorumfs_proto::{ClientResponse, FileKind, FsError, InodeNumber, Query, Refusal, Reply, SessionId};
+use quorumfs_wire::CallRequest;
+
+use super::{Granted, LeaderCalls};
+use crate::leases::{LeaseCall, WriteOffer};
+
+/// Maximum number of extents for one guess. A file with more is large or fragmented, so its own query matters little.
+const EXTENTS_MAX: u32 = 16;
+/// Approximate size of an entry with its attributes, without its name.
+const ENTRY_BYTES: usize = 128;
+/// Maximum wait for other sessions to return the leases from their guesses. The rest of the batch is granted without them.
+const YIELD_TIME_MAX: Duration = Duration::from_millis(250);
+
+impl LeaderCalls {
+    pub(super) async fn prefetch(
+        &self,
+        session: SessionId,
+        guesses: &[Guess],
+        token: Option<TokenId>,
+        call: Option<LeaseCall>,
+        request: &CallRequest,
+    ) -> Result<Granted, Refusal> {
+        let Some(mut call) = call.filter(|_| guesses.len() <= GUESSES_MAX) else {
+            return Ok((ClientResponse::Reply(Err(FsError::InvalidArgument)), None));
+        };
+        if !call.skip_confirmation(request) {
+            self.read_path.barrier().await?;
+        }
+        let (view, guesses) = (self.context.view(), guesses.to_vec());
+        let as_of = view.index();
+        let reading = self.read_path.query_reads.run(move || {
+            let mut bytes_left = DIRECTORY_REPLY_BYTES_MAX;
+            Vec::from_iter(
+                guesses
+                    .into_iter()
+                    .map(|guess| answer(&view, token, guess, &mut bytes_left)),
+            )
+        });
+        let mut replies = reading.await.map_err(Refusal::unavailable)?;
+        let mut wanted = Vec::new();
+        for reply in replies.iter().flatten() {
+            let inode = reply.attributes().inode;
+            match reply {
+                // A backup whose guesses all hit sends no other query.
+                _ if inode.is_past() => self.snapshots.note_read_of(inode),
+                Guessed::Attributes(found)
+                    if found.links > 0 && self.leases.may_write_ahead(session, inode) =>
+                {
+                    let other_names = match found.kind {
+                        FileKind::Directory => OtherNames::Kept,
+                        _ => OtherNames::Gone,
+                    };
+                    wanted.push(ChangedInode {
+                        other_names,
+                        ..ChangedInode::without_names(inode)
+                    });
+                }
+                _ => {}
+            }
+        }
+        // Keeps other sessions from recording leases on these inodes meanwhile, because a new leader trusts the later record.
+        let _needed = self.leases.need(session, &ShownInodes::These(numbers(&wanted)));
+        let offer = self.offer_ahead(session, &wanted, request).await;
+        let grant = self.leases.grant_guesses(&call, &mut replies, as_of, offer);
+        Ok((ClientResponse::Reply(Ok(Reply::Prefetched(replies))), Some(grant)))
+    }
+
+    /// Records write leases on `inodes`, and has other sessions return the read leases that they got on them by guessing.
+    async fn offer_ahead(
+        &self,
+        session: SessionId,
+        inodes: &[ChangedInode],
+        request: &CallRequest,
+    ) -> Option<WriteOffer> {
+        let holding = (!inodes.is_empty()).then(|| self.holding(&self.context.view(), request));
+        let holding = holding.filter(|holding| *holding >= Holding::AllChanges)?;
+        // Read leases are recalled below, so they must not rule out a directory either.
+        let mut wanted = WantedWrites {
+            files: numbers(inodes),
+            ..WantedWrites::default()
+        };
+        let unrecorded = self.leases.select_writes(session, &mut wanted);
+        if unrecorded.is_empty() {
+            return self.offer(session, &wanted, None, holding);
+        }
+        let change = LeaseRecordChange::Add(unrecorded);
+        let recording = self
+            .write_path
+            .housekeep(LogBody::WriteLeases { session, change });
+        let Ok(ApplyResult::Outcome(Ok(recorded))) = recording.await else {
+            return None;
+        };
+        self.leases.recall_guesses(session, inodes, recorded.index);
+        let shown = ShownInodes::These(numbers(inodes));
+        let _ = tokio::time::timeout(
+            YIELD_TIME_MAX,
+            self.leases.settle(session, &shown, recorded.index),
+        )
+        .await;
+        self.offer(session, &wanted, Some(recorded.index), holding)
+    }
+}
+
+fn numbers(inodes: &[ChangedInode]) -> Vec<InodeNumber> {
+    inodes.iter().map(|wanted| wanted.inode).collect()
+}
+
+/// Answers one guess. The listings of a batch share `bytes_left`.
+fn answer(view: &View, token: Option<TokenId>, guess: Guess, bytes_left: &mut u32) -> Option<Guessed> {
+    match guess {
+        Guess::Listing { .. } if *bytes_left == 0 => None,
+        Guess::Listing {
+            inode,
+            after,
+            bytes_max,
+        } => {
+            let query =
+                Query::read_directory(inode, after, bytes_max.min(*bytes_left), EntryDetail::Attributes);
+            let page = ask(view, token, query)?;
+            let bytes: usize = page
+                .entries
+                .iter()
+                .map(|entry| ENTRY_BYTES + entry.name.as_bytes().len())
+                .sum();
+            *bytes_left = bytes_left.saturating_sub(bytes as u32);
+            Some(Guessed::Listing(
+                ask(view, token, Query::attributes(inode))?,
+                page,
+            ))
+        }
+        Guess::Extents(inode) => {
+            ask(view, token, Query::extents(inode, 0, FILE_BYTES_MAX, EXTENTS_MAX)).map(Guessed::Extents)
+        }
+        Guess::WriteLease(inode) => ask(view, token, Query::attributes(inode)).map(Guessed::Attributes),
+    }
+}
+
+/// Executes `query` with the rights of `token`. Errors are left for a real query to report.
+fn ask<A>(view: &View, token: Option<TokenId>, query: TypedQuery<A>) -> Option<A> {
+    let (query, take) = query.into_parts();
+    let reply = match token {
+        Some(token) => view.answer_scoped(token, &query),
+        None => view.answer(&query),
+    };
+    take(reply.ok()?).ok()
+}
