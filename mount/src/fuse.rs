@@ -716,7 +716,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn getxattr(&self, request: &Request, inode: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         if inode == INodeNo::ROOT && name == ATTRIBUTE {
             let fs = &self.filesystem;
-            let report = self.statistics.report(fs.cache_statistics(), fs.dirty_bytes());
+            let report =
+                self.statistics
+                    .report(fs.cache_statistics(), fs.request_statistics(), fs.dirty_bytes());
             return reply_xattr(size)(reply, attribute_value(&report).into());
         }
         let (is_root, name) = (inode == INodeNo::ROOT, name.as_bytes());

@@ -6,7 +6,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorumfs_api::statistics::{CacheStatistics, ClientStatistics, FailedTask, Latency, VerbStatistics};
+use quorumfs_api::statistics::{
+    CacheStatistics, ClientStatistics, FailedTask, Latency, RequestStatistics, VerbStatistics,
+};
 use quorumfs_proto::measure::{CallCounter, Ending};
 use quorumfs_runtime::Tasks;
 
@@ -102,7 +104,12 @@ impl Statistics {
     }
 
     /// Returns the current statistics, omitting verbs without any requests.
-    pub fn report(&self, cache: CacheStatistics, dirty_bytes: u64) -> ClientStatistics {
+    pub fn report(
+        &self,
+        cache: CacheStatistics,
+        requests: RequestStatistics,
+        dirty_bytes: u64,
+    ) -> ClientStatistics {
         let row = |(name, counter): (&&str, &CallCounter)| {
             (counter.count() > 0).then(|| {
                 let snapshot = counter.snapshot();
@@ -122,7 +129,7 @@ impl Statistics {
             dirty_bytes,
             uploads: None,
             downloads: None,
-            requests: None,
+            requests: Some(requests),
             failed_tasks: self.failed_tasks(),
         }
     }
@@ -151,7 +158,7 @@ mod tests {
         }
         statistics.record(Verb::Read, Ending::Done, 4096, Duration::from_micros(3));
         statistics.record(Verb::Read, Ending::Failed, 0, Duration::from_micros(3));
-        let report = statistics.report(CacheStatistics::default(), 12);
+        let report = statistics.report(CacheStatistics::default(), RequestStatistics::default(), 12);
         let value = attribute_value(&report);
         assert_eq!(value.len(), PADDED_TO_BYTES, "with every verb it still fits");
         let parsed: ClientStatistics = serde_json::from_slice(&value).unwrap();

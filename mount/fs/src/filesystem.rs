@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture, join};
 use futures::stream::{self, StreamExt as _};
-use quorumfs_api::statistics::CacheStatistics;
+use quorumfs_api::statistics::{CacheStatistics, RequestStatistics};
 use quorumfs_client::{LeaseHolder, LockHolder};
 use quorumfs_proto::lease::ChangedInode;
-use quorumfs_proto::{FsError, InodeNumber, SessionId};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, SessionId};
 use quorumfs_runtime::Step;
 use quorumfs_runtime::Tasks;
 use tokio::sync::Notify;
@@ -201,7 +201,17 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns the counters of the chunk cache.
     pub fn cache_statistics(&self) -> CacheStatistics {
-        self.reads.chunks().statistics()
+        self.mount.chunks.statistics()
+    }
+
+    /// Returns the numbers of requests to the cluster, and of guesses and their hits.
+    pub fn request_statistics(&self) -> RequestStatistics {
+        let (guesses, prefetch_hits) = self.metadata.prefetcher.counts();
+        RequestStatistics {
+            guesses,
+            prefetch_hits,
+            ..self.cluster().request_statistics()
+        }
     }
 
     /// Returns the memory used by uncommitted writes, in bytes, including bookkeeping overhead.
@@ -301,6 +311,27 @@ pub(crate) struct Recalls<C: Cluster>(pub(crate) Weak<Filesystem<C>>);
 
 impl<C: Cluster> LeaseHolder for Recalls<C> {
     fn recall(&self, index: u64, recalled: &[ChangedInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
+        self.recall_updating(index, recalled, &[])
+    }
+
+    fn parents(&self, inodes: &[InodeNumber]) -> Vec<(InodeNumber, InodeNumber)> {
+        let Some(filesystem) = self.0.upgrade() else {
+            return Vec::new();
+        };
+        let view = &filesystem.mount.leases.lock().view;
+        let cached = inodes.iter().filter_map(|inode| view.peek_attributes(*inode));
+        cached
+            .filter(|cached| cached.kind == FileKind::Directory)
+            .map(|directory| (directory.inode, directory.parent))
+            .collect()
+    }
+
+    fn recall_updating(
+        &self,
+        index: u64,
+        recalled: &[ChangedInode],
+        updated: &[Attributes],
+    ) -> BoxFuture<'static, Vec<InodeNumber>> {
         let Some(filesystem) = self.0.upgrade() else {
             return std::future::ready(Vec::new()).boxed();
         };
@@ -309,7 +340,7 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
             let is_deferred = recalled
                 .iter()
                 .any(|recalled| leased.queue.changes(recalled.inode));
-            (leased.view.recall(index, recalled), is_deferred)
+            (leased.view.recall(index, recalled, updated), is_deferred)
         };
         // A deferred removal needs no write lease on its file. No other session may get that lease before the removal is committed,
         // or the two write-back queues could deadlock.

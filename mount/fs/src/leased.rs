@@ -16,12 +16,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorumfs_client::{Covered, LeaseHolder};
 use quorumfs_proto::command::{NameUse, NewKind, Target};
-use quorumfs_proto::query::Reply;
+use quorumfs_proto::limits::FILE_BYTES_MAX;
+use quorumfs_proto::query::{ExtentsPage, Reply};
 use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
 };
 
 use crate::at_risk::Mark;
+use crate::caches::file_extents::{EXTENTS_OF_FILE_MAX, FileExtents};
 use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
 use crate::counted::Counted;
@@ -70,7 +72,8 @@ impl Changing {
 /// The metadata that a mount caches under its session's leases.
 pub struct Leases<C: Cluster> {
     cluster: Arc<C>,
-    takes_leases: bool,
+    pub(crate) takes_leases: bool,
+    pub(crate) extents: FileExtents,
     leased: Mutex<Leased<C>>,
     /// Invalidates the kernel's caches on a recall.
     kernel: OnceLock<Box<dyn LeaseHolder>>,
@@ -88,6 +91,7 @@ impl<C: Cluster> Leases<C> {
                 undecided: 0,
             }),
             kernel: OnceLock::default(),
+            extents: FileExtents::default(),
         }
     }
 
@@ -221,6 +225,22 @@ impl<C: Cluster> Leases<C> {
     }
 
     pub(crate) fn cached_reply(&self, query: &Query) -> Option<Result<Reply, FsError>> {
+        if let Query::Extents {
+            inode,
+            from: 0,
+            extents_max: ..=EXTENTS_OF_FILE_MAX,
+            ..
+        } = *query
+        {
+            let Ok(Reply::Attributes(attributes)) = self.cached_reply(&Query::Attributes { inode })? else {
+                return None;
+            };
+            return Some(Ok(Reply::Extents(ExtentsPage {
+                extents: self.extents.get(self.cluster.session(), &attributes)?,
+                attributes,
+                known_to: FILE_BYTES_MAX,
+            })));
+        }
         let number = self.lease_number()?;
         let mut leased = self.lock();
         // Others cannot see an inode on which this session has a write lease, or that only this session knows.
@@ -244,6 +264,13 @@ impl<C: Cluster> Leases<C> {
         replied: &Covered<Result<Reply, FsError>>,
         undecided: Option<u64>,
     ) {
+        if let (Query::Extents { from: 0, .. }, Ok(Reply::Extents(page))) = (query, &replied.value)
+            && page.known_to >= page.attributes.size
+            && self.takes_leases
+        {
+            self.extents
+                .keep(self.cluster.session(), &page.attributes, &page.extents);
+        }
         let mut leased = self.lock();
         if let Some(lease) = replied.lease
             && undecided == Some(leased.undecided)

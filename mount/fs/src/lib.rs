@@ -10,8 +10,9 @@
 //! | [`mount::Mount`] | the state that the components below share, and commands that carry file data ([`send`]) |
 //! | [`WriteBack`] | deferred changes: admission, ordered commit and recovery |
 //! | [`commit::Committer`] | when a file is committed; appends |
+//! | [`prefetch::Prefetcher`] | listings, small files and write leases ahead of their use |
 //! | [`Metadata`] | queries and changes of metadata |
-//! | [`read::Reads`] | the chunk cache and readahead |
+//! | [`read::Reads`] | reads of file data, and readahead |
 //! | [`KernelPages`] | consistency of the kernel's page cache |
 //! | [`FileLocks`], [`Directories`], [`Snapshots`] | locks, listings and `.snapshots` |
 //! | [`reclaim::Reclaimer`] | the release of unlinked inodes |
@@ -60,6 +61,7 @@ mod metadata;
 mod mount;
 mod open_flags;
 mod pages;
+mod prefetch;
 mod queue;
 mod quota;
 mod read;

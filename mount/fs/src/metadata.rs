@@ -22,6 +22,7 @@ use self::overlay::Overlay;
 use crate::Cluster;
 use crate::interrupt::interruptible;
 use crate::mount::Mount;
+use crate::prefetch::{Kind, Prefetcher};
 use crate::queue::Deferral;
 use crate::write_back::WriteBack;
 
@@ -30,11 +31,16 @@ use crate::write_back::WriteBack;
 pub struct Metadata<C: Cluster> {
     mount: Arc<Mount<C>>,
     write_back: Arc<WriteBack<C>>,
+    pub(crate) prefetcher: Arc<Prefetcher<C>>,
 }
 
 impl<C: Cluster> Metadata<C> {
     pub(crate) fn new(mount: Arc<Mount<C>>, write_back: Arc<WriteBack<C>>) -> Self {
-        Metadata { write_back, mount }
+        Metadata {
+            prefetcher: Arc::new(Prefetcher::new(mount.clone())),
+            write_back,
+            mount,
+        }
     }
 
     /// Queries the cluster, or the cache; ends early if the caller is interrupted.
@@ -49,18 +55,21 @@ impl<C: Cluster> Metadata<C> {
     }
 
     pub(crate) async fn query(&self, query: Query) -> Result<Reply, FsError> {
-        match self.mount.leases.cached_reply(&query) {
-            Some(known) => {
-                if let (Query::ReadDirectory { inode, after: 0, .. }, Ok(Reply::Entries(page))) =
-                    (&query, &known)
-                {
-                    Box::pin(self.write_back.lease_for_removals(*inode, page)).await;
-                }
-                known
-            }
-            // Boxed, so that a cache hit does not have to move this large future.
-            None => Box::pin(self.query_cluster(query)).await,
+        let mut cached = self.mount.leases.cached_reply(&query);
+        if cached.is_none()
+            && let Query::Lookup { parent: inode, .. } | Query::ReadDirectory { inode, .. } = query
+            && self.prefetcher.wait_for(Kind::Listings, inode).await
+        {
+            cached = self.mount.leases.cached_reply(&query);
         }
+        let was_cached = cached.is_some();
+        let reply = match cached {
+            Some(known) => known,
+            // Boxed, so that a cache hit does not have to move this large future.
+            None => Box::pin(self.query_cluster(query.clone())).await,
+        };
+        self.prefetcher.note_reply(query, &reply, was_cached);
+        reply
     }
 
     async fn query_cluster(&self, query: Query) -> Result<Reply, FsError> {
@@ -140,6 +149,7 @@ impl<C: Cluster> Metadata<C> {
         how: Deferral,
     ) -> Result<Outcome, FsError> {
         if then.is_empty() {
+            self.prefetcher.before_name_change(&operation).await;
             if let Some(outcome) = self.write_back.defer(&operation, how) {
                 return Ok(outcome);
             }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::access_times::AccessTimes;
 use crate::at_risk::{Mark, Risk};
+use crate::caches::chunk_cache::ChunkCache;
 use crate::dirty::DirtyData;
 use crate::handles::OpenFiles;
 use crate::leased::Leases;
@@ -24,6 +25,7 @@ pub(crate) struct Mount<C: Cluster> {
     pub access_times: AccessTimes,
     pub dirty: DirtyData<C>,
     pub leases: Leases<C>,
+    pub chunks: ChunkCache,
 }
 
 impl<C: Cluster> Mount<C> {
@@ -33,6 +35,7 @@ impl<C: Cluster> Mount<C> {
             open: OpenFiles::new(mark(Risk::MappableFiles), mark(Risk::UnreportedLoss)),
             lock_table: LockTable::new(mark(Risk::Locks)),
             unlinked: Unlinked::default(),
+            chunks: ChunkCache::new(options.cache_bytes),
             recent_lookups: RecentLookups::new(options.lookup_grace_ms),
             access_times: AccessTimes::default(),
             dirty: DirtyData::new(cluster.clone(), options.clone()),

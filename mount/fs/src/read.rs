@@ -29,7 +29,6 @@ use quorumfs_proto::{Extent, FsError, Query};
 use tokio::sync::Semaphore;
 
 use crate::caches::cell::{Gathered, cells, is_scattered};
-use crate::caches::chunk_cache::ChunkCache;
 use crate::caches::page_tail::{Order, Reader};
 use crate::commit::Committer;
 use crate::handles::{InodeState, LastByte, OpenFile, SharedInode};
@@ -86,13 +85,12 @@ struct RangeView {
 /// Maximum number of concurrent readahead fetches per mount: enough to keep three nodes busy, with at most 16 MiB in flight.
 const READAHEAD_FETCHES_MAX: usize = 16;
 
-/// Reads file data, and owns the chunk cache.
+/// Reads file data.
 pub(crate) struct Reads<C: Cluster> {
     mount: Arc<Mount<C>>,
     write_back: Arc<WriteBack<C>>,
     committer: Arc<Committer<C>>,
     metadata: Arc<Metadata<C>>,
-    chunks: ChunkCache,
     readahead_permits: Semaphore,
 }
 
@@ -107,7 +105,6 @@ impl<C: Cluster> Reads<C> {
             write_back,
             committer,
             metadata,
-            chunks: ChunkCache::new(mount.options.cache_bytes),
             readahead_permits: Semaphore::new(READAHEAD_FETCHES_MAX),
             mount,
         }
@@ -134,6 +131,11 @@ impl<C: Cluster> Reads<C> {
         loop {
             let view = self.view(&file.node, range.clone()).await?;
             let end = view.range.end;
+            if offset == 0 && end > 0 {
+                self.metadata
+                    .prefetcher
+                    .note_read(file.node.inode, &clipped(&view.extents, &(0..1)));
+            }
             let assembled = match self.cached(&view) {
                 Some(bytes) => Ok(bytes),
                 None => {
@@ -163,7 +165,10 @@ impl<C: Cluster> Reads<C> {
 
                     return Ok(bytes);
                 }
-                Err(FsError::Stale) => Box::pin(retries.prepare(&file.node, &view)).await?,
+                Err(FsError::Stale) => {
+                    self.mount.leases.extents.forget(file.node.inode);
+                    Box::pin(retries.prepare(&file.node, &view)).await?;
+                }
                 other => return other,
             }
         }
@@ -360,7 +365,7 @@ impl<C: Cluster> Reads<C> {
             return None;
         }
         let range = part.chunk_offset..part.chunk_offset + part.length;
-        self.chunks.cached(part.chunk, range)
+        self.mount.chunks.cached(part.chunk, range)
     }
 
     async fn assemble(
@@ -385,10 +390,6 @@ impl<C: Cluster> Reads<C> {
         Ok(bytes.freeze())
     }
 
-    pub(crate) fn chunks(&self) -> &ChunkCache {
-        &self.chunks
-    }
-
     /// Returns the committed data of `view` that is in `cell`, as pieces with their offsets in the file.
     async fn read_cell(
         &self,
@@ -402,7 +403,7 @@ impl<C: Cluster> Reads<C> {
         let Some(start) = wanted.first().map(|first| first.file_offset) else {
             return Ok(Vec::new());
         };
-        if let Some(bytes) = self.chunks.cached_cell(node.inode, &wanted) {
+        if let Some(bytes) = self.mount.chunks.cached_cell(node.inode, &wanted) {
             return Ok(vec![(start, bytes)]);
         }
         let (mut pattern, mut scattered) = (Pattern::Random, None);
@@ -440,6 +441,7 @@ impl<C: Cluster> Reads<C> {
                 continue;
             };
             match self
+                .mount
                 .chunks
                 .cached(part.chunk, part.chunk_offset..part.chunk_offset + part.length)
             {
@@ -477,7 +479,7 @@ impl<C: Cluster> Reads<C> {
     async fn gather(&self, node: &OpenInode<C>, extents: Vec<Extent>) -> Result<Arc<Gathered>, FsError> {
         let get = |parts: Vec<ChunkPart>| async move { self.mount.cluster.get_parts(&parts).await };
         let may_read = |part| self.mount.cluster.may_read(part);
-        self.chunks.gather(node.inode, extents, may_read, get).await
+        self.mount.chunks.gather(node.inode, extents, may_read, get).await
     }
 
     /// Returns the bytes of `part` of `extent`, and their offset in the file. The file uses its chunk up to `used_end`.
@@ -500,9 +502,10 @@ impl<C: Cluster> Reads<C> {
             } else {
                 range.clone()
             };
-            Box::pin(self.chunks.read_blocks(part.chunk, range, bounds, get)).await?
+            Box::pin(self.mount.chunks.read_blocks(part.chunk, range, bounds, get)).await?
         } else {
-            self.chunks
+            self.mount
+                .chunks
                 .read(part.chunk, range, used_end, pattern, get)
                 .await?
         };

@@ -19,11 +19,16 @@ const CHUNK: u64 = CHUNK_BYTES_MAX as u64;
 /// Maximum distance by which sequential reads arrive out of order, because the kernel sends several concurrently.
 const REORDER_BYTES_MAX: u64 = CHUNK;
 
+/// A reader that gets beyond this offset wants more than a header. It allows for the kernel's own readahead.
+pub const HEAD_BYTES: u64 = 512 << 10;
+
 /// The access pattern of a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pattern {
     /// From front to back: whole chunks are fetched.
     Sequential,
+    /// The beginning of a file, which may be all that the reader wants: twice as much as it has read is fetched.
+    Head,
     /// Anywhere: only the blocks that contain the requested bytes are fetched.
     Random,
 }
@@ -69,9 +74,21 @@ pub struct Readahead {
     fetched_to: u64,
     /// Chunks ahead; 0 while the reader is random.
     window_chunks: u64,
+    /// The offset up to which the first run has [`Pattern::Head`].
+    head_to: u64,
 }
 
 impl Readahead {
+    /// Makes the reader start without readahead, because it may want only the beginning of a large file.
+    pub fn start_small(&mut self) {
+        self.head_to = HEAD_BYTES;
+    }
+
+    /// Returns how far the reader has got, if it has read in order from the start of the file.
+    pub fn reach(&self) -> Option<u64> {
+        (self.began_at == 0 && self.read_to > 0).then_some(self.read_to)
+    }
+
     /// Records that the latest read has to wait for a chunk. Every reader does so at the start of a run, which does not count.
     pub fn note_wait(&mut self) {
         let window_bytes = READAHEAD_CHUNKS_MAX * CHUNK;
@@ -95,6 +112,7 @@ impl Readahead {
                 read_to: end,
                 fetched_to: end,
                 window_chunks: 0,
+                head_to: 0,
             };
             return Observation {
                 pattern: Pattern::Random,
@@ -107,6 +125,12 @@ impl Readahead {
         let chunks_max = limits.chunks * if is_doubled { 2 } else { 1 };
         let first_chunks = if limits.end.is_some() { limits.chunks } else { 1 };
         self.window_chunks = self.window_chunks.clamp(first_chunks, chunks_max);
+        if self.read_to <= self.head_to && limits.end.is_none() {
+            return Observation {
+                pattern: Pattern::Head,
+                ahead: end..end,
+            };
+        }
         // Fetch only when half of the window is consumed, so that fetches are batched.
         let wanted_to = (self.read_to / CHUNK + 1 + self.window_chunks) * CHUNK;
         let from = self.fetched_to.max(self.read_to);

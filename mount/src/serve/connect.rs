@@ -94,9 +94,9 @@ pub(super) async fn connect(
     client.set_statistics_source(move || {
         let held = counted
             .upgrade()
-            .map(|fs| (fs.cache_statistics(), fs.dirty_bytes()));
-        let (cache, dirty_bytes) = held.unwrap_or_default();
-        statistics.report(cache, dirty_bytes)
+            .map(|fs| (fs.cache_statistics(), fs.request_statistics(), fs.dirty_bytes()));
+        let (cache, requests, dirty_bytes) = held.unwrap_or_default();
+        statistics.report(cache, requests, dirty_bytes)
     });
     Ok(Connected {
         filesystem,

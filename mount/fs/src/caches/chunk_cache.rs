@@ -20,11 +20,14 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
 
 use super::cell::{Gathered, parts_of};
-use crate::readahead::Pattern;
+use crate::readahead::{HEAD_BYTES, Pattern};
 use crate::write_buffer::CELL_BYTES;
 
 /// Minimum size of a fetch for a random read. It costs about as much as 4 KiB, and adjacent bytes are likely to be read next.
 pub const BLOCK_FETCH_BYTES: u32 = 64 << 10;
+
+/// Files up to this size are fetched whole, also ahead of their use, and stay cached after this mount has written them.
+pub const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
 
 /// Share of the cache for entries that were used more than once. The rest must hold the readahead of several readers.
 const HOT_SHARE: f64 = 0.5;
@@ -140,6 +143,45 @@ impl ChunkCache {
         Some(found)
     }
 
+    /// Whether the data of `extents`, the beginning of the file `inode`, is cached. Does not count as a use.
+    pub(crate) fn has_head(&self, inode: InodeNumber, extents: &[Extent]) -> bool {
+        let is_in_chunk = |extent: &Extent| {
+            let entry = self.entries.peek(&Key::Chunk(extent.chunk, Span::Whole));
+            matches!(entry, Some(Entry::Chunk(bytes)) if bytes.len() >= (extent.chunk_offset + extent.length) as usize)
+        };
+        extents.iter().all(is_in_chunk)
+            || self
+                .entries
+                .peek(&Key::Cell(inode, 0))
+                .is_some_and(|cell| cell.extents(extents).is_some())
+    }
+
+    /// Stores the data of `extents`, which lie in the first cell of the file `inode`, from their `parts`.
+    pub(crate) fn keep_head(&self, inode: InodeNumber, extents: Vec<Extent>, parts: Vec<(ChunkPart, Bytes)>) {
+        self.fetches.fetch_add(1, Ordering::Relaxed);
+        self.lookups.fetch_add(1, Ordering::Relaxed);
+        match &parts[..] {
+            [(ChunkPart { chunk, offset: 0, .. }, bytes)] => self.keep(*chunk, bytes),
+            _ => self.entries.insert(
+                Key::Cell(inode, 0),
+                Entry::Cell(Arc::new(Gathered::new(extents, |_| None, parts))),
+            ),
+        }
+    }
+
+    /// Stores the first `bytes` of `chunk`. They are copied, because they may be part of a much larger allocation.
+    pub(crate) fn keep(&self, chunk: ChunkId, bytes: &[u8]) {
+        let key = Key::Chunk(chunk, Span::Whole);
+        if self
+            .entries
+            .peek(&key)
+            .is_none_or(|entry| entry.range(0..bytes.len()).is_none())
+        {
+            self.entries
+                .insert(key, Entry::Chunk(Bytes::copy_from_slice(bytes)));
+        }
+    }
+
     /// Returns the bytes `range` of `chunk`, from the cache or from `fetch(offset, length)`. The file is known to use
     /// the chunk up to `used_end`; no byte after it is fetched.
     ///
@@ -162,6 +204,10 @@ impl ChunkCache {
         }
         if pattern == Pattern::Sequential || used_end <= BLOCK_FETCH_BYTES {
             return self.read_entry(chunk, Span::Whole, range, used_end, &fetch).await;
+        }
+        if pattern == Pattern::Head && u64::from(range.end) <= HEAD_BYTES {
+            let end = used_end.min(2 * range.end);
+            return self.read_entry(chunk, Span::Whole, range, end, &fetch).await;
         }
         self.read_blocks(chunk, range, 0..used_end, fetch).await
     }

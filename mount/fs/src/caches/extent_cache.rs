@@ -158,6 +158,11 @@ impl ExtentCache {
         Ok(extents.filter(|extent| extent.file_end() > range.start).collect())
     }
 
+    /// Returns all extents of a file of `size` bytes at `version`, if they are known and at most `count_max`.
+    pub fn all(&self, version: u64, size: u64, count_max: usize) -> Option<Vec<Extent>> {
+        (self.extents.len() <= count_max).then(|| self.lookup(version, 0..size).ok())?
+    }
+
     /// Stores the cluster's reply for `range` at `version`; `extents` may extend beyond the range.
     pub fn store(&mut self, version: u64, range: Range<u64>, extents: Vec<Extent>) {
         if version != self.version {

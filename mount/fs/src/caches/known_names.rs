@@ -18,6 +18,11 @@ const NAME_OVERHEAD_BYTES: usize = 96;
 const ENTRY_BYTES: usize = 24;
 const ENTRY_ATTRIBUTES_BYTES: usize = 104;
 
+/// Two misses in a directory are unrelated if more than this many other misses lie between them.
+const MISS_DISTANCE_MAX: u64 = 16;
+/// Each pass over a directory doubles the misses that the next one takes, this often. A few files may simply keep changing.
+const PASSES_MAX: u32 = 4;
+
 /// The cached state of a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameState {
@@ -37,6 +42,19 @@ pub struct KnownNames {
     bytes: usize,
     /// Whether there was a cache hit since [`KnownNames::take_use`].
     is_used: bool,
+    paging: Paging,
+}
+
+/// Decides when lookups that miss the cache fetch a page of the directory.
+#[derive(Debug, Default)]
+struct Paging {
+    /// The misses since the last page, and the mount's count of misses at the latest of them.
+    misses: u32,
+    missed_at: u64,
+    /// The cookie after which the next page begins.
+    after: u64,
+    /// How often the end of the directory was reached.
+    passes: u32,
 }
 
 impl KnownNames {
@@ -77,6 +95,36 @@ impl KnownNames {
         }
     }
 
+    /// Records a lookup that the cache could not answer, the mount's miss with this `number`. Returns the cookie after which a page is
+    /// now worth fetching.
+    pub fn note_miss(&mut self, number: u64) -> Option<u64> {
+        let paging = &mut self.paging;
+        if number - std::mem::replace(&mut paging.missed_at, number) > MISS_DISTANCE_MAX {
+            paging.misses = 0;
+        }
+        paging.misses += 1;
+        let needed = if paging.after == 0 { 2 << paging.passes } else { 2 };
+        (paging.misses >= needed).then(|| {
+            paging.misses = 0;
+            paging.after
+        })
+    }
+
+    /// Whether the whole directory has been listed.
+    pub fn is_listed(&self) -> bool {
+        self.listed == (0, u64::MAX)
+    }
+
+    /// Returns the names that are known to exist, each with its cookie, inode and kind.
+    pub fn present(&self) -> impl DoubleEndedIterator<Item = (u64, &Name, InodeNumber, FileKind)> {
+        self.names
+            .iter()
+            .filter_map(|((cookie, name), state)| match *state {
+                NameState::Present(inode, kind) => Some((*cookie, name, inode, kind)),
+                NameState::Absent | NameState::Unknown => None,
+            })
+    }
+
     /// Records the newest state of `name`.
     pub fn set(&mut self, name: &Name, state: NameState) {
         let cookie = name.cookie();
@@ -102,6 +150,8 @@ impl KnownNames {
             (false, Some(last)) => last.cookie,
             (false, None) => return,
         };
+        self.paging.after = if page.end { 0 } else { to };
+        self.paging.passes = PASSES_MAX.min(self.paging.passes + u32::from(page.end));
         for ((_, name), _) in self.names.extract_if(cookies(after, to), |_, _| true) {
             self.bytes -= name.as_bytes().len() + NAME_OVERHEAD_BYTES;
         }

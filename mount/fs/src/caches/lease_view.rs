@@ -1,4 +1,4 @@
-//! The attributes, extents and directory entries that the mount caches under its leases. This module does no I/O.
+//! The attributes and directory entries that the mount caches under its leases. This module does no I/O.
 //!
 //! When another session changes a cached inode, the leader waits until the mount has invalidated it ([`LeaseView::recall`]). The
 //! mount's own changes are applied from their outcomes.
@@ -10,20 +10,16 @@
 
 use std::collections::HashMap;
 
+use quick_cache::UnitWeighter;
 use quick_cache::unsync::Cache;
 use quorumfs_leases::changes::RecentChanges;
 use quorumfs_proto::lease::{ChangedInode, OtherNames};
-use quorumfs_proto::query::ExtentsPage;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Query, Reply};
 
 use super::known_names::{KnownNames, NameState};
 
 /// Maximum number of inodes with cached attributes, about 16 MiB.
 const ATTRIBUTES_MAX: usize = 64 << 10;
-/// Maximum number of files with cached extents.
-const EXTENTS_MAX: usize = 16 << 10;
-/// Maximum number of cached extents per file, equal to the number that is queried when a file is opened.
-const EXTENTS_OF_FILE_MAX: u32 = 64;
 /// Maximum memory for the names of all directories. At the limit, all directories are evicted.
 const NAMES_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of directories; beyond that, all are removed.
@@ -38,7 +34,6 @@ pub type LeaseNumber = u64;
 pub struct LeaseView {
     lease: LeaseNumber,
     attributes: Cache<InodeNumber, Attributes>,
-    extents: Cache<InodeNumber, ExtentsPage>,
     directories: HashMap<InodeNumber, KnownNames>,
     names_bytes: usize,
     /// Changes made by any session.
@@ -46,19 +41,21 @@ pub struct LeaseView {
     /// Only the changes made by other sessions.
     recalls: RecentChanges,
     clears: u64,
+    /// The number of lookups that were not answered.
+    misses: u64,
 }
 
 impl Default for LeaseView {
     fn default() -> LeaseView {
         LeaseView {
             lease: 0,
-            attributes: Cache::new(ATTRIBUTES_MAX),
-            extents: Cache::new(EXTENTS_MAX),
+            attributes: super::by_inode(ATTRIBUTES_MAX, UnitWeighter),
             directories: HashMap::new(),
             names_bytes: 0,
             changes: RecentChanges::new(CHANGES_MAX, 0),
             recalls: RecentChanges::new(CHANGES_MAX, 0),
             clears: 0,
+            misses: 0,
         }
     }
 }
@@ -66,8 +63,7 @@ impl Default for LeaseView {
 impl LeaseView {
     pub fn clear(&mut self) {
         self.clears += 1;
-        self.attributes = Cache::new(ATTRIBUTES_MAX);
-        self.extents = Cache::new(EXTENTS_MAX);
+        self.attributes = super::by_inode(ATTRIBUTES_MAX, UnitWeighter);
         self.forget_directories();
     }
 
@@ -131,21 +127,6 @@ impl LeaseView {
                 )?;
                 Some(Ok(Reply::Entries(page)))
             }
-            Query::Extents {
-                inode,
-                from: 0,
-                extents_max: ..=EXTENTS_OF_FILE_MAX,
-                ..
-            } => {
-                let attributes = self.attributes.get(inode)?;
-                let known = self.extents.get(inode)?;
-                (known.attributes.content_version == attributes.content_version).then(|| {
-                    Ok(Reply::Extents(ExtentsPage {
-                        attributes: attributes.clone(),
-                        ..known.clone()
-                    }))
-                })
-            }
             // Applications probe every file for the same few extended attributes, and most files have none.
             Query::GetXattr { inode, .. } => {
                 let has_none = self.attributes.get(inode)?.xattr_count == 0;
@@ -173,6 +154,22 @@ impl LeaseView {
         }
     }
 
+    /// Returns cached attributes as a hint: their lease may have ended.
+    pub fn peek_attributes(&self, inode: InodeNumber) -> Option<&Attributes> {
+        self.attributes.peek(&inode)
+    }
+
+    /// Like [`LeaseView::peek_attributes`], for the names in a directory.
+    pub fn peek_names(&self, directory: InodeNumber) -> Option<&KnownNames> {
+        self.directories.get(&directory)
+    }
+
+    /// See [`KnownNames::note_miss`]. Misses count only in a directory that is leased.
+    pub fn note_miss(&mut self, directory: InodeNumber) -> Option<u64> {
+        self.misses += 1;
+        self.directories.get_mut(&directory)?.note_miss(self.misses)
+    }
+
     /// Returns the cached state of `name` under `lease`.
     pub fn name(&mut self, lease: LeaseNumber, directory: InodeNumber, name: &Name) -> NameState {
         let names = if self.switch_to(lease) {
@@ -196,19 +193,10 @@ impl LeaseView {
     /// Adds an inode that nobody else knows, and that has no data or directory entries.
     pub fn add_new(&mut self, attributes: &Attributes) {
         self.set_attributes(attributes);
-        match attributes.kind {
-            FileKind::Directory => self.with_names(attributes.inode, true, |names| {
-                *names = KnownNames::of_empty_directory();
-            }),
-            FileKind::File => self.extents.insert(
-                attributes.inode,
-                ExtentsPage {
-                    attributes: attributes.clone(),
-                    extents: Vec::new(),
-                    known_to: u64::MAX,
-                },
-            ),
-            _ => {}
+        if attributes.kind == FileKind::Directory {
+            self.with_names(attributes.inode, true, |names| {
+                *names = KnownNames::of_empty_directory()
+            });
         }
     }
 
@@ -225,16 +213,7 @@ impl LeaseView {
             (Query::Lookup { parent, name }, Err(FsError::NotFound)) => {
                 self.keep_name(*parent, as_of, name, NameState::Absent);
             }
-            (Query::Extents { inode, from, .. }, Ok(Reply::Extents(page))) => {
-                self.keep_attributes(as_of, &page.attributes);
-                let is_whole = *from == 0 && page.known_to >= page.attributes.size;
-                if is_whole
-                    && page.extents.len() <= EXTENTS_OF_FILE_MAX as usize
-                    && self.changes.is_current(*inode, as_of)
-                {
-                    self.extents.insert(*inode, page.clone());
-                }
-            }
+            (_, Ok(Reply::Extents(page))) => self.keep_attributes(as_of, &page.attributes),
             (Query::ReadDirectory { inode, after, .. }, Ok(Reply::Entries(page))) => {
                 let attributes = page.entries.iter().filter_map(|entry| entry.attributes.as_ref());
                 attributes.for_each(|attributes| self.keep_attributes(as_of, attributes));
@@ -314,7 +293,6 @@ impl LeaseView {
 
     pub fn forget(&mut self, inode: InodeNumber) {
         self.attributes.remove(&inode);
-        self.extents.remove(&inode);
         if let Some(names) = self.directories.remove(&inode) {
             self.names_bytes -= names.bytes();
         }
@@ -324,7 +302,6 @@ impl LeaseView {
     pub fn forget_past(&mut self, index: u64, leased: InodeNumber) {
         self.changes.record(leased, index);
         self.attributes.retain(|inode, _| inode.leased_as() != leased);
-        self.extents.retain(|inode, _| inode.leased_as() != leased);
         let directories = self
             .directories
             .extract_if(|inode, _| inode.leased_as() == leased);
@@ -333,7 +310,14 @@ impl LeaseView {
 
     /// Invalidates the inodes that another session changed at `index`. Returns the directories that were evicted entirely, because
     /// they were unused since the previous change. The leader need not recall those again.
-    pub fn recall(&mut self, index: u64, inodes: &[ChangedInode]) -> Vec<InodeNumber> {
+    ///
+    /// A directory with `updated` attributes stays, and these replace its cached ones.
+    pub fn recall(
+        &mut self,
+        index: u64,
+        inodes: &[ChangedInode],
+        updated: &[Attributes],
+    ) -> Vec<InodeNumber> {
         let mut released = Vec::new();
         for recalled in inodes {
             let inode = recalled.inode;
@@ -343,10 +327,22 @@ impl LeaseView {
             }
             self.changes.record(inode, index);
             self.recalls.record(inode, index);
+            let update = updated.iter().find(|update| update.inode == inode);
             let is_kept = recalled.other_names == OtherNames::Kept
-                && self.directories.get_mut(&inode).is_some_and(KnownNames::take_use);
+                && self
+                    .directories
+                    .get_mut(&inode)
+                    .is_some_and(|names| names.take_use() || update.is_some());
             if is_kept {
-                self.attributes.remove(&inode);
+                // Only cached attributes prove that the recall is not older than the lease, so that later changes are recalled too.
+                match update.zip(self.attributes.peek(&inode)) {
+                    Some((update, cached))
+                        if cached.ctime < update.ctime && self.changes.is_current(inode, index) =>
+                    {
+                        self.set_attributes(update)
+                    }
+                    _ => self.forget_attributes(inode),
+                }
                 self.with_names(inode, false, |names| {
                     let changed = recalled.names.iter();
                     changed.for_each(|name| names.set(name, NameState::Unknown));

@@ -3,7 +3,32 @@
 pub(crate) mod cell;
 pub(crate) mod chunk_cache;
 pub mod extent_cache;
+pub(crate) mod file_extents;
 pub(crate) mod known_names;
 pub(crate) mod lease_view;
 pub(crate) mod page_tail;
 pub(crate) mod page_versions;
+
+use quick_cache::unsync::{Cache, DefaultLifecycle};
+use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
+use quorumfs_proto::InodeNumber;
+
+/// Creates a cache that keeps half of its `capacity` for new entries. By default, a full cache would evict prefetched entries before
+/// their first use.
+pub(crate) fn by_inode<V, W: Weighter<InodeNumber, V>>(
+    capacity: usize,
+    weighter: W,
+) -> Cache<InodeNumber, V, W> {
+    let options = OptionsBuilder::new()
+        .estimated_items_capacity(capacity)
+        .weight_capacity(capacity as u64)
+        .hot_allocation(0.5)
+        .build()
+        .expect("both capacities are given");
+    Cache::with_options(
+        options,
+        weighter,
+        DefaultHashBuilder::default(),
+        DefaultLifecycle::default(),
+    )
+}

@@ -10,18 +10,17 @@ use quorumfs_proto::query::ExtentsPage;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
 
 use super::Filesystem;
+use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::caches::page_versions::DropId;
 use crate::handles::{Handle, OpenFile};
 use crate::interrupt::{check_interrupted, interruptible};
 use crate::open_flags::{AccessTime, OpenFlags};
+use crate::prefetch::Kind;
 use crate::queue::Deferral;
 use crate::recent_lookups::ThreadId;
 use crate::send::entry_of;
 use crate::write_buffer::Scope;
 use crate::{Cluster, Durability, OpenInode, Put};
-
-/// Maximum number of extents queried at open. That covers most files, and wastes little if only the end of a file is read.
-const EXTENTS_AT_OPEN_MAX: u32 = 64;
 
 /// Maximum number of lookups of an object that is replaced and released each time before the reply arrives.
 const OBJECT_LOOKUPS_MAX: u32 = 16;
@@ -87,7 +86,11 @@ impl<C: Cluster> Filesystem<C> {
             .open_acquired(&node, flags)
             .await
             .inspect_err(|_| self.mount.open.release(&node))?;
-        Ok(self.opened(node, flags, drop_id))
+        let opened = self.opened(node, flags, drop_id);
+        self.metadata
+            .prefetcher
+            .note_open(&*self.mount.open.get(opened.handle)?);
+        Ok(opened)
     }
 
     /// Looks up a path for S3. If it leads to a regular file, opens that file for reading without a second query.
@@ -150,8 +153,15 @@ impl<C: Cluster> Filesystem<C> {
                 return Err(FsError::Stale);
             }
         }
+        if flags.write {
+            self.metadata
+                .prefetcher
+                .before_change(Kind::FileLeases, node.inode)
+                .await;
+        }
         if flags.read {
-            self.reads.look_up_extents(node, 0, EXTENTS_AT_OPEN_MAX).await?;
+            self.metadata.prefetcher.wait_for(Kind::Data, node.inode).await;
+            self.reads.look_up_extents(node, 0, EXTENTS_OF_FILE_MAX).await?;
         } else {
             let attributes = self.metadata.attributes(node.inode).await?;
             node.state.lock().update_attributes(&attributes);
@@ -327,7 +337,11 @@ impl<C: Cluster> Filesystem<C> {
         self: &Arc<Self>,
         handle: Handle,
     ) -> impl Future<Output = Result<(), FsError>> + Send + use<C> {
-        let file = self.mount.open.remove(handle);
+        let file = self
+            .mount
+            .open
+            .remove(handle)
+            .inspect(|file| self.metadata.prefetcher.note_close(file));
         let filesystem = Arc::clone(self);
         async move { filesystem.finish_release(handle, file?).await }
     }

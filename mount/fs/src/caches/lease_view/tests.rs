@@ -83,7 +83,7 @@ fn what_was_kept_under_one_lease_is_gone_under_the_next() {
 fn a_recall_removes_the_inode_and_refuses_answers_that_it_overtook() {
     let mut view = LeaseView::default();
     view.keep(1, 10, &STAT, &found(1));
-    assert!(view.recall(12, &changed(FILE, &[])).is_empty());
+    assert!(view.recall(12, &changed(FILE, &[]), &[]).is_empty());
     assert_eq!(view.answer(1, &STAT), None);
     view.keep(1, 11, &STAT, &found(1));
     assert_eq!(
@@ -103,15 +103,15 @@ fn names_are_recalled_one_by_one_while_the_directory_is_used() {
     let mut view = LeaseView::default();
     view.add_empty_directory(1, 10, DIRECTORY);
     assert_eq!(view.answer(1, &lookup("a")), Some(Err(FsError::NotFound)));
-    assert!(view.recall(11, &changed(DIRECTORY, &["a"])).is_empty());
+    assert!(view.recall(11, &changed(DIRECTORY, &["a"]), &[]).is_empty());
     assert_eq!(view.answer(1, &lookup("a")), None);
     assert_eq!(view.answer(1, &lookup("b")), Some(Err(FsError::NotFound)));
     view.keep(1, 11, &lookup("a"), &found(1));
     assert_eq!(view.answer(1, &lookup("a")), Some(found(1)));
     assert!(view.covers_name(1, DIRECTORY, &name("a"), (FILE, FileKind::File)));
-    assert!(view.recall(12, &changed(DIRECTORY, &["b"])).is_empty());
+    assert!(view.recall(12, &changed(DIRECTORY, &["b"]), &[]).is_empty());
     assert_eq!(
-        view.recall(13, &changed(DIRECTORY, &["c"])),
+        view.recall(13, &changed(DIRECTORY, &["c"]), &[]),
         [DIRECTORY],
         "nothing was used since the last change"
     );
@@ -135,7 +135,7 @@ fn own_changes_are_kept_unless_another_session_changed_the_directory_later() {
         Some(found(12)),
         "the newest attributes stay"
     );
-    view.recall(15, &changed(DIRECTORY, &["c"]));
+    view.recall(15, &changed(DIRECTORY, &["c"]), &[]);
     view.renamed(Some(1), 14, DIRECTORY, &name("c"), state);
     assert_eq!(
         view.answer(1, &lookup("c")),
@@ -151,31 +151,24 @@ fn own_changes_are_kept_unless_another_session_changed_the_directory_later() {
 }
 
 #[test]
-fn extents_are_kept_with_their_version() {
+fn update_replaces_only_older_attributes() {
+    let stat = Query::Attributes { inode: DIRECTORY };
+    let at = |time| attributes(DIRECTORY, time);
     let mut view = LeaseView::default();
-    let query = Query::Extents {
-        inode: FILE,
-        from: 0,
-        to: u64::MAX,
-        extents_max: EXTENTS_OF_FILE_MAX,
-    };
-    let page = |version| {
-        Ok(Reply::Extents(ExtentsPage {
-            attributes: Attributes {
-                content_version: version,
-                ..attributes(FILE, version as i64)
-            },
-            extents: Vec::new(),
-            known_to: u64::MAX,
-        }))
-    };
-    view.keep(1, 10, &query, &page(1));
-    assert_eq!(view.answer(1, &query), Some(page(1)));
-    let Ok(Reply::Extents(ExtentsPage { attributes, .. })) = page(2) else {
-        unreachable!()
-    };
-    view.changed(Some(1), 11, &[attributes]);
-    assert_eq!(view.answer(1, &query), None);
+    view.add_empty_directory(1, 10, DIRECTORY);
+    view.recall(11, &changed(DIRECTORY, &["a"]), &[at(11)]);
+    assert_eq!(
+        view.answer(1, &stat),
+        None,
+        "the recall may be older than the lease"
+    );
+    view.keep(1, 11, &stat, &Ok(Reply::Attributes(at(11))));
+    assert!(view.recall(12, &changed(DIRECTORY, &["b"]), &[at(12)]).is_empty());
+    assert_eq!(view.answer(1, &stat), Some(Ok(Reply::Attributes(at(12)))));
+    assert_eq!(view.answer(1, &lookup("b")), None);
+    view.keep(1, 20, &stat, &Ok(Reply::Attributes(at(20))));
+    view.recall(13, &changed(DIRECTORY, &["c"]), &[at(13)]);
+    assert_eq!(view.answer(1, &stat), None);
 }
 
 #[test]

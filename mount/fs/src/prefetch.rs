@@ -1,0 +1,469 @@
+//! Requests listings, small files and write leases ahead of an application that works through a tree.
+//!
+//! Calls report what they use, and whether it was there. From that, a [`walk`] for each [`Kind`] of need learns where the application
+//! is and in which order it proceeds. One task sends what lies ahead in [`round`]s: a query with all guesses, and then their reads.
+//!
+//! Invariants:
+//! - Guesses only fill the caches, under the same rules as other replies. They affect nothing but speed, and report no error.
+//! - Only one round is in flight, and it occupies the link for a few round trips, so other requests never queue long behind it.
+//! - A call waits only for a round that brings what it needs, and only for as long as a round should take.
+
+mod round;
+mod walk;
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use foldhash::fast::RandomState;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use quick_cache::UnitWeighter;
+use quorumfs_client::Covered;
+use quorumfs_proto::limits::{FILE_BYTES_MAX, LEASE_MS};
+use quorumfs_proto::query::{EntryDetail, Guess, Guessed};
+use quorumfs_proto::{Extent, FsError, InodeNumber, Name, Operation, Query, Reply};
+use tokio::sync::Notify;
+
+use self::round::{Round, Selection, head_of};
+pub(crate) use self::walk::Kind;
+use self::walk::{Places, Walk};
+use crate::caches::cell::parts_of;
+use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
+use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
+use crate::handles::OpenFile;
+use crate::mount::Mount;
+use crate::readahead::HEAD_BYTES;
+use crate::{Cluster, Durability, Put, Synchronous, caches};
+
+/// Maximum window for file data, and for everything else: 256 write leases, or listings with 14,000 entries.
+const DATA_WINDOW_MAX: u64 = 8 << 20;
+const WINDOW_MAX: u64 = 2 << 20;
+/// The limits of the size of a round, and its size before the link has been measured.
+const ROUND_BYTES_MIN: u64 = 16 << 10;
+const ROUND_BYTES_MAX: u64 = 4 << 20;
+const ROUND_BYTES_AT_FIRST: u64 = 128 << 10;
+/// A round should take this many round trips, two of which it spends waiting, plus a time for the nodes' work.
+const ROUND_TRIPS_PER_ROUND: u32 = 4;
+const WORK_TIME: Duration = Duration::from_millis(15);
+/// A call stops waiting for a round that takes this many times as long.
+const PATIENCE: u32 = 4;
+/// The reads of a round are split into requests of about this size, whose files become available one after another.
+const READ_BYTES: u64 = 256 << 10;
+/// A walk ends after this pause, and a round is abandoned after this time.
+const PAUSE: Duration = Duration::from_millis(LEASE_MS as u64);
+/// The size of a page that lookups fetch, the largest directory in which they do, and the maximum number of pending pages.
+const PAGE_BYTES: u64 = 32 << 10;
+const PAGED_ENTRIES_MAX: u64 = 32 << 10;
+const PAGES_MAX: usize = 32;
+/// The number of inodes whose directory is remembered. The kernel repeats a lookup after a fraction of a second.
+const PLACES_MAX: usize = 16 << 10;
+
+/// Guesses what applications need next.
+#[derive(quorumfs_macros::ThreadSafe)]
+pub(crate) struct Prefetcher<C: Cluster> {
+    mount: Arc<Mount<C>>,
+    /// Locked before the leased metadata, and never held across an await.
+    state: Mutex<State>,
+    /// Notified when something leaves [`State::in_flight`].
+    arrived: Notify,
+    /// How far the latest large file was read from its start.
+    reach: AtomicU64,
+}
+
+struct State {
+    places: Places,
+    /// The walk of each kind, with the time of its latest hit or miss.
+    walks: [(Walk, Instant); Kind::ALL.len()],
+    /// The pages that lookups have called for: a directory and a cookie.
+    pages: Vec<(InodeNumber, u64)>,
+    is_running: bool,
+    in_flight: HashSet<(Kind, InodeNumber), RandomState>,
+    round_began: Instant,
+    round_bytes: u64,
+    guesses: u64,
+    hits: u64,
+}
+
+impl State {
+    fn note_place(&mut self, inode: InodeNumber, directory: InodeNumber, name: &Name) {
+        if self
+            .places
+            .peek(&inode)
+            .is_none_or(|place| (place.0, &place.1) != (directory, name))
+        {
+            self.places.insert(inode, (directory, name.clone()));
+        }
+    }
+}
+
+impl<C: Cluster> Prefetcher<C> {
+    pub(crate) fn new(mount: Arc<Mount<C>>) -> Self {
+        let state = State {
+            places: caches::by_inode(PLACES_MAX, UnitWeighter),
+            walks: Kind::ALL.map(|_| (Walk::default(), Instant::now())),
+            pages: Vec::new(),
+            is_running: false,
+            in_flight: HashSet::default(),
+            round_began: Instant::now(),
+            round_bytes: ROUND_BYTES_AT_FIRST,
+            guesses: 0,
+            hits: 0,
+        };
+        Prefetcher {
+            mount,
+            state: Mutex::new(state),
+            arrived: Notify::new(),
+            reach: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the numbers of guesses and of their hits.
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        let state = self.state.lock();
+        (state.guesses, state.hits)
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.mount.leases.takes_leases && self.mount.cluster.serves_prefetches()
+    }
+
+    /// Records the reply to an application's lookup or listing. Other queries are ignored.
+    pub(crate) fn note_reply(
+        self: &Arc<Self>,
+        query: Query,
+        reply: &Result<Reply, FsError>,
+        was_cached: bool,
+    ) {
+        let (Query::Lookup {
+            parent: directory, ..
+        }
+        | Query::ReadDirectory { inode: directory, .. }) = query
+        else {
+            return;
+        };
+        if !self.is_enabled() {
+            return;
+        }
+        let state = &mut *self.state.lock();
+        if let Query::Lookup { name, .. } = &query {
+            if let Ok(Reply::Attributes(found)) = reply {
+                state.note_place(found.inode, directory, name);
+            }
+            if !was_cached && state.pages.len() < PAGES_MAX {
+                let view = &mut self.mount.leases.lock().view;
+                let is_huge = view
+                    .peek_attributes(directory)
+                    .is_some_and(|directory| directory.size > PAGED_ENTRIES_MAX);
+                state.pages.extend(
+                    view.note_miss(directory)
+                        .filter(|_| !is_huge)
+                        .map(|after| (directory, after)),
+                );
+            }
+        } else if let Ok(Reply::Entries(page)) = reply {
+            // The kernel opens these without a lookup.
+            for entry in page.entries.iter().filter(|entry| entry.attributes.is_some()) {
+                state.note_place(entry.inode, directory, &entry.name);
+            }
+        }
+        self.note_use(state, Kind::Listings, directory, was_cached);
+    }
+
+    /// Records a read at the start of a file, whose first byte is in `first`.
+    pub(crate) fn note_read(self: &Arc<Self>, inode: InodeNumber, first: &[Extent]) {
+        if self.is_enabled() {
+            let is_cached = self.mount.chunks.has_head(inode, first);
+            self.note_use(&mut self.state.lock(), Kind::Data, inode, is_cached);
+        }
+    }
+
+    /// Lets the reader of a large file start small, unless the previous such file was read beyond its head.
+    pub(crate) fn note_open(&self, file: &OpenFile<Put<C>>) {
+        if self.mount.leases.takes_leases
+            && self.reach.load(Relaxed) <= HEAD_BYTES
+            && file.node.state.lock().size() > SMALL_FILE_BYTES_MAX
+        {
+            file.readahead.lock().start_small();
+        }
+    }
+
+    pub(crate) fn note_close(&self, file: &OpenFile<Put<C>>) {
+        let Some(reach) = file.readahead.lock().reach() else {
+            return;
+        };
+        let size = file.node.state.lock().size();
+        if size > SMALL_FILE_BYTES_MAX {
+            self.reach
+                .store(if reach < size { reach } else { FILE_BYTES_MAX }, Relaxed);
+        }
+    }
+
+    /// Calls [`Self::before_change`] for the directories that `operation` changes or removes.
+    pub(crate) async fn before_name_change(self: &Arc<Self>, operation: &Operation) {
+        for (parent, name, _) in operation.signature().names() {
+            let Some(parent) = parent.number() else {
+                continue;
+            };
+            self.before_change(Kind::DirectoryLeases, parent).await;
+            let is_rmdir = matches!(operation, Operation::RemoveDirectory { .. });
+            if let Some(removed) = is_rmdir
+                .then(|| self.mount.leases.lock().view.inode_of(parent, name))
+                .flatten()
+            {
+                self.before_change(Kind::DirectoryLeases, removed).await;
+            }
+        }
+    }
+
+    /// Records that an application is about to change `inode`, and waits for its write lease if that is on its way.
+    pub(crate) async fn before_change(self: &Arc<Self>, kind: Kind, inode: InodeNumber) {
+        let Mount {
+            options,
+            cluster,
+            leases,
+            ..
+        } = &*self.mount;
+        if self.is_enabled()
+            && options.durability == Durability::Fsync
+            && options.synchronous == Synchronous::Nothing
+            && !inode.is_past()
+        {
+            self.wait_for(kind, inode).await;
+            let is_own = cluster.write_lease(inode).is_some() || leases.lock().queue.is_private(inode);
+            self.note_use(&mut self.state.lock(), kind, inode, is_own);
+        }
+    }
+
+    /// Waits if the current round brings this for `inode`, and returns whether it does.
+    pub(crate) async fn wait_for(&self, kind: Kind, inode: InodeNumber) -> bool {
+        let began = || {
+            let state = self.state.lock();
+            state
+                .in_flight
+                .contains(&(kind, inode))
+                .then_some(state.round_began)
+        };
+        let Some(since) = began() else {
+            return false;
+        };
+        let arrival = async {
+            // Subscribes before it checks, so that no notification is missed.
+            while let (arrived, Some(_)) = (self.arrived.notified(), began()) {
+                arrived.await;
+            }
+        };
+        let _ = Box::pin(tokio::time::timeout_at(
+            (since + PATIENCE * self.round_time()).into(),
+            arrival,
+        ))
+        .await;
+        true
+    }
+
+    fn round_time(&self) -> Duration {
+        ROUND_TRIPS_PER_ROUND * self.mount.cluster.round_trip() + WORK_TIME
+    }
+
+    fn note_use(self: &Arc<Self>, state: &mut State, kind: Kind, inode: InodeNumber, is_available: bool) {
+        let (walk, used_at) = &mut state.walks[kind as usize];
+        if walk.counts(inode, is_available) {
+            if std::mem::replace(used_at, Instant::now()).elapsed() > PAUSE {
+                *walk = Walk::default();
+            }
+            let window_max = match kind {
+                Kind::Data => DATA_WINDOW_MAX.min(self.mount.options.cache_bytes / 4),
+                _ => WINDOW_MAX,
+            };
+            state.hits += u64::from(walk.note_use(kind, inode, is_available, &state.places, window_max));
+        }
+        // The first round is selected here, so that the application's next call finds it in flight.
+        if !state.is_running
+            && (walk.is_due || !state.pages.is_empty())
+            && let Some(round) = self.next_round(state)
+        {
+            quorumfs_runtime::spawn(Arc::clone(self).run(round));
+        }
+    }
+
+    /// Selects a round and marks it as in flight, unless nothing is missing.
+    fn next_round(&self, state: &mut State) -> Option<Round> {
+        if state.round_began.elapsed() > 2 * PAUSE {
+            state.round_bytes = ROUND_BYTES_AT_FIRST;
+        }
+        let mut round = Round {
+            bytes_max: state.round_bytes,
+            ..Round::default()
+        };
+        let (mount, leased) = (&*self.mount, &*self.mount.leases.lock());
+        while round.bytes < round.bytes_max
+            && let Some((directory, after)) = state.pages.pop()
+        {
+            let entries = leased
+                .view
+                .peek_attributes(directory)
+                .map_or(0, |directory| directory.size);
+            round.add_listing(
+                directory,
+                after,
+                PAGE_BYTES.min(entries * round::ENTRY_BYTES),
+                PAGE_BYTES,
+            );
+        }
+        for (kind, (walk, _)) in Kind::ALL.into_iter().zip(&mut state.walks) {
+            if walk.is_due {
+                Selection {
+                    mount,
+                    leased,
+                    kind,
+                    left: walk.window,
+                    walk,
+                    round: &mut round,
+                    reach: self.reach.load(Relaxed),
+                }
+                .select();
+            }
+        }
+        state.is_running = !round.provided.is_empty() && self.is_enabled();
+        state.is_running.then(|| {
+            state.guesses += round.provided.len() as u64;
+            state.in_flight.extend(&round.provided);
+            state.round_began = Instant::now();
+            round
+        })
+    }
+
+    async fn run(self: Arc<Self>, first: Round) {
+        let mut next = Some(first);
+        while let Some(round) = next {
+            let _ = tokio::time::timeout(PAUSE, self.fetch(&round)).await;
+            let state = &mut *self.state.lock();
+            let speed = self.round_time().div_duration_f64(state.round_began.elapsed());
+            let fitting = (round.bytes as f64 * speed) as u64;
+            // A small round says little about the link: it may be quick on a slow one, or wait for a disk on a fast one.
+            let is_too_large = speed < 1.0 && round.bytes > ROUND_BYTES_MIN;
+            let least = if is_too_large {
+                state.round_bytes / 2
+            } else {
+                state.round_bytes
+            };
+            state.round_bytes = fitting.max(least).clamp(ROUND_BYTES_MIN, ROUND_BYTES_MAX);
+            state.in_flight.clear();
+            next = self.next_round(state);
+            self.arrived.notify_waiters();
+        }
+    }
+
+    async fn fetch(&self, round: &Round) {
+        if !round.guesses.is_empty() {
+            let undecided = self.mount.leases.undecided();
+            let Covered { value, as_of, lease } = self
+                .mount
+                .cluster
+                .query_covered(Query::Prefetch(round.guesses.clone()))
+                .await;
+            let Ok(Reply::Prefetched(replies)) = value else {
+                return;
+            };
+            let keep = |query: &Query, reply| {
+                self.mount.leases.keep_reply(
+                    query,
+                    &Covered {
+                        value: Ok(reply),
+                        as_of,
+                        lease,
+                    },
+                    undecided,
+                )
+            };
+            for (guess, reply) in round.guesses.iter().zip(replies) {
+                if let Some(reply) = reply {
+                    self.keep(*guess, reply, keep);
+                }
+            }
+        }
+        if round.heads.is_empty() {
+            return;
+        }
+        {
+            let in_flight = &mut self.state.lock().in_flight;
+            in_flight.clear();
+            in_flight.extend(round.heads.iter().map(|(inode, _)| (Kind::Data, *inode)));
+        }
+        self.arrived.notify_waiters();
+        let mut bytes = 0;
+        let requests = round.heads.split_inclusive(|(_, end)| {
+            bytes = bytes % READ_BYTES + end;
+            bytes >= READ_BYTES
+        });
+        join_all(Vec::from_iter(requests.map(|heads| self.read(heads)))).await;
+    }
+
+    /// Passes `reply` to `keep` as the replies to the ordinary queries that `guess` stands for.
+    fn keep(&self, guess: Guess, reply: Guessed, keep: impl Fn(&Query, Reply)) {
+        let inode = guess.inode();
+        match (guess, reply) {
+            (Guess::Listing { after, bytes_max, .. }, Guessed::Listing(directory, mut page)) => {
+                {
+                    // These attributes are outdated, and would keep the whole page out of the cache.
+                    let queue = &self.mount.leases.lock().queue;
+                    for entry in &mut page.entries {
+                        entry.attributes.take_if(|found| queue.changes(found.inode));
+                    }
+                }
+                keep(&Query::Attributes { inode }, Reply::Attributes(directory));
+                keep(
+                    Query::read_directory(inode, after, bytes_max, EntryDetail::Attributes).query(),
+                    Reply::Entries(page),
+                );
+            }
+            (_, Guessed::Extents(page)) => keep(
+                Query::extents(inode, 0, FILE_BYTES_MAX, EXTENTS_OF_FILE_MAX).query(),
+                Reply::Extents(page),
+            ),
+            (_, reply) => keep(
+                &Query::Attributes { inode },
+                Reply::Attributes(reply.attributes().clone()),
+            ),
+        }
+    }
+
+    /// Fetches the beginnings of files into the chunk cache, with one request to each holder.
+    async fn read(&self, heads: &[(InodeNumber, u64)]) {
+        let Mount {
+            cluster,
+            leases,
+            chunks,
+            ..
+        } = &*self.mount;
+        let files = Vec::from_iter(heads.iter().filter_map(|&(inode, end)| {
+            let session = cluster.session();
+            let extents = head_of(
+                &leases
+                    .extents
+                    .get(session, leases.lock().view.peek_attributes(inode)?)?,
+                end,
+            );
+            (!chunks.has_head(inode, &extents))
+                .then(|| (inode, parts_of(&extents, |part| cluster.may_read(part)), extents))
+        }));
+        let parts = Vec::from_iter(files.iter().flat_map(|(_, parts, _)| parts).copied());
+        if !parts.is_empty() {
+            match cluster.get_parts(&parts).await.map(Vec::into_iter) {
+                Ok(mut fetched) => {
+                    for (inode, parts, extents) in files {
+                        chunks.keep_head(inode, extents, parts.into_iter().zip(&mut fetched).collect());
+                    }
+                }
+                Err(_) => files.iter().for_each(|(inode, ..)| leases.extents.forget(*inode)),
+            }
+        }
+        let in_flight = &mut self.state.lock().in_flight;
+        for (inode, _) in heads {
+            in_flight.remove(&(Kind::Data, *inode));
+        }
+        self.arrived.notify_waiters();
+    }
+}
