@@ -23,7 +23,7 @@ pub struct Lan<'a> {
 }
 
 /// Work that a mount is doing.
-pub struct Job<T>(mpsc::Receiver<T>);
+pub struct Job<T>(pub mpsc::Receiver<T>);
 
 impl<T> Job<T> {
     pub fn wait(self) -> T {

@@ -34,6 +34,7 @@ mod removal_notice;
 mod repair;
 mod rest;
 mod retention;
+mod round_trips;
 mod s3;
 mod scaling;
 mod sessions;
