@@ -43,11 +43,6 @@ pub const QUEUE_ENTRIES_MAX: usize = 2048;
 /// Maximum number of write leases of one session. They all fit into one log entry and one recall.
 pub const WRITE_LEASES_MAX: usize = 16 << 10;
 
-/// The period after a removal during which a session's listings get write leases, because `rm -r` lists a directory and then
-/// empties it. Other listings get none, since recording a lease costs a log entry. The period is longer than removals stay
-/// deferred.
-pub const REMOVING_MS: u64 = 1_500;
-
 /// Maximum number of atime updates in one command.
 pub const COMMAND_ACCESSED_MAX: usize = 1024;
 

@@ -16,6 +16,8 @@ use quorumfs_proto::{
     Attributes, Command, FsError, Operation, OperationResult, Outcome, SessionId, Timestamp,
 };
 
+use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
+use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::LastByte;
 use crate::mount::Mount;
 use crate::write_buffer::{Pack, after_truncation};
@@ -204,8 +206,9 @@ impl<C: Cluster> Mount<C> {
             let resizes = command.signatures().skip(writes).any(Signature::reshapes);
             match self.leases.send_command(command, &stored, before.through).await {
                 Ok(outcome) => {
-                    for (part, extents) in parts.iter().zip(&extents) {
+                    for ((part, extents), chunks) in parts.iter().zip(&extents).zip(&chunks) {
                         self.record_committed(part, extents, &outcome, resizes);
+                        self.keep_written(part, chunks, &outcome);
                     }
                     self.open.update(&outcome.touched);
                     return Ok(outcome);
@@ -337,6 +340,9 @@ impl<C: Cluster> Mount<C> {
                 let after = attributes.content_version;
                 if resizes {
                     state.extents.clear();
+                    if attributes.size == 0 {
+                        state.extents.store(after, 0..FILE_BYTES_MAX, Vec::new());
+                    }
                 } else if !packs.is_empty() {
                     if part.truncates() {
                         // The patch turns this empty file into the complete new version, before the lock is released.
@@ -352,6 +358,31 @@ impl<C: Cluster> Mount<C> {
             }
         }
         self.open.bound_extents(node);
+    }
+
+    /// Caches the extents of a file that was just written, and the `chunks` of a small one, for reads after it has been closed.
+    fn keep_written(&self, part: &Part<'_, C>, chunks: &[C::Chunk], outcome: &Outcome) {
+        let Some(file) = outcome
+            .attributes_of(part.node.inode)
+            .filter(|_| self.leases.takes_leases)
+        else {
+            return;
+        };
+        let extents =
+            part.node
+                .state
+                .lock()
+                .extents
+                .all(file.content_version, file.size, EXTENTS_OF_FILE_MAX as usize);
+        let Some(extents) = extents else {
+            return;
+        };
+        self.leases.extents.keep(self.cluster.session(), file, &extents);
+        if file.size <= SMALL_FILE_BYTES_MAX {
+            for (pack, chunk) in part.data().iter().zip(chunks) {
+                self.chunks.keep(chunk.id(), &pack.payload);
+            }
+        }
     }
 
     pub(crate) async fn send_or_discard(

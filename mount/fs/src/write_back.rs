@@ -142,8 +142,6 @@ pub struct WriteBack<C: Cluster> {
     diverted: DivertedDirectories,
     /// Locked after [`Leased`], if both are needed.
     numbers: Mutex<Numbers>,
-    /// When an application last removed a name, deferred or not.
-    removed_at: Mutex<Option<Instant>>,
     /// The puts that the committing task is waiting for, which may belong to later entries or to the recovery directory.
     uploads: Uploads,
 }
@@ -161,7 +159,6 @@ impl<C: Cluster> WriteBack<C> {
             ))),
             diverted: DivertedDirectories::default(),
             numbers: Mutex::default(),
-            removed_at: Mutex::default(),
             uploads: Uploads::default(),
             mount,
         }

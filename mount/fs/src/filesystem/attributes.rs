@@ -3,11 +3,14 @@
 use bytes::Bytes;
 use quorumfs_proto::command::{AttributeChanges, Privileges, SetTime, Target, XattrMode};
 use quorumfs_proto::quota::{Quota, QuotaLimits};
-use quorumfs_proto::{Acl, AclKind, Attributes, Command, FsError, InodeNumber, Operation, Query, XattrName};
+use quorumfs_proto::{
+    Acl, AclKind, Attributes, Command, FileKind, FsError, InodeNumber, Operation, Query, XattrName,
+};
 
 use super::Filesystem;
 use crate::Cluster;
 use crate::handles::Handle;
+use crate::prefetch::Kind;
 use crate::queue::Deferral;
 use crate::quota::FreeSpace;
 use crate::send::entry_of;
@@ -46,6 +49,18 @@ impl<C: Cluster> Filesystem<C> {
         if changes.atime.is_some() {
             self.mount.access_times.forget(inode);
         }
+        let cached = self
+            .mount
+            .leases
+            .lock()
+            .view
+            .peek_attributes(inode)
+            .map(|cached| cached.kind);
+        let lease = match cached {
+            Some(FileKind::Directory) => Kind::DirectoryLeases,
+            _ => Kind::FileLeases,
+        };
+        self.metadata.prefetcher.before_change(lease, inode).await;
         if handle.is_none()
             && only_empties(&changes)
             && let Some(node) = self.mount.open.find(inode)

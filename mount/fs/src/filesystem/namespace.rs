@@ -312,7 +312,6 @@ impl<C: Cluster> Filesystem<C> {
     async fn remove(&self, operation: Operation) -> Result<(), FsError> {
         let _pending = self.mount.unlinked.begin_call();
         let outcome = self.metadata.mutate(operation).await?;
-        self.write_back.note_removal();
         self.record_removals(&outcome);
         Ok(())
     }

@@ -26,21 +26,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use quorumfs_proto::command::{NameUse, Privileges, Signature, Target};
 use quorumfs_proto::lease::{Allowance, Tenure, WriteTerms};
-use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, FILE_BYTES_MAX, REMOVING_MS, RESERVED_INODES_MAX};
-use quorumfs_proto::query::{DirectoryPage, EntryDetail};
+use quorumfs_proto::limits::{FILE_BYTES_MAX, RESERVED_INODES_MAX};
 use quorumfs_proto::rules::attributes::without_privileges;
-use quorumfs_proto::{
-    Attributes, Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Outcome, Query,
-};
+use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, OperationResult, Outcome};
 
 use super::WriteBack;
 use super::prediction::{Known, predict};
-use crate::call_time::Awaited;
 use crate::handles::{InodeState, Queued, SharedInode};
-use crate::interrupt::{check_interrupted, interruptible};
+use crate::interrupt::check_interrupted;
 use crate::leased::Leased;
 use crate::queue::{Deferral, Quota, WriteBackQueue};
 use crate::write_buffer::Scope;
@@ -251,44 +246,6 @@ impl<C: Cluster> WriteBack<C> {
             .lock()
             .queue
             .close_until(Instant::now() + LEAVING_TIME);
-    }
-
-    pub(crate) fn note_removal(&self) {
-        if self.mount.options.durability == Durability::Fsync {
-            *self.removed_at.lock() = Some(Instant::now());
-        }
-    }
-
-    /// Obtains write leases for `rm -r` after the first `page` of `directory` was listed from the cache.
-    ///
-    /// To a session that is removing names, the leader grants leases with each listing: on the directory, its subdirectories and, for
-    /// a tree, the directories that follow. A cached listing does not reach the leader, so it is repeated there. Otherwise the first
-    /// removal in each directory would wait for the whole queue.
-    pub(crate) async fn lease_for_removals(&self, directory: InodeNumber, page: &DirectoryPage) {
-        let (has_own, has_all) = {
-            let queue = &self.mount.leases.lock().queue;
-            let is_removing = |at: Instant| at.elapsed() < Duration::from_millis(REMOVING_MS);
-            if !self.removed_at.lock().is_some_and(is_removing) || directory.is_past() {
-                return;
-            }
-            let is_own = |inode| self.own_quota(queue, inode).is_some();
-            let mut below = page
-                .entries
-                .iter()
-                .filter(|entry| entry.kind == FileKind::Directory);
-            (is_own(directory), below.all(|entry| is_own(entry.inode)))
-        };
-        let cluster = Arc::clone(&self.mount.cluster);
-        let list = Query::read_directory(directory, 0, DIRECTORY_REPLY_BYTES_MAX / 16, EntryDetail::Name);
-        // The leases come with the response. Without them the removals are only slower.
-        let listing = async move { drop(cluster.ask(list).await) };
-        if !has_own {
-            let _ = self
-                .within_call_time(|| Awaited::Only(Vec::new()), interruptible(listing.map(Ok)))
-                .await;
-        } else if !has_all {
-            quorumfs_runtime::spawn(listing);
-        }
     }
 
     /// Defers the bytes written to `node`, if its close may return before their commit. Returns false if they must be committed.
