@@ -504,13 +504,18 @@ pub enum Guess {
     /// Requests the first extents of a file: [`Guessed::Extents`].
     Extents(InodeNumber),
     /// Requests a write lease, which comes with the response's other leases if it is granted: [`Guessed::Attributes`].
-    WriteLease(InodeNumber),
+    WriteLease {
+        /// The file or directory.
+        inode: InodeNumber,
+        /// The directory that no other session may be using: that of a file, or else `inode` itself.
+        directory: InodeNumber,
+    },
 }
 
 impl Guess {
     /// Returns the inode that the guess is about.
     pub fn inode(self) -> InodeNumber {
-        let (Guess::Listing { inode, .. } | Guess::Extents(inode) | Guess::WriteLease(inode)) = self;
+        let (Guess::Listing { inode, .. } | Guess::Extents(inode) | Guess::WriteLease { inode, .. }) = self;
         inode
     }
 }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use quorumfs_client::{Covered, LeaseHolder};
 use quorumfs_proto::command::{NameUse, NewKind, Target};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
-use quorumfs_proto::query::{ExtentsPage, Reply};
+use quorumfs_proto::query::{DirectoryPage, ExtentsPage, Reply};
 use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
 };
@@ -254,6 +254,38 @@ impl<C: Cluster> Leases<C> {
             None
         } else {
             leased.view.answer(number, query)
+        }
+    }
+
+    /// Like [`Leases::keep_reply`], for a page of `directory` that was requested without waiting for the queue. The names and attributes
+    /// that queued entries change keep their cached state.
+    pub(crate) fn keep_page(
+        &self,
+        directory: InodeNumber,
+        after: u64,
+        mut page: Covered<DirectoryPage>,
+        undecided: Option<u64>,
+    ) {
+        let leased = &mut *self.lock();
+        let (view, queue) = (&mut leased.view, &leased.queue);
+        if undecided != Some(leased.undecided) || !page.lease.is_some_and(|lease| view.switch_to(lease)) {
+            return;
+        }
+        let Some(queued) = queue.names_in(view, directory) else {
+            return;
+        };
+        let known = view.peek_names(directory);
+        let states = Vec::from_iter(
+            queued
+                .iter()
+                .map(|name| known.map_or(NameState::Unknown, |known| known.peek(name))),
+        );
+        for entry in &mut page.value.entries {
+            entry.attributes.take_if(|found| queue.changes(found.inode));
+        }
+        view.keep_page(page.as_of, directory, after, &page.value);
+        for (name, state) in queued.iter().zip(states) {
+            view.set_name(directory, name, state);
         }
     }
 

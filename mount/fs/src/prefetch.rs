@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use quick_cache::UnitWeighter;
 use quorumfs_client::Covered;
 use quorumfs_proto::limits::{FILE_BYTES_MAX, LEASE_MS};
-use quorumfs_proto::query::{EntryDetail, Guess, Guessed};
+use quorumfs_proto::query::{Guess, Guessed};
 use quorumfs_proto::{Extent, FsError, InodeNumber, Name, Operation, Query, Reply};
 use tokio::sync::Notify;
 
@@ -338,10 +338,10 @@ impl<C: Cluster> Prefetcher<C> {
     async fn run(self: Arc<Self>, first: Round) {
         let mut next = Some(first);
         while let Some(round) = next {
-            let _ = tokio::time::timeout(PAUSE, self.fetch(&round)).await;
+            let bytes = tokio::time::timeout(PAUSE, self.fetch(&round)).await.unwrap_or(0);
             let state = &mut *self.state.lock();
             let speed = self.round_time().div_duration_f64(state.round_began.elapsed());
-            let fitting = (round.bytes as f64 * speed) as u64;
+            let fitting = (bytes as f64 * speed) as u64;
             // A small round says little about the link: it may be quick on a slow one, or wait for a disk on a fast one.
             let is_too_large = speed < 1.0 && round.bytes > ROUND_BYTES_MIN;
             let least = if is_too_large {
@@ -356,36 +356,15 @@ impl<C: Cluster> Prefetcher<C> {
         }
     }
 
-    async fn fetch(&self, round: &Round) {
-        if !round.guesses.is_empty() {
-            let undecided = self.mount.leases.undecided();
-            let Covered { value, as_of, lease } = self
-                .mount
-                .cluster
-                .query_covered(Query::Prefetch(round.guesses.clone()))
-                .await;
-            let Ok(Reply::Prefetched(replies)) = value else {
-                return;
-            };
-            let keep = |query: &Query, reply| {
-                self.mount.leases.keep_reply(
-                    query,
-                    &Covered {
-                        value: Ok(reply),
-                        as_of,
-                        lease,
-                    },
-                    undecided,
-                )
-            };
-            for (guess, reply) in round.guesses.iter().zip(replies) {
-                if let Some(reply) = reply {
-                    self.keep(*guess, reply, keep);
-                }
-            }
-        }
+    /// Returns the number of bytes that have arrived.
+    async fn fetch(&self, round: &Round) -> u64 {
+        let metadata_bytes = if round.guesses.is_empty() {
+            0
+        } else {
+            self.ask(&round.guesses).await
+        };
         if round.heads.is_empty() {
-            return;
+            return metadata_bytes;
         }
         {
             let in_flight = &mut self.state.lock().in_flight;
@@ -398,40 +377,56 @@ impl<C: Cluster> Prefetcher<C> {
             bytes = bytes % READ_BYTES + end;
             bytes >= READ_BYTES
         });
-        join_all(Vec::from_iter(requests.map(|heads| self.read(heads)))).await;
+        let read = join_all(Vec::from_iter(requests.map(|heads| self.read(heads)))).await;
+        metadata_bytes + read.iter().sum::<u64>()
     }
 
-    /// Passes `reply` to `keep` as the replies to the ordinary queries that `guess` stands for.
-    fn keep(&self, guess: Guess, reply: Guessed, keep: impl Fn(&Query, Reply)) {
-        let inode = guess.inode();
-        match (guess, reply) {
-            (Guess::Listing { after, bytes_max, .. }, Guessed::Listing(directory, mut page)) => {
-                {
-                    // These attributes are outdated, and would keep the whole page out of the cache.
-                    let queue = &self.mount.leases.lock().queue;
-                    for entry in &mut page.entries {
-                        entry.attributes.take_if(|found| queue.changes(found.inode));
-                    }
+    /// Sends `guesses`, and caches the replies like those to ordinary queries. Returns their approximate size.
+    async fn ask(&self, guesses: &[Guess]) -> u64 {
+        let (leases, mut entries) = (&self.mount.leases, 0);
+        let undecided = leases.undecided();
+        let Covered { value, as_of, lease } = self
+            .mount
+            .cluster
+            .query_covered(Query::Prefetch(guesses.to_vec()))
+            .await;
+        let Ok(Reply::Prefetched(replies)) = value else {
+            return 0;
+        };
+        for (guess, reply) in guesses.iter().zip(replies) {
+            let inode = guess.inode();
+            let (query, reply) = match (*guess, reply) {
+                (Guess::Listing { after, .. }, Some(Guessed::Listing(directory, value))) => {
+                    entries += value.entries.len() as u64;
+                    leases.keep_page(inode, after, Covered { value, as_of, lease }, undecided);
+                    (Query::Attributes { inode }, Reply::Attributes(directory))
                 }
-                keep(&Query::Attributes { inode }, Reply::Attributes(directory));
-                keep(
-                    Query::read_directory(inode, after, bytes_max, EntryDetail::Attributes).query(),
-                    Reply::Entries(page),
-                );
-            }
-            (_, Guessed::Extents(page)) => keep(
-                Query::extents(inode, 0, FILE_BYTES_MAX, EXTENTS_OF_FILE_MAX).query(),
-                Reply::Extents(page),
-            ),
-            (_, reply) => keep(
-                &Query::Attributes { inode },
-                Reply::Attributes(reply.attributes().clone()),
-            ),
+                (_, Some(Guessed::Extents(page))) => {
+                    let (query, _) =
+                        Query::extents(inode, 0, FILE_BYTES_MAX, EXTENTS_OF_FILE_MAX).into_parts();
+                    (query, Reply::Extents(page))
+                }
+                (_, Some(Guessed::Attributes(found))) => {
+                    (Query::Attributes { inode }, Reply::Attributes(found))
+                }
+                _ => continue,
+            };
+            entries += 1;
+            leases.keep_reply(
+                &query,
+                &Covered {
+                    value: Ok(reply),
+                    as_of,
+                    lease,
+                },
+                undecided,
+            );
         }
+        entries * round::ENTRY_BYTES
     }
 
-    /// Fetches the beginnings of files into the chunk cache, with one request to each holder.
-    async fn read(&self, heads: &[(InodeNumber, u64)]) {
+    /// Fetches the beginnings of files into the chunk cache, with one request to each holder. Returns their size.
+    async fn read(&self, heads: &[(InodeNumber, u64)]) -> u64 {
         let Mount {
             cluster,
             leases,
@@ -450,9 +445,11 @@ impl<C: Cluster> Prefetcher<C> {
                 .then(|| (inode, parts_of(&extents, |part| cluster.may_read(part)), extents))
         }));
         let parts = Vec::from_iter(files.iter().flat_map(|(_, parts, _)| parts).copied());
+        let mut bytes = 0;
         if !parts.is_empty() {
             match cluster.get_parts(&parts).await.map(Vec::into_iter) {
                 Ok(mut fetched) => {
+                    bytes = parts.iter().map(|part| u64::from(part.length)).sum();
                     for (inode, parts, extents) in files {
                         chunks.keep_head(inode, extents, parts.into_iter().zip(&mut fetched).collect());
                     }
@@ -465,5 +462,6 @@ impl<C: Cluster> Prefetcher<C> {
             in_flight.remove(&(Kind::Data, *inode));
         }
         self.arrived.notify_waiters();
+        bytes
     }
 }

@@ -154,6 +154,21 @@ impl<File> WriteBackQueue<File> {
         changes.collect()
     }
 
+    /// Returns the names in `directory` that entries change, or `None` if `view` was cleared since they were predicted.
+    pub(crate) fn names_in(&self, view: &LeaseView, directory: InodeNumber) -> Option<Vec<Name>> {
+        let changes = if self.changes(directory) {
+            self.queued_changes()
+        } else {
+            Vec::new()
+        };
+        let names = changes
+            .iter()
+            .flat_map(|change| &change.names)
+            .filter(|(parent, _)| *parent == directory);
+        (self.is_empty() || self.clears == view.clears())
+            .then(|| names.map(|(_, name)| name.clone()).collect())
+    }
+
     pub(crate) fn appending(&self) -> &HashMap<InodeNumber, (File, u64)> {
         &self.appending
     }

@@ -196,7 +196,15 @@ impl Leases {
             .get(&session)
             .is_some_and(|known| stream.sends(known))
         {
-            state.streams.insert(session, stream.notices());
+            let State {
+                streams, round_trips, ..
+            } = &mut *state;
+            streams.insert(session, stream.notices());
+            round_trips.retain(|session, _| {
+                streams
+                    .get(session)
+                    .is_some_and(|stream| stream.strong_count() > 0)
+            });
             // Resend open recalls, which may have been lost with the previous stream.
             for recall in state.table.open_recalls(session) {
                 state.send(session, recall);
@@ -334,12 +342,15 @@ impl Leases {
         grant
     }
 
-    /// Whether `session` could get a write lease on `inode` before it changes it.
-    pub fn may_write_ahead(&self, session: SessionId, inode: InodeNumber) -> bool {
-        self.state
-            .lock()
-            .table
-            .may_write_ahead(session, inode, self.now())
+    /// Whether `session` could get a write lease on `inode` before it changes it, and no other session uses `directory`.
+    pub fn may_write_ahead(&self, session: SessionId, inode: InodeNumber, directory: InodeNumber) -> bool {
+        let (now, table) = (self.now(), &self.state.lock().table);
+        table.may_write_ahead(session, inode, now) && !table.is_used_by_others(directory, session, now)
+    }
+
+    /// See [`LeaseTable::revealed_through`].
+    pub fn revealed_through(&self) -> u64 {
+        self.state.lock().table.revealed_through()
     }
 
     /// See [`LeaseTable::recall_guesses`].

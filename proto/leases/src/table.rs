@@ -112,6 +112,7 @@ pub struct LeaseTable {
     changes: RecentChanges,
     /// Index of the last entry that was applied.
     through: u64,
+    revealed_through: u64,
     sessions: Map<SessionId, Session>,
     next_epoch: u64,
     /// Recalls are numbered across sessions and terms, so that a late response never counts for another recall.
@@ -138,6 +139,7 @@ impl LeaseTable {
             term: 0,
             changes: RecentChanges::new(options.changes_max, 0),
             through: 0,
+            revealed_through: 0,
             sessions: Map::new(),
             next_epoch: 1,
             next_recall: 0,

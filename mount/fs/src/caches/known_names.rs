@@ -20,7 +20,8 @@ const ENTRY_ATTRIBUTES_BYTES: usize = 104;
 
 /// Two misses in a directory are unrelated if more than this many other misses lie between them.
 const MISS_DISTANCE_MAX: u64 = 16;
-/// Each pass over a directory doubles the misses that the next one takes, this often. A few files may simply keep changing.
+/// Each pass over a directory, and each refused page, doubles the misses that the next one takes, up to this many times. A few files
+/// may simply keep changing.
 const PASSES_MAX: u32 = 4;
 
 /// The cached state of a name.
@@ -55,6 +56,8 @@ struct Paging {
     after: u64,
     /// How often the end of the directory was reached.
     passes: u32,
+    /// The pages that were requested since one was last cached.
+    fruitless: u32,
 }
 
 impl KnownNames {
@@ -103,9 +106,11 @@ impl KnownNames {
             paging.misses = 0;
         }
         paging.misses += 1;
-        let needed = if paging.after == 0 { 2 << paging.passes } else { 2 };
+        let repeats = paging.fruitless + if paging.after == 0 { paging.passes } else { 0 };
+        let needed = 2 << repeats.min(PASSES_MAX);
         (paging.misses >= needed).then(|| {
             paging.misses = 0;
+            paging.fruitless = PASSES_MAX.min(paging.fruitless + 1);
             paging.after
         })
     }
@@ -150,6 +155,7 @@ impl KnownNames {
             (false, Some(last)) => last.cookie,
             (false, None) => return,
         };
+        self.paging.fruitless = 0;
         self.paging.after = if page.end { 0 } else { to };
         self.paging.passes = PASSES_MAX.min(self.paging.passes + u32::from(page.end));
         for ((_, name), _) in self.names.extract_if(cookies(after, to), |_, _| true) {

@@ -14,6 +14,7 @@ use quick_cache::UnitWeighter;
 use quick_cache::unsync::Cache;
 use quorumfs_leases::changes::RecentChanges;
 use quorumfs_proto::lease::{ChangedInode, OtherNames};
+use quorumfs_proto::query::DirectoryPage;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Query, Reply};
 
 use super::known_names::{KnownNames, NameState};
@@ -68,7 +69,7 @@ impl LeaseView {
     }
 
     /// Clears the cache if `lease` is new. Returns false if `lease` has been superseded.
-    fn switch_to(&mut self, lease: LeaseNumber) -> bool {
+    pub fn switch_to(&mut self, lease: LeaseNumber) -> bool {
         if self.lease < lease {
             self.lease = lease;
             self.clear();
@@ -215,14 +216,19 @@ impl LeaseView {
             }
             (_, Ok(Reply::Extents(page))) => self.keep_attributes(as_of, &page.attributes),
             (Query::ReadDirectory { inode, after, .. }, Ok(Reply::Entries(page))) => {
-                let attributes = page.entries.iter().filter_map(|entry| entry.attributes.as_ref());
-                attributes.for_each(|attributes| self.keep_attributes(as_of, attributes));
-                if self.changes.is_current(*inode, as_of) {
-                    self.with_names(*inode, true, |names| names.add_page(*after, page));
-                }
+                self.keep_page(as_of, *inode, *after, page)
             }
             (_, Ok(Reply::Attributes(attributes))) => self.keep_attributes(as_of, attributes),
             _ => {}
+        }
+    }
+
+    /// Caches a page of `directory` that the current lease covers.
+    pub fn keep_page(&mut self, as_of: u64, directory: InodeNumber, after: u64, page: &DirectoryPage) {
+        let attributes = page.entries.iter().filter_map(|entry| entry.attributes.as_ref());
+        attributes.for_each(|attributes| self.keep_attributes(as_of, attributes));
+        if self.changes.is_current(directory, as_of) {
+            self.with_names(directory, true, |names| names.add_page(after, page));
         }
     }
 

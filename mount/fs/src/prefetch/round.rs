@@ -100,13 +100,13 @@ impl<'a, C: Cluster> Selection<'a, C> {
         for file in &entries.files[next.files..] {
             match self.kind {
                 Kind::Data => self.add_data(file.inode)?,
-                _ => self.add_lease(file.inode)?,
+                _ => self.add_lease(file.inode, directory)?,
             }
         }
         for below in &entries.directories[next.directories..] {
             let cost = self.entries_of(below.inode) * ENTRY_BYTES;
             match self.kind {
-                Kind::DirectoryLeases => self.add_lease(below.inode)?,
+                Kind::DirectoryLeases => self.add_lease(below.inode, below.inode)?,
                 _ => self.spend(INODE_COST)?,
             }
             self.spend(cost)?;
@@ -161,13 +161,13 @@ impl<'a, C: Cluster> Selection<'a, C> {
         Some(true)
     }
 
-    fn add_lease(&mut self, inode: InodeNumber) -> Option<()> {
+    fn add_lease(&mut self, inode: InodeNumber, directory: InodeNumber) -> Option<()> {
         self.spend(LEASE_COST)?;
         // This also keeps a lease within the window from becoming idle.
         let is_missing =
             !self.leased.queue.is_private(inode) && self.mount.cluster.write_lease(inode).is_none();
         if self.expect(inode, LEASE_COST, is_missing, 0)? {
-            self.round.guesses.push(Guess::WriteLease(inode));
+            self.round.guesses.push(Guess::WriteLease { inode, directory });
         }
         Some(())
     }

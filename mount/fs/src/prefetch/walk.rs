@@ -19,6 +19,8 @@ use crate::caches::known_names::KnownNames;
 const WINDOW_MIN: u64 = 64 << 10;
 /// A closed window opens at least once in this many misses.
 const MISSES_PER_ATTEMPT_MAX: u32 = 32;
+/// This many misses in visited directories mean that another pass has begun.
+const RETURNS_MAX: u32 = 8;
 /// Maximum number of directories above and below an application that a walk considers.
 pub(super) const DEPTH_MAX: usize = 32;
 /// Maximum number of visited directories, and of guesses, that a walk remembers. It then starts again.
@@ -110,6 +112,8 @@ pub(super) struct Walk {
     visits: HashMap<InodeNumber, Visit, RandomState>,
     /// The misses since the last hit.
     misses: u32,
+    /// Those in directories that were visited before. They are counted apart, because an application returns to the ones above it.
+    returns: u32,
     /// The cost of the hits since the walk was last due.
     consumed: u64,
     /// How well each of [`ORDERS`] fits the latest uses.
@@ -135,7 +139,9 @@ impl Walk {
     ) -> bool {
         let expected = self.expected.remove(&inode);
         let is_available = is_available || expected.is_some_and(|expected| expected.lacks_data);
-        if self.visits.len().max(self.expected.len()).max(self.listed.len()) >= RECORDS_MAX {
+        if self.visits.len().max(self.expected.len()).max(self.listed.len()) >= RECORDS_MAX
+            || self.returns >= RETURNS_MAX
+        {
             *self = Walk::default();
         }
         let is_first = kind.concerns_files() || !self.visits.contains_key(&inode);
@@ -143,10 +149,11 @@ impl Walk {
         match expected {
             Some(Expected { cost, .. }) if is_available => {
                 self.window += 2 * cost;
-                (self.misses, self.consumed) = (0, self.consumed + cost);
+                (self.misses, self.returns, self.consumed) = (0, 0, self.consumed + cost);
                 self.is_due |= self.consumed >= self.window.min(window_max) / 4;
             }
-            None if self.path.is_empty() || !is_first => {}
+            None if self.path.is_empty() => {}
+            None if !is_first => self.returns += 1,
             _ => {
                 self.misses = self.misses.saturating_add(1);
                 let is_attempt =
@@ -250,10 +257,15 @@ impl Walk {
                 entries.partition_point(|entry| ORDERS[best](entry, latest).is_le())
             })
         };
-        let next = self.visits.get(&directory).map(|Visit { latest, .. }| ByKind {
-            directories: after(&sorted.directories, &latest.directories),
-            files: after(&sorted.files, &latest.files),
-        });
+        // A directory that lies ahead was visited by an earlier pass, if at all.
+        let next = self
+            .visits
+            .get(&directory)
+            .filter(|_| self.path.contains(&directory))
+            .map(|Visit { latest, .. }| ByKind {
+                directories: after(&sorted.directories, &latest.directories),
+                files: after(&sorted.files, &latest.files),
+            });
         (Arc::clone(sorted), next.unwrap_or_default())
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
 use quorumfs_metadata::{ApplyResult, LeaseRecordChange, LogBody, TokenId, View};
-use quorumfs_proto::lease::{ChangedInode, OtherNames};
+use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames};
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, FILE_BYTES_MAX};
 use quorumfs_proto::query::{EntryDetail, GUESSES_MAX, Guess, Guessed, TypedQuery};
 use quorumfs_proto::{ClientResponse, FileKind, FsError, InodeNumber, Query, Refusal, Reply, SessionId};
@@ -39,36 +39,40 @@ impl LeaderCalls {
         if !call.skip_confirmation(request) {
             self.read_path.barrier().await?;
         }
-        let (view, guesses) = (self.context.view(), guesses.to_vec());
+        let (view, batch) = (self.context.view(), guesses.to_vec());
         let as_of = view.index();
         let reading = self.read_path.query_reads.run(move || {
             let mut bytes_left = DIRECTORY_REPLY_BYTES_MAX;
             Vec::from_iter(
-                guesses
+                batch
                     .into_iter()
                     .map(|guess| answer(&view, token, guess, &mut bytes_left)),
             )
         });
         let mut replies = reading.await.map_err(Refusal::unavailable)?;
         let mut wanted = Vec::new();
-        for reply in replies.iter().flatten() {
-            let inode = reply.attributes().inode;
-            match reply {
+        for (guess, reply) in guesses.iter().zip(&replies) {
+            let Some(found) = reply.as_ref().map(Guessed::attributes) else {
+                continue;
+            };
+            if found.inode.is_past() {
                 // A backup whose guesses all hit sends no other query.
-                _ if inode.is_past() => self.snapshots.note_read_of(inode),
-                Guessed::Attributes(found)
-                    if found.links > 0 && self.leases.may_write_ahead(session, inode) =>
-                {
-                    let other_names = match found.kind {
-                        FileKind::Directory => OtherNames::Kept,
-                        _ => OtherNames::Gone,
-                    };
-                    wanted.push(ChangedInode {
-                        other_names,
-                        ..ChangedInode::without_names(inode)
-                    });
-                }
-                _ => {}
+                self.snapshots.note_read_of(found.inode);
+            } else if let Guess::WriteLease { inode, directory } = *guess
+                && found.links > 0
+                && self.leases.may_write_ahead(session, inode, directory)
+            {
+                // A session that returns its lease on a file is not told of the next write, so it must drop its pages now.
+                let (other_names, content) = match found.kind {
+                    FileKind::Directory => (OtherNames::Kept, ContentChange::Same),
+                    _ => (OtherNames::Gone, ContentChange::Changed),
+                };
+                wanted.push(ChangedInode {
+                    inode,
+                    names: Vec::new(),
+                    other_names,
+                    content,
+                });
             }
         }
         // Keeps other sessions from recording leases on these inodes meanwhile, because a new leader trusts the later record.
@@ -144,7 +148,10 @@ fn answer(view: &View, token: Option<TokenId>, guess: Guess, bytes_left: &mut u3
         Guess::Extents(inode) => {
             ask(view, token, Query::extents(inode, 0, FILE_BYTES_MAX, EXTENTS_MAX)).map(Guessed::Extents)
         }
-        Guess::WriteLease(inode) => ask(view, token, Query::attributes(inode)).map(Guessed::Attributes),
+        Guess::WriteLease { inode, directory } => {
+            ask(view, token, Query::attributes(directory))?;
+            ask(view, token, Query::attributes(inode)).map(Guessed::Attributes)
+        }
     }
 }
 

@@ -170,8 +170,13 @@ impl LeaseTable {
         if !is_safe || self.wait_for_inherited(partner, now).is_some() {
             return None;
         }
-        // The recall leaves before queries can see the change, so a query that reads an earlier state must be repeated.
-        self.writes.ended(index);
+        self.revealed_through = index;
         Some(partner)
+    }
+
+    /// Returns the index of the last change that a recall has revealed. Recalls leave before queries can see a change, and a query that
+    /// arrives afterwards must not read an earlier state.
+    pub fn revealed_through(&self) -> u64 {
+        self.revealed_through
     }
 }

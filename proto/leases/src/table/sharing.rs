@@ -51,6 +51,11 @@ impl Sharing {
 }
 
 impl LeaseTable {
+    /// Whether a use of `directory` by a session other than `session` still counts.
+    pub fn is_used_by_others(&self, directory: InodeNumber, session: SessionId, now: Time) -> bool {
+        self.sharing.is_used_by_others(directory, session, now)
+    }
+
     /// Records that `session` has looked into `directory`, changed a name in it, or waited for its write lease.
     pub fn note_use(&mut self, session: SessionId, directory: InodeNumber, now: Time) {
         let uses = &mut self.sharing.uses;

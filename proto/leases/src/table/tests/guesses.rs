@@ -49,7 +49,7 @@ fn third_session_ends_updates() {
         assert!(table.grant(other, &[DIRECTORY], index - 1, ms(index)));
         let (partner, recalls) = turn(&mut table, index, by);
         assert_eq!(partner, (index > 1).then_some(other));
-        assert_eq!(table.may_lack_names(index - 1), index > 1);
+        assert_eq!(table.revealed_through() == index, index > 1);
         acknowledge(&mut table, recalls);
     }
     assert!(table.grant(C, &[DIRECTORY], 19, ms(20)));
