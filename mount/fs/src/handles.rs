@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -399,6 +400,8 @@ pub struct OpenFile<Put> {
     /// The page cache invalidation requested at open. The first request on this handle proves that the kernel has performed it.
     pub drop_id: Mutex<Option<DropId>>,
     pub(crate) failures: HandleFailures,
+    /// See [`OpenFiles::fence_writers`].
+    pub(crate) is_fenced: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -499,6 +502,15 @@ impl<Put> OpenFiles<Put> {
         writers.find_map(|file| file.failures.pending().err())
     }
 
+    /// Makes the current write handles of `inode` fail until they are closed.
+    pub(crate) fn fence_writers(&self, inode: InodeNumber) {
+        for file in self.tables.lock().files.values() {
+            if file.node.inode == inode && file.flags.write {
+                file.is_fenced.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+
     /// Whether `inode` is dirty, open for writing, or being opened.
     pub fn may_be_written(&self, inode: InodeNumber) -> bool {
         let tables = self.tables.lock();
@@ -546,6 +558,7 @@ impl<Put> OpenFiles<Put> {
             flags,
             readahead: Mutex::default(),
             drop_id: Mutex::new(drop_id),
+            is_fenced: AtomicBool::new(false),
             failures,
         };
         tables.files.insert(handle, Arc::new(file));

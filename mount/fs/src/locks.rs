@@ -407,10 +407,11 @@ impl<C: Cluster> FileLocks<C> {
     /// [`FsError::Io`] if a lock that was taken through the handle was lost.
     pub(crate) fn file_of_request(&self, handle: Handle) -> Result<Arc<OpenFile<Put<C>>>, FsError> {
         let file = self.mount.open.get(handle)?;
-        if self
-            .mount
-            .lock_table
-            .has_lost(handle, || self.mount.cluster.session())
+        if file.is_fenced.load(std::sync::atomic::Ordering::Relaxed)
+            || self
+                .mount
+                .lock_table
+                .has_lost(handle, || self.mount.cluster.session())
         {
             return Err(FsError::Io);
         }

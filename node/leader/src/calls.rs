@@ -366,7 +366,7 @@ impl LeaderCalls {
             _ => {}
         }
         let mut _needed = None;
-        let mut is_leased = self.leases.revealed_through() <= self.context.metadata.position().index
+        let mut is_leased = self.leases.revealed_through() <= self.context.view().index()
             && call.as_mut().is_some_and(|call| call.skip_confirmation(request));
         let (mut answer, as_of, shown) = loop {
             // A retry always waits for the barrier, so that it sees the changes that the query was waiting for.

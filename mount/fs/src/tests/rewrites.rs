@@ -260,3 +260,27 @@ async fn p1_rejected_rewrite_destroys_nothing() {
     let saved = format!("{}/file", incident(&other).await);
     assert_eq!(text_at(&other, &saved).await, "\0x");
 }
+
+#[tokio::test]
+async fn rejected_truncation_fences_its_writer() {
+    let (cluster, one, other) = two_mounts();
+    let file = leased_file(&one).await;
+    assert!(rewrite(&one, file, b"closed").await);
+    let handle = open_empty(&one, file).await;
+    cluster.evict(1).await;
+    overwrite(&other, file, b"newer").await;
+    assert_eq!(one.fsync_directory(ROOT).await, Err(FsError::Io));
+    for _ in 0..2 {
+        let late = one.write(
+            handle,
+            crate::WritePosition::At(0),
+            "x".into(),
+            Privileges::Keep,
+            Default::default(),
+        );
+        assert_eq!(late.await, Err(FsError::Io));
+    }
+    assert_eq!(content(&other, file).await, "newer");
+    let saved = format!("{}/file", incident(&other).await);
+    assert_eq!(text_at(&other, &saved).await, "closed");
+}

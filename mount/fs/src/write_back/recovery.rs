@@ -128,7 +128,22 @@ impl<C: Cluster> RecoveryDirectory<C> {
     ) -> Result<Option<String>, FsError> {
         let (packs, seen) = file.map_or((Vec::new(), None), |file| {
             let state = file.state.lock();
-            (state.buffer.packs_through(u64::MAX), state.queued_attributes())
+            let (mut packs, mut seen) = (state.buffer.packs_through(u64::MAX), state.queued_attributes());
+            // The writer that has emptied the file again can no longer fill it, so the content before that is saved.
+            if let Some(last) = packs
+                .iter()
+                .rposition(|pack| !pack.is_truncation())
+                .filter(|last| last + 1 < packs.len())
+                && let Some(seen) = &mut seen
+            {
+                packs.truncate(last + 1);
+                let below = state
+                    .committed
+                    .as_ref()
+                    .filter(|_| after_truncation(&packs).is_none());
+                seen.size = below.map_or(0, |committed| committed.size);
+            }
+            (packs, seen)
         });
         let rewritten = after_truncation(&packs);
         let (parent, name) = match place {

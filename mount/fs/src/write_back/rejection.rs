@@ -192,8 +192,13 @@ impl<C: Cluster> WriteBack<C> {
         self.open_incident(incident);
         self.rejections.fetch_add(1, Relaxed);
         let place = self.recovery.name_of(file.inode);
-        // Later writes build on the rejected ones, so they must not reach the file either.
-        let last = self.mount.dirty.seal_locked(file, &mut file.state.lock());
+        // Later writes build on the rejected ones, so they must not reach the file either. After a truncation, that holds for as
+        // long as the writers have the file open: they believe it to be empty, and would overwrite its beginning.
+        let is_rewrite = file.state.lock().buffer.truncation().is_some();
+        if is_rewrite {
+            self.mount.open.fence_writers(file.inode);
+        }
+        let mut last = self.mount.dirty.seal_locked(file, &mut file.state.lock());
         let _upload = self.uploads.begin();
         let stored_as = self
             .recovery
@@ -206,6 +211,14 @@ impl<C: Cluster> WriteBack<C> {
             "a deferred write did not take effect: {}",
             explain(error)
         );
+        if is_rewrite {
+            // Writers may have opened the file meanwhile. What they have queued is decided with its own entry.
+            self.mount.open.fence_writers(file.inode);
+            let state = &mut *file.state.lock();
+            if state.queued.is_none_or(|queued| queued.through <= last) {
+                last = self.mount.dirty.seal_locked(file, state);
+            }
+        }
         // A handle that is opened later has lost nothing, and must be able to write.
         self.mount
             .open

@@ -1,4 +1,4 @@
-//! Asks the other mounts before a late removal or replacement takes the last name of a file that they may be writing to.
+//! Asks the other mounts before a late removal or replacement takes the last name or the content of a file that they may be writing to.
 //!
 //! The cluster knows neither which files are open nor what mounts have buffered, so the content version alone would let the removal
 //! destroy data whose `fsync` then succeeds.
@@ -141,18 +141,25 @@ impl Drop for LateRemoval<'_> {
 fn removed_late(view: &View, session: SessionId, command: &Command) -> Result<Vec<InodeNumber>, Failure> {
     let (mut files, mut current) = (Vec::new(), None);
     for pair in command.operations.windows(2) {
-        let Operation::DeferredRemoval {
-            inode, other, tenure, ..
-        } = pair[0]
-        else {
-            continue;
+        let (inode, other, tenure) = match pair {
+            [
+                Operation::DeferredRemoval {
+                    inode, other, tenure, ..
+                },
+                _,
+            ] => (*inode, *other, *tenure),
+            [
+                Operation::DeferredWrite { inode, tenure, .. },
+                Operation::ReplaceContent { .. },
+            ] => (*inode, None, *tenure),
+            _ => continue,
         };
         let current = match current {
             Some(current) => current,
             None => *current.insert(view.tenure(session)?),
         };
         let removed = match pair[1] {
-            Operation::Unlink { .. } => Some(inode),
+            Operation::Unlink { .. } | Operation::ReplaceContent { .. } => Some(inode),
             Operation::Rename { mode, .. } if mode != RenameMode::Exchange => other,
             _ => None,
         };
