@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use quorumfs_proto::command::{Held, Privileges, RenameMode, Target};
 use quorumfs_proto::lease::RecallScope;
 use quorumfs_proto::lock::LockMode;
+use quorumfs_proto::query::Guess;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
     Attributes, Chunk, ChunkBody, ChunkId, ChunkRange, ClientRequest, ClientResponse, Command, Extent,
@@ -327,7 +328,30 @@ impl Clients {
         ]
         .concat();
         let forbidden = calls::forbidden_reads(self.b);
-        calls::assert_complete(&[&allowed[..], &forbidden[..]].concat());
+        let guesses = |tree: Tree| {
+            Query::Prefetch(vec![
+                Guess::Listing {
+                    inode: tree.root,
+                    after: 0,
+                    bytes_max: 4096,
+                },
+                Guess::Extents(tree.file),
+                Guess::WriteLease {
+                    inode: tree.file,
+                    directory: tree.root,
+                },
+            ])
+        };
+        calls::assert_complete(&[&allowed[..], &forbidden[..], &[guesses(self.b)]].concat());
+        self.confined.takes_leases = true;
+        for tree in [self.b, self.b.in_snapshot(self.snapshot)] {
+            let (reply, response) = self.confined.call(&ClientRequest::Query(guesses(tree)));
+            assert_eq!(reply, ClientResponse::Reply(Ok(Reply::Prefetched(vec![None; 3]))));
+            assert!(
+                response.tickets.is_empty() && response.lease.is_some_and(|lease| lease.writes.is_empty())
+            );
+        }
+        self.confined.takes_leases = false;
         // The token also confines queries without a session.
         for id in [SessionId(0), self.confined.id] {
             self.confined.id = id;

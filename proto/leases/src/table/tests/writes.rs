@@ -167,12 +167,13 @@ fn a_lease_that_was_granted_again_is_not_returned_by_an_earlier_answer() {
 fn a_directory_that_another_session_has_used_gets_no_write_lease_for_a_while() {
     let mut table = leading();
     table.note_use(B, DIRECTORY, ms(0));
-    table.note_use(A, DIRECTORY, ms(1));
-    assert!(!table.may_write_directory(A, DIRECTORY, ms(9_999)));
-    assert!(table.may_write_directory(A, DIRECTORY, ms(10_000)));
-    table.note_use(C, DIRECTORY, ms(10_000));
-    table.close(C, ms(10_001));
-    assert!(table.may_write_directory(A, DIRECTORY, ms(10_001)));
+    table.note_use(B, DIRECTORY, ms(1_000));
+    table.note_use(A, DIRECTORY, ms(1_001));
+    assert!(!table.may_write_directory(A, DIRECTORY, ms(10_999)));
+    assert!(table.may_write_directory(A, DIRECTORY, ms(11_000)));
+    table.note_use(C, DIRECTORY, ms(11_000));
+    table.close(C, ms(11_001));
+    assert!(table.may_write_directory(A, DIRECTORY, ms(11_001)));
 }
 
 #[test]
