@@ -27,6 +27,7 @@ import signal
 import statistics
 import subprocess
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -36,9 +37,9 @@ from typing import NamedTuple
 
 from lan import NET, SETTLE_S, Lan, network, output, run, start_node
 from launcher import Process
-from report import NODES, time_limit
 
 Figures = dict[str, float]
+NODES = 3
 SLOW_MBIT = 10
 SAMPLES = 100
 
@@ -127,6 +128,28 @@ def shell(command: str, **variables: object) -> list[bytes]:
     """Returns the sorted lines of the output, because filesystems list directories in different orders."""
     with background(command, **variables) as process:
         return sorted(process.communicate()[0].splitlines())
+
+
+@contextmanager
+def time_limit(lan: Lan, limit_s: float) -> Iterator[None]:
+    """Kills the cluster when the time is up, because nothing else ends a call that hangs in a mount."""
+    expired, finished = threading.Event(), threading.Event()
+
+    def watch() -> None:
+        finished.wait(limit_s)
+        while not finished.is_set():
+            expired.set()
+            for process in lan.processes:
+                process.kill()
+            finished.wait(1)
+
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield
+    finally:
+        finished.set()
+        if expired.is_set():
+            raise TimeoutError(f"not finished after {limit_s:.0f} s")
 
 
 class Bench:

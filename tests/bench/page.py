@@ -41,7 +41,7 @@ LINK_SHARE = "% of the links' limit"
 TITLES = {
     "loopback": "On loopback",
     "links": "On {mbit:g} Mbit/s links",
-    "shell": "{tree_files:g} files, {round_trip_ms:g} ms away",
+    "shell": "A source tree, {round_trip_ms:g} ms away",
 }
 ROWS = {
     "loopback": [
@@ -65,14 +65,28 @@ ROWS = {
     ],
     "shell": [
         Row("untar", "Untar", "s", in_readme=True),
+        Row("ls_lR_first", "First `ls -lR`", "s"),
         Row("grep_first", "First `grep -r`", "s", in_readme=True),
+        Row("grep_again", "`grep -r` again", "s"),
+        Row("rsync_out_first", "`rsync` out", "s", in_readme=True),
+        Row("import_first", "First Python imports", "s"),
+        Row("import_again", "Python imports again", "s"),
+        Row("cp_a_in", "`cp -a` in", "s"),
+        Row("rsync_in", "`rsync` in", "s"),
+        Row("cp_r_within", "`cp -r` within the mount", "s", in_readme=True),
         Row("git_clone", "`git clone`", "s"),
-        Row("git_checkout", "`git checkout`", "s"),
-        Row("grep_after_break", "`grep -r` after a break", "s"),
+        Row("git_checkout", "`git checkout`", "s", in_readme=True),
+        Row("git_status", "`git status`", "s"),
+        Row("git_add_commit", "`git add` and commit", "s", in_readme=True),
+        Row("grep_after_break", "`grep -r` after a break", "s", in_readme=True),
         Row("git_status_after_break", "`git status` after a break", "s", in_readme=True),
-        Row("chmod", "`chmod -R`", "s"),
-        Row("cp_over", "`cp -r` over existing files", "s"),
-        Row("one_directory", "Two mounts fill one directory", "s"),
+        Row("chmod_R", "`chmod -R`", "s", in_readme=True),
+        Row("sed_i", "`sed -i`", "s"),
+        Row("cp_over", "`cp -r` over existing files", "s", in_readme=True),
+        Row("rm_rf_other", "`rm -rf`", "s"),
+        Row("one_directory", "Two mounts fill one directory", "s", in_readme=True),
+        Row("watched_copy", "Copy into a watched directory", "s", in_readme=True),
+        Row("sqlite_100", "100 SQLite transactions", "s"),
     ],
 }
 

@@ -9,26 +9,22 @@ status is then 1. lan.py lists the Debian packages of the peers.
 import argparse
 import json
 import os
-import random
 import re
 import shutil
 import signal
 import subprocess
 import sys
-import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import page
+from daily import NODES, REPOSITORY, ROWS, TREES, prepare_tree, shell, time_limit
 from lan import MOUNTS, SYSTEMS, Lan, measure, network, start_system
 
 HERE = Path(__file__).resolve().parent
-NODES = 3
 # The limit for one part on one system, so that a system that hangs leaves time for the others.
-PART_S_MAX = 180
+PART_S_MAX = 1200
 # No part is started with less time than this, because it could not finish.
 PART_S_MIN = 30
 VERSION_COMMANDS = {"moosefs": ["mfsmaster", "-v"], "cephfs": ["ceph-mon", "--version"]}
@@ -40,24 +36,14 @@ class Settings:
     links_row_s: float = 6
     mbit: int = 400
     round_trip_ms: float = 5
-    tree_files: int = 150
     # Longer than a QuorumFS mount keeps its metadata while it is idle.
-    break_s: float = 25
+    break_s: float = 75
     rest_s: float = 2
 
 
-SMOKE = Settings(loopback_row_s=1, links_row_s=0.3, tree_files=20, break_s=1, rest_s=0)
+SMOKE = Settings(loopback_row_s=1, links_row_s=0.3, break_s=1, rest_s=0)
 # These rows have a fixed size.
-NOT_IN_SMOKE = {"rand_read_4k_iops", "readdir_10k_ms", "rename_per_s", "unlink_per_s"}
-
-# In these commands, $L is a local directory, and $A and $B are mounts.
-PREPARE = """cd "$L"; tar cf tree.tar tree; cp -a tree repo; cd repo; git init -qb main; git add .; git commit -qm one
-git checkout -qb other; git ls-files | awk 'NR % 3 == 0' | xargs sed -i '1i other'; git commit -qam two
-git checkout -q main; git gc -q"""
-GREP = '[ "$(grep -rl needle "$B/w/tree" | wc -l)" = "$FILES" ]'
-STATUS = 'changes=$(git -C "$A/w/repo" status -s); [ -z "$changes" ]'
-FILL = """fill() { for i in $(seq $((FILES / 4))); do echo "$i" >"$1/both/$2$i"; done; sync "$1/both"; }
-mkdir "$A/both"; fill "$A" a & fill "$B" b; wait $!"""
+NOT_IN_SMOKE = {"rand_read_4k_iops", "readdir_10k_ms", "rename_per_s", "unlink_per_s", *list(ROWS)[2:]}
 
 
 def measure_loopback(lan: Lan, settings: Settings) -> dict[str, float]:
@@ -75,60 +61,16 @@ def measure_links(lan: Lan, settings: Settings) -> dict[str, float]:
 
 
 def measure_shell(lan: Lan, settings: Settings) -> dict[str, float]:
-    local, generator = lan.directory / "local", random.Random(1)
-    for number in range(settings.tree_files):
-        file = local / f"tree/d{number // 10}/f{number}.txt"
-        file.parent.mkdir(parents=True, exist_ok=True)
-        lines = (f"{generator.getrandbits(252):063x}\n" for _ in range(generator.randint(16, 480)))
-        file.write_text("needle\n" + "".join(lines))
-    environment = {
-        "PATH": os.environ["PATH"],
-        **{f"GIT_{who}_{what}": "bench" for who in ("AUTHOR", "COMMITTER") for what in ("NAME", "EMAIL")},
-        **{name: str(value) for name, value in zip("LAB", (local, *lan.mounts), strict=True)},
-        "FILES": str(settings.tree_files),
-    }
-
-    def timed(command: str, rest_s: float = 0) -> float:
-        time.sleep(rest_s)
+    local, rows = lan.directory / "local", {}
+    prepare_tree(local, "python", 0)
+    shell(REPOSITORY, L=local)
+    variables = {"L": local, "OUT": local / "out", "TEXTS": TREES["python"][0], **dict(zip("ABCD", lan.mounts, strict=True))}
+    for name in (row.key for row in page.ROWS["shell"] if settings != SMOKE or row.key not in NOT_IN_SMOKE):
+        time.sleep(settings.break_s if name == "grep_after_break" else min(ROWS[name].rest_s, settings.break_s))
         began = time.monotonic()
-        subprocess.run(["bash", "-ec", command], env=environment, check=True)
-        return time.monotonic() - began
-
-    timed(PREPARE)
-    rows = {"untar": timed('mkdir "$A/w"; tar xf "$L/tree.tar" -C "$A/w"; sync "$A/w"', settings.rest_s)}
-    rows["grep_first"] = timed(GREP, settings.rest_s)
-    rows["git_clone"] = timed('git clone -q --no-hardlinks "$L/repo" "$A/w/repo"; sync "$A/w"')
-    rows["git_checkout"] = timed('git -C "$A/w/repo" checkout -q other; sync "$A/w"', settings.rest_s)
-    # The first status after a checkout reads the newest files again, to refresh the index.
-    timed(STATUS, 1)
-    rows["grep_after_break"] = timed(GREP, settings.break_s)
-    rows["git_status_after_break"] = timed(STATUS)
-    rows["chmod"] = timed('chmod -R g+w "$A/w/tree"; sync "$A/w"')
-    rows["cp_over"] = timed('cp -r "$L/tree/." "$A/w/tree"; sync "$A/w"', settings.rest_s)
-    rows["one_directory"] = timed(FILL)
+        shell(ROWS[name].command, **variables)
+        rows[name] = time.monotonic() - began
     return rows
-
-
-@contextmanager
-def time_limit(lan: Lan, limit_s: float) -> Iterator[None]:
-    """Kills the cluster when the time is up, because nothing else ends a call that hangs in a mount."""
-    expired, finished = threading.Event(), threading.Event()
-
-    def watch() -> None:
-        finished.wait(limit_s)
-        while not finished.is_set():
-            expired.set()
-            for process in lan.processes:
-                process.kill()
-            finished.wait(1)
-
-    threading.Thread(target=watch, daemon=True).start()
-    try:
-        yield
-    finally:
-        finished.set()
-        if expired.is_set():
-            raise TimeoutError(f"not finished after {limit_s:.0f} s")
 
 
 def measure_part(part: str, system: str, programs: Path, settings: Settings, limit_s: float) -> page.Measurement:
@@ -139,7 +81,7 @@ def measure_part(part: str, system: str, programs: Path, settings: Settings, lim
     work, mbit, distance_ms, mounts = {
         "loopback": (measure_loopback, 0, 0.0, 1),
         "links": (measure_links, settings.mbit, 0.0, MOUNTS),
-        "shell": (measure_shell, settings.mbit, settings.round_trip_ms, 2),
+        "shell": (measure_shell, settings.mbit, settings.round_trip_ms, 4),
     }[part]
     with network(mbit, mount_distance_ms=distance_ms) as lan, time_limit(lan, limit_s):
         start_system(system, programs, lan, NODES, mounts)
@@ -196,7 +138,7 @@ def main() -> None:
     add = parser.add_argument
     add("--programs", type=Path, help="directory of quorumfs-node and quorumfs-mount")
     add("--only", nargs="+", choices=[*SYSTEMS, *page.ROWS], default=[], help="measure these again and keep the rest")
-    add("--max-minutes", type=float, default=30, help="give up the parts that are unfinished after this time (30)")
+    add("--max-minutes", type=float, default=60, help="give up the parts that are unfinished after this time (60)")
     add("--smoke", action="store_true", help="try everything at a tiny size, and write below target/bench-smoke")
     add("--render", action="store_true", help="write the pages from the saved results, without measuring")
     arguments = parser.parse_args()
