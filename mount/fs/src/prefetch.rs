@@ -27,7 +27,7 @@ use quorumfs_proto::query::{Guess, Guessed};
 use quorumfs_proto::{Extent, FsError, InodeNumber, Name, Operation, Query, Reply};
 use tokio::sync::Notify;
 
-use self::round::{Round, Selection, head_of};
+use self::round::{PAGE_BYTES, Round, Selection, head_of};
 pub(crate) use self::walk::Kind;
 use self::walk::{Places, Walk};
 use crate::caches::cell::parts_of;
@@ -54,8 +54,7 @@ const PATIENCE: u32 = 4;
 const READ_BYTES: u64 = 256 << 10;
 /// A walk ends after this pause, and a round is abandoned after this time.
 const PAUSE: Duration = Duration::from_millis(LEASE_MS as u64);
-/// The size of a page that lookups fetch, the largest directory in which they do, and the maximum number of pending pages.
-const PAGE_BYTES: u64 = 32 << 10;
+/// The largest directory in which lookups fetch pages, and the maximum number of pending pages.
 const PAGED_ENTRIES_MAX: u64 = 32 << 10;
 const PAGES_MAX: usize = 32;
 /// The number of inodes whose directory is remembered. The kernel repeats a lookup after a fraction of a second.

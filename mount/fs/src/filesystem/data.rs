@@ -14,9 +14,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use quorumfs_proto::command::{FileRange, Privileges, Target};
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, EXTENTS_REPLY_MAX, FILE_BYTES_MAX, INLINE_BYTES_MAX};
-use quorumfs_proto::{FsError, Operation, OperationResult, Query};
+use quorumfs_proto::{FsError, Operation, OperationResult, Query, Reply};
 
 use super::Filesystem;
+use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::caches::page_tail::{Order, PageWrite, Reader};
 use crate::handles::{Handle, OpenFile};
 use crate::interrupt::check_interrupted;
@@ -362,7 +363,11 @@ impl<C: Cluster> Filesystem<C> {
         let mut at = from;
         loop {
             let query = Query::extents(node.inode, at, FILE_BYTES_MAX, EXTENTS_REPLY_MAX);
-            let page = self.metadata.ask(query).await?;
+            let whole = Query::extents(node.inode, 0, FILE_BYTES_MAX, EXTENTS_OF_FILE_MAX);
+            let page = match self.mount.leases.cached_reply(whole.query()) {
+                Some(Ok(Reply::Extents(page))) => page,
+                _ => self.metadata.ask(query).await?,
+            };
             let size = page.attributes.size;
             if from >= size {
                 return Err(FsError::BeyondEnd);

@@ -1,9 +1,9 @@
 //! Selects the guesses of one round: whatever is missing from the caches within the windows of the walks. This module does no I/O.
 //!
-//! A window covers the rest of the application's directory, then its subdirectories, and then the rest of the directories above.
+//! A window covers the rest of the application's directory with its subdirectories, and then the rest of the directories above.
 
 use quorumfs_proto::query::{GUESSES_MAX, Guess};
-use quorumfs_proto::{Extent, InodeNumber};
+use quorumfs_proto::{Extent, FileKind, InodeNumber};
 
 use super::walk::{DEPTH_MAX, Kind, Walk};
 use crate::Cluster;
@@ -19,6 +19,8 @@ const LEASE_COST: u64 = 8 << 10;
 /// The usual and the largest size of an entry with its attributes.
 pub(super) const ENTRY_BYTES: u64 = 144;
 const ENTRY_BYTES_MAX: u64 = 384;
+/// The size of a page that is fetched for misses in one directory.
+pub(super) const PAGE_BYTES: u64 = 32 << 10;
 /// The assumed sizes of a directory, in entries, and of a file whose attributes are not cached.
 const USUAL_ENTRIES: u64 = 32;
 const USUAL_FILE_BYTES: u64 = 16 << 10;
@@ -96,25 +98,54 @@ impl<'a, C: Cluster> Selection<'a, C> {
         let Some(names) = names.filter(|_| depth < DEPTH_MAX) else {
             return Some(());
         };
-        let (entries, next) = self.walk.entries(self.kind, directory, names);
-        for file in &entries.files[next.files..] {
-            match self.kind {
-                Kind::Data => self.add_data(file.inode)?,
-                _ => self.add_lease(file.inode, directory)?,
+        if self.walk.take_disorder(directory) {
+            self.add_all_extents(names)?;
+        }
+        self.walk
+            .entries(self.kind, directory, names)
+            .try_for_each(|(inode, found)| match (found, self.kind) {
+                (FileKind::Directory, _) => self.add_directory(inode, depth + 1),
+                (_, Kind::Data) => self.add_data(inode),
+                _ => self.add_lease(inode, directory),
+            })
+    }
+
+    fn add_directory(&mut self, inode: InodeNumber, depth: usize) -> Option<()> {
+        let cost = self.entries_of(inode) * ENTRY_BYTES;
+        match self.kind {
+            Kind::DirectoryLeases => self.add_lease(inode, inode)?,
+            _ => self.spend(INODE_COST)?,
+        }
+        // A huge subdirectory must not hide what follows it.
+        if self.spend(cost).is_none() {
+            return (cost > self.walk.window).then_some(());
+        }
+        if !self.kind.concerns_files() {
+            self.walk.expected.entry(inode).or_default().cost = LEASE_COST + cost;
+        }
+        self.add_entries(inode, depth)
+    }
+
+    /// Adds the extents of a page of files. They are small, and halve the round trips of a reader in any order.
+    fn add_all_extents(&mut self, names: &KnownNames) -> Option<()> {
+        let (view, session) = (&self.leased.view, self.mount.cluster.session());
+        let cached = names
+            .present()
+            .take((PAGE_BYTES / ENTRY_BYTES) as usize)
+            .filter_map(|(_, _, inode, _)| view.peek_attributes(inode));
+        for file in cached.filter(|file| file.kind == FileKind::File) {
+            if self.mount.leases.extents.get(session, file).is_none() {
+                self.provide(file.inode, 0)?;
+                self.round.guesses.push(Guess::Extents(file.inode));
             }
         }
-        for below in &entries.directories[next.directories..] {
-            let cost = self.entries_of(below.inode) * ENTRY_BYTES;
-            match self.kind {
-                Kind::DirectoryLeases => self.add_lease(below.inode, below.inode)?,
-                _ => self.spend(INODE_COST)?,
-            }
-            self.spend(cost)?;
-            if !self.kind.concerns_files() {
-                self.walk.expected.entry(below.inode).or_default().cost = LEASE_COST + cost;
-            }
-            self.add_entries(below.inode, depth + 1)?;
-        }
+        Some(())
+    }
+
+    fn provide(&mut self, inode: InodeNumber, bytes: u64) -> Option<()> {
+        self.require_room(ENTRY_BYTES + bytes)?;
+        self.round.bytes += ENTRY_BYTES + bytes;
+        self.round.provided.push((self.kind, inode));
         Some(())
     }
 
@@ -217,9 +248,7 @@ impl<'a, C: Cluster> Selection<'a, C> {
                 .get(&inode)
                 .is_none_or(|expected| expected.cost < cost);
         if is_needed {
-            self.require_room(ENTRY_BYTES + bytes)?;
-            self.round.bytes += ENTRY_BYTES + bytes;
-            self.round.provided.push((self.kind, inode));
+            self.provide(inode, bytes)?;
         }
         let expected = self.walk.expected.entry(inode).or_default();
         expected.cost = expected.cost.max(cost);

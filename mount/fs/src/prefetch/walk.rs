@@ -21,6 +21,8 @@ const WINDOW_MIN: u64 = 64 << 10;
 const MISSES_PER_ATTEMPT_MAX: u32 = 32;
 /// This many misses in visited directories mean that another pass has begun.
 const RETURNS_MAX: u32 = 8;
+/// After this many misses among the files of one directory, their order counts as unpredictable.
+const DISORDER_MISSES: u32 = 3;
 /// Maximum number of directories above and below an application that a walk considers.
 pub(super) const DEPTH_MAX: usize = 32;
 /// Maximum number of visited directories, and of guesses, that a walk remembers. It then starts again.
@@ -59,8 +61,8 @@ impl Kind {
 
 /// An entry of a directory.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
-    pub(super) inode: InodeNumber,
+struct Entry {
+    inode: InodeNumber,
     cookie: u64,
     name: Name,
 }
@@ -74,9 +76,9 @@ const ORDERS: [fn(&Entry, &Entry) -> Ordering; 3] = [
 
 /// One value for the subdirectories of a directory, and one for its files. Some applications visit the files first.
 #[derive(Debug, Default)]
-pub(super) struct ByKind<T> {
-    pub(super) directories: T,
-    pub(super) files: T,
+struct ByKind<T> {
+    directories: T,
+    files: T,
 }
 
 /// A directory in or below which something was used.
@@ -85,6 +87,8 @@ struct Visit {
     latest: ByKind<Option<Entry>>,
     /// Whether two different entries were used.
     is_walked: bool,
+    file_misses: u32,
+    is_disordered: bool,
 }
 
 /// An inode within the window.
@@ -145,7 +149,7 @@ impl Walk {
             *self = Walk::default();
         }
         let is_first = kind.concerns_files() || !self.visits.contains_key(&inode);
-        self.move_to(kind, inode, places);
+        let is_in_new_tree = self.move_to(kind, inode, places);
         match expected {
             Some(Expected { cost, .. }) if is_available => {
                 self.window += 2 * cost;
@@ -159,7 +163,8 @@ impl Walk {
                 let is_attempt =
                     self.misses.is_power_of_two() || self.misses.is_multiple_of(MISSES_PER_ATTEMPT_MAX);
                 self.window = match self.window / 2 {
-                    half @ WINDOW_MIN.. => half,
+                    // Hits in one tree say nothing about the trees beside it.
+                    half @ WINDOW_MIN.. if !is_in_new_tree => half,
                     _ if is_attempt => WINDOW_MIN,
                     _ => 0,
                 };
@@ -169,6 +174,15 @@ impl Walk {
                     self.listed.clear();
                 }
                 self.is_due = self.window > 0;
+                if kind == Kind::Data
+                    && let Some(visit) = self
+                        .path
+                        .first()
+                        .and_then(|directory| self.visits.get_mut(directory))
+                {
+                    visit.file_misses = visit.file_misses.saturating_add(1);
+                    self.is_due |= visit.file_misses == DISORDER_MISSES;
+                }
             }
         }
         self.window = self.window.min(window_max);
@@ -178,10 +192,11 @@ impl Walk {
         is_available && expected.is_some_and(|expected| expected.is_guessed)
     }
 
-    fn move_to(&mut self, kind: Kind, inode: InodeNumber, places: &Places) {
+    /// Returns whether this use has extended the walk to a higher directory.
+    fn move_to(&mut self, kind: Kind, inode: InodeNumber, places: &Places) -> bool {
         self.latest = Some(inode);
         self.path.clear();
-        let (mut at, mut walked) = (inode, 0);
+        let (mut at, mut walked, mut is_extended) = (inode, 0, false);
         if !kind.concerns_files() {
             self.path.push(inode);
             walked = usize::from(self.visits.entry(inode).or_default().is_walked);
@@ -190,6 +205,7 @@ impl Walk {
             && let Some((parent, name)) = places.get(&at)
         {
             let visit = self.visits.entry(*parent).or_default();
+            let was_walked = visit.is_walked;
             let has_earlier = visit.latest.files.is_some() || visit.latest.directories.is_some();
             let latest = if self.path.is_empty() {
                 &mut visit.latest.files
@@ -212,20 +228,30 @@ impl Walk {
             }
             self.path.push(*parent);
             if visit.is_walked {
-                walked = self.path.len();
+                (walked, is_extended) = (self.path.len(), !was_walked);
             }
             at = *parent;
         }
         self.path.truncate(walked);
+        is_extended
     }
 
-    /// Returns the entries of `directory` in the application's order, and the positions of the first ones that it has not passed.
+    /// Returns true once if the application keeps missing files in `directory`, whose order therefore cannot be predicted.
+    pub(super) fn take_disorder(&mut self, directory: InodeNumber) -> bool {
+        let visit = self
+            .visits
+            .get_mut(&directory)
+            .filter(|visit| visit.file_misses >= DISORDER_MISSES);
+        visit.is_some_and(|visit| !std::mem::replace(&mut visit.is_disordered, true))
+    }
+
+    /// Returns the entries of `directory` that the application has not passed, in its order.
     pub(super) fn entries(
         &mut self,
         kind: Kind,
         directory: InodeNumber,
         names: &KnownNames,
-    ) -> (Arc<ByKind<Vec<Entry>>>, ByKind<usize>) {
+    ) -> impl Iterator<Item = (InodeNumber, FileKind)> + use<> {
         let best = (0..ORDERS.len())
             .max_by_key(|order| self.scores[*order])
             .unwrap_or_default();
@@ -266,6 +292,30 @@ impl Walk {
                 directories: after(&sorted.directories, &latest.directories),
                 files: after(&sorted.files, &latest.files),
             });
-        (Arc::clone(sorted), next.unwrap_or_default())
+        let (sorted, mut next) = (Arc::clone(sorted), next.unwrap_or_default());
+        let precedes = move |directory: &Entry, file: &Entry| ORDERS[best](directory, file).is_lt();
+        // An application that has passed a subdirectory without entering it visits the files first.
+        let passed = sorted
+            .directories
+            .get(next.directories)
+            .zip(sorted.files[..next.files].last());
+        let files_first = passed.is_some_and(|(directory, file)| precedes(directory, file));
+        std::iter::from_fn(move || {
+            match (
+                sorted.directories.get(next.directories),
+                sorted.files.get(next.files),
+            ) {
+                (directory, Some(file))
+                    if files_first || directory.is_none_or(|directory| !precedes(directory, file)) =>
+                {
+                    next.files += 1;
+                    Some((file.inode, FileKind::File))
+                }
+                (directory, _) => {
+                    next.directories += 1;
+                    Some((directory?.inode, FileKind::Directory))
+                }
+            }
+        })
     }
 }
