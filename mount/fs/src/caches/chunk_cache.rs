@@ -369,7 +369,7 @@ mod tests {
             fetches.lock().push((offset, length));
             async move { Ok(content(offset, length)) }
         };
-        for pattern in [Pattern::Random, Pattern::Sequential] {
+        for pattern in [Pattern::Random, Pattern::Head, Pattern::Sequential] {
             let cache = ChunkCache::new(64 << 20);
             fetches.lock().clear();
             for range in [0..10, 65_000..200_000, 300_000..300_001] {
@@ -378,12 +378,13 @@ mod tests {
                     let read = cache.read(chunk(1), range.clone(), 300_001, pattern, fetch).await;
                     assert_eq!(read.as_ref(), Ok(&expected));
                 }
-                let is_in_one_entry = pattern == Pattern::Sequential || range.len() < 65_536;
+                let is_in_one_entry = pattern != Pattern::Random || range.len() < 65_536;
                 let cached = cache.cached(chunk(1), range);
                 assert_eq!(cached, is_in_one_entry.then_some(expected));
             }
             let expected = match pattern {
                 Pattern::Sequential => vec![(0, 300_001)],
+                Pattern::Head => vec![(0, 20), (20, 299_981)],
                 Pattern::Random => {
                     vec![
                         (0, 65_536),
