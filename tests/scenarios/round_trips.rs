@@ -26,16 +26,16 @@ type Cost = [u64; 5];
 const COLUMNS: [&str; 5] = ["queries", "prefetches", "commands", "reads", "round trips"];
 const COMMANDS: usize = 2;
 
-// A reader's commands are its access times.
-const FIRST_READ: Cost = [30, 60, 2, 310, 100];
-const LATER_READ: Cost = [30, 40, 2, 0, 50];
-const READ_OF_OWN_FILES: Cost = [30, 40, 2, 0, 50];
-const CHMOD: Cost = [30, 60, 40, 0, 100];
-const REWRITE: Cost = [30, 60, 60, 0, 150];
-const REMOVAL: Cost = [30, 60, 40, 0, 100];
+// The figures are exact for a seed. The bounds leave about a third for other seeds.
+const FIRST_READ: Cost = [14, 18, 0, 22, 45];
+const LATER_READ: Cost = [14, 5, 0, 0, 20];
+const READ_OF_OWN_FILES: Cost = [0, 0, 0, 0, 0];
+const CHMOD: Cost = [9, 15, 14, 0, 42];
+const REWRITE: Cost = [8, 15, 25, 0, 50];
+const REMOVAL: Cost = [7, 8, 12, 0, 24];
 /// For each of two mounts, which create `SHARED_FILES` each.
-const SHARED_FILLING: Cost = [100, 10, 110, 0, 250];
-const POLLED_COPY: Cost = [200, 10, 150, 0, 300];
+const SHARED_FILLING: Cost = [20, 5, 55, 0, 150];
+const POLLED_COPY: Cost = [5, 2, 90, 0, 120];
 /// For `RANDOM_FILES` files.
 const RANDOM_READS: Cost = [80, 15, 2, 40, 120];
 const RANDOM_READ_BYTES_MAX: usize = 4 * RANDOM_FILES * FILE_BYTES;
@@ -113,6 +113,8 @@ fn changing_a_tree_takes_few_round_trips() {
         shell.0.mkdir("/polled").await?;
         shell.sync().await
     });
+    // Otherwise the creator of the directory would finish under its write lease before the other mount begins.
+    sleep(USE_EXPIRY);
     let jobs = [0, 1].map(|number| {
         measure(&mounts[number], async move |shell| {
             fill(shell, &format!("/shared/{number}-"), SHARED_FILES).await
@@ -199,6 +201,7 @@ fn read_beside_write_lease(cluster: &Cluster, report: &mut Report) {
     };
     sleep(USE_EXPIRY);
     let [holder, first, second] = [(); 3].map(|()| Remote::new(cluster));
+    holder.run(async |shell| shell.write(&file(SKIPPED, 3), FIRST).await);
     assert!(holder.run(change(5)) < 5, "the holder has no write lease");
     let changing = holder.start(change(60));
     report.check("beside a lease", measure(&first, read_others), FIRST_READ);
