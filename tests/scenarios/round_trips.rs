@@ -9,7 +9,6 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join;
-use quorumfs_client::Cluster as _;
 use quorumfs_proto::Query;
 use quorumfs_sim::files::Outcome;
 use quorumfs_sim::time::sleep_ms;
@@ -272,8 +271,8 @@ fn stat_on_slow_link(cluster: &Cluster, report: &mut Report) {
             let (fs, mut slowest) = (&shell.0.fs, Duration::ZERO);
             while is_reading.get() {
                 let began = Instant::now();
-                // The query of a `stat`, sent past the cache, which the reader fills.
-                fs.cluster().ask(Query::attributes(fs.root())).await?;
+                // Unlike a `stat`, this query is never answered from the cache, which the reader fills.
+                fs.metadata().ask(Query::durability()).await?;
                 slowest = slowest.max(began.elapsed());
                 sleep_ms(20).await;
             }

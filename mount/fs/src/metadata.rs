@@ -73,6 +73,7 @@ impl<C: Cluster> Metadata<C> {
     }
 
     async fn query_cluster(&self, query: Query) -> Result<Reply, FsError> {
+        self.prefetcher.note_query();
         loop {
             match self.query_after_queue(query.clone()).await {
                 Err(FsError::NoSpace) => {}

@@ -48,6 +48,9 @@ const ROUND_BYTES_AT_FIRST: u64 = 128 << 10;
 /// A round should take this many round trips, two of which it spends waiting, plus a time for the nodes' work.
 const ROUND_TRIPS_PER_ROUND: u32 = 4;
 const WORK_TIME: Duration = Duration::from_millis(15);
+/// On a slow link, rounds shrink by this factor for a while after an application has sent a query, so that its next one does not queue.
+const YIELD_DIVISOR: u64 = 4;
+const YIELD_TIME: Duration = Duration::from_millis(250);
 /// A call stops waiting for a round that takes this many times as long.
 const PATIENCE: u32 = 4;
 /// The reads of a round are split into requests of about this size, whose files become available one after another.
@@ -82,6 +85,7 @@ struct State {
     in_flight: HashSet<(Kind, InodeNumber), RandomState>,
     round_began: Instant,
     round_bytes: u64,
+    queried_at: Instant,
     guesses: u64,
     hits: u64,
 }
@@ -108,6 +112,7 @@ impl<C: Cluster> Prefetcher<C> {
             in_flight: HashSet::default(),
             round_began: Instant::now(),
             round_bytes: ROUND_BYTES_AT_FIRST,
+            queried_at: Instant::now(),
             guesses: 0,
             hits: 0,
         };
@@ -127,6 +132,11 @@ impl<C: Cluster> Prefetcher<C> {
 
     fn is_enabled(&self) -> bool {
         self.mount.leases.takes_leases && self.mount.cluster.serves_prefetches()
+    }
+
+    /// Records that an application's query goes to the cluster.
+    pub(crate) fn note_query(&self) {
+        self.state.lock().queried_at = Instant::now();
     }
 
     /// Records the reply to an application's lookup or listing. Other queries are ignored.
@@ -292,8 +302,9 @@ impl<C: Cluster> Prefetcher<C> {
         if state.round_began.elapsed() > 2 * PAUSE {
             state.round_bytes = ROUND_BYTES_AT_FIRST;
         }
+        let yields = state.round_bytes < ROUND_BYTES_AT_FIRST / 2 && state.queried_at.elapsed() < YIELD_TIME;
         let mut round = Round {
-            bytes_max: state.round_bytes,
+            bytes_max: state.round_bytes / if yields { YIELD_DIVISOR } else { 1 },
             ..Round::default()
         };
         let (mount, leased) = (&*self.mount, &*self.mount.leases.lock());
