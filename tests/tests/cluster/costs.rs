@@ -146,7 +146,8 @@ fn content_on_a_local_disk_is_not_sent_again_to_the_next_mount() {
         sent.push(calls(&cluster, Some("read")) - before);
         mount.unmount();
     }
-    assert!(sent[0] >= FILES as u64, "{sent:?}");
+    // Prefetching reads several files with one request.
+    assert!(sent[0] >= 2, "{sent:?}");
     assert!(
         sent[1] <= sent[0] / 4,
         "the second mount has them on its disk: {sent:?}"
