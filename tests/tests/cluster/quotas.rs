@@ -211,14 +211,18 @@ fn what_a_file_had_set_aside_is_free_when_its_removal_returns() {
     let mut refused = Vec::new();
     for (how, give_up) in ways {
         File::create(&small).expect("create");
-        let free = nix::sys::statvfs::statvfs(mount.directory()).expect("statvfs");
-        let free_mebibytes = (free.blocks_available() * free.fragment_size()) >> 20;
-        // A node's log occasionally takes some of the space too, in which case less space, or none, can be reserved.
+        let free_mebibytes = || {
+            let free = nix::sys::statvfs::statvfs(mount.directory()).expect("statvfs");
+            (free.blocks_available() * free.fragment_size()) >> 20
+        };
+        // A directory may have fitted before the previous round's file was released.
+        wait_for("the reserved space is free", HANG, || free_mebibytes() > 16);
+        // A node's log occasionally takes some of the space too, in which case less space can be reserved.
         let sets_aside = |mebibytes: u64| {
             let command = format!("fallocate -l {mebibytes}M '{}'", large.display());
             run(&command).status.success()
         };
-        let mut mebibytes = free_mebibytes.saturating_sub(8);
+        let mut mebibytes = free_mebibytes().saturating_sub(8);
         while !sets_aside(mebibytes) {
             mebibytes -= 1;
         }
