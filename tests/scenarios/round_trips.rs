@@ -36,11 +36,11 @@ const REMOVAL: Cost = [7, 8, 12, 0, 24];
 const SHARED_FILLING: Cost = [20, 5, 55, 0, 150];
 const POLLED_COPY: Cost = [5, 2, 90, 0, 120];
 /// For `RANDOM_FILES` files.
-const RANDOM_READS: Cost = [80, 15, 2, 40, 120];
+const RANDOM_READS: Cost = [36, 18, 0, 34, 64];
 const RANDOM_READ_BYTES_MAX: usize = 4 * RANDOM_FILES * FILE_BYTES;
 /// Timing decides where the queue is cut into commands.
 const COMMAND_JITTER: u64 = 2;
-const SLOW_LINK_STAT_MS_MAX: u64 = 100;
+const SLOW_LINK_STAT_MS_MAX: u64 = 20;
 
 const TREE: &str = "/tree";
 const DIRECTORIES: usize = 20;
@@ -112,8 +112,10 @@ fn changing_a_tree_takes_few_round_trips() {
         shell.0.mkdir("/polled").await?;
         shell.sync().await
     });
-    // Otherwise the creator of the directory would finish under its write lease before the other mount begins.
-    sleep(USE_EXPIRY);
+    // Otherwise one mount would get a write lease, and finish before the other begins.
+    for mount in &mounts {
+        mount.run(async |shell| shell.list("/shared").await);
+    }
     let jobs = [0, 1].map(|number| {
         measure(&mounts[number], async move |shell| {
             fill(shell, &format!("/shared/{number}-"), SHARED_FILES).await

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 use quorumfs_client::Cluster as _;
-use quorumfs_fs::{Durability, Handle, NewFile, Order, Reader, WritePosition};
+use quorumfs_fs::{Durability, FsOptions, Handle, NewFile, Order, Reader, WritePosition};
 use quorumfs_machines::{Hardware, Link, Machine};
 use quorumfs_proto::command::{AttributeChanges, Privileges};
 use quorumfs_proto::query::EntryDetail;
@@ -62,7 +62,12 @@ impl Remote {
         let (commands, mut received) = unbounded_channel::<Command>();
         machine.start(move || {
             block_on(async {
-                let mount = Mount::at_risk(addresses, token, Durability::Fsync, Risk::new(true)).await;
+                let options = FsOptions {
+                    durability: Durability::Fsync,
+                    access_times: true,
+                    ..FsOptions::default()
+                };
+                let mount = Mount::with_options(addresses, token, options, Risk::new(true)).await;
                 let shell = Shell(Box::leak(Box::new(mount)));
                 while let Some(command) = received.recv().await {
                     command(shell).await;

@@ -78,6 +78,24 @@ impl Mount {
         durability: Durability,
         risk: &'static Risk,
     ) -> LocalBoxFuture<'static, Mount> {
+        Mount::with_options(
+            addresses,
+            token,
+            FsOptions {
+                durability,
+                ..FsOptions::default()
+            },
+            risk,
+        )
+    }
+
+    pub fn with_options(
+        addresses: Vec<String>,
+        token: Option<MountToken>,
+        fs_options: FsOptions,
+        risk: &'static Risk,
+    ) -> LocalBoxFuture<'static, Mount> {
+        let durability = fs_options.durability;
         Box::pin(async move {
             let tasks = Arc::new(Tasks::default());
             let options = ClientOptions {
@@ -95,9 +113,8 @@ impl Mount {
             let client = client.expect("a mount starts");
             client.set_statistics_source(Default::default);
             let options = FsOptions {
-                durability,
                 root: client.scope().map_or(InodeNumber::ROOT, |scope| scope.root),
-                ..FsOptions::default()
+                ..fs_options
             };
             let fs = Filesystem::with_leases(client.clone(), options, &tasks);
             fs.leases()
