@@ -74,5 +74,7 @@ pub const UNNAMED_QUOTAS: u32 = 21;
 pub const PAUSED_LAYOUT: u32 = 22;
 /// `Operation::ReplaceContent`, `Operation::SetDefersRewrites` and the row `defers_rewrites`. A new cluster allows deferred rewrites.
 pub const REWRITES: u32 = 23;
+/// Invitations, revoked keys and the CA's key (`LogBody::ChangeIdentities`).
+pub const IDENTITIES: u32 = 24;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = REWRITES;
+pub const NEWEST: u32 = IDENTITIES;

@@ -20,6 +20,7 @@ pub mod files;
 pub mod healing;
 pub mod health;
 pub mod history;
+pub mod identities;
 pub mod membership;
 pub mod metrics;
 pub mod nodes;
