@@ -8,9 +8,11 @@ use anyhow::{Context as _, anyhow};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ResolvesServerCertUsingSni, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use sha2::Digest as _;
 use webpki::EndEntityCert;
 use x509_parser::parse_x509_certificate;
 
@@ -77,11 +79,7 @@ impl Texts {
     }
 
     pub fn authority_pem(&self) -> String {
-        const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-        const END: &str = "-----END CERTIFICATE-----";
-        let text = String::from_utf8_lossy(&self.authority.bytes);
-        let sections = text.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
-        sections.flat_map(|(body, _)| [BEGIN, body, END, "\n"]).collect()
+        sections_of(&String::from_utf8_lossy(&self.authority.bytes)).collect()
     }
 }
 
@@ -94,6 +92,9 @@ pub struct Material {
     /// The URI subject alternative names of this process's certificate.
     pub uris: Vec<String>,
     pub ends_unix_s: i64,
+    /// This process's certificate.
+    pub own: Option<OwnCertificate>,
+    pub clients: Arc<dyn ClientCertVerifier>,
     /// The error, if this process's certificate does not verify against the configured CA.
     pub refusal: Option<rustls::Error>,
 }
@@ -126,7 +127,7 @@ impl Material {
         }
         let authorities = Arc::new(authorities);
         let clients = WebPkiClientVerifier::builder_with_provider(authorities.clone(), provider.clone());
-        let (mut own, mut uris, mut refusal) = (None, Vec::new(), None);
+        let (mut own, mut described, mut uris, mut refusal) = (None, None, Vec::new(), None);
         if let Some((certificate, key)) = &texts.identity {
             let chain = certificate.certificates()?;
             ends_unix_s = ends_unix_s.min(expiry_of(&chain[0]));
@@ -136,8 +137,16 @@ impl Material {
                 .build()?
                 .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
                 .err();
-            let secret = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|error| key.unusable(error))?;
-            let pair = CertifiedKey::from_der(chain, secret, &provider).map_err(|error| {
+            described = OwnCertificate::of(&chain[0], &texts.authority.certificates()?);
+            let first = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|error| key.unusable(error))?;
+            let paired = |secret| CertifiedKey::from_der(chain.clone(), secret, &provider);
+            // While a node replaces its key, the file has the old and the new one.
+            let mut others = PrivateKeyDer::pem_slice_iter(&key.bytes)
+                .skip(1)
+                .map_while(Result::ok);
+            let pair =
+                paired(first).or_else(|error| others.find_map(|other| paired(other).ok()).ok_or(error));
+            let pair = pair.map_err(|error| {
                 certificate.unusable(format!("{} is not its key ({error})", key.path.display()))
             })?;
             own = Some(Arc::new(SingleCertAndKey::from(pair)));
@@ -168,6 +177,8 @@ impl Material {
             client: Arc::new(client),
             grpc: server(&["h2"])?,
             http: server(&["h2", "http/1.1"])?,
+            own: described,
+            clients,
             texts,
             uris,
             refusal,
@@ -187,4 +198,62 @@ pub fn uris_of(certificate: &CertificateDer<'_>) -> Vec<String> {
     let parsed = EndEntityCert::try_from(certificate);
     let uris = parsed.iter().flat_map(|parsed| parsed.valid_uri_names());
     uris.map(str::to_string).collect()
+}
+
+/// The SHA-256 of a certificate or of a SubjectPublicKeyInfo.
+pub type Fingerprint = [u8; 32];
+
+/// Returns the fingerprint of a certificate or a public key.
+pub fn fingerprint(der: &[u8]) -> Fingerprint {
+    sha2::Sha256::digest(der).into()
+}
+
+/// Returns the certificates in `pem`, up to the first malformed one.
+pub fn certificates_in(pem: &str) -> Vec<CertificateDer<'static>> {
+    CertificateDer::pem_slice_iter(pem.as_bytes())
+        .map_while(Result::ok)
+        .collect()
+}
+
+/// Returns the text of each certificate in `pem`.
+pub fn sections_of(pem: &str) -> impl Iterator<Item = String> {
+    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+    const END: &str = "-----END CERTIFICATE-----";
+    let sections = pem.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
+    sections.map(|(body, _)| format!("{BEGIN}{body}{END}\n"))
+}
+
+/// Returns the fingerprint of the key in a certificate.
+pub fn key_of(certificate: &CertificateDer<'_>) -> Option<Fingerprint> {
+    Some(fingerprint(
+        &EndEntityCert::try_from(certificate)
+            .ok()?
+            .subject_public_key_info(),
+    ))
+}
+
+/// The certificate of this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OwnCertificate {
+    /// Its key.
+    pub key: Fingerprint,
+    /// The trusted CA that has signed it, unless an intermediate or foreign one has.
+    pub issuer: Option<Fingerprint>,
+    /// When it expires, in seconds since 1970.
+    pub ends_unix_s: i64,
+}
+
+impl OwnCertificate {
+    fn of(certificate: &CertificateDer<'_>, authorities: &[CertificateDer<'_>]) -> Option<OwnCertificate> {
+        let (_, own) = parse_x509_certificate(certificate).ok()?;
+        let issuer = authorities.iter().find(|ca| {
+            parse_x509_certificate(ca)
+                .is_ok_and(|(_, ca)| own.verify_signature(Some(ca.public_key())).is_ok())
+        });
+        Some(OwnCertificate {
+            key: key_of(certificate)?,
+            issuer: issuer.map(|ca| fingerprint(ca)),
+            ends_unix_s: expiry_of(certificate),
+        })
+    }
 }

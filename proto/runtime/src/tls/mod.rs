@@ -1,22 +1,27 @@
 //! The TLS certificates of a node or a mount, reloaded when their files change.
 //!
-//! New connections use the most recently loaded files; open connections are unaffected. Unusable files, such as a certificate
+//! New connections use the most recently loaded files; servers close those whose [`ClientCertificate`] is no longer accepted.
+//! Unusable files, such as a certificate
 //! whose key has not been copied yet, are ignored. This module performs the client handshake itself, because a tonic channel
 //! keeps the certificate with which it was created.
 //!
 //! Authorization is up to the callers.
 
+pub mod issue;
 mod material;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use rustls::pki_types::ServerName;
+use rustls::ServerConnection;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -26,8 +31,10 @@ use tracing::{info, warn};
 use crate::tasks::Tasks;
 use crate::worker::{Step, StepResult};
 
+pub use self::material::{
+    Fingerprint, OwnCertificate, certificates_in, fingerprint, install_crypto_provider, uris_of,
+};
 use self::material::{Material, Texts};
-pub use self::material::{install_crypto_provider, uris_of};
 
 /// Interval at which the files are reread. File notifications would miss some ways of replacing a file.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,6 +43,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A certificate that expires within this many days is due for renewal.
 const EXPIRES_SOON_DAYS: i64 = 30;
 const DAY_S: i64 = 86_400;
+
+/// The error for a client with a revoked key. A removed node recognizes it, so its text must not change.
+pub const REVOKED: &str = "this machine's certificate was revoked, as happens when a node is removed; get a new invitation or key, or \
+    run `quorumfs tls revoke --undo FILE` on a member";
 
 /// The files for mutual TLS, in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +80,11 @@ pub struct Certificates {
     /// `None` if the certificate came from a mount string.
     files: Option<TlsFiles>,
     present: Mutex<Arc<Material>>,
+    revoked: Mutex<BTreeSet<Fingerprint>>,
+    /// Increases after each change of `present` or `revoked`.
+    generation: AtomicU64,
+    /// Keeps a slow reload from undoing a later one.
+    reloading: Mutex<()>,
 }
 
 impl std::fmt::Debug for Certificates {
@@ -92,11 +108,7 @@ impl Certificates {
         for path in own.chain([&mut files.authority]) {
             *path = std::path::absolute(&path)?;
         }
-        let present = Mutex::new(Arc::new(Material::of(Texts::read(&files)?)?));
-        Ok(Arc::new(Certificates {
-            files: Some(files),
-            present,
-        }))
+        Certificates::of(Texts::read(&files)?, Some(files))
     }
 
     /// Returns the settings of a client that trusts the CA in `pem`, and has no certificate of its own.
@@ -104,8 +116,68 @@ impl Certificates {
     /// # Errors
     /// `pem` contains no usable certificate.
     pub fn of_authority(pem: &str) -> anyhow::Result<Arc<Certificates>> {
-        let present = Mutex::new(Arc::new(Material::of(Texts::of_authority(pem))?));
-        Ok(Arc::new(Certificates { files: None, present }))
+        Certificates::of(Texts::of_authority(pem), None)
+    }
+
+    fn of(texts: Texts, files: Option<TlsFiles>) -> anyhow::Result<Arc<Certificates>> {
+        Ok(Arc::new(Certificates {
+            files,
+            present: Mutex::new(Arc::new(Material::of(texts)?)),
+            revoked: Mutex::default(),
+            generation: AtomicU64::new(1),
+            reloading: Mutex::default(),
+        }))
+    }
+
+    /// Replaces the CAs of a client that [`Certificates::of_authority`] has made.
+    pub fn replace_authority(&self, pem: &str) -> anyhow::Result<()> {
+        self.set_present(Material::of(Texts::of_authority(pem))?);
+        Ok(())
+    }
+
+    fn set_present(&self, next: Material) {
+        *self.present.lock() = Arc::new(next);
+        self.generation.fetch_add(1, SeqCst);
+    }
+
+    /// Rejects the certificates with these keys from now on, and no others.
+    pub fn set_revoked(&self, keys: BTreeSet<Fingerprint>) {
+        let mut revoked = self.revoked.lock();
+        if *revoked != keys {
+            *revoked = keys;
+            self.generation.fetch_add(1, SeqCst);
+        }
+    }
+
+    fn is_revoked(&self, certificate: &CertificateDer<'_>) -> bool {
+        material::key_of(certificate).is_none_or(|key| self.revoked.lock().contains(&key))
+    }
+
+    /// Returns the paths of the files, unless the CA came from a mount string.
+    pub fn files(&self) -> Option<&TlsFiles> {
+        self.files.as_ref()
+    }
+
+    /// Describes this process's certificate, if it has one.
+    pub fn own(&self) -> Option<OwnCertificate> {
+        self.present().own
+    }
+
+    /// Returns [`OwnCertificate::issuer`].
+    pub fn issuer(&self) -> Option<Fingerprint> {
+        self.own()?.issuer
+    }
+
+    /// Returns the certificate that the client has presented in a completed handshake.
+    pub fn of_client(self: &Arc<Self>, connection: &ServerConnection) -> Option<ClientCertificate> {
+        let (certificate, intermediates) = connection.peer_certificates()?.split_first()?;
+        Some(ClientCertificate {
+            certificate: certificate.clone(),
+            intermediates: intermediates.to_vec(),
+            server: self.clone(),
+            presented: UnixTime::now(),
+            accepted_in: AtomicU64::new(0),
+        })
     }
 
     /// Starts to reload changed files, and to log a persistent problem once a day.
@@ -132,7 +204,9 @@ impl Certificates {
         Ok(Step::Idle)
     }
 
-    fn reload(&self) -> anyhow::Result<()> {
+    /// Loads the files if they have changed. Blocking.
+    pub fn reload(&self) -> anyhow::Result<()> {
+        let _turn = self.reloading.lock();
         let Some(files) = &self.files else { return Ok(()) };
         let (texts, before) = (Texts::read(files)?, self.present());
         if texts != before.texts {
@@ -145,7 +219,7 @@ impl Certificates {
             if let (Some(refusal), None) = (&next.refusal, &before.refusal) {
                 anyhow::bail!("the new certificate does not verify against the CA ({refusal})");
             }
-            *self.present.lock() = Arc::new(next);
+            self.set_present(next);
             info!("the TLS files have changed; new connections use them");
         }
         Ok(())
@@ -185,7 +259,46 @@ impl Certificates {
             ServerName::try_from(host.trim_matches(['[', ']']).to_string()).map_err(io::Error::other)?;
         let handshake = TlsConnector::from(self.present().client.clone()).connect(name, stream);
         let ended = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
-        ended.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out"))?
+        let stream =
+            ended.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out"))??;
+        match stream.get_ref().1.peer_certificates() {
+            Some([shown, ..]) if self.is_revoked(shown) => Err(io::Error::other(format!(
+                "the certificate of {host} was revoked; give that node a new key, or run `quorumfs tls revoke --undo`"
+            ))),
+            _ => Ok(stream),
+        }
+    }
+}
+
+/// The certificate of a connected client. A connection may last for months, so it is checked again whenever the CAs or the revoked
+/// keys change.
+#[derive(Debug)]
+pub struct ClientCertificate {
+    /// The client's own certificate.
+    pub certificate: CertificateDer<'static>,
+    intermediates: Vec<CertificateDer<'static>>,
+    server: Arc<Certificates>,
+    presented: UnixTime,
+    /// The server's generation at the last successful check.
+    accepted_in: AtomicU64,
+}
+
+impl ClientCertificate {
+    /// Whether its CA is still trusted, and its key is not revoked. This is cheap while the answer stays yes.
+    pub fn is_accepted(&self) -> bool {
+        let generation = self.server.generation.load(SeqCst);
+        if self.accepted_in.load(SeqCst) != generation {
+            let verified = self.server.present().clients.verify_client_cert(
+                &self.certificate,
+                &self.intermediates,
+                self.presented,
+            );
+            if verified.is_err() || self.server.is_revoked(&self.certificate) {
+                return false;
+            }
+            self.accepted_in.store(generation, SeqCst);
+        }
+        true
     }
 }
 
