@@ -76,6 +76,7 @@ struct Contact {
     nudges: mpsc::WeakSender<()>,
     /// The last unlinked inode that the session was queried about.
     asked: InodeNumber,
+    trust: Option<wire::TrustReport>,
 }
 
 impl Contact {
@@ -87,6 +88,7 @@ impl Contact {
             ended_at: None,
             nudges,
             asked: InodeNumber(0),
+            trust: None,
         }
     }
 
@@ -203,6 +205,7 @@ impl SessionTracker {
         self.note_call(session, stream);
         if let Some(contact) = self.contacts.lock().get_mut(&session) {
             contact.nudges = stream.nudges();
+            contact.trust = request.trust.as_ref().map(bounded);
         }
         self.give_key(view, session, stream)
             .await
@@ -484,6 +487,11 @@ impl SessionTracker {
         }))
     }
 
+    /// Returns the CAs that the client of `session` has last reported.
+    pub fn trust_of(&self, session: SessionId) -> Option<wire::TrustReport> {
+        self.contacts.lock().get(&session)?.trust.clone()
+    }
+
     /// Asks the client of `session` for a keep-alive, whose response tells it the state of its session.
     pub fn request_keep_alive(&self, session: SessionId) {
         let contacts = self.contacts.lock();
@@ -568,3 +576,20 @@ pub fn living_mounts(view: &View) -> Result<Vec<SessionId>, Failure> {
 
 #[cfg(test)]
 mod tests;
+
+/// Copies as much of a client's report as is worth keeping. A clone would keep the whole request in memory.
+fn bounded(report: &wire::TrustReport) -> wire::TrustReport {
+    /// A rotation needs two.
+    const AUTHORITIES_MAX: usize = 16;
+    let copy = |hash: &bytes::Bytes| Some(hash.first_chunk::<32>()?.to_vec().into());
+    wire::TrustReport {
+        authorities: report
+            .authorities
+            .iter()
+            .take(AUTHORITIES_MAX)
+            .filter_map(copy)
+            .collect(),
+        issuer: report.issuer.as_ref().and_then(copy),
+        follows: report.follows,
+    }
+}

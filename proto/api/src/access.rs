@@ -108,6 +108,13 @@ pub struct MountView {
     pub written_bytes: Option<u64>,
     /// The number of files on which it holds locks, or manages them as their only user; counted up to 10,000.
     pub locked_files: usize,
+    /// The CAs that it will trust after a reboot, each as the SHA-256 of its certificate in hexadecimal. Empty if it has not reported
+    /// them to the current leader, as older versions never do.
+    #[serde(default)]
+    #[schema(required)]
+    pub authorities: Vec<String>,
+    /// The CA that has issued its client certificate, in the same form; null if it reports no certificate.
+    pub certificate_authority: Option<String>,
     /// A problem with the mount, and its remedy.
     pub warning: Option<String>,
 }

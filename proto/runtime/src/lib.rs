@@ -4,8 +4,10 @@
 //! This crate does not know what the tasks do or what a certificate permits.
 
 pub mod atomic_file;
+pub mod invitation;
 pub mod mount_string;
 pub mod mount_table;
+pub mod pasted;
 pub mod retry;
 mod tasks;
 pub mod tls;

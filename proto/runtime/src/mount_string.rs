@@ -1,6 +1,6 @@
 //! The mount string: everything that a machine needs to mount with a mount token, as one word that survives copying and pasting.
 //!
-//! After [`MountString::PREFIX`] comes unpadded URL-safe Base64 of a text and its CRC-32C (little-endian). The text has the
+//! After [`MountString::PREFIX`] comes a [`pasted`] word of a text. The text has the
 //! token on its first line and the comma-separated addresses on its second. The rest, if any, is the CA's certificate.
 //!
 //! Invariant: no error message and no `Debug` output contains any part of the token.
@@ -11,8 +11,8 @@ use std::io::Read as _;
 use std::path::Path;
 
 use anyhow::Context as _;
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+use crate::pasted;
 
 /// Maximum number of bytes that are read from a token file, in case the path names a device or a large file by mistake.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -43,9 +43,8 @@ impl MountString {
     /// Returns the string, which is a secret.
     pub fn encode(&self) -> String {
         let authority = self.authority.as_deref().unwrap_or_default();
-        let mut bytes = format!("{}\n{}\n{authority}", self.token, self.addresses.join(",")).into_bytes();
-        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-        format!("{}{}", MountString::PREFIX, URL_SAFE_NO_PAD.encode(bytes))
+        let text = format!("{}\n{}\n{authority}", self.token, self.addresses.join(","));
+        pasted::encode(MountString::PREFIX, text.as_bytes())
     }
 
     /// Parses a mount string. White space is ignored, because terminals and mail programs break long lines.
@@ -53,7 +52,7 @@ impl MountString {
     /// # Errors
     /// Why `text` is not a mount string, and how to get one.
     pub fn decode(text: &str) -> anyhow::Result<MountString> {
-        let text: String = text.split_whitespace().collect();
+        let text = pasted::unwrapped(text);
         match text.strip_prefix(MountString::PREFIX) {
             Some(encoded) => MountString::parse(encoded)
                 .context("the mount string is incomplete or corrupt; copy all of it again"),
@@ -68,12 +67,8 @@ impl MountString {
     }
 
     fn parse(encoded: &str) -> Option<MountString> {
-        let bytes = URL_SAFE_NO_PAD.decode(encoded).ok()?;
-        let (text, checksum) = bytes.split_last_chunk()?;
-        if crc32c::crc32c(text) != u32::from_le_bytes(*checksum) {
-            return None;
-        }
-        let (token, rest) = std::str::from_utf8(text).ok()?.split_once('\n')?;
+        let text = pasted::decode(encoded)?;
+        let (token, rest) = std::str::from_utf8(&text).ok()?.split_once('\n')?;
         let (addresses, authority) = rest.split_once('\n')?;
         let is_token = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
         is_token.then(|| MountString {

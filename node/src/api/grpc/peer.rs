@@ -792,6 +792,7 @@ fn contacts(node: &Node, parts: &Components) -> Vec<wire::MountContact> {
             description: report.map(|report| report.description.clone()),
             read_bytes: bytes_of("read"),
             written_bytes: bytes_of("write"),
+            trust: parts.sessions.trust_of(session),
         }
     }))
 }

@@ -90,6 +90,7 @@ fn describe(
     let (location, version) = location_and_version(&record.description);
     let reported = contact.description.unwrap_or_default();
     let warning = reported.strip_prefix(&format!("{}: ", record.description));
+    let trust = contact.trust.unwrap_or_default();
     Ok(Some(MountView {
         session: session.to_string(),
         location: location.to_string(),
@@ -101,6 +102,8 @@ fn describe(
         read_bytes: contact.read_bytes,
         written_bytes: contact.written_bytes,
         locked_files: view.files_locked_by(session, LOCKED_FILES_MAX)?,
+        authorities: trust.authorities.iter().map(hex::encode).collect(),
+        certificate_authority: trust.issuer.map(hex::encode),
         warning: warning.map(str::to_string),
     }))
 }

@@ -1,0 +1,124 @@
+//! The short text that invites a machine: where the cluster is, how to recognize it, and a secret that works once.
+//!
+//! After [`Invitation::PREFIX`] comes a [`pasted`] word of the secret, the fingerprint, the host, a line break, and the
+//! comma-separated addresses.
+//!
+//! Invariant: no error message and no `Debug` output contains any part of the secret.
+
+use anyhow::Context as _;
+
+use crate::pasted;
+
+/// The length above which addresses are left out: three lines of a mail.
+const CHARACTERS_MAX: usize = 216;
+/// This many addresses stay however long they are, so that an invitation survives the failure of a node.
+const ADDRESSES_MIN: usize = 2;
+
+/// The contents of an invitation.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Invitation {
+    /// The host of the invited node; `None` for a mount.
+    pub host: Option<String>,
+    /// `host:port` of the gRPC ports of some members, the most useful first.
+    pub addresses: Vec<String>,
+    /// The SHA-256 of the CA's certificate.
+    pub fingerprint: [u8; 32],
+    /// What the invited machine presents, once it has verified the node.
+    pub secret: [u8; 16],
+}
+
+impl std::fmt::Debug for Invitation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Invitation")
+            .field("host", &self.host)
+            .field("addresses", &self.addresses)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Invitation {
+    /// The start of every invitation, which includes the version of the format.
+    pub const PREFIX: &str = "qfsjoin1.";
+
+    /// Returns the text, which is a secret. It has as many of the addresses as fit.
+    pub fn encode(&self) -> String {
+        let (host, mut count) = (self.host.as_deref().unwrap_or_default(), self.addresses.len());
+        loop {
+            let names = format!("{host}\n{}", self.addresses[..count].join(","));
+            let bytes = [&self.secret[..], &self.fingerprint, names.as_bytes()].concat();
+            let text = pasted::encode(Invitation::PREFIX, &bytes);
+            if text.len() <= CHARACTERS_MAX || count <= ADDRESSES_MIN {
+                return text;
+            }
+            count -= 1;
+        }
+    }
+
+    /// Parses an invitation, which may be wrapped or quoted as in a mail.
+    ///
+    /// # Errors
+    /// Why `text` is not an invitation.
+    pub fn decode(text: &str) -> anyhow::Result<Invitation> {
+        let text = pasted::unwrapped(text);
+        let encoded = text.strip_prefix(Invitation::PREFIX).context(
+            "this is not an invitation, or one of a newer version; give only the text that `quorumfs invite` printed, which begins with qfs",
+        )?;
+        Invitation::parse(encoded).context("the invitation is incomplete or corrupt; copy all of it again")
+    }
+
+    fn parse(encoded: &str) -> Option<Invitation> {
+        let bytes = pasted::decode(encoded)?;
+        let (secret, rest) = bytes.split_first_chunk()?;
+        let (fingerprint, names) = rest.split_first_chunk()?;
+        let (host, addresses) = std::str::from_utf8(names).ok()?.split_once('\n')?;
+        // Messages repeat these names on a terminal.
+        let is_printable = host
+            .bytes()
+            .chain(addresses.bytes())
+            .all(|byte| byte.is_ascii_graphic());
+        (is_printable && !addresses.split(',').any(str::is_empty)).then(|| Invitation {
+            host: (!host.is_empty()).then(|| host.to_owned()),
+            addresses: addresses.split(',').map(str::to_owned).collect(),
+            fingerprint: *fingerprint,
+            secret: *secret,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample(nodes: usize) -> Invitation {
+        Invitation {
+            host: Some("new.example.org".to_owned()),
+            addresses: (0..nodes)
+                .map(|node| format!("node{node}.example.org:3030"))
+                .collect(),
+            fingerprint: [1; 32],
+            secret: [2; 16],
+        }
+    }
+
+    #[test]
+    fn an_invitation_survives_mail() {
+        let mut text = format!("> {}\n", sample(3).encode());
+        text.insert_str(70, "\r\n> > ");
+        assert_eq!(Invitation::decode(&text).unwrap(), sample(3));
+    }
+
+    #[test]
+    fn large_clusters_have_short_invitations() {
+        assert_eq!(sample(100).encode(), sample(3).encode());
+    }
+
+    #[test]
+    fn damaged_invitations_are_rejected() {
+        let text = sample(3).encode();
+        for at in 0..text.len() {
+            let changed = format!("{}A{}", &text[..at], &text[at + 1..]);
+            assert!(Invitation::decode(&text[..at]).is_err());
+            assert_eq!(Invitation::decode(&changed).is_ok(), changed == text);
+        }
+    }
+}
