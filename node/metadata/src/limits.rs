@@ -20,6 +20,8 @@ pub(super) const CONFINED_SESSIONS_MAX: usize = if cfg!(test) { 5 } else { 3584 
 
 /// A mount token with this many blocks of unused inode numbers gets no more. A mount leaves one or two behind when it ends.
 pub(super) const RESERVED_BLOCKS_MAX: usize = if cfg!(test) { 4 } else { 16_384 };
+/// From [`level::IDENTITIES`] on, one of those blocks stops counting in this time. At that rate, the numbers last for three centuries.
+pub(super) const RESERVED_BLOCK_S: u64 = 10;
 
 /// A step of a recount ends early after it has read this many ancestors of its directories.
 pub(super) const COUNTED_ANCESTORS_MAX: u32 = if cfg!(test) { 100 } else { 16_384 };

@@ -21,4 +21,6 @@ rows_of_meta! {
     ClusterKeyRow(b"cluster_key", (), ClusterKey),
     /// Removed mount tokens that may still have rows in [`Reservations`]. Absent if there are none.
     RemovedTokens(b"removed_tokens", (), Vec<TokenId>),
+    /// The Unix time in seconds from which none of a token's [`Reservations`] counts towards its limit.
+    ReservedUntil(b"reserving", TokenId, u64),
 }

@@ -114,3 +114,30 @@ fn impossible_times_and_inode_numbers_are_rejected() {
     let wildcard = Command::single(chmod(InodeNumber(0), 0o700));
     assert!(node.view().check_command(TOKEN, &wildcard).is_err());
 }
+
+#[test]
+fn abandoned_reservations_stop_counting() {
+    let (mut node, [a, ..]) = projects();
+    mount(&mut node, 2, writable(a));
+    let [first, ..] = [(); 3].map(|()| reserve(&mut node, 1024).unwrap());
+    for seconds in [10, 20, 30] {
+        assert_eq!(reserve(&mut node, 1024), Err(FsError::NoSpace));
+        node.apply_at(Timestamp { seconds, ..EXPIRY }, LogBody::Audit);
+        reserve(&mut node, 1024).unwrap();
+    }
+    let creation = deferred(EXPIRY, InodeNumber(first), create(a, "new", NewKind::File));
+    node.call(2, creation).0.unwrap();
+}
+
+#[test]
+fn used_reservations_do_not_count() {
+    let (mut node, [a, ..]) = projects();
+    mount(&mut node, 2, writable(a));
+    for _ in 0..10 {
+        let number = reserve(&mut node, 1).unwrap();
+        let creation = create(a, &number.to_string(), NewKind::File);
+        node.call(2, deferred(EXPIRY, InodeNumber(number), creation))
+            .0
+            .unwrap();
+    }
+}

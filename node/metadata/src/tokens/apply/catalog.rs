@@ -23,7 +23,9 @@ use crate::quotas::apply::accounting::put_boundary;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Chunks, Inodes, OpenUntilToken, ScopeRecord, SessionKeys, Sessions, Tokens};
 use crate::tokens::scope_index::ScopeIndex;
-use crate::tokens::tables::{ClusterKeyRow, MountTokens, RemovedTokens, Reservations, Scopes, SessionTokens};
+use crate::tokens::tables::{
+    ClusterKeyRow, MountTokens, RemovedTokens, Reservations, ReservedUntil, Scopes, SessionTokens,
+};
 use crate::tokens::{ClusterKey, MountToken, Token, TokenId};
 
 impl RowWriter {
@@ -146,6 +148,7 @@ impl RowWriter {
         }
         let work_left = work_max - keys.len() as u32;
         if work_left > 0 {
+            self.remove_existing::<ReservedUntil>(&token)?;
             self.put_or_remove::<RemovedTokens>(&(), &removed);
         }
         Ok(work_left)

@@ -10,12 +10,13 @@ use quorumfs_proto::{AclKind, Command, FileKind, FsError, InodeNumber, Operation
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
-use crate::limits::RESERVED_BLOCKS_MAX;
+use crate::limits::{RESERVED_BLOCK_S, RESERVED_BLOCKS_MAX, level};
 use crate::quotas::queries::NO_DIRECTORY;
 use crate::store::overlay::KeyRange;
 use crate::tables::{InodeRecord, Inodes, NumberBlock};
+use crate::tokens::TokenId;
 use crate::tokens::scope_index::Confinement;
-use crate::tokens::tables::Reservations;
+use crate::tokens::tables::{Reservations, ReservedUntil};
 
 const SET_GROUP_ID: u16 = 0o2000;
 
@@ -34,6 +35,37 @@ impl RowWriter {
             return Err(FsError::Stale.into());
         }
         Ok(record)
+    }
+
+    /// Returns the number of a token's blocks of unused inode numbers that count towards its limit.
+    fn counted_blocks(&self, token: TokenId) -> Result<usize, StorageFault> {
+        if self.summary.feature_level >= level::IDENTITIES {
+            return Ok(self.reserved_for_s(token)?.div_ceil(RESERVED_BLOCK_S) as usize);
+        }
+        Ok(self
+            .collect_keys::<Reservations>(KeyRange::prefix(&token), RESERVED_BLOCKS_MAX)?
+            .len())
+    }
+
+    /// Counts a new block, or one that is used up.
+    fn count_block(&mut self, token: TokenId, change: fn(u64, u64) -> u64) -> Result<(), StorageFault> {
+        if self.summary.feature_level >= level::IDENTITIES {
+            let until =
+                self.now.seconds.unsigned_abs() + change(self.reserved_for_s(token)?, RESERVED_BLOCK_S);
+            self.put::<ReservedUntil>(&token, &until);
+        }
+        Ok(())
+    }
+
+    fn reserved_for_s(&self, token: TokenId) -> Result<u64, StorageFault> {
+        let until = self.get::<ReservedUntil>(&token)?.unwrap_or(0);
+        let left_s = until.saturating_sub(self.now.seconds.unsigned_abs());
+        // A longer time was recorded under a wrong date.
+        Ok(if left_s > 2 * RESERVED_BLOCKS_MAX as u64 * RESERVED_BLOCK_S {
+            0
+        } else {
+            left_s
+        })
     }
 }
 
@@ -136,11 +168,7 @@ pub(crate) fn record_reservation(
         return Ok(());
     };
     // Old numbers cannot be dropped instead, because a mount may have given them to files that it has yet to commit.
-    let blocks = KeyRange::prefix(&token);
-    let blocks = transaction
-        .writer
-        .collect_keys::<Reservations>(blocks, RESERVED_BLOCKS_MAX)?;
-    if blocks.len() == RESERVED_BLOCKS_MAX {
+    if transaction.writer.counted_blocks(token)? >= RESERVED_BLOCKS_MAX {
         return Err(FsError::NoSpace.into());
     }
     let numbers = first.0..first.0 + u64::from(count);
@@ -149,6 +177,9 @@ pub(crate) fn record_reservation(
             .writer
             .get::<Reservations>(&(token, block))?
             .unwrap_or_default();
+        if unused == NumberBlock::default() {
+            transaction.writer.count_block(token, u64::saturating_add)?;
+        }
         for number in numbers
             .clone()
             .filter(|number| number / NumberBlock::NUMBERS == block)
@@ -170,6 +201,9 @@ pub(crate) fn use_reservation(transaction: &mut Transaction, inode: InodeNumber)
     let mut unused = transaction.writer.get::<Reservations>(&key)?.unwrap_or_default();
     if !unused.remove(inode.0) {
         return Err(FsError::Stale.into());
+    }
+    if unused == NumberBlock::default() {
+        transaction.writer.count_block(token, u64::saturating_sub)?;
     }
     transaction.writer.put_or_remove::<Reservations>(&key, &unused);
     Ok(())
