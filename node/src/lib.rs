@@ -68,6 +68,7 @@
 //! - `session-credential`: saves the credential needed to close the gateway's session after a crash.
 //! - `sessions-expiry`: ends silent sessions, and those whose mount token was revoked or has expired.
 //! - `sessions-answers`, `sessions-reclaiming`: record which unlinked inodes are still in use, and free the others.
+//! - `sessions-presuming`: replies for confined sessions that are late in reporting their unlinked inodes.
 //! - `snapshots-schedule`: records the observed time, and creates, locks and expires snapshots.
 //! - `snapshots-freeing`: prunes the history, and deletes snapshots when space is short or they exceed their cap.
 //! - `snapshots-counting`: computes the space used by snapshots.

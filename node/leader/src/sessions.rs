@@ -17,7 +17,7 @@ use anyhow::Context as _;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use quorumfs_api::metrics::Origin;
-use quorumfs_proto::limits::{HELD_ASKED_MAX, SESSION_TIMEOUT_MS};
+use quorumfs_proto::limits::{HELD_ASKED_MAX, KEEP_ALIVE_INTERVAL_MS, SESSION_TIMEOUT_MS};
 use quorumfs_proto::{InodeNumber, Refusal, SessionId};
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
@@ -156,6 +156,13 @@ impl SessionTracker {
             .while_leading(&context.consensus)
             .logging(|line| tracing::warn!("{line}"))
             .start(Self::reclaim);
+        context
+            .tasks
+            .worker("sessions-presuming", &tracker)
+            .every(Duration::from_millis(KEEP_ALIVE_INTERVAL_MS))
+            .while_leading(&context.consensus)
+            .logging(|line| tracing::debug!("{line}"))
+            .start_with_state(Self::reply_for_late_sessions);
         tracker
     }
 
@@ -404,6 +411,30 @@ impl SessionTracker {
             }
         }
         Ok(())
+    }
+
+    /// Replies for the confined sessions that have owed a reply since the previous round, which ended at the log index `due`. They
+    /// are asked about the resulting holds like about any others.
+    async fn reply_for_late_sessions(self: Arc<Self>, due: &mut u64) -> StepResult {
+        let (mut step, sessions) = (Step::Idle, self.context.view().sessions_to_ask()?);
+        for some in sessions.chunks(REPLIES_PER_COMMAND_MAX) {
+            let mut replies = Vec::new();
+            for session in some {
+                let reply = self
+                    .context
+                    .view()
+                    .presumed_reply(*session, *due, HELD_ASKED_MAX)?;
+                replies.extend(reply.map(|reply| self.answer_unlinked(reply)));
+                tokio::task::yield_now().await;
+            }
+            if futures::future::join_all(replies).await.iter().any(Result::is_ok) {
+                step = Step::Busy;
+            }
+        }
+        if matches!(step, Step::Idle) {
+            *due = self.context.view().index();
+        }
+        Ok(step)
     }
 
     async fn run_replies(self: Arc<Self>) {

@@ -197,7 +197,7 @@ impl SnapshotKeeper {
     fn is_release_overdue(&self, rounds: &mut Rounds) -> anyhow::Result<bool> {
         let view = self.context.view();
         let (through, since) = rounds.unreleased.unwrap_or((view.index(), Instant::now()));
-        let is_unreleased = view.freeing(through)? == Freeing::InFlight;
+        let is_unreleased = view.freeing(through)? == Freeing::InFlight || view.has_silent_holder()?;
         rounds.unreleased = is_unreleased.then_some((through, since));
         Ok(is_unreleased && OVERDUE.contains(&since.elapsed()))
     }

@@ -10,6 +10,9 @@
 //! [`crate::LogBody::Reclaim`] dequeues the entries up to the lowest mark. It frees their inodes unless a session holds them, in
 //! which case they are freed when the last hold is dropped.
 //!
+//! If a confined session is late, the leader replies for it that it holds everything in its scope. It therefore delays only those
+//! inodes.
+//!
 //! Sessions of older clients, which do not send these replies, have no mark. Each unlink adds a hold for them immediately.
 //!
 //! Invariants: the `holds` field of an `unlinked` row equals the inode's number of rows in `Holds`. An unlinked inode that is
@@ -32,6 +35,7 @@ use crate::apply::writer::{KeptFor, RowWriter};
 use crate::command::UnlinkedReply;
 use crate::content::apply::{free_extents, remove_extent};
 use crate::fault::{Failure, StorageFault};
+use crate::limits::level;
 use crate::namespace::apply::entries::empty;
 use crate::quotas::apply::unnamed::quotas_for_unnamed;
 use crate::store::overlay::KeyRange;
@@ -152,10 +156,15 @@ impl RowWriter {
                 continue;
             }
             // A reply that does not start at the mark has already been applied.
-            let is_due = self.summary.marks.of(session) == Some(answer.from);
-            if is_due && answer.through > answer.from {
+            // The leader's reply for a confined session counts anyway, or the session could outdate each one by a tiny step.
+            let may_overlap = self.summary.feature_level >= level::IDENTITIES
+                && self.summary.scopes.sessions.contains_key(&session);
+            if let Some(mark) = self.summary.marks.of(session)
+                && (mark == answer.from || (may_overlap && mark > answer.from))
+                && answer.through > mark
+            {
                 for inode in &answer.held {
-                    self.hold(answer, *inode)?;
+                    self.hold(answer, mark, *inode)?;
                 }
                 self.put_mark(session, answer.through);
             }
@@ -163,11 +172,11 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Adds a hold of the session, if the inode lost its last name within the range of the reply.
-    fn hold(&mut self, answer: &UnlinkedReply, inode: InodeNumber) -> Result<(), StorageFault> {
+    /// Adds a hold of the session, if the inode lost its last name after `mark` and within the range of the reply.
+    fn hold(&mut self, answer: &UnlinkedReply, mark: u64, inode: InodeNumber) -> Result<(), StorageFault> {
         let key = (answer.session, inode);
         if let Some(mut record) = self.get::<Unlinked>(&inode)?
-            && record.since > answer.from
+            && record.since > mark
             && record.since <= answer.through
             && self.contains::<UnlinkedQueue>(&(record.since, inode))?
             && !self.contains::<Holds>(&key)?

@@ -3,10 +3,12 @@
 
 use quorumfs_proto::{FileKind, InodeNumber, SessionId};
 
+use crate::command::UnlinkedReply;
 use crate::fault::{Failure, StorageFault};
 use crate::store::overlay::KeyRange;
 use crate::store::summary::Summary;
 use crate::tables::{Departed, Holds, Inodes, Orphans, Pins, Reclaimable, UnlinkedQueue};
+use crate::tokens::TokenId;
 use crate::tokens::tables::RemovedTokens;
 use crate::view::View;
 
@@ -69,6 +71,62 @@ impl View {
             page.inodes.push(inode);
         }
         Ok((!page.inodes.is_empty()).then_some(page))
+    }
+
+    /// If a confined session has not replied about an inode that was unlinked up to the log index `due`, returns a safe reply to its
+    /// next page: that it holds every inode in its scope.
+    pub fn presumed_reply(
+        &self,
+        session: SessionId,
+        due: u64,
+        max: usize,
+    ) -> Result<Option<UnlinkedReply>, Failure> {
+        if let Some(token) = self.session_token(session)
+            && self
+                .unlinked_page(session, 1)?
+                .is_some_and(|oldest| oldest.through <= due)
+            && let Some(UnlinkedPage {
+                from,
+                through,
+                inodes,
+            }) = self.unlinked_page(session, max)?
+        {
+            let held = self.only_in_scope(token, inodes)?;
+            return Ok(Some(UnlinkedReply {
+                session,
+                from,
+                through,
+                held,
+            }));
+        }
+        Ok(None)
+    }
+
+    /// Returns those of `inodes` that are inside the token's scope.
+    pub fn only_in_scope(
+        &self,
+        token: TokenId,
+        inodes: Vec<InodeNumber>,
+    ) -> Result<Vec<InodeNumber>, Failure> {
+        let mut inside = Vec::new();
+        for inode in inodes {
+            if self.is_in_scope(token, inode)? {
+                inside.push(inode);
+            }
+        }
+        Ok(inside)
+    }
+
+    /// Whether a silent confined session holds unlinked inodes, possibly only by a [`View::presumed_reply`].
+    pub fn has_silent_holder(&self) -> Result<bool, Failure> {
+        for &session in self.summary.silences.keys() {
+            if self.session_token(session).is_some()
+                && !self.unlinked_held_by(session, InodeNumber(0), 1)?.is_empty()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the live sessions that have not replied about all inodes unlinked so far.

@@ -159,13 +159,7 @@ fn visible(
     inodes: Vec<InodeNumber>,
 ) -> Result<Vec<InodeNumber>, Failure> {
     let Some(token) = token else { return Ok(inodes) };
-    let mut inside = Vec::new();
-    for inode in inodes {
-        if view.is_in_scope(token, inode)? {
-            inside.push(inode);
-        }
-    }
-    Ok(inside)
+    view.only_in_scope(token, inodes)
 }
 
 /// Appended to the description of a mount that is not allowed to defer changes because it predates recorded write leases.

@@ -141,3 +141,44 @@ fn used_reservations_do_not_count() {
             .unwrap();
     }
 }
+
+#[test]
+fn late_sessions_keep_only_their_files() {
+    let (mut node, [a, b, own, other]) = projects();
+    mount(&mut node, 2, writable(a));
+    let (session, before) = (SessionId(2), node.index);
+    node.apply(LogBody::Audit);
+    for parent in [a, b] {
+        node.operate(unlink(parent, "f", Held::NotOpen)).unwrap();
+    }
+    assert!(
+        node.view()
+            .presumed_reply(SessionId(1), node.index, 9)
+            .unwrap()
+            .is_none()
+    );
+    assert!(node.view().presumed_reply(session, before, 9).unwrap().is_none());
+    node.answer_all(1, &[]);
+
+    let presumed = node
+        .view()
+        .presumed_reply(session, node.index, 9)
+        .unwrap()
+        .unwrap();
+    let tiny = crate::UnlinkedReply {
+        through: presumed.from + 1,
+        held: Vec::new(),
+        ..presumed
+    };
+    node.apply(LogBody::UnlinkedReplies {
+        answers: vec![tiny, presumed],
+    });
+    node.reclaim(10);
+    assert_eq!(
+        [own, other].map(|inode| node.view().attributes(inode).is_ok()),
+        [true, false]
+    );
+    run(&mut node, Operation::ReleaseUnlinked { inodes: vec![own] }).unwrap();
+    node.reclaim(10);
+    assert!(node.view().attributes(own).is_err());
+}
