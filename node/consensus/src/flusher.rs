@@ -267,6 +267,13 @@ impl Flusher {
 
     /// Stores an inline chunk of the applied entry `index`. If there is no space, records that only the log has it.
     pub fn store(&self, index: u64, chunk: &Chunk) -> Result<(), FatalError> {
+        // A store keeps the first data under an ID, and a modified client may have put some. The log decides.
+        if self.content.differs(chunk.id(), chunk.sha256(), chunk.length()) {
+            self.fitted(
+                "discard a false chunk",
+                self.content.discard(&[chunk.id()]).map(drop),
+            )?;
+        }
         if !self.fitted("store an inline chunk", self.content.append(chunk))? {
             self.work.lock().unstored.add(index, chunk.id());
         }

@@ -303,6 +303,15 @@ impl ContentStore {
         Ok((sha256, payload.len() as u32))
     }
 
+    /// Whether the store has other data under `id`, according to the record's header. An unreadable header is no evidence. Blocks if
+    /// the store has the chunk.
+    pub fn differs(&self, id: ChunkId, sha256: Sha256, length: u32) -> bool {
+        let found = self.with_place(id, |segment, place| {
+            read_header(id, segment, &*self.file(segment)?, place)
+        });
+        found.is_ok_and(|(header, _)| (header.sha256, header.layout.length) != (sha256, length))
+    }
+
     /// Returns the location of `id`. Verifies the record's header, but not its payload. Blocks on disk I/O.
     pub fn place(&self, id: ChunkId) -> Result<ChunkPlace, ContentError> {
         self.with_place(id, |segment, place| {

@@ -14,6 +14,7 @@
 //! leader nor times out. It ends as soon as the node loses its leadership or its quorum.
 
 mod chain;
+mod declared;
 mod holders;
 mod targets;
 
@@ -252,6 +253,15 @@ impl WritePath {
             let unconfirmed = self.unconfirmed(&stored).await;
             if !unconfirmed.is_empty() {
                 return Ok(ClientResponse::Refused(Refusal::PutAgain { chunks: unconfirmed }));
+            }
+            let is_confined =
+                !command.chunks.is_empty() && self.context.view().session_token(request.session).is_some();
+            if is_confined
+                && let Err(refusal) = Box::pin(declared::check(&self.context, &command.chunks)).await
+            {
+                // A holder may have failed, so the next put must replicate the chunk again.
+                self.holders.lock().forget(&stored);
+                return Ok(refusal.into());
             }
             // Only the log knows whether a rename needs space.
             let spare = (!self.context.consensus.has_room()).then(|| Box::new(mutation.clone()));

@@ -284,6 +284,18 @@ impl Disks {
         }
     }
 
+    /// See [`ContentStore::differs`].
+    pub async fn differs(&self, id: ChunkId, sha256: Sha256, length: u32) -> bool {
+        if !self.contains(id) {
+            return false;
+        }
+        let store = self.store_of(id);
+        store
+            .read(move |content| Ok(content.differs(id, sha256, length)))
+            .await
+            .unwrap_or(false)
+    }
+
     fn must_look_again(&self, id: ChunkId, store: &Store, error: &ContentError) -> bool {
         !store.is_in_service() || (matches!(error, ContentError::NotFound { .. }) && self.contains(id))
     }

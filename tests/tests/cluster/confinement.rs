@@ -500,7 +500,7 @@ impl Clients {
         assert_eq!(client.mutate(&write(&own, &[self.b.file])), Err(FsError::Stale));
         client.mutate(&write(&own, &[self.a.file])).expect("write");
         assert_eq!(client.connection.put((&own).into()), Ok(ChunkStatus::Ok));
-        let forged = Chunk::with_sha256(own.id(), own.sha256(), "forged".into()).expect("a chunk");
+        let forged = chunk(client.id, 1, "forged");
         assert_eq!(client.connection.put((&forged).into()), Ok(ChunkStatus::Denied));
     }
 

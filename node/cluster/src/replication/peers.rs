@@ -14,9 +14,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorumfs_api::statistics::LinkStatistics;
 use quorumfs_flow::{Activity, BULK_BYTES_MIN, LinkMeter};
-use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Member, NodeId, Sha256};
+use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Member, NewChunk, NodeId, Sha256};
 use quorumfs_wire::calls::{NodeCalls, NodeLimits};
-use quorumfs_wire::{ChunkStatus, GetChunkRequest, GetChunkResponse, HeldChunksRequest, VerifyChunksRequest};
+use quorumfs_wire::{
+    ChunkDigest, ChunkStatus, GetChunkRequest, GetChunkResponse, HeldChunksRequest, VerifyChunksRequest,
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use quorumfs_consensus::transport::{Purpose, Transport};
@@ -42,7 +44,7 @@ const STREAMS_MAX: u32 = 2;
 const FOREGROUND_TIME: Duration = Duration::from_secs(5);
 /// Maximum number of chunk IDs in one query of held chunks: sending that many takes half a second at 2 Mbit/s.
 pub const HELD_IDS_MAX: usize = 1 << 13;
-/// Timeout of a query of held chunks, which the peer serves from memory.
+/// Timeout of a query of held chunks, which the peer serves from memory or from the headers of recent records.
 const HELD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of chunks in one verification: 64 MiB, which even a busy old disk reads and hashes within the time limit.
@@ -280,8 +282,28 @@ impl PeerChunks {
     /// Returns for each of at most [`HELD_IDS_MAX`] chunks whether `at` has it on disk, and the epoch of the placement under which
     /// the response is valid.
     pub async fn held_under_epoch(&self, at: &Member, ids: &[ChunkId]) -> Result<(u64, Vec<bool>), String> {
+        self.ask_held(at, ids, Vec::new()).await
+    }
+
+    /// Returns for each of the `chunks` of a command whether `at` has it on disk, with the declared SHA-256 and length.
+    pub async fn held_as_declared(&self, at: &Member, chunks: &[&NewChunk]) -> Result<Vec<bool>, String> {
+        let ids = Vec::from_iter(chunks.iter().map(|chunk| chunk.id));
+        let digests = Vec::from_iter(chunks.iter().map(|chunk| ChunkDigest {
+            sha256: chunk.sha256.0.to_vec().into(),
+            length: chunk.length,
+        }));
+        Ok(self.ask_held(at, &ids, digests).await?.1)
+    }
+
+    async fn ask_held(
+        &self,
+        at: &Member,
+        ids: &[ChunkId],
+        digests: Vec<ChunkDigest>,
+    ) -> Result<(u64, Vec<bool>), String> {
         let peer = self.transport.member(at, Purpose::Control);
         let mut request = tonic::Request::new(HeldChunksRequest {
+            digests,
             chunks: ids.iter().map(|id| (*id).into()).collect(),
         });
         request.set_timeout(HELD_TIMEOUT);

@@ -131,6 +131,7 @@ impl Transaction<'_> {
                 change_of_named.bytes -= i64::from(record.length);
                 self.writer.remove::<Chunks>(&id);
             }
+            self.writer.note_dead_chunk(id);
             effects.dead.push(id);
             return Ok(());
         }

@@ -21,6 +21,7 @@ use crate::limits::level;
 use crate::quotas::queries::Counted;
 use crate::tables::{Chunks, ExtentRecord, InodeRecord, Inodes};
 use crate::tokens::scope_index::Confinement;
+use crate::tokens::tables::DeadChunks;
 
 /// The arguments of [`quorumfs_proto::Operation::Deferred`], which apply to the next operation.
 #[derive(Clone, Copy, Debug)]
@@ -233,7 +234,10 @@ impl<'w> Transaction<'w> {
 
     /// Registers a new chunk of the command.
     pub(crate) fn register_chunk(&mut self, chunk: &'w NewChunk, low_water: u64) -> Result<(), Failure> {
-        if chunk.id.counter < low_water {
+        let ChunkId { session, counter } = chunk.id;
+        if counter < low_water
+            || (self.confinement.is_some() && self.writer.contains::<DeadChunks>(&(session, counter))?)
+        {
             return Err(FsError::ChunkDead.into());
         }
         // A chunk ID may be introduced only once, so it always identifies the same data.

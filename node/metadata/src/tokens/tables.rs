@@ -23,4 +23,6 @@ rows_of_meta! {
     RemovedTokens(b"removed_tokens", (), Vec<TokenId>),
     /// The Unix time in seconds from which none of a token's [`Reservations`] counts towards its limit.
     ReservedUntil(b"reserving", TokenId, u64),
+    /// The dead chunks of confined sessions whose low-water mark does not rule them out yet: (session, counter).
+    DeadChunks(b"dead_chunk", (SessionId, u64), ()),
 }

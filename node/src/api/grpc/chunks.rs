@@ -3,7 +3,7 @@
 //! A chunk is a token's *own* if the session in its ID was opened with that token. Only own chunks may be put, because a store keeps
 //! the first bytes that arrive under an ID. Reading any other chunk needs a ticket.
 //!
-//! A put also needs a token that may write, and cannot change a chunk that a file references.
+//! A put also needs a token that may write and a correct SHA-256, and cannot change a chunk that a file references.
 //!
 //! A read may ask for many ranges. The size of its response is bounded, and it covers at least the first range. A chunk that this node
 //! lacks is then reported as missing and not fetched, because the client requests it from the next node.
@@ -238,14 +238,20 @@ async fn admit_put(
         .ok_or_else(|| denied("the chunk id is missing"))?
         .into();
     require_own(parts, confinement, &view, chunk).await?;
-    // Files elsewhere may share a committed chunk by now, and a node that lacks it would accept other bytes.
-    if request.report.is_none()
-        && let Some(record) = view.chunk(chunk).map_err(unavailable)?
-    {
+    if request.report.is_none() {
+        // Files elsewhere may share a committed chunk by now, and a node that lacks it would accept other bytes.
+        let record = view.chunk(chunk).map_err(unavailable)?;
+        if record.is_some_and(|record| request.sha256[..] != record.sha256.0) {
+            return Err(denied("the chunk already exists with other data"));
+        }
         let payload = request.payload.clone();
         let digest = quorumfs_runtime::blocking(move || Sha256::of(&payload)).await;
-        if digest.ok() != Some(record.sha256) || request.sha256[..] != record.sha256.0 {
-            return Err(denied("the chunk already exists with other data"));
+        if request.sha256[..] != digest.map_err(unavailable)?.0 {
+            // The status of a wrong CRC, because the data may have been damaged on its way.
+            return Err((
+                ChunkStatus::Corrupt,
+                "the data does not match its SHA-256".to_string(),
+            ));
         }
     }
     // Space that is reserved for a file elsewhere is not this client's to use.

@@ -534,20 +534,30 @@ impl Peer for PeerService {
     async fn held_chunks(&self, request: Request<wire::HeldChunksRequest>) -> Rpc<wire::HeldChunksResponse> {
         let parts = self.admit(&request)?;
         let (content, placement) = (parts.context.content.clone(), parts.context.placement.clone());
-        let chunks = request.into_inner().chunks;
+        let wire::HeldChunksRequest { chunks, digests } = request.into_inner();
         if chunks.len() > HELD_IDS_MAX {
             return Err(Status::invalid_argument(format!(
                 "the query has more than {HELD_IDS_MAX} chunks"
             )));
         }
+        let declared = Vec::from_iter(chunks.iter().copied().zip(digests));
         // This blocks while excess replicas are deleted, which can wait for the disk, so it must not run on a runtime thread.
         let answered = quorumfs_runtime::blocking(move || {
             let holds = |id: &wire::ChunkId| content.holds(ChunkId::from(*id));
             placement.with_epoch(|| chunks.iter().map(holds).collect())
         });
-        let (placement_epoch, held) = answered
+        let (placement_epoch, mut held): (_, Vec<bool>) = answered
             .await
             .map_err(|failed| Status::internal(failed.to_string()))?;
+        for (held, (id, digest)) in held.iter_mut().zip(declared) {
+            let sha256 = digest.sha256[..].try_into().map(quorumfs_proto::Sha256);
+            let sha256 = sha256.map_err(|_| Status::invalid_argument("a SHA-256 must have 32 bytes"))?;
+            *held &= !parts
+                .context
+                .content
+                .differs(id.into(), sha256, digest.length)
+                .await;
+        }
         Ok(Response::new(wire::HeldChunksResponse {
             held,
             placement_epoch,

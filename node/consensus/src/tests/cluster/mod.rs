@@ -546,3 +546,18 @@ async fn what_takes_more_than_may_be_under_way_waits_its_turn() {
     assert_eq!(large, ApplyResult::Done);
     cluster.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn inline_data_replaces_a_false_put() {
+    let cluster = Cluster::start(1, steady).await;
+    let (command, id) = create_inline(1, 1, "file", "logged".into());
+    let content = cluster.node(cluster.leader().await).content();
+    content
+        .put(quorumfs_proto::Chunk::new(id, "forged".into()).unwrap())
+        .await
+        .unwrap();
+    cluster.propose(open_session(1, "one")).await;
+    cluster.propose(command).await;
+    assert_eq!(*content.read_whole(id).unwrap().payload(), "logged");
+    cluster.shutdown().await;
+}

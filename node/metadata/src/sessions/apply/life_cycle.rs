@@ -118,7 +118,8 @@ impl RowWriter {
         let pins = self.drop_pins(session, COMMAND_FREED_EXTENTS_MAX)?;
         let holds = self.drop_holds(session, COMMAND_FREED_EXTENTS_MAX)?;
         let locks = self.drop_locks(session, COMMAND_FREED_EXTENTS_MAX)?;
-        if [pins, holds, locks].contains(&COMMAND_FREED_EXTENTS_MAX) {
+        let chunks = self.drop_dead_chunks(session, 0..=u64::MAX)?;
+        if [pins, holds, locks, chunks].contains(&COMMAND_FREED_EXTENTS_MAX) {
             return Ok(());
         }
         self.remove_existing::<Departed>(&session)?;
@@ -137,6 +138,7 @@ impl RowWriter {
         let mut record = self
             .get::<Sessions>(&session)?
             .ok_or_else(|| StorageFault::inconsistent(format!("live session {session} has no row")))?;
+        self.drop_dead_chunks(session, record.chunk_low_water..=to - 1)?;
         record.chunk_low_water = to;
         self.put::<Sessions>(&session, &record);
         self.summary.living.insert(session, to);

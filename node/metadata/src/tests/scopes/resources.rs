@@ -1,6 +1,7 @@
 //! The limits on what the holder of a mount token can take from the rest of the cluster.
 
 use super::*;
+use crate::tokens::tables::DeadChunks;
 
 /// Returns `operation` with the marker of a deferred change to `inode`.
 fn deferred(at: Timestamp, inode: InodeNumber, operation: Operation) -> Command {
@@ -181,4 +182,24 @@ fn late_sessions_keep_only_their_files() {
     run(&mut node, Operation::ReleaseUnlinked { inodes: vec![own] }).unwrap();
     node.reclaim(10);
     assert!(node.view().attributes(own).is_err());
+}
+
+#[test]
+fn dead_chunks_stay_dead() {
+    let (mut node, [a, _, own, _]) = projects();
+    mount(&mut node, 2, writable(a));
+    let session = SessionId(2);
+    let write = |counter| write_chunks(Target::Inode(own), 2, counter, &[0], 1 << 20);
+    let errors = [2, 1, 2].map(|counter| node.call(2, write(counter)).0.err());
+    assert_eq!(errors, [None, None, Some(FsError::ChunkDead)]);
+
+    let recorded =
+        |node: &Node| [1, 2].map(|counter| node.view().contains::<DeadChunks>(&(session, counter)).unwrap());
+    let mut mutation = node.mutation(session, write(3));
+    mutation.chunk_low_water = 2;
+    node.apply(LogBody::Call(mutation));
+    assert_eq!(recorded(&node), [false, true]);
+    node.apply(LogBody::EndSession { session });
+    node.apply(LogBody::ForgetSession { session });
+    assert_eq!(recorded(&node), [false, false]);
 }

@@ -4,19 +4,21 @@
 //! ([`RowWriter::load_inode`]). Outcomes contain only loaded inodes. The few operations that use an inode without loading it call
 //! [`self::is_outside`].
 
+use std::ops::RangeInclusive;
+
 use quorumfs_proto::rules::attributes::drop_privileges;
-use quorumfs_proto::{AclKind, Command, FileKind, FsError, InodeNumber, Operation};
+use quorumfs_proto::{AclKind, ChunkId, Command, FileKind, FsError, InodeNumber, Operation, SessionId};
 
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
-use crate::limits::{RESERVED_BLOCK_S, RESERVED_BLOCKS_MAX, level};
+use crate::limits::{COMMAND_FREED_EXTENTS_MAX, RESERVED_BLOCK_S, RESERVED_BLOCKS_MAX, level};
 use crate::quotas::queries::NO_DIRECTORY;
 use crate::store::overlay::KeyRange;
-use crate::tables::{InodeRecord, Inodes, NumberBlock};
+use crate::tables::{InodeRecord, Inodes, NumberBlock, Rows as _};
 use crate::tokens::TokenId;
 use crate::tokens::scope_index::Confinement;
-use crate::tokens::tables::{Reservations, ReservedUntil};
+use crate::tokens::tables::{DeadChunks, Reservations, ReservedUntil};
 
 const SET_GROUP_ID: u16 = 0o2000;
 
@@ -35,6 +37,40 @@ impl RowWriter {
             return Err(FsError::Stale.into());
         }
         Ok(record)
+    }
+
+    /// Keeps a confined session from referencing a dead chunk again, which the sweep would free regardless.
+    pub(crate) fn note_dead_chunk(&mut self, ChunkId { session, counter }: ChunkId) {
+        if self.summary.feature_level >= level::IDENTITIES
+            && self.summary.scopes.sessions.contains_key(&session)
+            && self
+                .summary
+                .living
+                .get(&session)
+                .is_some_and(|low_water| counter >= *low_water)
+        {
+            self.put::<DeadChunks>(&(session, counter), &());
+        }
+    }
+
+    /// Drops a bounded number of a session's [`DeadChunks`] with these `counters`, and returns that number.
+    pub(crate) fn drop_dead_chunks(
+        &mut self,
+        session: SessionId,
+        counters: RangeInclusive<u64>,
+    ) -> Result<u32, StorageFault> {
+        if !self.summary.scopes.sessions.contains_key(&session) {
+            return Ok(0);
+        }
+        let [first, last] =
+            [counters.start(), counters.end()].map(|counter| DeadChunks::key(&(session, *counter)));
+        let beyond = [&last[..], &[0]].concat();
+        let range = KeyRange::ALL.starting_at(&first[..]).before(&beyond[..]);
+        let keys = self.collect_keys::<DeadChunks>(range, COMMAND_FREED_EXTENTS_MAX as usize)?;
+        for key in &keys {
+            self.remove::<DeadChunks>(key);
+        }
+        Ok(keys.len() as u32)
     }
 
     /// Returns the number of a token's blocks of unused inode numbers that count towards its limit.
