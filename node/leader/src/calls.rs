@@ -174,7 +174,13 @@ impl LeaderCalls {
         let outdates_allowances = footprint::changes_quotas(&self.context.view(), command)
             || (reserved_bytes > 0 && !self.read_path.space.has_space_for_write_back(reserved_bytes));
         let all_needed = if outdates_allowances {
-            Some(leases.admit(SessionId(0), admission, || ShownInodes::Any).await)
+            let needed = || match command.operations[..] {
+                [Operation::SetQuota { directory, .. }] => {
+                    leases.needed_for_boundary(&self.context.view(), directory, &[])
+                }
+                _ => ShownInodes::Any,
+            };
+            Some(leases.admit(SessionId(0), admission, needed).await)
         } else {
             None
         };
@@ -192,7 +198,7 @@ impl LeaderCalls {
         let holding = self.holding(&self.context.view(), request);
         let wanted = self.record_wanted_writes(session, &mut mutation.command, holding);
         debug!(target: "requests", "proposed: no other session has conflicting deferred changes");
-        let mut work = leases.begin_work(session);
+        let mut work = leases.begin_work(session, request.call.len() as u64);
         let is_safe = OptionFuture::from(late.as_mut().map(|late| Box::pin(late.is_safe())));
         let reply = if is_safe.await == Some(false) {
             info!(%session, "rejected a late removal, because another mount uses the file or does not respond");

@@ -6,10 +6,12 @@ use quorumfs_metadata::View;
 use quorumfs_proto::command::{Condition, NameUse, Signature, Target};
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::query::EntryDetail;
-use quorumfs_proto::{Attributes, Command, FileKind, InodeNumber, Operation};
+use quorumfs_proto::{Attributes, Command, FileKind, InodeNumber, Name, Operation, SessionId};
 
 /// Maximum number of entries of a removed directory whose leases are recalled individually. A multipart upload has no more parts.
 const REMOVED_FILES_MAX: u64 = 10_000;
+/// Maximum number of ancestors that are read to compare two trees.
+const ANCESTORS_MAX: usize = 256;
 
 /// Returns the inodes that `command` reads or writes.
 pub fn concerned_inodes(view: &View, command: &Command) -> ShownInodes {
@@ -81,6 +83,30 @@ pub fn changes_quotas(view: &View, command: &Command) -> bool {
         }
         _ => false,
     })
+}
+
+/// Whether `session` is confined to a tree that neither contains `path`, below the directory `from`, nor lies inside it.
+pub fn is_confined_elsewhere(view: &View, session: SessionId, from: InodeNumber, path: &[Name]) -> bool {
+    let Some(token) = view.session_token(session).and_then(|id| view.mount_token(id)) else {
+        return false;
+    };
+    let root = token.scope.root;
+    // The session may have deferred the creation of the rest of the path.
+    match path.iter().try_fold(from, |at, name| {
+        view.lookup(at, name).map(|found| found.inode).map_err(|_| at)
+    }) {
+        Ok(directory) => !may_contain(view, root, directory) && !may_contain(view, directory, root),
+        Err(ancestor) => !may_contain(view, root, ancestor),
+    }
+}
+
+/// Returns false if the directory `inner` is known to be outside the tree of `outer`.
+fn may_contain(view: &View, outer: InodeNumber, inner: InodeNumber) -> bool {
+    let ancestors = std::iter::successors(Some(inner), |at| Some(view.attributes(*at).ok()?.parent));
+    !ancestors
+        .take(ANCESTORS_MAX)
+        .take_while(|at| *at != outer)
+        .any(|at| at == InodeNumber::ROOT)
 }
 
 /// Returns the bytes that `command` reserves on the disks without writing them.

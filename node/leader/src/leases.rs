@@ -11,6 +11,7 @@
 //!
 //! The module also notifies sessions when the locks on a file change. Its mutex is never held across an await.
 
+mod debts;
 mod late_removals;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -26,11 +27,12 @@ use quorumfs_metadata::{Failure, RecordedLeases, View};
 use quorumfs_proto::lease::{Allowance, ChangedInode, Recall};
 use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_proto::query::{DirectoryPage, Guessed};
-use quorumfs_proto::{Attributes, InodeNumber, SessionId};
+use quorumfs_proto::{Attributes, InodeNumber, Name, SessionId};
 use quorumfs_wire::{CallRequest, LeaseGrant};
 use tokio::sync::{Notify, mpsc};
 use tracing::{debug, warn};
 
+use self::debts::Debts;
 use self::late_removals::Question;
 use super::footprint;
 use crate::call_stream::{CallStream, Notice, Occasion};
@@ -82,6 +84,7 @@ struct State {
     /// The files of the late removals that are being decided, and the questions about them by number.
     removing: Vec<InodeNumber>,
     questions: HashMap<u64, Question>,
+    debts: Debts,
 }
 
 /// A call of a session that takes leases.
@@ -117,6 +120,7 @@ impl Default for Leases {
                 committing: HashSet::new(),
                 removing: Vec::new(),
                 questions: HashMap::new(),
+                debts: Debts::default(),
             }),
             returned: Notify::new(),
             began: Instant::now(),
@@ -526,11 +530,12 @@ impl Leases {
             .await;
     }
 
-    /// Records that a put or a command of `session` is in progress.
-    pub fn begin_work(&self, session: SessionId) -> Work<'_> {
+    /// Records that a put or a command of `session` with a size of `bytes` is in progress.
+    pub fn begin_work(&self, session: SessionId, bytes: u64) -> Work<'_> {
         let is_holder = self.state.lock().table.begin_work(session);
         Work {
             holder: is_holder.then_some((self, session)),
+            bytes,
             has_succeeded: false,
         }
     }
@@ -569,6 +574,26 @@ impl Leases {
         }
         holders.retain(|(session, _)| state.table.has_write_leases(*session));
         holders
+    }
+
+    /// Adds `step` to the age of the open recalls of the `confined` holders. Returns those with a recall that is older than `grace`
+    /// plus the time for their data.
+    pub fn overdue(&self, confined: &[SessionId], step: Duration, grace: Duration) -> Vec<SessionId> {
+        let State { table, debts, .. } = &mut *self.state.lock();
+        let owed = confined
+            .iter()
+            .flat_map(|&session| table.owed_recalls(session).map(move |number| (session, number)));
+        debts.pass_time(owed, step, grace)
+    }
+
+    /// Returns what a call needs that makes `path`, below the directory `from`, a boundary or changes its quota: all write leases,
+    /// except those of sessions that are confined to other trees.
+    pub fn needed_for_boundary(&self, view: &View, from: InodeNumber, path: &[Name]) -> ShownInodes {
+        let mut writers = self.writers();
+        writers.retain(|session| !footprint::is_confined_elsewhere(view, *session, from, path));
+        let table = &self.state.lock().table;
+        let written = writers.into_iter().flat_map(|session| table.writes_of(session));
+        ShownInodes::These(std::iter::once(ANY_DIRECTORY).chain(written).collect())
     }
 
     /// Ends the write leases of `session`, whose eviction has been applied as of log index `as_of`.
@@ -775,6 +800,7 @@ impl Drop for NeededInodes<'_> {
 pub struct Work<'a> {
     /// `None` if the sender is not a holder of write leases.
     holder: Option<(&'a Leases, SessionId)>,
+    bytes: u64,
     /// Whether the request counts as progress by its sender.
     pub has_succeeded: bool,
 }
@@ -782,7 +808,11 @@ pub struct Work<'a> {
 impl Drop for Work<'_> {
     fn drop(&mut self) {
         if let Some((leases, session)) = self.holder {
-            leases.state.lock().table.end_work(session, self.has_succeeded);
+            let mut state = leases.state.lock();
+            state.table.end_work(session, self.has_succeeded);
+            if self.has_succeeded {
+                state.debts.note_stored(session, self.bytes);
+            }
         }
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - Each request may be repeated, also on the next leader.
-//! - A token's directory becomes a boundary only while no mount has deferred changes, which might cross it.
+//! - A token's directory becomes a boundary only while no mount has deferred changes that might cross it.
 //! - A mount can delay its eviction, the revocation of its token and the stop of a node only briefly.
 //!
 //! The caller has checked the feature level, and has initialized the lease table for this term.
@@ -11,7 +11,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorumfs_leases::shown::ShownInodes;
 use quorumfs_metadata::{ApplyResult, ClusterKey, Failure, LogBody, MountToken, TokenId};
 use quorumfs_proto::{FsError, InodeNumber, Refusal, SessionId};
 use quorumfs_runtime::ToEnd;
@@ -38,7 +37,12 @@ pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken
     ToEnd::new(async move {
         let _all_needed = leader
             .leases
-            .admit(SessionId(0), Admission::InTurn, || ShownInodes::Any)
+            .admit(SessionId(0), Admission::InTurn, || {
+                let view = leader.context.view();
+                leader
+                    .leases
+                    .needed_for_boundary(&view, InodeNumber::ROOT, &token.directory)
+            })
             .await;
         leader.read_path.barrier().await?;
         let view = leader.context.view();

@@ -3,6 +3,7 @@
 
 mod calls;
 mod client;
+mod neighbors;
 
 use std::path::PathBuf;
 
@@ -31,7 +32,35 @@ struct Setting<'a> {
     authority: PathBuf,
 }
 
-impl Setting<'_> {
+impl<'a> Setting<'a> {
+    /// Starts a cluster with TLS, and the trees `a` and `b`.
+    fn start(sandbox: &'a Sandbox) -> Self {
+        let papers = sandbox.make_directory("papers");
+        let tls = format!(
+            "'{}' tls --dir '{}'",
+            binary("quorumfs").display(),
+            papers.display()
+        );
+        shell(&format!("{tls} init; {tls} node a 127.0.0.1"));
+        let [authority, certificate, key] = ["ca.pem", "a.pem", "a-key.pem"].map(|file| papers.join(file));
+        let cluster = Cluster::builder(sandbox)
+            .tls(&authority, &certificate, &key)
+            .start();
+        let options = format!(
+            "tls-ca={},tls-cert={},tls-key={}",
+            authority.display(),
+            certificate.display(),
+            key.display()
+        );
+        let mount = cluster.mount_with(MountOptions::options(&options));
+        shell(&format!(
+            "cd '{}'; for d in a b; do mkdir -p $d/empty $d/full/sub $d/leaving; : >$d/file; ln -s file $d/link; done",
+            mount.directory().display()
+        ));
+        mount.unmount();
+        Setting { cluster, authority }
+    }
+
     /// Creates a mount token, and returns its ID and its text.
     fn token(&self, label: &str, scope: &str, directory: &str) -> (String, String) {
         let request = json!({"name": label, "mount": true, "scope": scope, "directory": directory});
@@ -157,30 +186,7 @@ fn assert_invalid(session: &mut Session, call: &ClientRequest) {
 #[test]
 fn a_client_that_ignores_the_checks_of_a_mount_stays_in_its_directory() {
     let sandbox = Sandbox::light("confinement");
-    let papers = sandbox.make_directory("papers");
-    let tls = format!(
-        "'{}' tls --dir '{}'",
-        binary("quorumfs").display(),
-        papers.display()
-    );
-    shell(&format!("{tls} init; {tls} node a 127.0.0.1"));
-    let [authority, certificate, key] = ["ca.pem", "a.pem", "a-key.pem"].map(|file| papers.join(file));
-    let cluster = Cluster::builder(&sandbox)
-        .tls(&authority, &certificate, &key)
-        .start();
-    let options = format!(
-        "tls-ca={},tls-cert={},tls-key={}",
-        authority.display(),
-        certificate.display(),
-        key.display()
-    );
-    let mount = cluster.mount_with(MountOptions::options(&options));
-    shell(&format!(
-        "cd '{}'; for d in a b; do mkdir -p $d/empty $d/full/sub $d/leaving; : >$d/file; ln -s file $d/link; done",
-        mount.directory().display()
-    ));
-    mount.unmount();
-    let setting = Setting { cluster, authority };
+    let setting = Setting::start(&sandbox);
     let rest = setting.cluster.http(1);
     let (id, token) = setting.token("writer", "write", "a");
     let (_, read_token) = setting.token("reader", "read", "a");

@@ -309,6 +309,14 @@ impl LeaseTable {
         holder.is_some_and(|holder| !holder.leases.is_empty() && holder.open.contains_key(&number))
     }
 
+    /// Returns the numbers of the open recalls of `session` for which a call may be waiting.
+    pub fn owed_recalls(&self, session: SessionId) -> impl Iterator<Item = u64> {
+        let recalls = self.writes.open_recalls(session).map(|open| &open.recall);
+        recalls
+            .filter(|recall| matches!(recall.scope, RecallScope::Writes(_)))
+            .map(|recall| recall.number)
+    }
+
     fn new_recall(&mut self, scope: RecallScope) -> Recall {
         self.next_recall += 1;
         Recall {
@@ -381,8 +389,10 @@ impl LeaseTable {
                 opened.entry(*holder).or_default().push(*inode);
             }
         }
+        // A call that needs whole trees does not show that their inodes are shared.
+        let is_use = matches!(needed, ShownInodes::These(inodes) if inodes.first() != Some(&ANY_DIRECTORY));
         for (holder, inodes) in opened {
-            for inode in inodes.iter().filter(|_| *needed != ShownInodes::Any) {
+            for inode in inodes.iter().filter(|_| is_use) {
                 self.contention.count_recall(&self.options, *inode, session, now);
                 self.note_use(session, *inode, now);
             }
@@ -503,7 +513,8 @@ impl LeaseTable {
         kept
     }
 
-    fn writes_of(&self, session: SessionId) -> Vec<InodeNumber> {
+    /// Returns the inodes on which `session` has a write lease.
+    pub fn writes_of(&self, session: SessionId) -> Vec<InodeNumber> {
         let holder = self.writes.holders.get(&session);
         Vec::from_iter(
             holder

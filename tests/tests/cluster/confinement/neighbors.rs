@@ -1,0 +1,138 @@
+//! A modified client that stays in its directory cannot harm the rest of the cluster from there.
+
+use quorumfs_proto::command::{Held, Target};
+use quorumfs_proto::lease::RecallScope;
+use quorumfs_proto::{
+    Chunk, ChunkBody, ClientRequest, ClientResponse, Command, InodeNumber, Operation, Query, Refusal,
+};
+use quorumfs_tests::Sandbox;
+use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_wire::{ChunkStatus, PutChunkRequest, StandInReport};
+
+use super::client::Session;
+use super::{Setting, assert_invalid, calls, chunk, lookup, write};
+
+/// Returns a session that is confined to `directory`, and the inode of that directory.
+fn confined_to(setting: &Setting, directory: &str) -> (Session, InodeNumber) {
+    let session = setting.session(&setting.token(directory, "write", directory).1);
+    let grant = session.connection.discover().expect("discover").expect("a grant");
+    (session, InodeNumber(grant.root))
+}
+
+/// Keeps the session alive and claims progress, but responds to nothing.
+fn stall(client: &mut Session) {
+    let (reply, _) = client.call(&ClientRequest::KeepAlive { session: client.id });
+    assert!(matches!(reply, ClientResponse::Session(_)), "{reply:?}");
+    let report = PutChunkRequest {
+        report: Some(StandInReport::default()),
+        ..(&chunk(client.id, 1, "unsent")).into()
+    };
+    assert_eq!(client.connection.put(report), Ok(ChunkStatus::NotFound));
+}
+
+#[test]
+fn false_checksums_are_refused() {
+    let sandbox = Sandbox::light("false-checksums");
+    let setting = Setting::start(&sandbox);
+    let (mut client, root) = confined_to(&setting, "a");
+    let file = [lookup(&mut client, root, "file").inode];
+    let [first, second] = ["before", "second"].map(|data| chunk(client.id, 1, data));
+    let inline = |chunk: &Chunk| {
+        let mut command = write(chunk, &file);
+        command.chunks[0].body = ChunkBody::Inline(chunk.payload().clone());
+        command
+    };
+    let forged = Chunk::with_sha256(first.id(), first.sha256(), "forged".into()).expect("a chunk");
+    assert_eq!(client.connection.put((&forged).into()), Ok(ChunkStatus::Corrupt));
+    let call = client.mutation(&inline(&forged));
+    assert_invalid(&mut client, &call);
+
+    assert_eq!(client.connection.put((&first).into()), Ok(ChunkStatus::Ok));
+
+    let mut longer = write(&first, &file);
+    longer.chunks[0].length += 1;
+    for command in [write(&second, &file), longer] {
+        let (reply, _) = client.call(&client.mutation(&command));
+        assert_eq!(
+            reply,
+            ClientResponse::Refused(Refusal::PutAgain {
+                chunks: vec![first.id()]
+            })
+        );
+    }
+    client.mutate(&write(&first, &file)).expect("write");
+    let call = client.mutation(&inline(&second));
+    setting.cluster.wait_at_rest();
+    assert_invalid(&mut client, &call);
+}
+
+#[test]
+fn others_deleted_files_are_freed() {
+    let sandbox = Sandbox::light("late-replies");
+    let setting = Setting::start(&sandbox);
+    let (mut client, root) = confined_to(&setting, "a");
+    let (mut neighbor, other_root) = confined_to(&setting, "b");
+    let own = lookup(&mut client, root, "file").inode;
+    let other = lookup(&mut neighbor, other_root, "file").inode;
+    for (session, parent) in [(&mut client, root), (&mut neighbor, other_root)] {
+        let unlink = Operation::Unlink {
+            parent: Target::Inode(parent),
+            name: calls::name("file"),
+            held: Held::NotOpen,
+        };
+        session.mutate(&Command::single(unlink)).expect("unlink");
+    }
+    wait_for("the neighbor's file is freed", HANG, || {
+        stall(&mut client);
+        let release = Operation::ReleaseUnlinked { inodes: vec![other] };
+        neighbor.mutate(&Command::single(release)).expect("release");
+        neighbor.query(&Query::Attributes { inode: other }).is_err()
+    });
+    client
+        .query(&Query::Attributes { inode: own })
+        .expect("a late client keeps its files");
+}
+
+#[test]
+fn write_leases_cannot_be_kept() {
+    let sandbox = Sandbox::light("kept-leases");
+    let setting = Setting::start(&sandbox);
+    let rest = setting.cluster.http(1);
+    let set_eviction = |seconds: u32| {
+        rest.ask("PUT", "/durability", &format!(r#"{{"eviction_s": {seconds}}}"#))
+            .expect(&[200, 204]);
+    };
+    set_eviction(60);
+    let (mut client, root) = confined_to(&setting, "a");
+    let directory = lookup(&mut client, root, "empty").inode;
+    client.takes_leases = true;
+    let (_, response) = client.call(&client.mutation(&Command::single(calls::create(directory))));
+    assert!(response.lease.expect("a lease").writes.contains(&directory.0));
+
+    rest.ask("PUT", "/quota/b", r#"{"inodes": 1000}"#)
+        .expect(&[200, 204]);
+    setting.token("neighbor", "write", "b");
+    stall(&mut client);
+    let recall = RecallScope::Writes(vec![directory]);
+    assert!(client.recalls.iter().all(|sent| sent.scope != recall));
+
+    set_eviction(3);
+    std::thread::scope(|scope| {
+        let waiting = [
+            scope.spawn(|| {
+                rest.ask("POST", "/snapshots", r#"{"name": "now"}"#)
+                    .expect(&[201]);
+            }),
+            scope.spawn(|| {
+                rest.ask("PUT", "/quota/a", r#"{"inodes": 1000}"#)
+                    .expect(&[200, 204]);
+            }),
+        ];
+        wait_for("the client is evicted", HANG, || {
+            stall(&mut client);
+            waiting.iter().all(|request| request.is_finished())
+        });
+    });
+    stall(&mut client);
+    assert!(client.recalls.iter().any(|sent| sent.scope == recall));
+}
