@@ -149,6 +149,18 @@ impl From<Quota> for QuotaView {
     }
 }
 
+/// A directory whose usage the cluster tracks, for a quota or for mount tokens.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct DirectoryQuota {
+    /// The path from the root, without a leading slash; bytes that are not UTF-8 are replaced.
+    pub path: String,
+    /// Whether the directory has a quota of its own.
+    pub has_quota: bool,
+    /// The limits and the usage.
+    #[serde(flatten)]
+    pub quota: QuotaView,
+}
+
 /// A stored file.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct StoredFile {

@@ -1,12 +1,15 @@
 //! Looks up the quotas that apply to an inode. The accounting is in `quotas::apply::accounting` and `quotas::apply::unnamed`.
 
+use std::collections::BTreeSet;
+
 use quorumfs_proto::quota::Quota;
-use quorumfs_proto::{FileKind, InodeNumber, level};
+use quorumfs_proto::{FileKind, InodeNumber, Name, level};
 
 use super::tables::UnnamedBytes;
 use crate::fault::{Failure, StorageFault};
+use crate::store::overlay::KeyRange;
 use crate::store::summary::Summary;
-use crate::tables::{InodeRecord, Inodes, Unlinked};
+use crate::tables::{Dirents, InodeRecord, Inodes, Unlinked};
 use crate::view::View;
 
 /// The quota directory of an inode that is outside all quotas.
@@ -153,6 +156,54 @@ impl View {
 
     fn unnamed_bytes(&self, directory: InodeNumber) -> Result<u64, StorageFault> {
         Ok(self.get::<UnnamedBytes>(&directory)?.unwrap_or(0))
+    }
+
+    /// Returns the directories that have a quota or mount tokens, with their paths, in the tree `top` whose path is `path`.
+    pub fn quotas_below(
+        &self,
+        top: InodeNumber,
+        path: Vec<Name>,
+    ) -> Result<Vec<(Vec<Name>, Quota)>, Failure> {
+        // A directory does not record its name. Going down reads each parent once, however many quotas it contains.
+        let mut parents = BTreeSet::new();
+        for mut at in self.summary.quotas.keys().copied() {
+            while at != top
+                && let Some(record) = self.get::<Inodes>(&at)?
+                && parents.insert(record.attributes.parent)
+            {
+                at = record.attributes.parent;
+            }
+        }
+        let (mut found, mut pending) = (Vec::new(), vec![(top, path)]);
+        while let Some((directory, path)) = pending.pop() {
+            if parents.remove(&directory) {
+                for row in self.scan_at::<Dirents>(None, KeyRange::prefix(&directory))? {
+                    if let (key, Some(entry)) = row?
+                        && (parents.contains(&entry.inode) || self.summary.is_boundary(entry.inode))
+                    {
+                        pending.push((entry.inode, [&path[..], &[key.name]].concat()));
+                    }
+                }
+            }
+            if let Some(quota) = self.summary.quotas.get(&directory)
+                && self.summary.is_boundary(directory)
+            {
+                let quota = Quota {
+                    directory,
+                    limits: quota.limits.unwrap_or_default(),
+                    used: quota.used,
+                    is_counting: self.summary.counts_for_quotas,
+                };
+                found.push((path, quota));
+            }
+        }
+        found.sort_by(|(one, _), (other, _)| one.cmp(other));
+        Ok(found)
+    }
+
+    /// Whether the directory has a quota of its own.
+    pub fn has_quota(&self, directory: InodeNumber) -> bool {
+        self.summary.has_quota(directory)
     }
 
     /// Whether there are any quotas.

@@ -103,6 +103,7 @@ fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
         .routes(routes!(tokens::revoke))
         .routes(routes!(usage::snapshot_space).layer(Extension(usage::ScanLock::default())))
         .merge(with_empty_path(usage, &["", "/"]))
+        .merge(with_empty_path(routes!(usage::quotas), &["", "/"]))
         .merge(internal::routes(secret))
 }
 

@@ -1,4 +1,4 @@
-//! `/usage` and `/snapshots/{name}/space`: space per directory. It is computed from this node's local metadata, and requires no quota.
+//! `/usage`, `/quotas` and `/snapshots/{name}/space`: space per directory. It is computed from this node's local metadata.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, Uri};
 use axum::{Extension, Json};
 use headers::{CacheControl, HeaderMapExt as _};
 use quorumfs_api::errors;
-use quorumfs_api::files::{DirectoryUsage, UsageReport};
+use quorumfs_api::files::{DirectoryQuota, DirectoryUsage, UsageReport};
 use quorumfs_api::snapshots::{RetainedInDirectory, SnapshotSpaceReport};
 use quorumfs_metadata::{CountedTrees, Failure, Usage, View};
 use quorumfs_node_gateway::snapshots::{no_snapshot, snapshot_named_in};
@@ -20,7 +20,7 @@ use super::{blocking, current_view, existing_directory, parts, refusal};
 use crate::node::Node;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::names_of;
-use quorumfs_node_gateway::files::path::display;
+use quorumfs_node_gateway::files::path::{display, joined};
 
 /// How long the totals of large trees are cached.
 const CACHE_TTL: Duration = Duration::from_mins(1);
@@ -122,6 +122,41 @@ impl UsageCache {
 fn keep_largest(all: &mut Vec<DirectoryUsage>) {
     all.sort_by(|one, other| (Reverse(one.bytes), &one.name).cmp(&(Reverse(other.bytes), &other.name)));
     all.truncate(LARGEST_MAX);
+}
+
+/// Lists the quotas in a directory tree, with their usage.
+///
+/// The directories of mount tokens are included even if they have no quota.
+#[utoipa::path(
+    get,
+    path = "/quotas/{*path}",
+    tag = "files",
+    params(("path" = String, Path, description = "The directory; empty for the root")),
+    responses(
+        (status = 200, description = "The directories, sorted by path", body = Vec<DirectoryQuota>),
+        (status = 400, description = "The path is invalid"),
+        (status = 404, description = "The directory does not exist"),
+        errors::NoLeader,
+    )
+)]
+pub(super) async fn quotas(
+    State(node): State<Arc<Node>>,
+    uri: Uri,
+) -> Result<Json<Vec<DirectoryQuota>>, ApiError> {
+    let path = names_of(&uri)?;
+    let (view, top) = existing_directory(parts(&node)?, &path).await?;
+    let list = move || {
+        let found = view
+            .quotas_below(top, path)?
+            .into_iter()
+            .map(|(path, quota)| DirectoryQuota {
+                path: display(&joined(&path)),
+                has_quota: view.has_quota(quota.directory),
+                quota: quota.into(),
+            });
+        Ok(Json(found.collect()))
+    };
+    blocking(list).await?.map_err(refusal)
 }
 
 /// The maximum number of directories in a response.

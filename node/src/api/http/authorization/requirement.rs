@@ -72,7 +72,7 @@ pub(super) fn requirement_of(
             }
             _ => Requirement::FilesInAnyForm(TokenScope::Write, names_of(uri)?),
         },
-        "archive" | "copies" | "shares" | "usage" | "versions" => {
+        "archive" | "copies" | "quotas" | "shares" | "usage" | "versions" => {
             Requirement::Files(TokenScope::Read, names_of(uri)?)
         }
         "quota" => Requirement::Files(scope(TokenScope::Admin), names_of(uri)?),
