@@ -95,7 +95,11 @@ pub enum Command {
     Invite(InviteArgs),
     /// Make this machine a node, or mount the filesystem, with an invitation from standard input.
     Join(JoinArgs),
-    /// Show cluster health, nodes, disk usage and mounts.
+    /// Undo `join`: remove a mount from this machine, or take its node out of the cluster.
+    ///
+    /// A node first hands its data and its vote to the others. No files are deleted, neither in the cluster nor in the data directory.
+    Leave(LeaveArgs),
+    /// Show cluster health, nodes, disk usage and mounts; on a client, the state of its mounts.
     Status,
     /// List the cluster's nodes (the default), or change its members, leader or replica count.
     Members {
@@ -112,7 +116,7 @@ pub enum Command {
         #[command(subcommand)]
         action: Option<DiskAction>,
     },
-    /// Show, set or remove directory quotas.
+    /// List, show, set or remove directory quotas.
     Quota {
         #[command(subcommand)]
         action: QuotaAction,
@@ -192,7 +196,7 @@ pub enum Command {
     },
     /// List earlier versions of a file or directory, and the entries deleted from a directory.
     History {
-        /// Path from the root of the filesystem; may refer to a deleted file or directory.
+        /// Path from the root of the filesystem, or on a client a local path; may refer to a deleted file or directory.
         #[arg(default_value = "")]
         path: String,
     },
@@ -466,6 +470,12 @@ fn seconds(text: &str) -> Result<f64, String> {
 
 #[derive(Debug, Subcommand)]
 pub enum QuotaAction {
+    /// List the quotas with their usage.
+    List {
+        /// List only the quotas in this directory tree.
+        #[arg(default_value = "")]
+        path: String,
+    },
     /// Show a directory's quota and usage.
     Get {
         /// Directory to show; defaults to the root of the filesystem.
@@ -634,7 +644,7 @@ pub enum TokenAction {
     },
     /// Print the S3 keys of an existing token.
     S3 {
-        /// Token ID, as shown by `token list`; only for administrators. Defaults to the token that this command uses.
+        /// Token name or ID, as shown by `token list`; only for administrators. Defaults to the token that this command uses.
         id: Option<String>,
         /// The form in which to print the keys.
         #[arg(long, value_enum, default_value = "env")]
@@ -644,7 +654,7 @@ pub enum TokenAction {
     List,
     /// Revoke tokens.
     Revoke {
-        /// Token IDs, as shown by `token list`.
+        /// Token names or IDs, as shown by `token list`.
         #[arg(required = true)]
         ids: Vec<String>,
     },
@@ -696,9 +706,9 @@ pub enum MembersAction {
     },
     /// Remove nodes, after re-replicating their data to the remaining ones.
     Remove {
-        /// Node IDs (slots).
+        /// Host names or node IDs (slots).
         #[arg(required = true)]
-        slots: Vec<u16>,
+        slots: Vec<String>,
         /// Cancel the removal of these nodes, which has not finished yet.
         #[arg(long)]
         cancel: bool,
@@ -712,8 +722,8 @@ pub enum MembersAction {
     /// Change a node's zone or weight. Data is rebalanced in the background.
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     Set {
-        /// Node ID (slot).
-        slot: u16,
+        /// Host name or node ID (slot).
+        slot: String,
         /// Name of the room, rack or site whose nodes may fail together.
         #[arg(long, value_name = "NAME", group = "change")]
         zone: Option<String>,
@@ -726,8 +736,8 @@ pub enum MembersAction {
     },
     /// Announce planned work on a node, so that its absence does not cause a rebuild of its data.
     Maintenance {
-        /// Node ID (slot).
-        slot: u16,
+        /// Host name or node ID (slot).
+        slot: String,
         /// How long the maintenance lasts, such as 90m, 4h or 2d.
         #[arg(long = "for", value_name = "TIME", default_value = "24h", value_parser = whole_seconds)]
         seconds: u32,
@@ -743,8 +753,8 @@ pub enum MembersAction {
     },
     /// Transfer leadership to another node. Automatic transfers for priority or latency then pause for an hour.
     TransferLeader {
-        /// Node ID (slot) of the new leader; defaults to the most suitable other voter.
-        slot: Option<u16>,
+        /// Host name or node ID (slot) of the new leader; defaults to the most suitable other voter.
+        slot: Option<String>,
     },
 }
 
@@ -889,6 +899,15 @@ pub fn host(text: &str) -> Result<String, &'static str> {
         Err(_) if name.len() <= 240 && !is_numeric && name.split('.').all(is_label) => Ok(name),
         Err(_) => Err("expected a host name or an IP address, without a port"),
     }
+}
+
+#[derive(Debug, Args)]
+pub struct LeaveArgs {
+    /// The mount to remove. Defaults to this machine's node, or else its only mount.
+    pub directory: Option<PathBuf>,
+    /// Do not ask for confirmation if only two nodes remain, which cannot tolerate a failure.
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 #[derive(Debug, Args)]

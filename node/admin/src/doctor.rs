@@ -1,6 +1,6 @@
 //! Checks whether this machine can run a node or a mount, and suggests a fix for each problem.
 //!
-//! The checks use the node's config file and the local system. They do not need a running cluster.
+//! The checks use the node's config file and the local system. Only those of joined mounts need a running cluster.
 
 mod certificate;
 mod disks;
@@ -19,6 +19,7 @@ use serde::Serialize;
 
 use self::CheckResult::{Good, Notice, Problem};
 use crate::ATTENTION;
+use crate::client::{self, JoinedMount};
 use crate::output::Column::Left;
 use crate::output::{complain, print, say, table};
 use crate::settings::Settings;
@@ -165,7 +166,36 @@ fn examine(file: &Path) -> Examination {
 
 /// Checks this machine, and the settings of a node in `file`. The exit code says whether there is a problem.
 pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
-    let mut found = examine(file);
+    let mut found = Examination::default();
+    if client::is_client(file) {
+        if let Err(error) = Settings::read(file) {
+            found.note(
+                Notice,
+                "settings",
+                format!("{error:#}; if this machine is a node, run this as root"),
+            );
+        }
+        clock(&mut found);
+    } else {
+        found = examine(file);
+    }
+    for mount in JoinedMount::all() {
+        let subject = mount.directory.to_string_lossy();
+        match mount.check() {
+            Ok(space) => found.note(Good, &subject, space.to_string()),
+            Err(error) => found.note(Problem, &subject, format!("{error:#}")),
+        }
+        if matches!(Path::new(&mount.token_file).try_exists(), Ok(false)) {
+            found.note(
+                Problem,
+                &subject,
+                format!(
+                    "the next mount needs {}; join again with a new invitation",
+                    mount.token_file
+                ),
+            );
+        }
+    }
     match fuse::check() {
         Ok(text) => found.note(Good, "FUSE", text),
         Err(error) => found.note(

@@ -8,7 +8,7 @@ use crate::arguments::Arguments;
 
 /// Every command, under its heading.
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Set up", &["init", "invite", "join", "doctor"]),
+    ("Set up", &["init", "invite", "join", "leave", "doctor"]),
     (
         "Monitor and check",
         &["status", "top", "verify", "audit", "webhook", "debug", "bench"],

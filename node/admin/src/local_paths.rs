@@ -111,7 +111,11 @@ fn paths_of(command: &Command) -> Vec<&String> {
                 ),
         }
         | Command::Quota {
-            action: QuotaAction::Get { path } | QuotaAction::Set { path, .. } | QuotaAction::Remove { path },
+            action:
+                QuotaAction::List { path }
+                | QuotaAction::Get { path }
+                | QuotaAction::Set { path, .. }
+                | QuotaAction::Remove { path },
         } => vec![path],
         Command::Snapshot {
             action: Some(SnapshotAction::RestoreS3Metadata(options)),

@@ -11,6 +11,7 @@ mod audit;
 mod backup;
 mod bench;
 mod bundle;
+mod client;
 mod disk;
 mod doctor;
 mod durability;
@@ -106,11 +107,19 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
 
 fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
     let (node, json) = (|| Node::of(arguments), arguments.json);
+    match &arguments.command {
+        Command::Status if client::has_only_mounts(arguments) => return Ok(client::status(json)),
+        Command::History { path } if client::has_only_mounts(arguments) => {
+            return client::history::show(path, json).map(|()| ExitCode::SUCCESS);
+        }
+        _ => {}
+    }
     local_paths::check(&arguments.command, node)?;
     match &arguments.command {
         Command::Init(wanted) => setup::init::run(arguments, wanted)?,
         Command::Invite(wanted) => setup::invite::run(arguments, wanted)?,
         Command::Join(wanted) => setup::join::run(arguments, wanted)?,
+        Command::Leave(wanted) => setup::leave::run(arguments, wanted)?,
         Command::Status => return status::show(&node()?, json),
         Command::Members { action } => members::run(&node()?, action.as_ref(), json)?,
         Command::Layout { action } => layout::run(&node()?, action.as_ref(), json)?,

@@ -2,9 +2,10 @@
 
 use std::io::IsTerminal as _;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
+use itertools::Itertools as _;
 use quorumfs_api::membership::{
-    AddRequest, LayoutView, MaintenanceRequest, MembershipView, RemoveRequest, ReplicasRequest,
+    AddRequest, LayoutView, MaintenanceRequest, MemberView, MembershipView, RemoveRequest, ReplicasRequest,
     SetMemberRequest, TransferRequest, TransferView,
 };
 
@@ -12,10 +13,41 @@ use crate::arguments::MembersAction;
 use crate::layout;
 use crate::node::{Node, present};
 use crate::output::Column::Left;
-use crate::output::{confirm, print, say, table};
+use crate::output::{complain, confirm, print, say, table};
+
+const REVOCATION: &str = "a node's certificate is revoked with its removal, unless some nodes run an earlier release. A stolen node also \
+    knows the cluster's keys: after its removal, run `quorumfs tls rotate --stolen-at TIME`";
+
+/// Returns the slot that `name` stands for. A number is always a slot, because the node need not be a member any more.
+fn slot_of(node: &Node, name: &str) -> anyhow::Result<u16> {
+    name.parse()
+        .or_else(|_| slot_among(&node.get::<MembershipView>("/membership")?.members, name))
+}
+
+/// Finds a member by its address, its host, or its host without the domain.
+fn slot_among(members: &[MemberView], name: &str) -> anyhow::Result<u16> {
+    let is_named = |address: &str| {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        let short = host.split('.').next().unwrap_or(host);
+        [address, host, host.trim_matches(['[', ']']), short]
+            .iter()
+            .any(|form| form.eq_ignore_ascii_case(name))
+    };
+    let named = members
+        .iter()
+        .filter(|member| is_named(&member.grpc_address) || is_named(&member.http_address));
+    match &named.map(|member| member.slot).dedup().collect_vec()[..] {
+        [] => bail!("no node is named '{name}'; `quorumfs members` lists the nodes"),
+        [slot] => Ok(*slot),
+        slots => bail!(
+            "several nodes are named '{name}'; give one of the IDs {}",
+            slots.iter().join(", ")
+        ),
+    }
+}
 
 /// Asks before a removal leaves only two of the voters. A cluster without a layout table refuses that itself.
-fn confirm_removal(node: &Node, slots: &[u16]) -> anyhow::Result<()> {
+pub fn confirm_removal(node: &Node, slots: &[u16]) -> anyhow::Result<()> {
     const WARNING: &str = "only two nodes would remain, and they cannot tolerate a failure; to replace a node, first start the new one with --join";
     let MembershipView {
         mut members,
@@ -62,32 +94,41 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
             accept_loss,
             yes,
         } => {
+            let slots: Vec<u16> = slots.iter().map(|name| slot_of(node, name)).try_collect()?;
             if !cancel && !yes {
-                confirm_removal(node, slots)?;
+                confirm_removal(node, &slots)?;
             }
             let request = RemoveRequest {
                 slots: slots.iter().copied().collect(),
                 cancel,
                 accept_loss: accept_loss && !cancel,
             };
-            node.post("/membership/remove", &request)
+            let response = node.post("/membership/remove", &request)?;
+            if !cancel && node.ca_file.is_some() {
+                complain!("{REVOCATION}");
+            }
+            Ok(response)
         }
         MembersAction::Set {
-            slot,
+            ref slot,
             ref zone,
             no_zone,
             ref weight,
         } => {
             let request = SetMemberRequest {
-                slot,
+                slot: slot_of(node, slot)?,
                 zone: (zone.is_some() || no_zone).then(|| zone.clone()),
                 weight_bytes: weight.as_ref().map(|weight| weight.0),
             };
             return present(&node.post("/membership/set", &request)?, json, layout::show);
         }
-        MembersAction::Maintenance { slot, seconds, end } => {
+        MembersAction::Maintenance {
+            ref slot,
+            seconds,
+            end,
+        } => {
             let request = MaintenanceRequest {
-                slot,
+                slot: slot_of(node, slot)?,
                 seconds: if end { 0 } else { seconds },
             };
             return present(
@@ -99,7 +140,8 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
         MembersAction::Replicas { count } => {
             node.post("/membership/replicas", &ReplicasRequest { replicas: count })
         }
-        MembersAction::TransferLeader { slot } => {
+        MembersAction::TransferLeader { ref slot } => {
+            let slot = slot.as_ref().map(|name| slot_of(node, name)).transpose()?;
             let response = node.post("/membership/transfer-leader", &TransferRequest { slot })?;
             return present(&response, json, show_transfer);
         }
@@ -152,5 +194,29 @@ fn show(membership: MembershipView) {
     }
     if let Some(removal) = membership.removal {
         say!("{removal}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_selects_one_member() {
+        let members =
+            [(1, "a.x.org"), (2, "b.x.org"), (3, "b.y.org"), (4, "[fd00::1]")].map(|(slot, host)| {
+                MemberView {
+                    slot,
+                    incarnation: String::new(),
+                    grpc_address: format!("{host}:3030"),
+                    http_address: format!("{host}:8081"),
+                    voter: true,
+                    awaits_vote: None,
+                    behind_entries: None,
+                }
+            });
+        let slots =
+            ["A", "b.x.org", "b.y.org:8081", "fd00::1", "b", "c"].map(|name| slot_among(&members, name).ok());
+        assert_eq!(slots, [Some(1), Some(2), Some(3), Some(4), None, None]);
     }
 }

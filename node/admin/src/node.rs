@@ -16,7 +16,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::arguments::{Arguments, Identity};
+use crate::arguments::{Arguments, Command, Identity};
+use crate::client;
 use crate::output::{complain, say};
 use crate::settings::{DEFAULT_FILE, Settings};
 
@@ -92,6 +93,10 @@ impl Node {
         addresses.retain(|address| !address.is_empty());
         if addresses.is_empty() && !arguments.node.is_empty() {
             bail!("--node or QUORUMFS_NODE is empty: check for an unset variable");
+        }
+        // A debug bundle is useful even without a node.
+        if client::has_only_mounts(arguments) && !matches!(arguments.command, Command::Debug { .. }) {
+            bail!(client::NEEDS_NODE);
         }
         let file = &arguments.config;
         let own = match Settings::read(file) {

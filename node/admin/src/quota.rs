@@ -1,15 +1,17 @@
-//! `quorumfs quota`: shows, sets and removes directory quotas.
+//! `quorumfs quota`: lists, shows, sets and removes directory quotas.
 
-use quorumfs_api::files::{QuotaRequest, QuotaView};
+use quorumfs_api::files::{DirectoryQuota, QuotaRequest, QuotaView};
 
 use crate::arguments::QuotaAction;
 use crate::node::{Node, encoded, present};
-use crate::output::say;
+use crate::output::Column::{Left, Right};
+use crate::output::{print, printable, say, table};
 use crate::status::size;
 
 pub fn run(node: &Node, action: &QuotaAction, json: bool) -> anyhow::Result<()> {
     let url = |path: &str| format!("/quota/{}", encoded(path));
     match action {
+        QuotaAction::List { path } => present(&node.json(&format!("/quotas/{}", encoded(path)))?, json, list),
         QuotaAction::Get { path } => present(&node.json(&url(path))?, json, |quota| say!("{}", text(&quota))),
         QuotaAction::Set { path, bytes, inodes } => {
             let limits = QuotaRequest {
@@ -20,6 +22,33 @@ pub fn run(node: &Node, action: &QuotaAction, json: bool) -> anyhow::Result<()> 
         }
         QuotaAction::Remove { path } => node.delete(&url(path)),
     }
+}
+
+fn list(directories: Vec<DirectoryQuota>) {
+    if directories.is_empty() {
+        return say!("No directory has a quota; `quorumfs quota set` sets one.");
+    }
+    let rows = directories.into_iter().map(|DirectoryQuota { path, quota, .. }| {
+        [
+            size(quota.used_bytes),
+            quota.bytes.map_or("-".into(), size),
+            quota.used_inodes.to_string(),
+            quota.inodes.map_or("-".into(), |inodes| inodes.to_string()),
+            format!(
+                "/{}{}",
+                printable(&path),
+                if quota.counting { " (still counting)" } else { "" }
+            ),
+        ]
+    });
+    let columns = [
+        Right("USED", 10),
+        Right("LIMIT", 10),
+        Right("INODES", 10),
+        Right("LIMIT", 10),
+        Left("DIRECTORY", 0),
+    ];
+    print(&table(1, columns, rows));
 }
 
 fn text(quota: &QuotaView) -> String {

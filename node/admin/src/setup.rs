@@ -12,6 +12,7 @@ pub mod init;
 mod invitation;
 pub mod invite;
 pub mod join;
+pub mod leave;
 mod local_node;
 mod mount;
 mod service;

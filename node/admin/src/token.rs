@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use itertools::Itertools as _;
 use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
 use serde_json::{Value, json};
 
 use crate::arguments::{ScopeArg, TokenAction};
+use crate::local_time::shown;
 use crate::node::{Node, decode, encoded, present};
 use crate::output::Column::Left;
 use crate::output::{complain, print, say, table};
@@ -77,7 +79,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             }
         }
         TokenAction::S3 { id, format } => {
-            let token = id.as_ref().map(|id| format!("/tokens/{}", encoded(id)));
+            let token = id.as_ref().map(|name| url_of(node, name)).transpose()?;
             let keys = node.json(&format!("{}/s3-credentials", token.unwrap_or_default()))?;
             if json {
                 say!("{keys}")
@@ -86,12 +88,45 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             }
         }
         TokenAction::Revoke { ids } => {
-            for id in ids {
-                node.delete(&format!("/tokens/{}", encoded(id)))?;
+            // A mistake in one name revokes nothing.
+            let urls: Vec<String> = ids.iter().map(|name| url_of(node, name)).try_collect()?;
+            for url in urls.iter().unique() {
+                node.delete(url)?;
             }
         }
     }
     Ok(())
+}
+
+/// Returns the route of the token with this ID or name.
+fn url_of(node: &Node, name: &str) -> anyhow::Result<String> {
+    let is_number = u64::from_str_radix(name, 16).is_ok();
+    // No name can hide an ID, and a node that lags may not list the token yet.
+    let tokens: Vec<TokenView> = if is_number && name.len() == 16 {
+        Vec::new()
+    } else {
+        node.get("/tokens")?
+    };
+    let id = match &tokens.iter().filter(|token| token.name == name).collect_vec()[..] {
+        [] if is_number => name,
+        [] => anyhow::bail!("there is no token '{name}'; `quorumfs token list` shows the names and IDs"),
+        [token] => &token.id,
+        several => {
+            let mut lines = several.iter().map(|token| {
+                format!(
+                    "{}  {}, created {}",
+                    token.id,
+                    access(token),
+                    shown(&token.created)
+                )
+            });
+            anyhow::bail!(
+                "several tokens are named '{name}'; give an ID:\n  {}",
+                lines.join("\n  ")
+            )
+        }
+    };
+    Ok(format!("/tokens/{}", encoded(id)))
 }
 
 fn list(tokens: Vec<TokenView>) {

@@ -273,3 +273,31 @@ fn lost_output_is_a_failure() {
         quorumfs --help >&4"#;
     shell(&cluster.script_in(sandbox.folder(), script));
 }
+
+#[test]
+fn tokens_are_revoked_by_name() {
+    let sandbox = Sandbox::light("admin-names");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let script = "for name in cafe twin twin; do quorumfs token create $name; done
+        fails 'several tokens' quorumfs token revoke cafe twin
+        fails 'no token' quorumfs token revoke cafe typo
+        quorumfs token revoke cafe cafe
+        test $(quorumfs token list | awk 'NR > 1 { printf $NF }') = twintwin";
+    shell(&cluster.script_in(sandbox.folder(), script));
+}
+
+#[test]
+fn quotas_are_listed_by_current_path() {
+    let sandbox = Sandbox::light("admin-quotas");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    cluster.wait_feature_level();
+    let mount = cluster.mount();
+    let script = "quorumfs quota list | grep 'No directory'
+        mkdir -p a/deep/old ab gone
+        for path in / a/deep/old ab gone; do quorumfs quota set $path --bytes 1MiB; done
+        mv a/deep/old a/deep/new; rmdir gone; sync .
+        paths() { quorumfs quota list $1 | grep '1.0 MiB' | grep -o '/[a-z/]*' | paste -sd,; }
+        test $(paths) = /,/a/deep/new,/ab
+        test $(paths a) = /a/deep/new";
+    shell(&cluster.script_in(mount.directory(), script));
+}

@@ -173,6 +173,90 @@ fn six_commands_of_the_readme_give_three_nodes_and_a_mount() {
 }
 
 #[test]
+fn a_client_inspects_its_mount_and_leaves() {
+    let sandbox = Sandbox::light("setup-client");
+    let [a, desk] = &machines(&sandbox, &programs(), ["a", "desk"]);
+    a.run_checked(INSTALL);
+    desk.run_checked(INSTALL);
+    run(
+        a,
+        "quorumfs init 10.99.0.1; quorumfs snapshot schedule --off
+        quorumfs invite desk --mount --directory work >../../desk/home/invitation
+        quorumfs quota set work --bytes 1MiB; quorumfs put hosts work/old/gone
+        for name in z y; do echo $name | quorumfs put - work/plan; quorumfs snapshot create $name; done
+        quorumfs rm -r work/old; quorumfs snapshot create x",
+    );
+    run(
+        desk,
+        r"cp /etc/fstab before; quorumfs join /mnt/work <invitation; chmod 750 /etc/quorumfs; cd /
+        for user in '' 'setpriv --reuid 65534 --regid 65534 --clear-groups'; do
+          $user quorumfs doctor
+          $user quorumfs status | grep '/mnt/work: connected.* of 1.0 MiB'
+          test $($user quorumfs history /mnt/work/plan | grep -o './plan.*' | tr -d ' \n') = 'z/planx/plan(current)'
+          fails 'is a client' $user quorumfs members
+        done
+        quorumfs history old/gone | grep /mnt/work/.snapshots/y/old/gone
+        cd /mnt/work; quorumfs history | grep -A1 DELETED | grep y/old
+        fails 'no snapshot contains' quorumfs history typo
+        fails 'nothing was changed' quorumfs leave
+        cd /; umount /mnt/work; fails 'not mounted' quorumfs status; mount /mnt/work",
+    );
+    run(a, "quorumfs token revoke desk");
+    wait_for("the mount is refused", HANG, || {
+        !desk.run("quorumfs status").status.success()
+    });
+    run(
+        desk,
+        "fails revoked quorumfs doctor; quorumfs leave; quorumfs leave /mnt/work
+        cmp before /etc/fstab; rmdir /mnt/work /etc/quorumfs/mounts",
+    );
+    assert_eq!(run(a, "quorumfs get work/plan"), "y\n");
+}
+
+#[test]
+fn nodes_leave_except_the_last() {
+    let sandbox = Sandbox::heavy("setup-leave");
+    let all = machines(&sandbox, &programs(), ["a", "b", "c"]);
+    let [a, b, c] = &all;
+    for machine in &all {
+        machine.run_checked(INSTALL);
+    }
+    run(
+        a,
+        "quorumfs init a b c; seq 100000 | quorumfs put - kept
+        for name in b c; do quorumfs invite $name >../../$name/home/invitation; done",
+    );
+    for guest in [b, c] {
+        run(guest, "quorumfs join <invitation");
+    }
+    wait_for("all nodes vote", HANG, || {
+        all.iter()
+            .all(|node| run(node, "quorumfs members").contains("tolerated: 1"))
+    });
+    let has_left = "cmp node.toml /etc/quorumfs/node.toml; test ! -e /etc/quorumfs/node-tls
+        test ! -e /run/quorumfs-node.pid; test -e /var/lib/quorumfs/identity.toml
+        quorumfs leave | grep 'nothing was changed'";
+
+    // The first attempt fails after the node has stopped.
+    run(
+        a,
+        "fails 'only two nodes' quorumfs leave </dev/null
+        mount --bind /etc/quorumfs/node.toml /etc/quorumfs/node.toml
+        fails 'cannot write' quorumfs leave --yes
+        umount /etc/quorumfs/node.toml; quorumfs leave",
+    );
+    run(a, has_left);
+
+    run(b, "quorumfs members remove c 2>&1 | grep stolen-at");
+    run(c, "quorumfs leave");
+    run(c, has_left);
+    run(
+        b,
+        "fails 'only node' quorumfs leave --yes; quorumfs get kept | cmp <(seq 100000)",
+    );
+}
+
+#[test]
 fn init_restores_a_purged_node() {
     let sandbox = Sandbox::light("setup-purge");
     let [a] = &machines(&sandbox, &programs(), ["a"]);

@@ -245,6 +245,11 @@ impl LocalNode {
             }
             return Err(error);
         }
+        self.remove_setup()
+    }
+
+    /// Removes the generated settings and the TLS files of a stopped node.
+    pub fn remove_setup(&mut self) -> anyhow::Result<()> {
         self.remove_settings()?;
         for (_, name) in TLS_FILES {
             system::remove(&Path::new(TLS_DIRECTORY).join(name))?;

@@ -1,0 +1,213 @@
+//! The command on a client: a machine on which `join` has set up mounts, and which has no node.
+//!
+//! A client's token permits no HTTP requests, and only root can read it. Everything here therefore uses fstab and ordinary system
+//! calls on the mounts, so it works for every user and shows only what that user may see.
+
+pub mod history;
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use nix::errno::Errno;
+use nix::sys::statvfs::{FsFlags, statvfs};
+use quorumfs_runtime::mount_table;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::FAILED;
+use crate::arguments::Arguments;
+use crate::output::say;
+use crate::settings::{DEFAULT_FILE, Settings};
+
+pub const FSTAB: &str = "/etc/fstab";
+/// The directory in which `join` saves mount tokens.
+pub const TOKENS: &str = "/etc/quorumfs/mounts";
+pub const FILESYSTEM_TYPE: &str = "fuse.quorumfs";
+/// A mount waits for its cluster forever. This is enough for an election.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+const SEE_LOG: &str = "`journalctl -t quorumfs-mount` shows the mount's log";
+
+/// The error of commands that need a node.
+pub const NEEDS_NODE: &str = "this machine is a client, and its mount token does not permit this command; run it as root on a node, or \
+    pass --node, --tls-ca and --token-file. Here, `status`, `history` and `doctor` work, and the files are in the mount";
+
+/// A line of fstab that `join` has written.
+#[derive(Debug, PartialEq, Eq)]
+pub struct JoinedMount {
+    pub directory: PathBuf,
+    pub token_file: String,
+    /// The name of `.snapshots`, unless it is turned off.
+    snapshots_name: Option<String>,
+}
+
+/// The space of a mount: that of its quota, or else of the cluster.
+#[derive(Serialize)]
+pub struct Space {
+    capacity_bytes: u64,
+    available_bytes: u64,
+    read_only: bool,
+}
+
+impl std::fmt::Display for Space {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let [available, capacity] = [self.available_bytes, self.capacity_bytes].map(bytesize::ByteSize);
+        let mode = if self.read_only { ", read-only" } else { "" };
+        write!(f, "connected{mode}, {available} of {capacity} free")
+    }
+}
+
+impl JoinedMount {
+    pub fn all() -> Vec<JoinedMount> {
+        let fstab = std::fs::read(FSTAB).unwrap_or_default();
+        String::from_utf8_lossy(&fstab)
+            .lines()
+            .filter_map(JoinedMount::parse)
+            .collect()
+    }
+
+    pub fn parse(line: &str) -> Option<JoinedMount> {
+        let [source, target, _, options, ..] = Vec::from_iter(line.split_ascii_whitespace())[..] else {
+            return None;
+        };
+        let option = |prefix| options.rsplit(',').find_map(|option| option.strip_prefix(prefix));
+        let token_file = option("token-file=")?;
+        (!source.starts_with('#') && Path::new(token_file).starts_with(TOKENS)).then(|| JoinedMount {
+            directory: target.replace("\\040", " ").replace("\\134", "\\").into(),
+            token_file: token_file.into(),
+            snapshots_name: option("nosnapdir")
+                .is_none()
+                .then(|| option("snapdir=").unwrap_or(".snapshots").into()),
+        })
+    }
+
+    /// Asks the cluster through the mount, which also starts an automount. Fails with the cause and the remedy.
+    pub fn check(&self) -> anyhow::Result<Space> {
+        let (directory, (sender, reply)) = (self.directory.clone(), mpsc::channel());
+        std::thread::spawn(move || {
+            // The space is reported even for a deleted directory.
+            let space =
+                statvfs(&directory).and_then(|space| match nix::sys::stat::stat(&directory)?.st_nlink {
+                    0 => Err(Errno::ENOENT),
+                    _ => Ok(space),
+                });
+            let _ = sender.send(space);
+        });
+        let reply = reply.recv_timeout(REPLY_TIMEOUT).map_err(|_| {
+            anyhow!(
+                "no response within {} s, so applications wait; check the network, and `quorumfs status` on a node. {SEE_LOG}",
+                REPLY_TIMEOUT.as_secs()
+            )
+        })?;
+        let (table, path) = (mount_table::read()?, self.directory.display());
+        ensure!(
+            mount_table::topmost(&table, &self.directory).is_some_and(|mount| mount.kind == FILESYSTEM_TYPE),
+            "not mounted; run `mount {path}` as root. {SEE_LOG}"
+        );
+        match reply {
+            Ok(space) => Ok(Space {
+                capacity_bytes: space.blocks() * space.fragment_size(),
+                available_bytes: space.blocks_available() * space.fragment_size(),
+                read_only: space.flags().contains(FsFlags::ST_RDONLY),
+            }),
+            Err(Errno::EACCES) if !self.directory.with_file_name(".").exists() => {
+                bail!("this user may not enter a directory above the mount; repeat the command as root")
+            }
+            Err(Errno::EACCES) => bail!(
+                "access is denied, so its token was probably revoked or has expired; as root, run `quorumfs leave {path}`, and \
+                 join with a new invitation. {SEE_LOG}"
+            ),
+            Err(Errno::ESTALE | Errno::ENOENT) => {
+                bail!("its directory was deleted; ask an administrator to restore it, and mount it again")
+            }
+            Err(errno) => bail!("{}; unmount it, and mount it again. {SEE_LOG}", errno.desc()),
+        }
+    }
+}
+
+/// Whether this machine has joined mounts, and no node that this user could find through the settings in `file`.
+pub fn is_client(file: &Path) -> bool {
+    if file != DEFAULT_FILE || JoinedMount::all().is_empty() {
+        return false;
+    }
+    match Settings::read(file).map(Option::unwrap_or_default) {
+        // The node's package installs a file without these settings.
+        Ok(own) => own.slot.is_none() && own.http.is_none() && own.nodes().next().is_none() && !runs_node(),
+        Err(error) => error.downcast_ref().map(io::Error::kind) == Some(ErrorKind::PermissionDenied),
+    }
+}
+
+/// A node may have all its settings on its command line.
+fn runs_node() -> bool {
+    let mut processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.any(|process| {
+        std::fs::read(process.path().join("comm")).is_ok_and(|name| name == b"quorumfs-node\n")
+    })
+}
+
+/// Whether the mounts are this command's only way to the cluster.
+pub fn has_only_mounts(arguments: &Arguments) -> bool {
+    let given = &arguments.identity;
+    arguments.node.is_empty()
+        && given.token.is_none()
+        && given.token_file.is_none()
+        && given.tls_ca.is_none()
+        && is_client(&arguments.config)
+}
+
+/// Prints the state of each mount.
+pub fn status(json: bool) -> ExitCode {
+    let (mut reports, mut code) = (Vec::new(), ExitCode::SUCCESS);
+    for mount in JoinedMount::all() {
+        let (directory, state) = (
+            mount.directory.display(),
+            mount.check().map_err(|error| format!("{error:#}")),
+        );
+        if state.is_err() {
+            code = FAILED.into();
+        }
+        match state.as_ref() {
+            state if json => reports
+                .push(json!({"directory": mount.directory, "space": state.ok(), "problem": state.err()})),
+            Ok(space) => say!("{directory}: {space}"),
+            Err(problem) => say!("{directory}: {problem}"),
+        }
+    }
+    if json {
+        say!("{}", json!({"mounts": reports}));
+    } else {
+        say!("For the health of the cluster, run this command as root on a node.");
+    }
+    code
+}
+
+/// Resolves the symbolic links in an absolute path whose end may not exist.
+pub fn resolved(path: &Path) -> anyhow::Result<PathBuf> {
+    match (path.canonicalize(), path.parent().zip(path.file_name())) {
+        (Err(_), Some((parent, name))) => Ok(resolved(parent)?.join(name)),
+        (found, _) => found.with_context(|| format!("cannot resolve {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lines_of_join_count() {
+        let line = "quorumfs /mnt/a\\040b quorumfs token-file=/etc/quorumfs/mounts/a.token,snapdir=past 0 0";
+        let mount = JoinedMount::parse(line).unwrap();
+        assert_eq!(mount.directory, Path::new("/mnt/a b"));
+        assert_eq!(mount.snapshots_name.as_deref(), Some("past"));
+        for other in [
+            &format!("#{line}"),
+            &line.replace("mounts/", ""),
+            "/dev/sda / ext4",
+        ] {
+            assert_eq!(JoinedMount::parse(other), None);
+        }
+    }
+}
