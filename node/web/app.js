@@ -1,6 +1,7 @@
 // The application shell: header, login and routing.
 
 import { html, render, useEffect, useState } from './preact.js';
+import { Access } from './access.js';
 import { Dashboard } from './dashboard.js';
 import { Snapshots } from './snapshots.js';
 import { Browser } from './browser.js';
@@ -38,7 +39,8 @@ function App() {
     return () => removeEventListener('popstate', moved);
   }, []);
   // The path /snapshots belongs to the REST API.
-  const page = location.pathname.startsWith('/browse') ? Browser : new URLSearchParams(location.search).has('snapshots') ? Snapshots : Dashboard;
+  const query = new URLSearchParams(location.search);
+  const page = location.pathname.startsWith('/browse') ? Browser : query.has('snapshots') ? Snapshots : query.has('access') ? Access : Dashboard;
   const tab = (target, href, label) => html`<${Link} href=${href} aria-current=${page === target ? 'page' : null}>${label}</${Link}>`;
   const logOut = async () => {
     await call('DELETE', '/login');
@@ -47,7 +49,7 @@ function App() {
   return html`
     <header><h1>QuorumFS</h1>
       <nav>${!permitted.home && tab(Dashboard, '/', 'Cluster')}${tab(Browser, `/browse/${permitted.home}`, 'Files')}
-        ${!permitted.home && tab(Snapshots, '/?snapshots', 'Snapshots')}</nav>
+        ${!permitted.home && tab(Snapshots, '/?snapshots', 'Snapshots')}${tab(Access, '/?access', 'Access')}</nav>
       ${permitted.hasToken && html`<button class="plain" onClick=${logOut}>Log out</button>`}
     </header>
     <${page} />
@@ -56,5 +58,5 @@ function App() {
 }
 
 await learnWhatIsPermitted();
-if (!currentView().folder.startsWith(permitted.home)) history.replaceState(null, '', `/browse/${permitted.home}`);
+if (location.pathname + location.search !== '/?access' && !currentView().folder.startsWith(permitted.home)) history.replaceState(null, '', `/browse/${permitted.home}`);
 render(html`<${App} />`, document.getElementById('app'));

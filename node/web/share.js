@@ -11,16 +11,17 @@ const DAY_S = 86_400;
 const DEFAULT_S = 7 * DAY_S;
 const DURATIONS = { '1 hour': 3600, '1 day': DAY_S, '7 days': DEFAULT_S, '30 days': 30 * DAY_S, '1 year': 365 * DAY_S };
 
-/** @param {{ title: string, share: NewShare, onClose: () => void }} props */
-function Created({ title, share, onClose }) {
+/**
+ * A dialog that shows a new secret for copying.
+ * @param {{ title: string, label: string, value: string, children: unknown, onClose: () => void }} props
+ */
+export function Secret({ title, label, value, children, onClose }) {
   const field = useRef(), [note, setNote] = useState('');
-  // Behind a proxy, the address in the browser works where the node's own address does not.
-  const url = location.origin + share.path;
   useEffect(() => { field.current.select(); }, []);
   const copy = async () => {
     field.current.select();
     try {
-      await navigator.clipboard.writeText(url);
+      await navigator.clipboard.writeText(value);
       setNote('Copied.');
     } catch {
       // Browsers offer the clipboard only with HTTPS or on localhost.
@@ -28,11 +29,18 @@ function Created({ title, share, onClose }) {
     }
   };
   return html`<${Dialog} title=${title} onClose=${onClose}>
-    <input ref=${field} aria-label="Link" readonly value=${url} />
-    <p>The link works until ${time(share.expires)}.</p>
-    ${share.token_id && html`<p class="soft">An administrator can end it earlier by revoking the token <code>${share.token_id}</code>.</p>`}
+    <input ref=${field} aria-label=${label} readonly value=${value} />
+    ${children}
     <div class="row end"><span role="status" class="soft">${note}</span>
-      <button onClick=${onClose}>Close</button><button class="primary" onClick=${copy}>Copy link</button></div></${Dialog}>`;
+      <button onClick=${onClose}>Close</button><button class="primary" onClick=${copy}>Copy ${label.toLowerCase()}</button></div></${Dialog}>`;
+}
+
+/** @param {{ title: string, share: NewShare, onClose: () => void }} props */
+function Created({ title, share, onClose }) {
+  // Behind a proxy, the address in the browser works where the node's own address does not.
+  return html`<${Secret} title=${title} label="Link" value=${location.origin + share.path} onClose=${onClose}>
+    <p>The link works until ${time(share.expires)}.</p>
+    ${share.token_id && html`<p class="soft">An administrator can end it earlier by revoking the token <code>${share.token_id}</code>.</p>`}</${Secret}>`;
 }
 
 /** @param {{ entries: { name: string, url: string, isFolder: boolean }[], onClose: () => void }} props */

@@ -18,7 +18,7 @@ const DAY_MS = 86_400_000;
 const LONG_LOCK_DAYS = 366;
 
 const urlOf = (/** @type {Snapshot} */ snapshot) => `/snapshots/${encodeURIComponent(snapshot.name)}`;
-const put = (/** @type {string} */ url, /** @type {object} */ body) => call('PUT', url, { body: JSON.stringify(body) });
+export const put = (/** @type {string} */ url, /** @type {object} */ body) => call('PUT', url, { body: JSON.stringify(body) });
 
 /**
  * Returns the path that was entered. Dots are rejected here, because the browser would resolve them and send another path.
@@ -33,9 +33,9 @@ function pathIn(form) {
 }
 
 /** @param {{ label: string }} props */
-const Field = ({ label, ...input }) => html`<label class="field"><span>${label}</span><input ...${input} /></label>`;
+export const Field = ({ label, ...input }) => html`<label class="field"><span>${label}</span><input ...${input} /></label>`;
 /** @param {{ label: string }} props */
-const Checkbox = ({ label, ...input }) => html`<label class="choice check"><input type="checkbox" aria-label=${label} ...${input} /><span>${label}</span></label>`;
+export const Checkbox = ({ label, ...input }) => html`<label class="choice check"><input type="checkbox" aria-label=${label} ...${input} /><span>${label}</span></label>`;
 
 /** @param {Callbacks} props */
 export function Create({ onDone, onClose }) {

@@ -14,21 +14,23 @@ import { bytes, capitalized, counted, explained, get, permitted, time } from './
 
 const POLL_MS = 3000;
 
+async function fetchSnapshots() {
+  const catalog = await get('/snapshots');
+  return { catalog, excluded: catalog.settings && await get('/snapshot-exclusions') };
+}
+
 /**
- * Polls the snapshots and the exclusions, starting over whenever `change` is another value.
+ * Polls `fetchAll`, starting over whenever `change` is another value.
+ * @param {() => Promise<object>} fetchAll
  * @param {unknown} change
  */
-function useReports(change) {
+export function useReports(fetchAll, change) {
   const [reports, setReports] = useState({});
   useEffect(() => {
     let isCurrent = true;
-    const fetchAll = async () => {
-      const catalog = await get('/snapshots');
-      return { catalog, excluded: catalog.settings && await get('/snapshot-exclusions'), problem: null };
-    };
     const poll = async () => {
       if (!isCurrent) return;
-      const news = document.hidden ? {} : await fetchAll().catch(error => ({ problem: explained(error) }));
+      const news = document.hidden ? {} : await fetchAll().then(all => ({ ...all, problem: null }), error => ({ problem: explained(error) }));
       if (isCurrent) setReports((/** @type {object} */ before) => ({ ...before, ...news }));
       setTimeout(poll, POLL_MS);
     };
@@ -39,7 +41,7 @@ function useReports(change) {
 }
 
 /** @param {{ children: unknown }} props */
-const AdminButton = ({ children, ...rest }) => permitted.mayAdminister && html`<button ...${rest}>${children}</button>`;
+export const AdminButton = ({ children, ...rest }) => permitted.mayAdminister && html`<button ...${rest}>${children}</button>`;
 
 /** @param {Catalog & { show: Show }} props */
 function Policy({ schedule, settings, show }) {
@@ -85,7 +87,7 @@ function Row({ snapshot, hasLocks, show }) {
 
 export function Snapshots() {
   const [change, setChange] = useState({}), [opened, setOpened] = useState(null);
-  const { catalog, excluded, problem } = useReports(change);
+  const { catalog, excluded, problem } = useReports(fetchSnapshots, change);
   useEffect(() => { document.title = 'Snapshots – QuorumFS'; }, []);
   const banner = html`<section class=${problem ? 'banner bad' : 'banner'} role="status">${problem || 'Loading…'}</section>`;
   if (!catalog) return html`<main>${banner}</main>`;

@@ -51,6 +51,8 @@ impl Browser {
             "--no-sandbox",
             "--disable-gpu",
             "--disable-quic",
+            // Each test cluster has a CA of its own.
+            "--ignore-certificate-errors",
             "--no-first-run",
             "--disable-background-networking",
             "--disable-component-update",

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::{Browser, Cluster, Sandbox, shell};
 
 #[test]
@@ -392,5 +392,89 @@ fn files_have_type_icons_and_pictures_are_browsed_in_a_grid() {
     browser.wait_text("1 selected");
     browser.be_a_phone();
     browser.wait_fits();
+    browser.assert_no_errors();
+}
+
+#[test]
+fn access_is_managed_in_a_browser() {
+    let sandbox = Sandbox::light("browser-access");
+    let Some(browser) = Browser::start(&sandbox) else {
+        return;
+    };
+    let tls = sandbox.make_directory("tls");
+    let command = format!("'{}' tls --dir '{}'", binary("quorumfs").display(), tls.display());
+    shell(&format!("{command} init; {command} node a 127.0.0.1"));
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(1)
+        .guarded()
+        .tls(&tls.join("ca.pem"), &tls.join("a.pem"), &tls.join("a-key.pem"))
+        .start();
+    cluster.wait_feature_level();
+    let http = cluster.http(1);
+    for path in ["/upload/50%25/file", "/upload/private/file"] {
+        http.post(path, "text").expect(&[200, 201]);
+    }
+    let log_in = |token: &str| {
+        browser.fill("token", token.trim());
+        browser.click("Log in");
+        browser.wait_text("Log out");
+    };
+    let create = |button: &str, name: &str, directory: &str| {
+        browser.click(button);
+        browser.fill("name", name);
+        browser.fill("directory", directory);
+        browser.click("Create");
+        browser.wait_text("It is not shown again.");
+        let secret = browser.script("return document.querySelector('dialog input').value");
+        browser.click("Close");
+        secret.as_str().expect("a secret").to_string()
+    };
+    browser.open(&format!("https://{}/?access", http.address()));
+    log_in(&fs::read_to_string(cluster.data_directory(1).join("admin-token")).expect("read the token"));
+
+    browser.click("Set a quota");
+    browser.fill("path", "50%");
+    browser.fill("bytes", "much");
+    browser.click("Save");
+    browser.wait_text("Enter a size with its unit");
+    browser.fill("bytes", "2 MB");
+    browser.click("Save");
+    browser.wait_text("of 1.9 MiB");
+    browser.click("Quota of /50%");
+    browser.fill("inodes", "7");
+    browser.click("Save");
+    browser.wait_text("1 of 7");
+    assert_eq!(
+        http.get("/quota/50%25").json::<serde_json::Value>()["bytes"],
+        2_000_000
+    );
+
+    let reader = create("New token", "anna", "50%");
+    create("New token", "lost", "");
+    assert!(create("Invite a client", "laptop", "private").starts_with("qfs"));
+    browser.wait_text("not joined yet");
+    browser.picture("access");
+    for (kind, name) in [("token", "lost"), ("invitation", "laptop")] {
+        browser.click(&format!("Revoke the {kind} {name}"));
+        browser.click(&format!("Revoke {kind}"));
+        browser.wait_text(&format!("{name} was revoked."));
+        assert!(!http.get("/tokens").expect(&[200]).text().contains(name));
+    }
+    browser.be_a_phone();
+    browser.wait_fits();
+
+    http.ask("PUT", "/quota/private", r#"{"inodes": 9}"#)
+        .expect(&[204]);
+    browser.click("Log out");
+    log_in(&reader);
+    browser.wait_text("of 1.9 MiB");
+    browser.wait_text("Only an administrator");
+    for hidden in ["private", "Set a quota", "New token"] {
+        assert!(!browser.text().contains(hidden), "{hidden}");
+    }
+    http.clone()
+        .without_token()
+        .get_with("/quotas", ("Authorization", &format!("Bearer {reader}")))
+        .expect(&[403]);
     browser.assert_no_errors();
 }

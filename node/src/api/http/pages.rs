@@ -33,7 +33,7 @@ macro_rules! assets {
 const ASSETS: &[(&str, &str)] = assets! {
     "app.js" "browser.js" "changes.js" "dashboard.js" "gallery.js" "health.js" "icons.js" "listing.js" "node.js"
     "past.js" "preact.js" "preview.js" "style.css" "uploads.js" "uplot.css" "uplot.js" "widgets.js"
-    "layout.js" "mounts.js" "share.js" "snapshot-dialogs.js" "snapshots.js"
+    "access.js" "access-dialogs.js" "layout.js" "mounts.js" "share.js" "snapshot-dialogs.js" "snapshots.js"
 };
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";

@@ -1,0 +1,128 @@
+// @ts-check
+// The dialogs of the access page. Each calls `onDone` with a sentence about its result.
+
+import { html, useState } from './preact.js';
+import { FormDialog } from './widgets.js';
+import { Secret } from './share.js';
+import { Checkbox, Field, put } from './snapshot-dialogs.js';
+import { ApiError, bytes, call, capitalized, decoded, encoded, get, permitted, post, time } from './node.js';
+
+/**
+ * @typedef {import('./snapshot-dialogs.js').Callbacks} Callbacks
+ * @typedef {{ path: string, has_quota: boolean, bytes: number?, inodes: number?, used_bytes: number, used_inodes: number, counting: boolean }} Quota
+ * @typedef {{ value: string, warning: string?, advice: unknown }} Issued
+ */
+
+const SCOPES = { read: 'Read files', write: 'Read and change files', admin: 'Administer' };
+
+const textIn = (/** @type {FormData} */ form, /** @type {string} */ name) => String(form.get(name) ?? '').trim();
+const numberIn = (/** @type {FormData} */ form, /** @type {string} */ name) => textIn(form, name) ? Number(form.get(name)) : null;
+
+/** @param {string} text */
+function parseSize(text) {
+  if (!text) return null;
+  const [, count, prefix, binary] = /^(\d+(?:\.\d+)?) *(?:([KMGTP])(I)?B?|B)$/.exec(text.toUpperCase()) ?? [];
+  const size = Math.round(Number(count) * (binary ? 1024 : 1000) ** ' KMGTP'.indexOf(prefix ?? ' '));
+  if (!Number.isFinite(size)) throw new ApiError(400, { message: 'enter a size with its unit, such as 500 MB or 100 GiB' });
+  return size;
+}
+
+/** @param {{ quota?: Quota } & Callbacks} props */
+export function SetQuota({ quota, onDone, onClose }) {
+  const shown = quota && quota.bytes !== null ? bytes(quota.bytes) : '';
+  const save = async (/** @type {FormData} */ form) => {
+    const names = (quota?.path ?? String(form.get('path'))).split('/').filter(Boolean), path = names.join('/');
+    // The browser would resolve dots, and send the request elsewhere.
+    if (names.some(name => name === '.' || name === '..')) throw new ApiError(400, { message: 'enter a path without . or ..' });
+    // The size in the field is rounded, so it counts only if it was edited.
+    const size = textIn(form, 'bytes'), url = `/quota/${encoded(path)}`;
+    const limits = { bytes: quota && size === shown ? quota.bytes : parseSize(size), inodes: numberIn(form, 'inodes') };
+    const removes = quota?.has_quota && limits.bytes === null && limits.inodes === null;
+    await (removes ? call('DELETE', url) : put(url, limits));
+    onDone(`The quota of /${path} was ${removes ? 'removed' : 'set'}.`);
+  };
+  return html`<${FormDialog} title=${quota ? `Quota of /${quota.path}` : 'Set a quota'} verb="Save" action=${save} onClose=${onClose}>
+    ${!quota && html`<${Field} label="Directory" name="path" defaultValue=${decoded(permitted.home)} required autofocus />`}
+    <${Field} label="Size, such as 100 GiB" name="bytes" defaultValue=${shown} placeholder="Unlimited" />
+    <${Field} label="Files and directories" name="inodes" type="number" min="0" defaultValue=${quota?.inodes ?? ''} placeholder="Unlimited" />
+    ${quota?.has_quota && html`<p class="soft">Empty both fields to remove the quota.</p>`}</${FormDialog}>`;
+}
+
+/**
+ * A form that creates a secret, and then shows it.
+ * @param {{ title: string, label: string, create: (form: FormData) => Promise<Issued>, children: unknown } & Callbacks} props
+ */
+function Issue({ title, label, create, children, onDone, onClose }) {
+  const [issued, setIssued] = useState(null);
+  const action = async (/** @type {FormData} */ form) => {
+    setIssued(await create(form));
+    onDone(`The ${label.toLowerCase()} ${textIn(form, 'name')} was created.`);
+    return true;
+  };
+  if (!issued) return html`<${FormDialog} title=${title} verb="Create" action=${action} onClose=${onClose}>${children}</${FormDialog}>`;
+  return html`<${Secret} title=${title} label=${label} value=${issued.value} onClose=${onClose}>
+    <p>Copy it now, and keep it secret. It is not shown again.</p><p>${issued.advice}</p>
+    ${issued.warning && html`<p class="bad">${capitalized(issued.warning)}.</p>`}</${Secret}>`;
+}
+
+/** @param {{ mount: boolean, scope: string }} props */
+const TokenFields = ({ mount, scope: initial }) => html`
+  <${Field} label="Name" name="name" required autofocus />
+  <${Field} label="Directory" name="directory" placeholder="All files" />
+  <${Field} label="Days of access" name="days" type="number" min="1" placeholder="Unlimited" />
+  ${mount && html`<${Field} label="Owner of new files" name="owner" placeholder="UID:GID (optional)" />`}
+  ${Object.entries(SCOPES).filter(([scope]) => !mount || scope !== 'admin').map(([scope, label]) => html`<label class="choice" key=${scope}>
+    <input type="radio" name="scope" value=${scope} aria-label=${label} defaultChecked=${scope === initial} required /><span>${label}</span></label>`)}`;
+
+const tokenIn = (/** @type {FormData} */ form, /** @type {boolean} */ mount) => ({
+  name: textIn(form, 'name'), scope: form.get('scope'), directory: form.get('directory'), days: numberIn(form, 'days'), mount, owner: textIn(form, 'owner') || null,
+});
+
+/** @param {Callbacks} callbacks */
+export function NewToken(callbacks) {
+  const [mount, setMount] = useState(false);
+  const create = async (/** @type {FormData} */ form) => {
+    const { token, warning } = await post('/tokens', tokenIn(form, mount));
+    return { value: token, warning, advice: mount && html`Paste it into <code>quorumfs join DIRECTORY</code>.` };
+  };
+  return html`<${Issue} title="New token" label="Token" create=${create} ...${callbacks}><${TokenFields} mount=${mount} scope="read" />
+    <${Checkbox} label="For mounting, instead of HTTP and S3" checked=${mount} onChange=${() => setMount(!mount)} /></${Issue}>`;
+}
+
+/**
+ * @param {object} request
+ * @param {string} command
+ */
+async function invite(request, command) {
+  const { invitation, warning, expires } = await post('/invitations', request);
+  return { value: invitation, warning, advice: html`On that machine, run <code>${command}</code> as root, and paste it. It works once, until ${time(expires)}.` };
+}
+
+/** @param {Callbacks} callbacks */
+export function InviteClient(callbacks) {
+  const create = (/** @type {FormData} */ form) => invite({ mount: tokenIn(form, true) }, 'quorumfs join DIRECTORY');
+  return html`<${Issue} title="Invite a client" label="Invitation" create=${create} ...${callbacks}><${TokenFields} mount scope="write" /></${Issue}>`;
+}
+
+/** @param {Callbacks} callbacks */
+export function InviteNode(callbacks) {
+  const create = async (/** @type {FormData} */ form) => {
+    const host = textIn(form, 'name').toLowerCase(), port = (await get('/status')).node.grpc_address.split(':').pop();
+    const address = /^[^[]*:.*:/.test(host) ? `[${host}]:${port}` : /:\d+$/.test(host) ? host : `${host}:${port}`;
+    return invite({ node: { grpc_address: address, witness: form.has('witness') } }, 'quorumfs join');
+  };
+  return html`<${Issue} title="Invite a node" label="Invitation" create=${create} ...${callbacks}>
+    <p>A node can read all files and administer the cluster.</p>
+    <${Field} label="Host name or IP address" name="name" required autofocus />
+    <${Checkbox} label="A witness, which votes but stores no file data" name="witness" /></${Issue}>`;
+}
+
+/** @param {{ kind: 'token' | 'invitation', item: { id: string, name: string }, effect: string } & Callbacks} props */
+export function Revoke({ kind, item, effect, onDone, onClose }) {
+  const revoke = async () => {
+    await call('DELETE', `/${kind}s/${item.id}`);
+    onDone(`The ${kind} ${item.name} was revoked.`);
+  };
+  return html`<${FormDialog} title=${`Revoke ${item.name}?`} verb=${`Revoke ${kind}`} danger action=${revoke} onClose=${onClose}>
+    <p>${effect} This cannot be undone.</p></${FormDialog}>`;
+}
