@@ -44,9 +44,12 @@ for commit in "$@"; do
   sed -i -e '/^\[profile\./,$d' -e "s/^version = \"\(.*\)\"/version = \"\1+$commit\"/" "$work/Cargo.toml"
   echo "$profiles" >>"$work/Cargo.toml"
   add_common_features "$work"
+  names=(quorumfs-node quorumfs-mount)
+  # tests/systemd sets up a cluster with the release's own command.
+  [ ! -d "$work/node/admin/src/setup" ] || names+=(quorumfs)
   (cd "$work" && CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR=$target \
-    cargo build --quiet --workspace --bin quorumfs-node --bin quorumfs-mount --target-dir target)
-  cp "$work"/target/debug/quorumfs-{node,mount} "$work/programs"
+    cargo build --quiet --workspace "${names[@]/#/--bin=}" --target-dir target)
+  cp "${names[@]/#/$work/target/debug/}" "$work/programs"
   echo "$key" >"$work/programs/key"
   mv "$work/programs" "$programs"
   rm -rf "$work"

@@ -215,6 +215,11 @@ test_packages() {
   step "packages under systemd${*:+: $*}" python3 -B tests/systemd/run.py "$QUORUMFS_BIN_DIR" --logs "$target/test-logs/systemd" "${earlier[@]}" "$@"
 }
 
+test_all_packages() {
+  test_packages "$@"
+  test_packages --scenario replacement
+}
+
 # Runs the randomized simulation (tests/sim).
 simulate() { step "simulation runs: $*" "$QUORUMFS_BIN_DIR/quorumfs-sim" "$@"; }
 
@@ -250,9 +255,9 @@ rest() {
   run "$units and not ($first_tests)" "all other unit tests"
   run "binary(cluster) and not ($first_tests)" "all other cluster tests"
   # This test mostly waits, and the scenarios do not depend on real time.
-  meanwhile test_packages 0
+  meanwhile test_all_packages 0
   step "simulated scenarios" cargo scenarios --cargo-quiet
-  finish test_packages
+  finish test_all_packages
   finish simulations
 }
 
@@ -284,7 +289,7 @@ case $part in
       export QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed
       run "all()" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed" --run-ignored all
       step "simulated scenarios" cargo scenarios --cargo-quiet --run-ignored all
-      test_packages --seed "$seed" --cuts 20 --delay 30
+      test_all_packages --seed "$seed" --cuts 20 --delay 30
       simulate --seed "$seed" --count 1000
       simulate --hardware --seed "$seed" --count 1000
     done

@@ -23,8 +23,8 @@ SCRIPTS = {
 }
 
 
-def build(source: Path, programs: list[Path], output: Path) -> None:
-    """Packs the tree `source`. Each program comes from the first directory in `programs` that has it."""
+def build(source: Path, programs: Path, output: Path) -> None:
+    """Packs the tree `source` with the programs in the directory `programs`."""
     version = tomllib.loads((source / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     for crate in (source / name for name in CRATES):
         package = tomllib.loads((crate / "Cargo.toml").read_text())["package"]
@@ -44,7 +44,7 @@ def build(source: Path, programs: list[Path], output: Path) -> None:
         shutil.rmtree(tree)
 
 
-def add_assets(crate: Path, assets: list[list[str]], programs: list[Path], tree: Path) -> None:
+def add_assets(crate: Path, assets: list[list[str]], programs: Path, tree: Path) -> None:
     for origin, place, mode in assets:
         if place.startswith("usr/share/"):
             continue
@@ -55,8 +55,7 @@ def add_assets(crate: Path, assets: list[list[str]], programs: list[Path], tree:
             file.symlink_to("../bin/quorumfs-mount")
             continue
         if origin.startswith("target/release/"):
-            directory = next((each for each in programs if (each / name).exists()), programs[0])
-            subprocess.run(["strip", "-o", file, directory / name], check=True)
+            subprocess.run(["strip", "-o", file, programs / name], check=True)
         else:
             shutil.copyfile(crate / origin, file)
         file.chmod(int(mode, 8))

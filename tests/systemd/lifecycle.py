@@ -23,6 +23,8 @@ sum=$(head -c $((RANDOM * 8)) /dev/urandom | tee $file | sha256sum)
 sync $file {SHARED}
 echo "${{sum%-}}$file" >>/synced
 """
+WITH_TOKEN = "quorumfs get first --node b:8081 --tls-ca /etc/quorumfs/node-tls/ca.pem --token-file /token"
+WITH_CERTIFICATE = "quorumfs token list --node b:8081 --tls-ca /etc/quorumfs/node-tls/ca.pem --tls-cert /anna.pem --tls-key /anna-key.pem"
 VOLUME = """curl -sS --fail-with-body --unix-socket /run/docker/plugins/quorumfs.sock -d '{"Name": "data"}' http://plugin/VolumeDriver"""
 
 
@@ -34,10 +36,7 @@ class Lifecycle:
         self.network = Network(machines)
         self.random = random.Random(seed)
         self.delay_s_max = delay_s_max
-
-    def install(self, machine: Machine, release: str) -> None:
-        # There is no input, so a question about a configuration file fails, as it stops an unattended upgrade.
-        machine.run(f"dpkg --force-depends --install /packages/{release}/*.deb")
+        self.unused_invitations: dict[str, str] = {}
 
     def invite_mount(self, name: str) -> str:
         return self.a.run(f"quorumfs invite {name} --mount 2>/dev/null")
@@ -57,7 +56,7 @@ class Lifecycle:
         for machine in self.machines:
             machine.boot()
             machine.connect()
-            self.install(machine, release)
+            machine.install(release)
         self.c.run("install -d -o quorumfs /disk; mount --bind /disk /var/lib/quorumfs")
         self.c.run("echo '/disk /var/lib/quorumfs none bind,nofail 0 0' >>/etc/fstab")
         self.b.run(f"echo 'leader-priority = 40' >>{SETTINGS}")
@@ -66,26 +65,45 @@ class Lifecycle:
             node.run("quorumfs join", invitations[node.name])
         self.wait_for_nodes()
         self.b.run(f"systemctl enable --now quorumfs-volumes; {VOLUME}.Create")
-        self.desk.run("umask 077; mkdir -p /etc/quorumfs/mounts; cat >/etc/quorumfs/mounts/mnt-old.token", self.invite_mount("old"))
+        token = self.a.run("quorumfs token create old --mount 2>/dev/null")
+        self.desk.run("umask 077; mkdir -p /etc/quorumfs/mounts; cat >/etc/quorumfs/mounts/mnt-old.token", token)
         self.desk.run(f"echo '{OLD_FSTAB}' >>/etc/fstab; systemctl daemon-reload; systemctl start /mnt/old")
         self.desk.run("echo first >/mnt/old/first; sync /mnt/old/first")
+        self.unused_invitations = {"mount": self.invite_mount("desk"), "node": self.a.run("quorumfs invite desk 2>/dev/null")}
+        self.a.run("quorumfs token create script >/token; quorumfs tls admin anna --dir /etc/quorumfs/ca; cp /etc/quorumfs/ca/anna* /")
 
     def upgrade(self, source: Path) -> None:
         for node in self.nodes:
             settings = node.run(f"cat {SETTINGS}")
-            self.install(node, "new")
+            node.install("new")
             assert node.run(f"cat {SETTINGS}") == settings, "the upgrade has changed the settings"
             node.run(f"test /proc/{NODE_PROCESS}/exe -ef /usr/bin/quorumfs-node; systemctl is-enabled quorumfs-node")
             self.wait_for_nodes()
         for unit in (source / "node/package/scripts/quorumfs-node.service", source / "node/admin/package/quorumfs-volumes.service"):
             assert unit.read_text().strip() in self.b.run(f"systemctl cat {unit.name}"), f"{unit.name} is old"
             self.b.run(f"systemctl is-active {unit.name}; systemctl show {unit.name} | grep -x StartLimitIntervalUSec=0")
-        self.install(self.desk, "new")
+        self.desk.install("new")
         self.desk.run("echo upgraded >>/mnt/old/first; sync /mnt/old/first")
 
     def join_clients(self) -> None:
-        self.desk.run(f"quorumfs join {SHARED}", self.invite_mount("desk"))
+        self.desk.run(f"quorumfs join {SHARED}", self.unused_invitations["mount"])
         self.a.run("quorumfs join /home", self.invite_mount("a"))
+        self.check_data()
+
+    def use_earlier_credentials(self) -> None:
+        self.a.run(f"{WITH_TOKEN}; {WITH_CERTIFICATE}")
+        self.desk.run("quorumfs join", self.unused_invitations["node"])
+        self.desk.run("quorumfs get first; quorumfs leave; ! systemctl is-enabled quorumfs-node")
+        self.check_data()
+
+    def adopt_and_rotate(self) -> None:
+        """The cluster takes over the CA of an earlier release, and replaces it. The later steps boot with the new one."""
+        assert not self.b.attempt("quorumfs invite desk")[0], "the CA's key was copied unasked"
+        self.a.wait_for("quorumfs tls adopt")
+        # Only the new program saves a new CA.
+        self.desk.run("systemctl restart /mnt/old; cat /mnt/old/first")
+        self.b.run("quorumfs tls rotate --yes")
+        self.a.run(f"{WITH_TOKEN}; ! {WITH_CERTIFICATE}")
         self.check_data()
 
     def start_beside_own_mounts(self) -> None:
@@ -112,7 +130,7 @@ class Lifecycle:
     def purge(self) -> None:
         self.a.run("cp /var/lib/quorumfs/identity.toml /identity; dpkg --purge quorumfs quorumfs-node")
         self.a.run(f"test ! -e {SETTINGS}; test ! -e /sys/fs/cgroup/system.slice/quorumfs-node.service")
-        self.install(self.a, "new")
+        self.a.install("new")
         self.a.run("quorumfs init a b c; cmp /identity /var/lib/quorumfs/identity.toml")
         self.check_data()
 

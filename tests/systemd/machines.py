@@ -96,6 +96,7 @@ class Machine:
     def __init__(self, name: str, number: int, scratch: Path, groups: Path) -> None:
         self.name = name
         self.address = f"{SUBNET}.{number}"
+        self.mac = f"02:00:00:00:00:{number:02x}"
         self.group = groups / name
         self.console = scratch / name / "console"
         self.packages = scratch / "packages"
@@ -131,10 +132,11 @@ class Machine:
     def connect(self) -> None:
         """Gives the machine its address, as DHCP would."""
         call(*f"ip link add to-{self.name} up master switch type veth peer name eth0 netns {self.init()}".split())
-        self.run(f"ip address add {self.address}/24 dev eth0; ip link set eth0 address {self.mac()} up")
+        self.run(f"ip address add {self.address}/24 dev eth0; ip link set eth0 address {self.mac} up")
 
-    def mac(self) -> str:
-        return f"02:00:00:00:00:{ord(self.name[0]):02x}"
+    def install(self, release: str) -> None:
+        # There is no input, so a question about a configuration file fails, as it stops an unattended upgrade.
+        self.run(f"dpkg --force-depends --install /packages/{release}/*.deb")
 
     def send(self, number: int) -> None:
         init = self.init()

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests the Debian packages under systemd, on four machines in namespaces. Needs root, and changes nothing on the host."""
+"""Tests the Debian packages under systemd, on machines in namespaces. Needs root, and changes nothing on the host."""
 
 import argparse
 import functools
@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import debs
+import replacement
 from lifecycle import Lifecycle
 from machines import ENVIRONMENT, Machine, call, remove_group
 
@@ -32,6 +33,7 @@ ls root/lib/systemd/systemd /dev/fuse /proc/1/task/1/children
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", type=Path, help="directory with the three programs")
+    parser.add_argument("--scenario", choices=("lifecycle", "replacement"), default="lifecycle", help="the module whose steps to run")
     parser.add_argument("--packages", type=Path, help="test the packages in this directory, instead of packing the programs")
     parser.add_argument("--earlier", type=Path, help="upgrade from the programs in this directory, which is named after their commit")
     parser.add_argument("--cuts", type=int, default=1, help="number of power cuts")
@@ -78,13 +80,12 @@ def make_packages(options: argparse.Namespace, scratch: Path) -> None:
     if options.packages:
         shutil.copytree(options.packages, scratch / "packages/new")
     else:
-        debs.build(SOURCE, [options.programs], scratch / "packages/new")
-    if options.earlier:
+        debs.build(SOURCE, options.programs, scratch / "packages/new")
+    if options.earlier and options.scenario == "lifecycle":
         archive = scratch / "earlier.tar"
         subprocess.run(["git", "-C", SOURCE, "archive", "-o", archive, options.earlier.name, "*Cargo.toml", "*/package/*"], check=True)
         call("tar", "-xf", archive, "-C", scratch, "--one-top-level=earlier")
-        # scripts/earlier.sh does not build the `quorumfs` command.
-        debs.build(scratch / "earlier", [options.earlier, options.programs], scratch / "packages/old")
+        debs.build(scratch / "earlier", options.earlier, scratch / "packages/old")
 
 
 def step(name: str, action: Callable[[], None]) -> None:
@@ -94,23 +95,43 @@ def step(name: str, action: Callable[[], None]) -> None:
     print(f"passed in {time.monotonic() - began:.0f} s", flush=True)
 
 
+def test_lifecycle(options: argparse.Namespace, machines: list[Machine]) -> None:
+    life = Lifecycle(machines, options.seed, options.delay)
+    step("installation", lambda: life.set_up("old" if options.earlier else "new"))
+    step("upgrade" if options.earlier else "reinstallation", lambda: life.upgrade(SOURCE))
+    step("clients", life.join_clients)
+    step("earlier credentials", life.use_earlier_credentials)
+    if options.earlier:
+        step("adoption and rotation", life.adopt_and_rotate)
+    step("start beside own mounts", life.start_beside_own_mounts)
+    step("killed mount", life.kill_mount)
+    step("purge", life.purge)
+    step("shutdown and boot", life.shut_down_and_boot)
+    for number in range(1, options.cuts + 1):
+        step(f"power cut {number}", functools.partial(life.cut_power, number))
+
+
+def test_replacement(machines: list[Machine]) -> None:
+    cluster = replacement.Replacement(machines)
+    step("installation", cluster.set_up)
+    step("destroyed node", cluster.replace_destroyed)
+    step("running nodes", cluster.replace_running)
+    step("rotation", cluster.rotate)
+    step("client's reboot", cluster.reboot_client)
+
+
 def test(options: argparse.Namespace, scratch: Path, groups: Path) -> None:
     assert os.getpid() == 1, "--inside is not for users"
     os.umask(0o022)
     call("mount", "-t", "tmpfs", "tmpfs", scratch)
     step("packing", lambda: make_packages(options, scratch))
-    machines = [Machine(name, number, scratch, groups) for number, name in enumerate(("a", "b", "c", "desk"), 1)]
-    life = Lifecycle(machines, options.seed, options.delay)
+    names = ("a", "b", "c", "desk") if options.scenario == "lifecycle" else replacement.NAMES
+    machines = [Machine(name, number, scratch, groups) for number, name in enumerate(names, 1)]
     try:
-        step("installation", lambda: life.set_up("old" if options.earlier else "new"))
-        step("upgrade" if options.earlier else "reinstallation", lambda: life.upgrade(SOURCE))
-        step("clients", life.join_clients)
-        step("start beside own mounts", life.start_beside_own_mounts)
-        step("killed mount", life.kill_mount)
-        step("purge", life.purge)
-        step("shutdown and boot", life.shut_down_and_boot)
-        for number in range(1, options.cuts + 1):
-            step(f"power cut {number}", functools.partial(life.cut_power, number))
+        if options.scenario == "lifecycle":
+            test_lifecycle(options, machines)
+        else:
+            test_replacement(machines)
     except Exception:
         options.logs.mkdir(parents=True, exist_ok=True)
         for machine in machines:
