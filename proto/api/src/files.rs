@@ -201,3 +201,7 @@ pub struct UsageReport {
     /// The subdirectories, the largest first; at most 10,000.
     pub largest: Vec<DirectoryUsage>,
 }
+
+/// The header with which an administrator gives the `UID:GID` of a directory that MKCOL creates. A node that knows it repeats it in
+/// the response.
+pub const OWNER_HEADER: &str = "x-quorumfs-owner";

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
+use quorumfs_api::files::OWNER_HEADER;
 use quorumfs_client::Client;
 use quorumfs_fs::{Destination, Detached, NewFile};
 use quorumfs_proto::command::{
@@ -18,6 +19,7 @@ use quorumfs_proto::command::{
 };
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::query::DirectoryEntry;
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome};
 
 use super::resource::{Resource, destination};
@@ -52,7 +54,12 @@ struct SourceAndDestination {
 }
 
 impl Call {
-    pub(super) async fn mkcol(self, resource: Resource, body: &[u8]) -> Result<Response, ApiError> {
+    pub(super) async fn mkcol(
+        self,
+        resource: Resource,
+        owner: Option<Owner>,
+        body: &[u8],
+    ) -> Result<Response, ApiError> {
         if !body.is_empty() {
             let message = "MKCOL with a request body is not supported";
             return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "body", message));
@@ -60,14 +67,18 @@ impl Call {
         if resource.found.is_some() {
             return Err(exists_already(&resource.names));
         }
-        let (entry, parent) = self.entry(&resource).await?;
+        let (entry, mut parent) = self.entry(&resource).await?;
+        if let Some(owner) = owner {
+            (parent.uid, parent.gid) = (owner.uid, owner.gid);
+        }
+        let confirmation = owner.map(|owner| [(OWNER_HEADER, owner.to_string())]);
         let guard = self.guard(&resource).await?;
         let required = guard.requirements(&self.access, &entry, PathUse::Adds)?;
         let made = self
             .access
             .create(&parent, entry.name(), NewKind::Directory, required);
         match fs_result(made.await)? {
-            Ok(_) => Ok(StatusCode::CREATED.into_response()),
+            Ok(_) => Ok((StatusCode::CREATED, confirmation, ()).into_response()),
             Err(FsError::Exists) => Err(exists_already(&resource.names)),
             Err(other) => Err(other.into()),
         }

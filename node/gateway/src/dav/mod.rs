@@ -28,6 +28,8 @@ use axum::http::header::{ALLOW, CONTENT_TYPE, ETAG, HeaderName, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use http_body_util::{BodyExt as _, Limited};
+use quorumfs_api::files::OWNER_HEADER;
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{FileKind, Timestamp};
 
 use self::syntax::headers::Depth;
@@ -41,6 +43,7 @@ use crate::files::path::FilePath;
 use crate::files::store::Parents;
 use crate::rest::download::download_from;
 use crate::rest::upload;
+use crate::snapshots::Unprivileged;
 
 pub use self::resource::{destination, is_same_name};
 
@@ -111,7 +114,10 @@ impl Call {
             "PUT" => self.put(resource, request).await,
             "PROPFIND" => self.propfind(resource, &body_of(request).await?).await,
             "PROPPATCH" => self.proppatch(resource, &body_of(request).await?).await,
-            "MKCOL" => self.mkcol(resource, &body_of(request).await?).await,
+            "MKCOL" => {
+                let owner = owner_of(&request)?;
+                self.mkcol(resource, owner, &body_of(request).await?).await
+            }
             "DELETE" => self.delete(resource).await,
             "MOVE" => self.move_or_copy(resource, changes::Transfer::Move).await,
             "COPY" => self.move_or_copy(resource, changes::Transfer::Copy).await,
@@ -174,6 +180,23 @@ fn text_header<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>
     let text = headers.get(name).map(|value| str::from_utf8(value.as_bytes()));
     text.transpose()
         .map_err(|_| bad_header(name, "it is not valid UTF-8"))
+}
+
+/// Returns the owner that `request` names for a new directory.
+fn owner_of(request: &Request) -> Result<Option<Owner>, ApiError> {
+    let Some(value) = request.headers().get(OWNER_HEADER) else {
+        return Ok(None);
+    };
+    if request.extensions().get::<Unprivileged>().is_some() {
+        return Err(ApiError::forbidden(
+            "not_permitted",
+            "choosing an owner requires the scope admin",
+        ));
+    }
+    let owner = value.to_str().unwrap_or_default().parse();
+    owner
+        .map(Some)
+        .map_err(|reason: String| bad_header(OWNER_HEADER, reason))
 }
 
 fn bad_header(name: &str, why: impl std::fmt::Display) -> ApiError {
