@@ -1,6 +1,6 @@
 //! Combines the command line, the TLS files and the token file into the addresses and credentials of a mount.
 //!
-//! Invariants: the command line overrides the mount string. The token file is read once, before the process moves into the
+//! Invariants: the command line overrides the mount string. The token file is first read before the process moves into the
 //! background, so it may be a pipe.
 
 use std::fs::DirBuilder;
@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use quorumfs_client::MountToken;
+use quorumfs_client::{MountToken, TokenFile};
 use quorumfs_proto::Sha256;
-use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::mount_table;
 use quorumfs_runtime::tls::Certificates;
 
@@ -27,6 +26,9 @@ pub struct Contact {
     pub(crate) addresses: Vec<String>,
     pub(crate) tls: Option<Arc<Certificates>>,
     pub(crate) token: Option<MountToken>,
+    token_file: Option<TokenFile>,
+    /// The token file, if `tls` comes from it.
+    pub(crate) authority_file: Option<TokenFile>,
     /// A hash of the token and the configured addresses.
     address_file_name: Option<String>,
 }
@@ -38,12 +40,19 @@ impl Contact {
             addresses: request.spec.addresses.clone(),
             tls: request.tls.as_ref().map(Certificates::read).transpose()?,
             token: None,
+            token_file: None,
+            authority_file: None,
             address_file_name: None,
         };
         let Some(path) = &request.options.token_file else {
             return Ok(contact);
         };
-        let string = MountString::read(path)?;
+        let file = TokenFile::read(path)?;
+        if file.works_once() {
+            eprintln!(
+                "quorumfs-mount: an invitation from a pipe works only once; to mount repeatedly, use `quorumfs invite NAME --mount --long`"
+            );
+        }
         if path
             .metadata()
             .is_ok_and(|file| file.is_file() && file.mode() & 0o004 != 0)
@@ -51,18 +60,29 @@ impl Contact {
             let path = path.display();
             eprintln!("quorumfs-mount: other users may be able to read the token; run `chmod 600 {path}`");
         }
-        contact.token = Some(MountToken::new(&string.token).context("the mount token is malformed")?);
-        if contact.addresses.is_empty() {
-            contact.addresses = string.addresses;
+        contact.token_file = Some(file);
+        Ok(contact)
+    }
+
+    /// Adds what the token file provides. Redeeming an invitation starts threads, so this must follow the last fork.
+    pub(crate) async fn complete(mut self, request: &MountRequest) -> anyhow::Result<Contact> {
+        let (Some(mut file), Some(path)) = (self.token_file.take(), &request.options.token_file) else {
+            return Ok(self);
+        };
+        let string = file.complete(&self.addresses).await?;
+        self.token = Some(MountToken::new(&string.token).context("the mount token is malformed")?);
+        if self.addresses.is_empty() {
+            self.addresses = string.addresses;
         }
-        if let (None, Some(authority)) = (&contact.tls, &string.authority) {
-            contact.tls = Some(Certificates::of_authority(authority)?);
+        if let (None, Some(authority)) = (&self.tls, &string.authority) {
+            self.tls = Some(Certificates::of_authority(authority)?);
+            self.authority_file = Some(file);
         }
         if !path.starts_with(SINGLE_USE_TOKENS) {
-            let identity = format!("{} {}", string.token, contact.addresses.join(","));
-            contact.address_file_name = Some(format!("{}.addresses", Sha256::of(identity.as_bytes())));
+            let identity = format!("{} {}", string.token, self.addresses.join(","));
+            self.address_file_name = Some(format!("{}.addresses", Sha256::of(identity.as_bytes())));
         }
-        Ok(contact)
+        Ok(self)
     }
 
     /// Returns the file that keeps the cluster's members for the next mount with this token, and creates its private directory.

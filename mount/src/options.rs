@@ -293,7 +293,7 @@ fn request_of(spec: &str, directory: PathBuf, mut options: MountOptions) -> anyh
 
 fn check_token_options(spec: &str, options: &MountOptions) -> anyhow::Result<()> {
     match options.token_file {
-        _ if spec.starts_with(MountString::PREFIX) => {
+        _ if MountString::is_secret(spec) => {
             bail!("a mount string is a secret; save it in a file, and give -o token-file=FILE")
         }
         Some(_) if options.manages_snapshots => bail!("a mount token does not permit manage-snapshots"),

@@ -26,6 +26,7 @@ use crate::interface::{Covered, WriteBackHolder};
 use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::lease::BootTime;
 use crate::node_addresses::NodeAddresses;
+use crate::trust::Trust;
 
 /// Maximum number of concurrent queries of one client; further ones wait. This many are enough to saturate a connection, even with
 /// small responses.
@@ -300,15 +301,20 @@ impl LeaderLink<Calls> {
         call: &ClientRequest,
         statistics: Option<ClientStatistics>,
     ) -> Option<(ClientResponse, Option<UnlinkedQuestion>)> {
+        let trust = self.cluster().connector().trust();
         let request = CallRequest {
             call: codec::encode(call),
             statistics,
+            trust: trust.map(Trust::report),
             answers_unlinked: true,
             certificate_ends_unix_s: self.cluster().connector().certificate_ends_unix_s(),
             local_addresses: self.cluster().connector().local_addresses(),
             ..CallRequest::default()
         };
         let (response, _, _) = self.call(request).await?;
+        if let Some(trust) = trust {
+            trust.learn(response.authority);
+        }
         Some((decode(&response.reply), response.unlinked))
     }
 

@@ -37,6 +37,7 @@ use crate::renewal::renew_leases;
 use crate::reserve::has_reserve;
 use crate::session::{Epoch, Sessions};
 use crate::time_limit::{has_time_limit, with_notice};
+use crate::trust::Trust;
 
 /// Delay before a slow connection attempt is reported to the user.
 const NOTICE_AFTER_MS: u64 = 2_000;
@@ -92,7 +93,8 @@ impl Client {
         if options.addresses.is_empty() {
             return Err(ConnectError::NoAddress);
         }
-        let connector = Connector::new(options.tls, options.token);
+        let trust = options.tls.map(|tls| Trust::new(tls, options.authority_file));
+        let connector = Connector::new(trust.clone(), options.token);
         for address in &options.addresses {
             if let Err(error) = connector.client(address, Purpose::Calls) {
                 return Err(ConnectError::BadAddress {
@@ -116,6 +118,15 @@ impl Client {
         tasks.supervise_until_done("client-leader", cluster.clone(), async |cluster| {
             cluster.until_closed(cluster.follow_leader()).await;
         });
+        if let Some(trust) = trust.filter(|trust| trust.follows()) {
+            tasks.supervise_until_done(
+                "client-trust",
+                (cluster.clone(), trust),
+                async |(cluster, trust)| {
+                    cluster.until_closed(trust.follow(&cluster)).await;
+                },
+            );
+        }
         tasks.supervise_until_done("client-calls", calls.clone(), LeaderLink::run);
         tasks.supervise_until_done("client-puts", chunk_writer.bulk.clone(), LeaderLink::run);
         tasks.supervise_until_done("client-small-puts", chunk_writer.small.clone(), LeaderLink::run);

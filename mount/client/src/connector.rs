@@ -20,7 +20,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quorumfs_flow::{Activity, Watched};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
-use quorumfs_runtime::tls::{Certificates, demands_tls};
+use quorumfs_runtime::tls::demands_tls;
 use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::file_system_client::FileSystemClient;
 use quorumfs_wire::mount_token::MountToken;
@@ -29,6 +29,7 @@ use tonic::transport::Uri;
 use tonic::{Request, Status};
 
 use crate::retired::RetiredSockets;
+use crate::trust::Trust;
 
 /// The interval of pings on an idle connection, and the silence after which a connection is closed. TCP does not notice a stopped
 /// node or a cut cable.
@@ -61,7 +62,7 @@ pub(crate) enum Purpose {
 /// Makes connections to the nodes of one cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Connector {
-    tls: Option<Arc<Certificates>>,
+    tls: Option<Arc<Trust>>,
     token: Option<MountToken>,
     /// Local addresses of the newest [`LOCAL_ADDRESSES_MAX`] connections for calls.
     local: Arc<Mutex<VecDeque<SocketAddr>>>,
@@ -69,12 +70,16 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    pub(crate) fn new(tls: Option<Arc<Certificates>>, token: Option<MountToken>) -> Connector {
+    pub(crate) fn new(tls: Option<Arc<Trust>>, token: Option<MountToken>) -> Connector {
         Connector {
             tls,
             token,
             ..Connector::default()
         }
+    }
+
+    pub(crate) fn trust(&self) -> Option<&Trust> {
+        self.tls.as_deref()
     }
 
     pub(crate) fn has_token(&self) -> bool {
@@ -96,7 +101,7 @@ impl Connector {
 
     /// Returns when this client's certificate expires, in seconds since 1970, if it uses TLS.
     pub(crate) fn certificate_ends_unix_s(&self) -> Option<i64> {
-        self.tls.as_ref().map(|tls| tls.ends_unix_s())
+        self.tls.as_ref().map(|tls| tls.certificates.ends_unix_s())
     }
 
     /// Returns the first of `addresses` found to require TLS. Never returns if none does, or if this client uses TLS.
@@ -170,7 +175,12 @@ impl Connector {
                     Purpose::Bulk => stream,
                 };
                 std::io::Result::Ok(TokioIo::new(match tls {
-                    Some(tls) => Either::Left(tls.connect(host, stream).await?),
+                    Some(tls) => Either::Left(
+                        tls.certificates
+                            .connect(host, stream)
+                            .await
+                            .map_err(|error| tls.explain(error))?,
+                    ),
                     None => Either::Right(stream),
                 }))
             }

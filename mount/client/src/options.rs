@@ -10,6 +10,7 @@ use quorumfs_wire::mount_token::MountToken;
 use tokio::sync::mpsc;
 
 use crate::disk_cache::DiskCache;
+use crate::token_file::TokenFile;
 
 /// Time for which [`crate::Client::connect`] looks for a leader if no `call_timeout` is set: long enough for a cluster that
 /// is starting, short enough to report a mistyped address.
@@ -38,6 +39,8 @@ pub struct ClientOptions {
     pub waits: Option<mpsc::UnboundedSender<String>>,
     /// The TLS certificates; `None` means plain text.
     pub tls: Option<Arc<Certificates>>,
+    /// The file from which `tls` has its CAs. The client then follows the CAs of the cluster, and saves them there.
+    pub authority_file: Option<TokenFile>,
     /// The mount token, which confines the client to a directory.
     pub token: Option<MountToken>,
     /// Maximum total size of chunks in flight in each direction, clamped to 32 KiB to 256 MiB; less than one chunk (1 MiB) is
@@ -60,6 +63,7 @@ impl Default for ClientOptions {
             connect_timeout: Duration::from_millis(CONNECT_TIMEOUT_MS),
             waits: None,
             tls: None,
+            authority_file: None,
             token: None,
             bytes_in_flight_max: BYTES_IN_FLIGHT_MAX,
             disk_cache: None,

@@ -52,6 +52,11 @@ pub(super) async fn start(
     readiness: &mut Readiness,
     stop: &mut mpsc::Receiver<()>,
 ) -> anyhow::Result<Option<Service<Client>>> {
+    let contact = tokio::select! {
+        biased;
+        contact = contact.complete(request) => contact?,
+        _ = stop.recv() => return Err(Interrupted.into()),
+    };
     let mut startup = Startup {
         request,
         mount_point,
@@ -130,6 +135,7 @@ impl Startup<'_> {
             connect_timeout: request.mount_timeout,
             waits: Some(waits),
             tls: contact.tls,
+            authority_file: contact.authority_file,
             token: contact.token,
             disk_cache,
             ..ClientOptions::default()

@@ -610,8 +610,8 @@ mod tests;
 
 /// Copies as much of a client's report as is worth keeping. A clone would keep the whole request in memory.
 fn bounded(report: &wire::TrustReport) -> wire::TrustReport {
-    /// A rotation needs two.
-    const AUTHORITIES_MAX: usize = 16;
+    /// A rotation needs two, but a client may use the bundle of its system.
+    const AUTHORITIES_MAX: usize = 256;
     let copy = |hash: &bytes::Bytes| Some(hash.first_chunk::<32>()?.to_vec().into());
     wire::TrustReport {
         authorities: report

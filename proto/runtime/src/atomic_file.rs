@@ -40,6 +40,17 @@ pub fn replace(path: &Path, contents: &[u8], mode: u32, flush: Flush) -> io::Res
 ///
 /// The draft is `NAME.qfs-new`, because `NAME.new` may be the administrator's. It is removed after a failure.
 pub fn install(path: &Path, contents: &[u8], mode: u32, group: Option<u32>) -> io::Result<()> {
+    install_for(path, contents, mode, None, group)
+}
+
+/// Like [`install`], and gives the file to `user`.
+pub fn install_for(
+    path: &Path,
+    contents: &[u8],
+    mode: u32,
+    user: Option<u32>,
+    group: Option<u32>,
+) -> io::Result<()> {
     let draft = path.with_added_extension("qfs-new");
     // Another user may have the draft of an earlier attempt open.
     let discard = || drop(std::fs::remove_file(&draft));
@@ -49,7 +60,7 @@ pub fn install(path: &Path, contents: &[u8], mode: u32, group: Option<u32>) -> i
         .create_new(true)
         .mode(PRIVATE)
         .open(&draft)?;
-    fchown(&file, None, group)
+    fchown(&file, user, group)
         .and_then(|()| file.set_permissions(Permissions::from_mode(mode)))
         .and_then(|()| finish(file, contents, &draft, path, Flush::ContentsAndName))
         .inspect_err(|_| discard())

@@ -12,6 +12,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 
+use crate::invitation::Invitation;
 use crate::pasted;
 
 /// Maximum number of bytes that are read from a token file, in case the path names a device or a large file by mistake.
@@ -39,6 +40,11 @@ impl std::fmt::Debug for MountString {
 impl MountString {
     /// The start of every mount string, which includes the version of the format.
     pub const PREFIX: &str = "qfsmount1.";
+
+    /// Whether a command's argument is a mount string or an invitation, which no message may repeat.
+    pub fn is_secret(word: &str) -> bool {
+        word.starts_with(MountString::PREFIX) || word.starts_with(Invitation::PREFIX)
+    }
 
     /// Returns the string, which is a secret.
     pub fn encode(&self) -> String {
@@ -83,15 +89,20 @@ impl MountString {
     /// # Errors
     /// The file cannot be read, or does not contain a mount string.
     pub fn read(path: &Path) -> anyhow::Result<MountString> {
+        MountString::read_with(path, MountString::decode)
+    }
+
+    /// Like [`MountString::read`], for a token file that may also contain what else `decode` accepts.
+    pub fn read_with<T>(path: &Path, decode: fn(&str) -> anyhow::Result<T>) -> anyhow::Result<T> {
         anyhow::ensure!(
-            !path.to_string_lossy().starts_with(MountString::PREFIX),
+            !MountString::is_secret(&path.to_string_lossy()),
             "expected the path of a file, not the mount string itself; save the string in a file that only you can read"
         );
         let mut bytes = Vec::new();
         std::fs::File::open(path)
             .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
             .with_context(|| format!("cannot read the token file {}", path.display()))?;
-        MountString::decode(&String::from_utf8_lossy(&bytes))
+        decode(&String::from_utf8_lossy(&bytes))
             .with_context(|| format!("cannot use the token file {}", path.display()))
     }
 }

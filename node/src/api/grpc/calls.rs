@@ -13,6 +13,7 @@ use quorumfs_proto::command::Signature;
 use quorumfs_proto::{
     ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Refusal, SessionId, Timestamp, codec,
 };
+use quorumfs_runtime::tls::fingerprints_in;
 use quorumfs_wire as wire;
 use tracing::error;
 
@@ -412,6 +413,14 @@ impl Execution<'_> {
             .sessions
             .note_keep_alive(&view, session, stream, request)
             .await?;
+        if let Some(trust) = request.trust.as_ref().filter(|trust| trust.follows)
+            && let Some(certificates) = parts.context.transport.certificates()
+        {
+            let pem = certificates.authority_pem();
+            if fingerprints_in(&pem).concat() != trust.authorities.concat() {
+                response.authority = pem;
+            }
+        }
         if request.answers_unlinked
             && view.feature_level() >= level::BOUNDED_WORK
             && let Some(page) = view

@@ -103,7 +103,7 @@ pub struct Material {
     deprecated,
     reason = "ring has no post-quantum key exchange, but aws-lc is a much larger C build"
 )]
-fn crypto_provider() -> CryptoProvider {
+pub fn crypto_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 

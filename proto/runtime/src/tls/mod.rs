@@ -11,6 +11,7 @@ pub mod issue;
 mod material;
 #[cfg(test)]
 mod tests;
+pub mod unverified;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -312,6 +313,11 @@ pub fn ending(ends_unix_s: i64) -> Option<String> {
         days => format!("expires within {} days", days + 1),
     };
     Some(format!("{when}: renew it (`quorumfs tls --help` says how)"))
+}
+
+/// Returns the fingerprints of the certificates in `pem`.
+pub fn fingerprints_in(pem: &str) -> Vec<Fingerprint> {
+    certificates_in(pem).iter().map(|der| fingerprint(der)).collect()
 }
 
 fn now_unix_s() -> i64 {
